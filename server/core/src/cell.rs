@@ -7,37 +7,19 @@
 //!   of its own term.
 //! - A leader that steps down replies to every pending request.
 
+mod access;
+mod admin;
+mod admission;
 mod apply;
-mod authentication;
-mod authorization;
-mod backpressure;
-mod backup;
 mod calls;
-mod diagnosis;
 mod digest;
-mod garbage;
-mod laggards;
-mod last_state;
 mod leader;
-mod lease;
-mod lease_requests;
-mod level;
-mod list;
-mod loading;
-mod members;
 mod memory;
-mod moves;
-mod namespaces;
-mod policy;
 mod proxy;
-mod query;
-mod quota;
-mod request;
-mod shares;
-mod snapshot;
+mod reads;
+mod sessions;
+mod snapshots;
 mod ticks;
-mod transfer;
-mod view;
 mod watches;
 
 #[cfg(test)]
@@ -61,26 +43,26 @@ use crate::stats::LeaderStats;
 use crate::table::{Limits, Outcomes, SessionSlot, Table};
 use crate::time::{Span, Time};
 
-use authentication::DenyList;
-use backpressure::Backpressure;
-use backup::Saves;
+use access::authentication::DenyList;
+use admin::policy::LoggedPolicies;
+use admin::transfer::Transfers;
 use calls::{Attachments, Calls};
 use digest::DigestTracker;
-use garbage::Garbage;
 use leader::LeaderState;
-use lease::Leases;
-use policy::LoggedPolicies;
-use query::Queries;
-use snapshot::Snapshots;
+use reads::backpressure::Backpressure;
+use reads::query::Queries;
+use sessions::timers::Leases;
+use snapshots::Snapshots;
+use snapshots::backup::Saves;
+use snapshots::garbage::Garbage;
 use ticks::LastTick;
-use transfer::Transfers;
 use watches::Watches;
 
-pub use authentication::{Caller, NodeAdmin};
-pub use loading::LoadedSnapshot;
+pub use access::authentication::{Caller, NodeAdmin};
+pub use admission::quota::Quota;
 pub use memory::{CacheBytes, MemoryUse};
-pub use quota::Quota;
-pub use snapshot::SNAPSHOT_SLICE_BYTES;
+pub use snapshots::SNAPSHOT_SLICE_BYTES;
+pub use snapshots::loading::LoadedSnapshot;
 pub use watches::WatchLimits;
 
 /// Default size of the in-memory entry cache used for replication.

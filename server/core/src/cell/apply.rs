@@ -19,8 +19,8 @@ use lockstep_wire::{LogIndex, RequestId, Rows, SessionId, Status};
 use super::Cell;
 use super::calls::Call;
 use super::digest::DigestTracker;
-use super::lease::{Leases, Renewal};
-use super::query::Query;
+use super::reads::query::Query;
+use super::sessions::timers::{Leases, Renewal};
 use crate::effect::{ConnectionId, Effect, Effects, Report};
 use crate::table::{Outcome, Outcomes, PREFETCH_ENTRIES, Response, SessionSlot, Table};
 use crate::time::{Span, Time};
@@ -87,7 +87,7 @@ impl Cell {
                 work += session_count(&command);
                 collect_ending_sessions(&self.table, &command, &mut self.ending);
                 if let Command::Move(step) = &command {
-                    move_result = Some((super::moves::encode(step), self.table.check_move(step)));
+                    move_result = Some((super::admin::moves::encode(step), self.table.check_move(step)));
                 }
                 self.table.apply(index, &command, &mut self.outcomes);
                 if let Command::Policy(part) = &command {
@@ -274,7 +274,7 @@ impl Cell {
     }
 
     /// Renews the lease of the session in `slot` for a full TTL, if it may be acknowledged now.
-    pub(super) fn renew(&mut self, slot: SessionSlot) -> Renewal {
+    pub(crate) fn renew(&mut self, slot: SessionSlot) -> Renewal {
         let session = self.table.session_at(slot).expect("an acknowledged session is live");
         let ttl = Span::from_ms(u64::from(session.ttl_ms()));
         let (silence_ms, applied) = (session.silence_ms(), self.table.applied());
@@ -453,7 +453,7 @@ impl Cell {
     ///
     /// Each lease is extended by a full TTL to give the entry time to commit. Nothing is acknowledged until
     /// then, and every retry extends the lease again.
-    pub(super) fn log_return(&mut self, sessions: &[SessionId], now: Time, fx: &mut Effects) {
+    pub(crate) fn log_return(&mut self, sessions: &[SessionId], now: Time, fx: &mut Effects) {
         let mut returning = Vec::with_capacity(sessions.len());
         let applied = self.table.applied();
         for id in sessions {
@@ -532,7 +532,7 @@ fn collect_ending_sessions(
 }
 
 /// Converts a table response to a wire reply and sends it.
-pub(super) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mut Effects) {
+pub(crate) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mut Effects) {
     let reply = match response {
         Response::Granted(grant) => Reply::Granted(grant),
         Response::Queued { position } => Reply::Queued { position },

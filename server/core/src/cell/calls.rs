@@ -10,8 +10,8 @@ use lockstep_wire::lease::KeyHash;
 use lockstep_wire::request::kind;
 use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
 
-use super::authentication::Subject;
-use super::lease_requests::Refusal;
+use super::access::authentication::Subject;
+use super::admission::lease_requests::Refusal;
 use crate::effect::{ConnectionId, RequestTime};
 use crate::table::SessionSlot;
 use crate::time::Time;
@@ -136,11 +136,11 @@ impl Calls {
         self.queued_leases.remove(&key)
     }
 
-    pub(super) fn add_refusal(&mut self, index: LogIndex, refusal: Refusal) {
+    pub(crate) fn add_refusal(&mut self, index: LogIndex, refusal: Refusal) {
         self.refusals.insert(index, refusal);
     }
 
-    pub(super) fn take_refusal(&mut self, index: LogIndex) -> Option<Refusal> {
+    pub(crate) fn take_refusal(&mut self, index: LogIndex) -> Option<Refusal> {
         self.refusals.remove(&index)
     }
 

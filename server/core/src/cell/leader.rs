@@ -12,12 +12,12 @@ use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
-use super::laggards::Laggards;
-use super::lease::CHECKS_PER_ITERATION;
-use super::moves::Steps;
-use super::policy::Sweep;
-use super::quota::Meters;
-use super::shares::{CostlyEntries, Shares};
+use super::admin::moves::Steps;
+use super::admin::policy::Sweep;
+use super::admission::quota::Meters;
+use super::admission::shares::{CostlyEntries, Shares};
+use super::sessions::laggards::Laggards;
+use super::sessions::timers::CHECKS_PER_ITERATION;
 use crate::effect::{ConnectionId, DrainId, Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
@@ -42,15 +42,15 @@ pub(crate) struct LeaderState {
     /// The in-flight `EndSessions` or `SessionsSilent` entry.
     ending: Option<LogIndex>,
     /// The latest `EndSessions` entry, for any reason.
-    pub(super) last_end: LogIndex,
+    pub(crate) last_end: LogIndex,
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
-    pub(super) laggards: Laggards,
-    pub(super) shares: Shares,
-    pub(super) costly: CostlyEntries,
-    pub(super) meters: Meters,
-    pub(super) sweep: Sweep,
-    pub(super) steps: Steps,
+    pub(crate) laggards: Laggards,
+    pub(crate) shares: Shares,
+    pub(crate) costly: CostlyEntries,
+    pub(crate) meters: Meters,
+    pub(crate) sweep: Sweep,
+    pub(crate) steps: Steps,
     /// After a failed proposal, the leader proposes nothing of its own until this time.
     backoff_until: Time,
 }

@@ -11,12 +11,12 @@ use lockstep_wire::request::{Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
 
 use super::Cell;
-use super::authentication::{Authority, Subject, Via};
-use super::authorization::{Need, OUT_OF_DATE};
+use super::access::authentication::{Authority, Subject, Via};
+use super::access::authorization::{Need, OUT_OF_DATE};
+use super::admission::request::{Admission, QUERIES_MAX, UNATTACHED_KEEP_ALIVES_MAX};
 use super::calls::Call;
-use super::lease::Renewal;
-use super::query::Query;
-use super::request::{Admission, QUERIES_MAX, UNATTACHED_KEEP_ALIVES_MAX};
+use super::reads::query::Query;
+use super::sessions::timers::Renewal;
 use crate::effect::{AuditOutcome, Effects};
 use crate::raft::Urgency;
 use crate::table::SessionRef;
@@ -39,7 +39,7 @@ fn is_proven(session: SessionRef<'_>, proof: &SessionProof) -> bool {
 
 impl Cell {
     /// Returns whether the connection's role permits this kind of request, and rejects the call if not.
-    pub(super) fn check_role(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
+    pub(crate) fn check_role(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
         let detail = match (request, call.subject.via == Via::Proxy) {
             (Request::Proxied(_) | Request::ProxiedKeepAlive(_) | Request::Unwatch { .. }, true) => {
                 return true;
@@ -55,7 +55,7 @@ impl Cell {
         false
     }
 
-    pub(super) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, now: Time, fx: &mut Effects) {
         let request = proxied.request();
         let call = Call { kind: request.kind(), ..call };
         if !self.check_serves(call, &request, fx) {
@@ -101,7 +101,7 @@ impl Cell {
         }
     }
 
-    pub(super) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, now: Time, fx: &mut Effects) {
         let admission = match update.action {
             ClaimAction::Release { name, .. } if !self.check_owns_name(call, name, fx) => return,
             ClaimAction::Release { .. } | ClaimAction::Cancel => Admission::Release,
@@ -110,7 +110,7 @@ impl Cell {
         self.admit_sessionless(call, admission, &Command::UpdateClaim(*update), now, fx);
     }
 
-    pub(super) fn on_proxied_keep_alive(
+    pub(crate) fn on_proxied_keep_alive(
         &mut self,
         call: Call,
         rows: &Rows<'_, KeepAliveRow<'_>>,
@@ -155,7 +155,7 @@ impl Cell {
     }
 
     /// Replies to a confirmed batch. A session with an in-flight end or return entry gets no row.
-    pub(super) fn acknowledge_proxied(
+    pub(crate) fn acknowledge_proxied(
         &mut self,
         call: Call,
         pending: &[PendingRenewal],

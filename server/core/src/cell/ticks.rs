@@ -23,7 +23,7 @@ const WALL_CLOCK_STEP_MS: u64 = 1_000;
 
 /// The last tick of this leader's term, or its election.
 #[derive(Debug, Default)]
-pub(super) struct LastTick {
+pub(crate) struct LastTick {
     index: LogIndex,
     /// The end of the logged time, on the stall-corrected clock.
     until: Time,
@@ -32,14 +32,14 @@ pub(super) struct LastTick {
 
 impl Cell {
     /// Starts counting cell time at this leader's election.
-    pub(super) fn start_ticks(&mut self) {
+    pub(crate) fn start_ticks(&mut self) {
         let until = self.leases.stall_corrected_now();
         mutant!(TickCountsTimeAsFollower, until = self.last_tick.until);
         self.last_tick = LastTick { until, ..LastTick::default() };
     }
 
     /// Proposes a tick if the next command needs one. Returns `None` if that fails.
-    pub(super) fn tick_if_stale(&mut self, now: Time, fx: &mut Effects) -> Option<()> {
+    pub(crate) fn tick_if_stale(&mut self, now: Time, fx: &mut Effects) -> Option<()> {
         let is_stale = self.unlogged() >= Span::from_ms(TICK_MS.into())
             || self.last_tick.wall_ms.abs_diff(self.wall_ms(now)) >= WALL_CLOCK_STEP_MS;
         mutant!(EntryWithoutTick, is_stale = false);
@@ -47,7 +47,7 @@ impl Cell {
     }
 
     /// When a serving leader must tick even without a command.
-    pub(super) fn tick_deadline(&self) -> Time {
+    pub(crate) fn tick_deadline(&self) -> Time {
         if self.last_tick.index > self.table.applied() {
             return Time::NEVER;
         }
@@ -64,7 +64,7 @@ impl Cell {
         interval.map_or(Time::NEVER, |interval| now + Span(interval.0.saturating_sub(self.unlogged().0)))
     }
 
-    pub(super) fn propose_tick(&mut self, now: Time, fx: &mut Effects) -> Option<()> {
+    pub(crate) fn propose_tick(&mut self, now: Time, fx: &mut Effects) -> Option<()> {
         let elapsed_ms = u32::try_from(self.unlogged().ms()).unwrap_or(u32::MAX);
         let wall_ms = self.wall_ms(now);
         let index = self.raft.propose(now, fx, |out| Command::Tick { elapsed_ms, wall_ms }.encode(out))?;
@@ -79,7 +79,7 @@ impl Cell {
         self.leases.stall_corrected_now().since(self.last_tick.until)
     }
 
-    pub(super) fn wall_ms(&self, now: Time) -> u64 {
+    pub(crate) fn wall_ms(&self, now: Time) -> u64 {
         self.wall_clock.map_or(0, |(at, ms)| ms + now.since(at).ms())
     }
 }

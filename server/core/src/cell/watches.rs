@@ -8,7 +8,7 @@
 
 mod cursor;
 mod freshness;
-pub(super) mod history;
+pub(crate) mod history;
 mod registry;
 
 use lockstep_wire::mutant;
@@ -19,9 +19,9 @@ use lockstep_wire::watch::{Change, Changes, Watch};
 use lockstep_wire::{CellId, Correlation, Name, Revision, Rows, routing_name};
 
 use super::Cell;
-use super::authorization::Need;
+use super::access::authorization::Need;
+use super::admission::quota::{Excess, Quota};
 use super::calls::Call;
-use super::quota::{Excess, Quota};
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::table::Outcome;
 use crate::time::{Span, Time};
@@ -102,12 +102,12 @@ impl Watches {
     }
 
     /// Wakes the watchers of a namespace that was handed off, so that they are redirected.
-    pub(super) fn wake_namespace(&mut self, namespace: &str) {
+    pub(crate) fn wake_namespace(&mut self, namespace: &str) {
         self.registry.wake_below(&format!("/ls/{namespace}"), self.history.end());
     }
 
     /// The lock name and time of each grant among the last `changes_max` changes, newest first.
-    pub(super) fn recent_grants(&self, changes_max: usize) -> impl Iterator<Item = (&str, u64)> {
+    pub(crate) fn recent_grants(&self, changes_max: usize) -> impl Iterator<Item = (&str, u64)> {
         let records = (0..self.history.end()).rev().take(changes_max).map_while(|at| self.history.get(at));
         records.filter_map(|record| match record.change() {
             Change::Held { name, since_ms, token, .. } if token.0 == record.revision.0 => {
@@ -125,19 +125,19 @@ impl Watches {
         self.registry.schedule(connection);
     }
 
-    pub(super) fn registered_bytes(&self) -> usize {
+    pub(crate) fn registered_bytes(&self) -> usize {
         self.registry.bytes()
     }
 
-    pub(super) fn history(&self) -> &History {
+    pub(crate) fn history(&self) -> &History {
         &self.history
     }
 
-    pub(super) fn history_bytes(&self) -> usize {
+    pub(crate) fn history_bytes(&self) -> usize {
         self.history.bytes()
     }
 
-    pub(super) fn limit_history(&mut self, bytes_max: usize) {
+    pub(crate) fn limit_history(&mut self, bytes_max: usize) {
         self.history.limit(bytes_max);
     }
 
@@ -161,7 +161,7 @@ impl Cell {
     }
 
     /// Registers a watch. The first reply is sent once the replica reaches the requested revision.
-    pub(super) fn on_watch(&mut self, call: Call, watch: &Watch<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_watch(&mut self, call: Call, watch: &Watch<'_>, now: Time, fx: &mut Effects) {
         let name = if watch.is_prefix { routing_name(watch.path) } else { watch.path.to_owned() };
         // A lagging replica may have yet to adopt the namespace. `check_watch` decides once it has caught up.
         let is_early = watch.at_least.max(watch.since) > self.table.revision() && Name::parse(&name).is_ok();
@@ -184,13 +184,13 @@ impl Cell {
         }
     }
 
-    pub(super) fn on_unwatch(&mut self, call: Call, watch: Correlation, fx: &mut Effects) {
+    pub(crate) fn on_unwatch(&mut self, call: Call, watch: Correlation, fx: &mut Effects) {
         self.watches.registry.remove((call.connection, watch));
         self.reply(call, &Reply::Done, fx);
     }
 
     /// Adds an entry's changes to the history. The cost does not depend on the number of watchers.
-    pub(super) fn record_changes(&mut self, outcomes: &[Outcome]) {
+    pub(crate) fn record_changes(&mut self, outcomes: &[Outcome]) {
         let Watches { registry, history, .. } = &mut self.watches;
         for outcome in outcomes {
             mutant!(WatchForgetsEnds, {
@@ -206,7 +206,7 @@ impl Cell {
     }
 
     /// Does one iteration's watch work.
-    pub(super) fn notify_watchers(&mut self, now: Time, fx: &mut Effects) {
+    pub(crate) fn notify_watchers(&mut self, now: Time, fx: &mut Effects) {
         let watches = &mut self.watches;
         let fresh_at = watches.freshness.update(self.raft.leader_commit(now), self.table.applied());
         watches.is_fresh = fresh_at.is_some_and(|at| now.since(at) <= LAG_MAX.max(self.config.election_max));

@@ -7,11 +7,13 @@ use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{LogIndex, Nonce, RequestId, SessionId};
 
 use super::limits::LimitKind;
+use super::locks::release::{Release, validate_acquire_id};
 use super::outcome::{Outcome, Outcomes, Response};
 use super::record::{self, Session};
-use super::release::{Release, validate_acquire_id};
+use super::sessions::window::{
+    acquire_fingerprint, cancel_fingerprint, check_request_id, set_value_fingerprint,
+};
 use super::state::Table;
-use super::window::{acquire_fingerprint, cancel_fingerprint, check_request_id, set_value_fingerprint};
 use crate::members::Membership;
 
 impl Table {

@@ -5,9 +5,9 @@
 use lockstep_wire::RequestId;
 use lockstep_wire::reply::EndReason;
 
+use super::locks::release::Release;
 use super::outcome::{Outcome, Outcomes, Response};
 use super::record::{ClaimState, HoldSlot, SessionSlot};
-use super::release::Release;
 use super::state::Table;
 
 impl Table {

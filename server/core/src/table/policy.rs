@@ -12,10 +12,10 @@ use lockstep_wire::limit::POLICY_BYTES_MAX;
 use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, Principal, PrincipalId, checksum, namespace_of};
 use lockstep_wire::{DecodeError, DecodeResult, RequestId, SessionId};
 
+use super::collections::slab::Slot;
 use super::digest::{self, Fact};
 use super::outcome::{FinalResult, Outcomes};
 use super::record::{ClaimState, LockSlot, WaitSlot};
-use super::slab::Slot;
 use super::state::Table;
 
 /// The policy in effect, and the parts received of the next one.

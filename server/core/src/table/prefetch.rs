@@ -14,7 +14,7 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::{RequestId, SessionId};
 
-use super::name_map::PREFETCH_NAMES_MAX;
+use super::collections::name_map::PREFETCH_NAMES_MAX;
 use super::record::{ClaimState, HoldSlot, LockSlot, Session, SessionSlot};
 use super::state::Table;
 

@@ -12,11 +12,11 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
+use super::collections::list::{Linked, Links, List};
+use super::collections::slab::Slot;
 use super::digest::{self, Fact};
-use super::list::{Linked, Links, List};
+use super::locks::terms::Payload;
 use super::outcome::FinalResult;
-use super::slab::Slot;
-use super::terms::Payload;
 
 macro_rules! slot {
     ($(#[$doc:meta])* $visible:vis $name:ident) => {
@@ -332,7 +332,7 @@ impl Wait {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::slab::Slab;
+    use crate::table::collections::slab::Slab;
 
     #[test]
     fn records_stay_small() {

@@ -13,7 +13,7 @@
 //! - **Policy**: empty if there is none. Otherwise version u64, staged length u32, the staged bytes, and the
 //!   encoded policy unless the version is 0.
 //! - **Routes**: empty if there are none. Otherwise token offset u64, and for each row by namespace: namespace,
-//! cell u16, generation u64, state (as in `docs/reference/protocol.md`), adoption revision u64, sweep cursor.
+//!   cell u16, generation u64, state (as in `docs/reference/protocol.md`), adoption revision u64, sweep cursor.
 //! - **Ended keys**, oldest first: seq u64, key hash (16 bytes), namespace hash u64, due time u64, token u64,
 //!   reason u8.
 //! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,
@@ -45,6 +45,7 @@ mod keys;
 mod loader;
 mod originals;
 mod prefetch;
+pub(super) mod restore;
 mod writer;
 
 use std::fmt;

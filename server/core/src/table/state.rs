@@ -13,25 +13,24 @@ use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::{Epoch, FeatureLevel, FencingToken, LogIndex, Nonce, RequestId, SessionId, mutant};
 
-use super::contention::Contention;
+use super::collections::name_map::NameMap;
+use super::collections::slab::Slab;
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
-use super::name_map::NameMap;
+use super::locks::contention::Contention;
 use super::policy::{PolicyState, Usage};
-use super::reaping::Owner;
 use super::record::{
     Claim, ClaimState, Hold, HoldSlot, Lock, LockSlot, Retained, Session, SessionSlot, Wait, WaitSlot,
 };
-use super::slab::Slab;
+use super::routes::rows::Routes;
+use super::sessions::reaping::Owner;
 use super::snapshot::SnapshotWriter;
-use super::timers::Timer;
+use super::time::timers::Timer;
 use crate::fair_queue::FairQueue;
 use crate::members::Membership;
 
 pub(crate) use ended_keys::{EndedKey, EndedKeys};
 pub(crate) use locks::Candidate;
-pub use routes::RouteRow;
-pub(crate) use routes::Routes;
 
 /// The replicated state of one cell.
 #[derive(Clone, Debug)]
@@ -64,7 +63,7 @@ pub struct Table {
     /// Number of delays of each lock that has any.
     pub(crate) delays_by_lock: BTreeMap<LockSlot, u32>,
     delays_len: usize,
-    /// Number of locks with at least [`WIDE_HOLDS_MIN`](super::cost::WIDE_HOLDS_MIN) holds.
+    /// Number of locks with at least [`WIDE_HOLDS_MIN`](super::locks::cost::WIDE_HOLDS_MIN) holds.
     pub(super) wide_locks: usize,
     /// Ended sessions that still have records, by sequence number.
     pub(crate) reap_queue: FairQueue<Owner, u64, SessionSlot>,

@@ -12,11 +12,11 @@ use lockstep_wire::reply::{ClaimView, HolderView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionId};
 
+use super::collections::slab::Slot;
+use super::locks::terms::Payload;
 use super::outcome::Response;
 use super::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot};
-use super::slab::Slot;
 use super::state::Table;
-use super::terms::Payload;
 
 /// A read-only view of a lock.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@ use lockstep_wire::request::Request;
 
 use super::harness::Harness;
 use super::requests::{acquire, cancel};
-use crate::cell::request::BACKLOG_MAX;
+use crate::cell::admission::request::BACKLOG_MAX;
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 

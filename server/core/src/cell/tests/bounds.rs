@@ -9,9 +9,9 @@ use lockstep_wire::{FencingToken, Rows, SessionId};
 use super::harness::Harness;
 use super::leases::{ONE, lease, take};
 use super::requests::{acquire, cancel, mutation, nonce, open};
-use crate::cell::backpressure::WAITING_TOTAL_MAX;
-use crate::cell::query::ROWS_PER_ITERATION;
-use crate::cell::request::ATTACH_SESSIONS_MAX;
+use crate::cell::admission::request::ATTACH_SESSIONS_MAX;
+use crate::cell::reads::backpressure::WAITING_TOTAL_MAX;
+use crate::cell::reads::query::ROWS_PER_ITERATION;
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 

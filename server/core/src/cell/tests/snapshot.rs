@@ -10,7 +10,7 @@ use lockstep_wire::{
 
 use super::harness::Harness;
 use super::requests::{acquire, release, token};
-use crate::cell::snapshot::finish_loading;
+use crate::cell::snapshots::finish_loading;
 use crate::table::{Limits, Table, TableLoader};
 use crate::{ConnectionId, Input, SnapshotRead, Span, Time};
 

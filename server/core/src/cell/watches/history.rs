@@ -132,17 +132,17 @@ type ChangeId = (Revision, u64);
 
 /// A part of one lock's history, newest first.
 #[derive(Default)]
-pub(in crate::cell) struct HistoryPage<'a> {
-    pub(in crate::cell) rows: Vec<HistoryRow<'a>>,
+pub(crate) struct HistoryPage<'a> {
+    pub(crate) rows: Vec<HistoryRow<'a>>,
     /// The last change examined, if older ones remain.
-    pub(in crate::cell) next: Option<ChangeId>,
+    pub(crate) next: Option<ChangeId>,
     /// Number of changes examined.
-    pub(in crate::cell) scanned: usize,
+    pub(crate) scanned: usize,
 }
 
 /// A bounded queue of changes, oldest first.
 #[derive(Debug, Default)]
-pub(in crate::cell) struct History {
+pub(crate) struct History {
     records: VecDeque<Record>,
     /// Position of the oldest record.
     first: Position,
@@ -216,12 +216,12 @@ impl History {
     }
 
     /// The time of the oldest change.
-    pub(in crate::cell) fn start_ms(&self) -> Option<u64> {
+    pub(crate) fn start_ms(&self) -> Option<u64> {
         self.records.front().map(|record| record.at_ms)
     }
 
     /// Finds a lock's grants and ends among the `changes_max` changes that precede `before`.
-    pub(in crate::cell) fn page_of(
+    pub(crate) fn page_of(
         &self,
         name: &str,
         before: Option<ChangeId>,

@@ -15,7 +15,7 @@ use lockstep_wire::{Correlation, Revision, Status};
 
 use super::cursor::{Cursor, Selector};
 use super::history::Position;
-use crate::cell::authentication::Subject;
+use crate::cell::access::authentication::Subject;
 use crate::effect::ConnectionId;
 use crate::round_robin::{RoundRobin, Source};
 use crate::table::Tally;

@@ -19,10 +19,10 @@ use lockstep_wire::{
 use crate::members::Membership;
 use crate::table::digest;
 use crate::table::limits::Limits;
+use crate::table::locks::terms::Terms;
 use crate::table::outcome::FinalResult;
 use crate::table::record::{self, GrantInfo, Hold, Lock, Retained, Session, Wait};
 use crate::table::state::TableMeta;
-use crate::table::terms::Terms;
 
 /// Size of an item's length prefix.
 pub(super) const LENGTH_BYTES: usize = 4;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use super::arena::{CopyArena, CopyRef};
-use crate::table::list::{Linked, List};
-use crate::table::slab::{Slab, Slot};
+use crate::table::collections::list::{Linked, List};
+use crate::table::collections::slab::{Slab, Slot};
 
 /// The saved records of one slab, each with its successor.
 #[derive(Clone, Debug)]

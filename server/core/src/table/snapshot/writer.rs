@@ -20,7 +20,7 @@ use super::item::{Header, put_hold, put_item, put_lock_head, put_members, put_se
 use super::keys::KeyCursor;
 use super::originals::{ListCursor, Originals};
 use super::prefetch::{PREFETCH_LOCKS, PrefetchIter};
-use crate::table::name_map::{NameMap, PREFETCH_NAMES_MAX};
+use crate::table::collections::name_map::{NameMap, PREFETCH_NAMES_MAX};
 use crate::table::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot, Wait, WaitSlot};
 use crate::table::state::Table;
 

@@ -10,12 +10,12 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use super::Table;
-use crate::table::cost::WIDE_HOLDS_MIN;
-use crate::table::list::{Links, List};
+use crate::table::collections::list::{Links, List};
+use crate::table::locks::cost::WIDE_HOLDS_MIN;
+use crate::table::locks::terms::{Payload, Terms};
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
 };
-use crate::table::terms::{Payload, Terms};
 
 /// An acquire that is about to be granted or enqueued.
 pub(crate) struct Candidate {

@@ -8,10 +8,10 @@ use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::table::Table;
-use crate::table::contention::Contention;
-use crate::table::cost::WIDE_HOLDS_MIN;
+use crate::table::locks::contention::Contention;
+use crate::table::locks::cost::WIDE_HOLDS_MIN;
+use crate::table::locks::promotion::Occupancy;
 use crate::table::policy::{Usage, namespace_key};
-use crate::table::promotion::Occupancy;
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
 
 pub(super) fn assert_invariants(table: &Table) {

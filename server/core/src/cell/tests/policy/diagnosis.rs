@@ -5,7 +5,7 @@ use lockstep_wire::policy::Delegation;
 use lockstep_wire::request::{Acquire, Mode};
 
 use super::*;
-use crate::cell::diagnosis::SCANS_MAX;
+use crate::cell::reads::diagnosis::SCANS_MAX;
 use crate::cell::tests::lists::{all_pages, page};
 
 const BLOCKED: ListTarget<'_> = ListTarget::Diagnosis(Topic::Blocked { path: "" });

@@ -9,13 +9,14 @@ use super::items::{Item, ItemParser};
 use super::{LoadResult, check, empty_table, init_from_header};
 use crate::table::digest;
 use crate::table::limits::Limits;
+use crate::table::locks::terms::{Payload, Terms};
 use crate::table::policy::PolicyState;
 use crate::table::record::{LockSlot, SessionSlot};
+use crate::table::routes::rows::Routes;
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
 use crate::table::snapshot::keys::read_ended_key;
-use crate::table::state::{Candidate, EndedKey, Routes, Table};
-use crate::table::terms::{Payload, Terms};
+use crate::table::state::{Candidate, EndedKey, Table};
 
 /// Loads everything in a snapshot except the sessions.
 #[derive(Debug)]

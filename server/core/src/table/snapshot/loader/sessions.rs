@@ -12,15 +12,16 @@ use lockstep_wire::{RequestId, SessionId};
 
 use super::items::{Item, ItemParser};
 use super::{LoadResult, check, empty_table, init_from_header};
+use crate::table::collections::slab::Slot;
 use crate::table::limits::Limits;
+use crate::table::locks::terms::Terms;
 use crate::table::prefetch::touch_session;
 use crate::table::record::{HoldSlot, Session, SessionSlot, WaitSlot};
-use crate::table::slab::Slot;
+use crate::table::routes::rows::Routes;
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{HoldItem, WaitItem, read_session};
-use crate::table::state::{Routes, Table};
+use crate::table::state::Table;
 use crate::table::teardown::ENTRIES_PER_SLICE;
-use crate::table::terms::Terms;
 
 /// Loads a snapshot's sessions and resolves the owner of each hold and wait.
 #[derive(Debug)]

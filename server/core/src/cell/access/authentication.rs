@@ -1,0 +1,483 @@
+//! Maps a connection's credentials to a principal (`docs/design/access.md`).
+//!
+//! The result is never cached, so a new policy applies to connections that are already open.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
+use lockstep_wire::peer::TransferRequest;
+use lockstep_wire::policy::{ANONYMOUS, Delegation, Principal, PrincipalId, TokenHash};
+use lockstep_wire::proxy::Identity;
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport, host_of};
+use lockstep_wire::{NodeId, Status, mutant};
+
+use crate::cell::Cell;
+use crate::cell::calls::Call;
+use crate::effect::ConnectionId;
+use crate::hello::HelloRejection;
+use crate::round_robin::Source;
+
+/// Starts the principal of a node certificate. No other credential yields such a name.
+const NODE_PREFIX: &str = "node:";
+pub(crate) const ON_DENY_LIST: &str = "the caller's certificate is on the deny-list";
+const NAME_TOO_LONG: &str = "the certificate's name is too long";
+const PLAINTEXT_PROXY: &str =
+    "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Credential {
+    None,
+    Token(TokenHash),
+    Certificate,
+    /// The connection has the proxy role, and no permissions of its own.
+    Proxy(Trust),
+}
+
+/// What a proxy's connection proves, which limits the identities that it may relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trust {
+    /// A proxy or node certificate: any identity.
+    Certificate,
+    /// Plaintext from this host: tokens, which prove themselves, and anonymous callers.
+    Loopback,
+    /// Plaintext from another host: anonymous callers.
+    Remote,
+}
+
+/// Enough of a verified token's hash to notice its removal, without making every call larger.
+type TokenPrefix = [u8; 6];
+
+/// How a subject's request reached the cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// On a client's own connection.
+    Client,
+    /// On a proxy's connection, with no caller identified yet.
+    Proxy,
+    /// Relayed for an anonymous caller or a certificate name.
+    Relayed,
+    /// Relayed with a token.
+    RelayedToken(TokenPrefix),
+}
+
+/// The node's deny-list. The host enforces it on the node's own connections, and the cell on relayed callers.
+#[derive(Debug, Default)]
+pub(crate) struct DenyList {
+    keys: BTreeSet<KeyPrefix>,
+    checksum: u64,
+}
+
+impl DenyList {
+    pub(crate) fn new(keys: &[KeyPrefix]) -> DenyList {
+        DenyList {
+            keys: keys.iter().copied().collect(),
+            checksum: keys.iter().fold(0, |sum, key| sum ^ key.0),
+        }
+    }
+
+    pub(crate) fn contains(&self, key: KeyPrefix) -> bool {
+        key != KeyPrefix::NONE && self.keys.contains(&key)
+    }
+}
+
+/// The verified credentials of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    credential: Credential,
+    /// For a token, its principal at the time of the Hello.
+    name: String,
+    id: PrincipalId,
+    source: Source,
+    key: KeyPrefix,
+}
+
+impl Caller {
+    fn new(credential: Credential, name: String) -> Caller {
+        Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown, key: KeyPrefix::NONE }
+    }
+
+    /// Such a connection has no credentials, so it is admitted and limited as `anonymous`.
+    fn is_plaintext_proxy(&self) -> bool {
+        matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote))
+    }
+
+    fn with_transport(self, transport: &Transport) -> Caller {
+        let source = match self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
+            true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
+            false => Source::Principal(self.id),
+        };
+        Caller { source, key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key), ..self }
+    }
+
+    /// The owner of the connection, for fair scheduling.
+    pub fn source(&self) -> Source {
+        self.source
+    }
+}
+
+/// An entry of `admins` in a node's configuration: `cert:NAME`, or a token's hash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeAdmin(Caller);
+
+impl FromStr for NodeAdmin {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<NodeAdmin, &'static str> {
+        if text.len() <= PRINCIPAL_BYTES_MAX && text.strip_prefix("cert:").is_some_and(|it| !it.is_empty()) {
+            return Ok(NodeAdmin(Caller::new(Credential::Certificate, text.to_owned())));
+        }
+        let hash = text.parse().map_err(|_| "expected cert:NAME or a token's hash (sha256:...)")?;
+        Ok(NodeAdmin(Caller::new(Credential::Token(hash), text.to_owned())))
+    }
+}
+
+impl NodeAdmin {
+    /// Whether a connection has this admin's credentials. A token takes precedence over a certificate.
+    pub(crate) fn is_caller(&self, transport: &Transport, token: &[u8]) -> bool {
+        match &transport.certificate {
+            Some(CertificateIdentity { role: CertificateRole::Proxy, .. }) => false,
+            _ if !token.is_empty() => {
+                (transport.is_encrypted || !is_remote(transport))
+                    && self.0.credential == Credential::Token(TokenHash::of(token))
+            }
+            Some(CertificateIdentity { name, .. }) => self.0.name.strip_prefix("cert:") == Some(name),
+            None => false,
+        }
+    }
+}
+
+/// The source of a caller's permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Authority {
+    /// The credentials are no longer valid.
+    None,
+    /// The principal's entry in the policy.
+    Policy,
+    /// Unrestricted, as a node or one of the node's `admins`.
+    NodeAdmin,
+    /// Unrestricted, because there are no policy and no `admins`.
+    Open,
+}
+
+/// A caller under the current policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subject {
+    pub(crate) id: PrincipalId,
+    pub(crate) authority: Authority,
+    pub(crate) via: Via,
+    /// The key of a relayed caller's certificate.
+    pub(crate) key: KeyPrefix,
+}
+
+impl Subject {
+    fn new(id: PrincipalId, authority: Authority, via: Via) -> Subject {
+        Subject { id, authority, via, key: KeyPrefix::NONE }
+    }
+
+    pub(crate) fn is_relayed(self) -> bool {
+        matches!(self.via, Via::Relayed | Via::RelayedToken(_))
+    }
+}
+
+fn is_remote(transport: &Transport) -> bool {
+    transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
+}
+
+impl Cell {
+    /// Checks the credentials of a client's Hello. Pass the result in [`crate::Input::Connected`].
+    ///
+    /// A token takes precedence over a certificate. A node's [`Delegation`] replaces its own credentials.
+    ///
+    /// # Errors
+    /// Fails with `UNAUTHENTICATED`, or with `NO_QUORUM` if this replica may lack the latest policy.
+    pub fn authenticate(&self, transport: &Transport, token: &[u8]) -> Result<Caller, HelloRejection> {
+        if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
+            && let Some(Delegation { certificate, token }) = Delegation::decode(token)
+        {
+            let delegated =
+                Transport { certificate: certificate.map(CertificateIdentity::client), ..transport.clone() };
+            return self.authenticate(&delegated, token.as_bytes());
+        }
+        let reject =
+            |detail: &str| Err(HelloRejection { status: Status::Unauthenticated, detail: detail.to_owned() });
+        let mut caller = match transport.certificate.as_ref().map(|it| (it.role, &it.name)) {
+            Some((CertificateRole::Proxy, _)) => return reject("a proxy certificate cannot act as a client"),
+            _ if !token.is_empty() && is_remote(transport) && !transport.is_encrypted => {
+                return reject("a token was sent without TLS; replace the token and enable TLS");
+            }
+            _ if !token.is_empty() => {
+                Caller::new(Credential::Token(TokenHash::of(token)), ANONYMOUS.to_owned())
+            }
+            Some((CertificateRole::Node, name)) => {
+                Caller::new(Credential::Certificate, format!("{NODE_PREFIX}{name}"))
+            }
+            Some((CertificateRole::Client, name)) => {
+                Caller::new(Credential::Certificate, format!("cert:{name}"))
+            }
+            None => Caller::new(Credential::None, ANONYMOUS.to_owned()),
+        };
+        if caller.name.len() > PRINCIPAL_BYTES_MAX {
+            return reject(NAME_TOO_LONG);
+        }
+        let (subject, name) = self.resolve(Some(&caller));
+        let reason = match (subject.authority, caller.credential) {
+            // Otherwise anyone who reaches a new TLS cluster could apply its first policy.
+            (Authority::Open, _) if transport.is_encrypted && transport.certificate.is_none() => {
+                "there is no policy yet, so a client certificate is required".to_owned()
+            }
+            (Authority::Open | Authority::NodeAdmin | Authority::Policy, _) => {
+                (caller.name, caller.id) = (name.to_owned(), subject.id);
+                return Ok(caller.with_transport(transport));
+            }
+            _ if self.table.policy().is_none() => {
+                "there is no policy yet, so only the node's `admins` may connect".to_owned()
+            }
+            (_, Credential::None) => "a token or client certificate is required".to_owned(),
+            (_, Credential::Token(_)) => "the token is not in the policy".to_owned(),
+            (_, _) => format!("{name} is not in the policy"),
+        };
+        if self.is_policy_current() {
+            return reject(&reason);
+        }
+        let detail = format!("{reason}, but this node may be out of date");
+        Err(HelloRejection { status: Status::NoQuorum, detail })
+    }
+
+    /// Like [`Cell::authenticate`], for a Hello with the proxy role.
+    ///
+    /// # Errors
+    /// Fails over TLS without a proxy or node certificate, and in plaintext unless an anonymous client could
+    /// connect.
+    pub fn authenticate_proxy(&self, transport: &Transport) -> Result<Caller, HelloRejection> {
+        let (trust, name) = match transport.certificate.as_ref().map(|it| (it.role, &*it.name)) {
+            Some((CertificateRole::Proxy | CertificateRole::Node, name)) => (Trust::Certificate, name),
+            _ if transport.is_encrypted => {
+                let detail = "a proxy needs a certificate with the proxy or node role".to_owned();
+                return Err(HelloRejection { status: Status::Unauthenticated, detail });
+            }
+            _ => {
+                let explain = |it| HelloRejection { detail: PLAINTEXT_PROXY.to_owned(), ..it };
+                self.authenticate(transport, b"").map_err(explain)?;
+                (if is_remote(transport) { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
+            }
+        };
+        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_transport(transport))
+    }
+
+    /// Maps the caller of a relayed request to a principal. A node's `admins` do not apply.
+    ///
+    /// The error explains why the connection may not relay this identity.
+    pub(crate) fn identify_relayed(
+        &self,
+        connection: ConnectionId,
+        caller: Identity<'_>,
+    ) -> Result<Subject, &'static str> {
+        let Some(Caller { credential: Credential::Proxy(trust), .. }) = self.callers.get(&connection) else {
+            return Err("the connection does not have the proxy role");
+        };
+        let (policy, key) = (self.table.policy(), caller.key());
+        let (id, via, is_listed) = match (caller, trust) {
+            _ if self.deny_list.contains(key) => return Err(ON_DENY_LIST),
+            (Identity::Certificate(..), Trust::Loopback | Trust::Remote) => {
+                return Err("the proxy needs TLS to the cluster to relay a certificate name");
+            }
+            (Identity::Token(..), Trust::Remote) => {
+                return Err("the proxy relayed the token without TLS; replace the token and enable TLS");
+            }
+            // Otherwise the proxy would work until its next reconnect, long after the policy changed.
+            (_, Trust::Loopback) if self.is_locked_out(connection) && self.is_policy_current() => {
+                return Err(PLAINTEXT_PROXY);
+            }
+            (Identity::Anonymous | Identity::Token(..), Trust::Certificate) if self.is_open() => {
+                return Err("there is no policy yet, so a client certificate is required");
+            }
+            (Identity::Anonymous, _) => {
+                let id = PrincipalId::ANONYMOUS;
+                (id, Via::Relayed, policy.is_some_and(|it| it.principals.contains_key(&id)))
+            }
+            (Identity::Token(token, _), _) => {
+                let hash = TokenHash::of(token);
+                let owner = policy.and_then(|it| it.tokens.get(&hash)).copied();
+                let prefix = *hash.0.first_chunk().expect("a hash has 32 bytes");
+                (owner.unwrap_or(PrincipalId::ANONYMOUS), Via::RelayedToken(prefix), owner.is_some())
+            }
+            (Identity::Certificate(name, _), Trust::Certificate) => {
+                let name = format!("cert:{name}");
+                if name.len() > PRINCIPAL_BYTES_MAX {
+                    return Err(NAME_TOO_LONG);
+                }
+                return Ok(Subject { key, ..self.subject(PrincipalId::of(&name), &name, Via::Relayed) });
+            }
+        };
+        Ok(Subject { id, authority: self.policy_authority(is_listed), via, key })
+    }
+
+    fn policy_authority(&self, is_listed: bool) -> Authority {
+        match (is_listed, self.is_open()) {
+            (true, _) => Authority::Policy,
+            (false, true) => Authority::Open,
+            (false, false) => Authority::None,
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.table.policy().is_none() && self.config.admins.is_empty() && !self.is_policy_pending()
+    }
+
+    /// Resolves the subject of an earlier request under the current policy and deny-list.
+    pub(crate) fn reidentify(&self, connection: ConnectionId, subject: Subject) -> Subject {
+        let is_listed = match subject.via {
+            Via::Client | Via::Proxy => return self.identify(connection).0,
+            _ if self.deny_list.contains(subject.key) => {
+                return Subject { authority: Authority::None, ..subject };
+            }
+            Via::Relayed => self.table.policy().is_some_and(|it| it.principals.contains_key(&subject.id)),
+            Via::RelayedToken(prefix) => self.table.policy().is_some_and(|policy| {
+                let mut first = TokenHash([0; 32]);
+                first.0[..prefix.len()].copy_from_slice(&prefix);
+                let tokens = policy.tokens.range(first..).take_while(|(hash, _)| hash.0.starts_with(&prefix));
+                tokens.map(|(_, owner)| *owner).any(|owner| owner == subject.id)
+            }),
+        };
+        Subject { authority: self.policy_authority(is_listed), ..subject }
+    }
+
+    /// The name of a call's principal, for errors and the audit log.
+    pub(crate) fn name_of(&self, call: Call) -> &str {
+        match call.subject.is_relayed() {
+            true => self.principal(call.subject).map_or("an unknown caller", |it| &it.name),
+            false => self.identify(call.connection).1,
+        }
+    }
+
+    /// The principal to record with a new session or lease. It is empty for `anonymous`.
+    pub(crate) fn logged_name(&self, call: Call, relayed: Option<Identity<'_>>) -> String {
+        match relayed {
+            // Without a policy, only the request has the name.
+            Some(Identity::Certificate(name, _)) => format!("cert:{name}"),
+            _ if call.subject.id == PrincipalId::ANONYMOUS => String::new(),
+            _ => self.name_of(call).to_owned(),
+        }
+    }
+
+    pub(crate) fn on_connected(&mut self, connection: ConnectionId, caller: &Caller) {
+        self.sources.insert(connection, caller.source);
+        if caller.credential != Credential::None {
+            self.callers.insert(connection, caller.clone());
+        }
+    }
+
+    /// The number of connections that have the proxy role.
+    pub fn proxy_connections(&self) -> usize {
+        self.callers.values().filter(|caller| matches!(caller.credential, Credential::Proxy(_))).count()
+    }
+
+    pub(crate) fn source(&self, connection: ConnectionId) -> Source {
+        self.sources.get(&connection).copied().unwrap_or_default()
+    }
+
+    /// The source that a call's entry counts against. The callers of a proxy do not share one, unless anonymous.
+    pub(crate) fn writer(&self, Call { connection, subject, .. }: Call) -> Source {
+        match subject.is_relayed() && subject.id != PrincipalId::ANONYMOUS {
+            true => Source::Principal(subject.id),
+            false => self.source(connection),
+        }
+    }
+
+    /// The message that asks the leader for a transfer on behalf of a call's connection.
+    pub(crate) fn transfer_request(&self, call: Call, to: NodeId) -> TransferRequest<'_> {
+        let caller = self.callers.get(&call.connection);
+        TransferRequest {
+            id: call.arrival,
+            term: self.raft.term(),
+            to,
+            principal: caller.map_or(ANONYMOUS, |it| &it.name),
+            token: caller
+                .and_then(|it| if let Credential::Token(hash) = it.credential { Some(hash) } else { None }),
+            key: caller.map_or(KeyPrefix::NONE, |it| it.key),
+        }
+    }
+
+    /// Resolves the caller of a relayed transfer as if it had connected to this node.
+    pub(crate) fn identify_requester(&self, request: &TransferRequest<'_>) -> (Subject, String) {
+        let credential = request.token.map_or(Credential::Certificate, Credential::Token);
+        let caller = Caller::new(credential, request.principal.to_owned());
+        let (subject, name) = self.resolve(Some(&caller));
+        (subject, name.to_owned())
+    }
+
+    /// The current principal of a connection, and its name.
+    pub(crate) fn identify(&self, connection: ConnectionId) -> (Subject, &str) {
+        self.resolve(self.callers.get(&connection))
+    }
+
+    fn resolve<'a>(&'a self, caller: Option<&'a Caller>) -> (Subject, &'a str) {
+        let anonymous = (Credential::None, PrincipalId::ANONYMOUS, ANONYMOUS);
+        let (credential, id, name) = caller.map_or(anonymous, |it| (it.credential, it.id, &*it.name));
+        let (id, name) = match credential {
+            Credential::None | Credential::Certificate => (id, name),
+            Credential::Proxy(_) => {
+                return (Subject::new(id, Authority::None, Via::Proxy), name);
+            }
+            Credential::Token(hash) => {
+                let owner = self.token_owner(hash);
+                mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some((id, name)).filter(|_| id.0 != 0)));
+                let Some(owner) = owner else {
+                    return (Subject::new(id, self.policy_authority(false), Via::Client), name);
+                };
+                owner
+            }
+        };
+        (self.subject(id, name, Via::Client), name)
+    }
+
+    /// The principal of a token on a client's own connection.
+    fn token_owner(&self, hash: TokenHash) -> Option<(PrincipalId, &str)> {
+        if let Some(admin) = self.config.admins.iter().find(|it| it.0.credential == Credential::Token(hash)) {
+            return Some((admin.0.id, &admin.0.name));
+        }
+        let policy = self.table.policy()?;
+        let id = *policy.tokens.get(&hash)?;
+        Some((id, &policy.principals.get(&id)?.name))
+    }
+
+    /// The current standing of a principal, whether it sends a request or owns a hold or wait.
+    pub(crate) fn subject(&self, id: PrincipalId, name: &str, via: Via) -> Subject {
+        let is_node_admin = via == Via::Client
+            && (name.starts_with(NODE_PREFIX) || self.config.admins.iter().any(|admin| admin.0.name == name));
+        let entry = self.table.policy().and_then(|policy| policy.principals.get(&id));
+        let is_listed = entry.is_some_and(|it| it.name == name);
+        let authority = if is_node_admin { Authority::NodeAdmin } else { self.policy_authority(is_listed) };
+        Subject::new(id, authority, via)
+    }
+
+    /// The subject's entry in the policy, if its permissions come from there.
+    pub(crate) fn principal(&self, subject: Subject) -> Option<&Principal> {
+        self.table.policy().filter(|_| subject.authority == Authority::Policy)?.principals.get(&subject.id)
+    }
+
+    /// Whether the subject is a cluster admin, which a relayed caller never is, or its entry in the policy passes `test`.
+    pub(crate) fn is_admin_or(&self, subject: Subject, test: impl FnOnce(&Principal) -> bool) -> bool {
+        matches!(subject.authority, Authority::NodeAdmin | Authority::Open)
+            || self
+                .principal(subject)
+                .is_some_and(|it| (it.is_cluster_admin && !subject.is_relayed()) || test(it))
+    }
+
+    /// The caller's entry in the policy, if its permissions come from there.
+    pub fn policy_entry(&self, caller: &Caller) -> Option<&Principal> {
+        self.principal(self.resolve(Some(caller).filter(|it| !it.is_plaintext_proxy())).0)
+    }
+
+    /// Whether a connection's credentials are no longer valid.
+    pub fn is_locked_out(&self, connection: ConnectionId) -> bool {
+        let caller = self.callers.get(&connection).filter(|it| !it.is_plaintext_proxy());
+        self.resolve(caller).0.authority == Authority::None
+    }
+
+    /// Hashes the access settings that are configured per node. Their order does not matter.
+    pub(crate) fn access_checksum(&self) -> u64 {
+        self.config.admins.iter().fold(self.deny_list.checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
+    }
+}

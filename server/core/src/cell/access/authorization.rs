@@ -1,0 +1,277 @@
+//! The permission that each request needs, and the audit events (`docs/design/access.md`).
+//!
+//! Invariants:
+//! - A client's entry is authorized by the last policy before it in the log.
+//! - State is sent to a reader only if the policy at that revision permits it.
+//! - No reply reveals whether a session is live, except to its owner and to those who may read all sessions.
+
+use lockstep_wire::diagnosis::Topic;
+use lockstep_wire::entry::Command;
+use lockstep_wire::lease::LeaseAction;
+use lockstep_wire::list::ListTarget;
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
+use lockstep_wire::request::{Kind, Mutation, Request};
+use lockstep_wire::route::NamespaceRequest;
+use lockstep_wire::{SessionId, Status, mutant};
+
+use super::authentication::{Authority, ON_DENY_LIST, Subject};
+use crate::cell::Cell;
+use crate::cell::admin::members::describe_change;
+use crate::cell::admin::transfer::describe_target;
+use crate::cell::calls::Call;
+use crate::effect::{AuditOutcome, Effect, Effects, Report};
+use crate::table::{Response, SessionRef};
+
+pub(crate) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
+
+/// A condition for executing a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need<'a> {
+    /// The request only frees the caller's own resources.
+    Nothing,
+    ValidCredentials,
+    /// `lock` in at least one namespace.
+    LockAnywhere,
+    /// A permission in the namespace of this lock name or path.
+    On(Permission, &'a str),
+    /// `cluster_admin`, if the session is visible and belongs to another principal.
+    EndSession(SessionId),
+    /// The secret of a proxied session, which no permission replaces.
+    SessionSecret,
+    ClusterAdmin,
+}
+
+impl<'a> Need<'a> {
+    pub(crate) fn for_list(target: ListTarget<'a>) -> Need<'a> {
+        match target {
+            // The rows are filtered.
+            ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => {
+                Need::ValidCredentials
+            }
+            ListTarget::Locks { path: name }
+            | ListTarget::Holders { name }
+            | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
+            ListTarget::Diagnosis(Topic::Blocked { path: "" } | Topic::Overview { path: "" }) => {
+                Need::ValidCredentials
+            }
+            ListTarget::Diagnosis(
+                Topic::Blocked { path } | Topic::Overview { path } | Topic::History { name: path },
+            ) => Need::On(Permission::Read, path),
+        }
+    }
+}
+
+impl Cell {
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn need<'a>(&'a self, subject: Subject, request: &Request<'a>) -> Need<'a> {
+        match *request {
+            Request::Release { .. }
+            | Request::Cancel { .. }
+            | Request::UpdateClaim(UpdateClaim {
+                action: ClaimAction::Release { .. } | ClaimAction::Cancel,
+                ..
+            })
+            | Request::CloseSession { .. }
+            | Request::Unwatch { .. } => Need::Nothing,
+            // Each caller is authorized separately.
+            Request::Proxied(_) | Request::ProxiedKeepAlive(_) => Need::Nothing,
+            Request::AttachSessions(_)
+            | Request::KeepAlive(_)
+            | Request::GetSession { .. }
+            | Request::Status
+            | Request::Members
+            | Request::Policy(PolicyRequest::WhoAmI) => Need::ValidCredentials,
+            Request::OpenSession { .. } => Need::LockAnywhere,
+            Request::Acquire(acquire) => Need::On(Permission::Lock, acquire.name),
+            Request::SetValue { mutation: Mutation { session, .. }, acquire_id, .. }
+            | Request::UpdateClaim(UpdateClaim { session, acquire_id, .. }) => {
+                // A denial must not reveal the namespace of another principal's claim.
+                let claim = self.table.owned_claim(session, acquire_id).filter(|it| it.owner == subject.id);
+                claim.map_or(Need::LockAnywhere, |claim| Need::On(Permission::Lock, claim.name))
+            }
+            Request::CheckToken { name, .. } | Request::GetLock { name } => Need::On(Permission::Read, name),
+            Request::Watch(watch) => Need::On(Permission::Read, watch.path),
+            Request::List(list) => Need::for_list(list.target),
+            Request::EndSession { session } => Need::EndSession(session),
+            Request::Revoke { name, .. } => Need::On(Permission::Admin, name),
+            Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
+                Need::On(Permission::Admin, hold.name)
+            }
+            // Releasing an unknown key adds state to the namespace.
+            Request::Lease(lease)
+                if lease.action == LeaseAction::Release && self.table.knows_key(lease.hashed().key) =>
+            {
+                Need::Nothing
+            }
+            Request::Lease(lease) => Need::On(Permission::Lock, lease.name),
+            Request::EndGracePeriod
+            | Request::Namespace(_)
+            | Request::ChangeMembers(_)
+            | Request::RaiseLevel(_)
+            | Request::TransferLeader { .. }
+            | Request::SaveSnapshot { .. }
+            | Request::Policy(
+                PolicyRequest::Apply(_) | PolicyRequest::Get | PolicyRequest::SurvivingHolds { .. },
+            ) => Need::ClusterAdmin,
+        }
+    }
+
+    /// Looks up a live session. That of another principal appears to have ended, unless the subject may read
+    /// all sessions.
+    pub(crate) fn visible_session(
+        &self,
+        subject: Subject,
+        id: SessionId,
+    ) -> Result<SessionRef<'_>, Response> {
+        let session = self.table.session(id)?;
+        let is_visible = session.principal() == subject.id
+            || self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
+        if is_visible { Ok(session) } else { Err(Response::SessionExpired) }
+    }
+
+    pub(crate) fn satisfies(&self, subject: Subject, need: Need<'_>) -> bool {
+        let is_foreign = |id| self.visible_session(subject, id).is_ok_and(|it| it.principal() != subject.id);
+        need == Need::Nothing
+            || self.is_admin_or(subject, |principal| match need {
+                Need::Nothing | Need::ValidCredentials => true,
+                Need::LockAnywhere => {
+                    self.table.grant_summary(subject.id).is_some_and(|it| it.write_rate.is_some())
+                }
+                Need::On(permission, path) => principal.is_granted(permission, namespace_of(path)),
+                Need::EndSession(session) => !is_foreign(session),
+                Need::SessionSecret | Need::ClusterAdmin => false,
+            })
+    }
+
+    /// Returns whether the request may proceed, and rejects the call if not.
+    pub(crate) fn authorize(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
+        if matches!(call.subject.authority, Authority::Open) {
+            return true;
+        }
+        let need = self.need(call.subject, request);
+        let is_allowed = self.satisfies(call.subject, need) || self.is_replay(call, request);
+        let must_wait = if is_allowed {
+            self.is_policy_pending() && self.waits_for_policy(need, request)
+        } else {
+            // The watcher may have seen a newer policy.
+            matches!(request, Request::Watch(it) if it.at_least.max(it.since) > self.table.revision())
+        };
+        if must_wait {
+            self.reject_overloaded(call, OUT_OF_DATE, fx);
+        } else if !is_allowed {
+            self.deny_or_defer(call, need, fx);
+        }
+        is_allowed && !must_wait
+    }
+
+    /// Whether a permitted request must wait until a policy in the log is applied.
+    fn waits_for_policy(&self, need: Need<'_>, request: &Request<'_>) -> bool {
+        mutant!(NewLeaderUsesOldPolicy, {
+            if !self.leader_state.is_serving() {
+                return false;
+            }
+        });
+        match need {
+            // Reads are checked again when they are answered.
+            Need::Nothing | Need::On(Permission::Read, _) | Need::SessionSecret => false,
+            // A previous leader may already have confirmed the policy. A serving leader has not.
+            Need::ValidCredentials => {
+                matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_))
+                    && !self.leader_state.is_serving()
+            }
+            Need::LockAnywhere | Need::On(..) | Need::EndSession(_) | Need::ClusterAdmin => true,
+        }
+    }
+
+    /// Whether this retries an executed request. Denying it could hide a grant from its holder.
+    fn is_replay(&self, call: Call, request: &Request<'_>) -> bool {
+        let (session, command) = match *request {
+            Request::Acquire(acquire) => (acquire.mutation.session, Command::Acquire(acquire)),
+            Request::SetValue { mutation, acquire_id, value } => {
+                (mutation.session, Command::SetValue { mutation, acquire_id, value })
+            }
+            Request::Lease(lease) => return self.repeats_live_lease(call, &lease.hashed()),
+            _ => return false,
+        };
+        self.attached(session, call).is_some() && self.table.replay(&command).is_some()
+    }
+
+    /// Rejects a call, naming the missing permission. If a newer policy may grant it, asks for a retry.
+    pub(crate) fn deny_or_defer(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
+        if !self.is_policy_current() {
+            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+        }
+        self.deny(call, need, fx);
+    }
+
+    pub(crate) fn deny(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
+        let name = self.name_of(call);
+        if call.subject.authority == Authority::None && call.subject.is_relayed() {
+            let detail = if self.deny_list.contains(call.subject.key) {
+                ON_DENY_LIST
+            } else {
+                "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy"
+            };
+            self.reject(call, Status::Unauthenticated, detail, fx);
+            return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+        }
+        let need = if call.subject.authority == Authority::None { Need::ValidCredentials } else { need };
+        let detail = match need {
+            Need::Nothing | Need::ValidCredentials => {
+                format!("the policy no longer accepts this connection as {name}")
+            }
+            Need::LockAnywhere => format!("{name} lacks the `lock` permission in every namespace"),
+            Need::On(permission, path) => {
+                format!(
+                    "{name} lacks the `{}` permission in namespace {:?}",
+                    permission.name(),
+                    namespace_of(path)
+                )
+            }
+            Need::EndSession(_) => format!("{name} does not own the session and lacks `cluster_admin`"),
+            Need::SessionSecret => "the session's secret is wrong, or another principal owns it".to_owned(),
+            Need::ClusterAdmin => format!("{name} lacks the `cluster_admin` permission"),
+        };
+        self.reject(call, Status::Denied, &detail, fx);
+        self.audit(call, AuditOutcome::Denied, detail, fx);
+    }
+
+    /// Records an authorized request if it is administrative. `is_logged` is whether it added a log entry.
+    pub(crate) fn audit_action(&self, call: Call, request: &Request<'_>, is_logged: bool, fx: &mut Effects) {
+        let detail = match request {
+            Request::TransferLeader { to } => describe_target(*to),
+            Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
+            _ if !is_logged => return,
+            Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
+            Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
+                format!("{}, held by session {}", hold.name, hold.session)
+            }
+            Request::EndGracePeriod => format!("{} ms early", self.table.grace_left_ms()),
+            Request::Namespace(NamespaceRequest::Move { namespace, target, .. }) => {
+                format!("{namespace} to cell {target}")
+            }
+            Request::Namespace(NamespaceRequest::Abort { namespace }) => (*namespace).to_owned(),
+            Request::EndSession { session } => format!("session {session}"),
+            Request::ChangeMembers(change) => describe_change(change),
+            Request::RaiseLevel(level) => format!("from level {} to {level}", self.table.level()),
+            Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),
+            _ => return,
+        };
+        self.audit(call, AuditOutcome::Accepted, detail, fx);
+    }
+
+    pub(crate) fn audit(&self, call: Call, outcome: AuditOutcome, detail: String, fx: &mut Effects) {
+        let Ok(action) = Kind::from_code(call.kind) else { return };
+        let (connection, principal) = (Some(call.connection), self.name_of(call).to_owned());
+        let event = crate::AuditEvent {
+            connection,
+            principal,
+            principal_id: call.subject.id,
+            action,
+            outcome,
+            detail,
+        };
+        fx.push(Effect::Report(Report::Audit(Box::new(event))));
+    }
+}

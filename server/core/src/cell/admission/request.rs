@@ -1,0 +1,644 @@
+//! Validates and admits client requests, and turns them into log entries or queries.
+//!
+//! Invariants:
+//! - A request rejected here was not executed and changed nothing.
+//! - Keep-alives are never shed under load (`docs/design/shard.md`).
+//! - A request that frees resources is never rejected for lack of disk space.
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::frame::Header;
+use lockstep_wire::mutant;
+use lockstep_wire::proxy::Identity;
+use lockstep_wire::reply::{EndReason, Rejection, Reply};
+use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
+use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, RoundId, Rows, SessionId, Status};
+
+use super::lease_requests::validate_durations;
+use super::shares::TRACKED_BACKLOG_MIN;
+use crate::cell::Cell;
+use crate::cell::admin::transfer::Requester;
+use crate::cell::apply::send_response;
+use crate::cell::calls::{Call, Proposed};
+use crate::cell::reads::query::Query;
+use crate::cell::reads::view;
+use crate::effect::{ConnectionId, Effects, RequestTime};
+use crate::raft::Urgency;
+use crate::table::SessionSlot;
+use crate::time::Time;
+
+/// Number of unapplied entries at which acquires are rejected. The limit is half of this for opening a
+/// session, and twice this for releases and cancels.
+pub(crate) const BACKLOG_MAX: u64 = 32_768;
+/// Maximum length of each query queue.
+pub(crate) const QUERIES_MAX: usize = 32_768;
+/// Number of pending session keep-alives at which those of unattached sessions are dropped.
+pub(crate) const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
+/// Number of sessions in pending attaches at which only batches up to [`SMALL_ATTACH_MAX`] are admitted.
+pub(crate) const ATTACH_SESSIONS_MAX: usize = 262_144;
+/// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
+const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
+const SMALL_ATTACH_MAX: usize = 8;
+/// Retry hint for `Overloaded`.
+const RETRY_AFTER_MS: u32 = 50;
+/// Retry hint for `NoSpace`. Free space is checked once per second.
+const SPACE_RETRY_AFTER_MS: u32 = 500;
+
+/// Priority class of a request, for load shedding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// Frees resources. Shed last.
+    Release,
+    /// Consumes resources.
+    Acquire,
+    /// Opens a session. Shed first.
+    Open,
+}
+
+impl Cell {
+    /// Handles a client request.
+    pub(crate) fn on_request(
+        &mut self,
+        connection: ConnectionId,
+        correlation: Correlation,
+        request: &Request<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        let call = self.new_call(connection, correlation, request.kind());
+        if !self.check_role(call, request, fx) {
+            return;
+        }
+        if let Request::Proxied(proxied) = request {
+            self.on_proxied(call, proxied, now, fx);
+        } else if let Request::TransferLeader { to } = request
+            && !self.raft.is_leader()
+        {
+            self.relay_transfer(call, *to, now, fx);
+        } else if self.check_serves(call, request, fx) {
+            self.authorize_and_execute(call, None, request, now, fx);
+        }
+    }
+
+    /// Returns whether this replica serves the request, and redirects the call if not.
+    pub(crate) fn check_serves(&mut self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
+        let is_served_by_followers = match request {
+            Request::Status | Request::Members | Request::Unwatch { .. } => true,
+            // A stopping node accepts no new watches. Any other member can serve them.
+            Request::Watch(_) => !self.is_stopping,
+            _ => false,
+        };
+        let is_served = is_served_by_followers || self.raft.is_leader();
+        if !is_served {
+            self.reject_not_leader(call, fx);
+        }
+        is_served
+    }
+
+    /// `relayed` is the caller of a request that came through a proxy.
+    pub(crate) fn authorize_and_execute(
+        &mut self,
+        call: Call,
+        relayed: Option<Identity<'_>>,
+        request: &Request<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if self.authorize(call, request, fx) {
+            let last = self.raft.last_index();
+            self.execute(call, relayed, request, now, fx);
+            self.audit_action(call, request, self.raft.last_index() > last, fx);
+        }
+    }
+
+    fn execute(
+        &mut self,
+        call: Call,
+        relayed: Option<Identity<'_>>,
+        request: &Request<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        let connection = call.connection;
+        match request {
+            Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
+            Request::Namespace(request) => self.on_namespace_request(call, *request, now, fx),
+            Request::Status => view::status(self, call, now, fx),
+            Request::Members => self.reply_members(call, now, fx),
+            Request::Watch(watch) => self.on_watch(call, watch, now, fx),
+            Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
+            Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
+            Request::RaiseLevel(level) => self.on_raise_level(call, *level, now, fx),
+            Request::TransferLeader { to } => self.on_transfer(Requester::Client(call), *to, now, fx),
+            Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
+            Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
+            Request::UpdateClaim(update) => self.on_update(call, update, now, fx),
+            Request::Proxied(_) => self.reject(call, Status::Invalid, "kind: cannot be relayed", fx),
+            Request::AttachSessions(proofs) => self.on_attach(call, proofs, now, fx),
+            Request::OpenSession { client_id, .. } if client_id.chars().any(char::is_control) => {
+                self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
+            }
+            Request::OpenSession { client_id, ttl_ms, nonce } => {
+                let (owner, is_proxied) = (call.subject.id, call.subject.is_relayed());
+                let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
+                let principal = &self.logged_name(call, relayed);
+                let command =
+                    Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal, is_proxied };
+                if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
+                    self.attachments.on_connected(connection);
+                    self.calls.add_by_entry(Proposed { index, call });
+                    if let Some(session) = self.table.session_by_nonce(&nonce)
+                        && session.client_id() == *client_id
+                    {
+                        // Reopening counts as a keep-alive, so the session must not expire in the meantime.
+                        self.leases.on_attach(session.slot());
+                    }
+                }
+            }
+            Request::CloseSession { session } => self.on_close(call, *session, now, fx),
+            Request::EndSession { session } => {
+                self.on_end_session(call, *session, EndReason::Revoked, now, fx)
+            }
+            Request::Revoke { name, session, acquire_id } => {
+                if !self.check_owns_name(call, name, fx) {
+                    return;
+                }
+                let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
+                let command = Command::EndHold { session, acquire_id, name, reason };
+                self.admit_sessionless(call, Admission::Release, &command, now, fx);
+            }
+            Request::RequestRelease(hold) => {
+                if self.check_owns_name(call, hold.name, fx) {
+                    self.admit_sessionless(
+                        call,
+                        Admission::Release,
+                        &Command::RequestRelease(*hold),
+                        now,
+                        fx,
+                    );
+                }
+            }
+            Request::ClearDelay(hold) => {
+                if self.check_owns_name(call, hold.name, fx) {
+                    self.admit_sessionless(call, Admission::Release, &Command::ClearDelay(*hold), now, fx);
+                }
+            }
+            Request::EndGracePeriod => {
+                self.admit_sessionless(call, Admission::Release, &Command::EndGracePeriod, now, fx);
+            }
+            Request::Lease(lease) => {
+                let principal = self.logged_name(call, relayed);
+                self.on_lease(call, &lease.with_principal(&principal), now, fx);
+            }
+            Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
+            Request::Cancel { mutation, acquire_id } => {
+                let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
+                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
+            }
+            Request::Release { mutation, acquire_id, name, token } => {
+                if !self.check_owns_name(call, name, fx) {
+                    return;
+                }
+                let command =
+                    Command::Release { mutation: *mutation, acquire_id: *acquire_id, name, token: *token };
+                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
+            }
+            Request::SetValue { mutation, acquire_id, value } => {
+                let command = Command::SetValue { mutation: *mutation, acquire_id: *acquire_id, value };
+                self.on_mutation(call, mutation, Admission::Acquire, &command, now, fx);
+            }
+            Request::CheckToken { name, token, session } => {
+                let session = (session.0 != 0).then_some(*session);
+                let query = Query::Token { name: Box::from(*name), token: *token, session };
+                self.on_read(call, name, query, fx);
+            }
+            Request::GetLock { name } => {
+                self.on_read(call, name, Query::Lock(Box::from(*name)), fx);
+            }
+            Request::List(list) => self.on_list(call, list, fx),
+            Request::GetSession { session } => {
+                self.enqueue_query(call, Query::Session(*session), fx);
+            }
+            Request::SaveSnapshot { snapshot, chunk } => self.on_save(call, *snapshot, *chunk, now, fx),
+        }
+    }
+
+    fn new_call(&mut self, connection: ConnectionId, correlation: Correlation, kind: u16) -> Call {
+        self.arrivals += 1;
+        let since = RequestTime::At(self.leases.last_step());
+        Call {
+            connection,
+            correlation,
+            subject: self.identify(connection).0,
+            kind,
+            since,
+            arrival: self.arrivals,
+        }
+    }
+
+    /// Rejects a frame that failed to decode or is addressed to another cell.
+    pub(crate) fn on_malformed(
+        &mut self,
+        connection: ConnectionId,
+        head: Header,
+        error: Option<DecodeError>,
+        fx: &mut Effects,
+    ) {
+        let call = self.new_call(connection, head.correlation, head.kind & !kind::REPLY);
+        if call.kind == kind::HELLO {
+            // Ignore a repeated Hello. Its reply has a special layout that a cell does not produce.
+            return;
+        }
+        match error {
+            Some(error @ (DecodeError::UnknownKind(_) | DecodeError::UnknownLevel(_))) => {
+                self.reject(call, Status::Unsupported, &error.to_string(), fx);
+            }
+            Some(
+                error @ (DecodeError::Truncated(_)
+                | DecodeError::Trailing { .. }
+                | DecodeError::Invalid(_)
+                | DecodeError::TooLarge(_)),
+            ) => self.reject(call, Status::Invalid, &error.to_string(), fx),
+            None => {
+                let detail =
+                    format!("this connection serves cell {}, not cell {}", self.config.cell, head.cell);
+                // If the addressed cell does not exist, redirect to this one.
+                let exists = head.cell.0 < self.config.cells;
+                self.reject_wrong_cell(call, if exists { head.cell } else { self.config.cell }, &detail, fx);
+            }
+        }
+    }
+
+    pub(crate) fn reject_not_leader(&mut self, call: Call, fx: &mut Effects) {
+        let status = if self.is_stopping { Status::ShuttingDown } else { Status::NotLeader };
+        self.reject_with_redirect(call, status, "", fx);
+    }
+
+    fn reject_with_redirect(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        let (leader, address) = self.redirect();
+        let rejection = Rejection { leader, leader_address: address, ..Rejection::new(status, detail) };
+        self.reply(call, &Reply::Rejected(rejection), fx);
+    }
+
+    pub(crate) fn reply(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
+        fx.reply((call.connection, call.since), self.config.cell, call.kind, call.correlation, reply);
+    }
+
+    pub(crate) fn reject(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        self.reply(call, &Reply::Rejected(Rejection::new(status, detail)), fx);
+    }
+
+    fn reject_wrong_cell(&self, call: Call, cell: CellId, detail: &str, fx: &mut Effects) {
+        self.reply(
+            call,
+            &Reply::Rejected(Rejection { cell, ..Rejection::new(Status::WrongCell, detail) }),
+            fx,
+        );
+    }
+
+    pub(crate) fn reject_overloaded(&self, call: Call, detail: &str, fx: &mut Effects) {
+        let rejection =
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
+        self.reply(call, &Reply::Rejected(rejection), fx);
+    }
+
+    /// Number of entries appended but not yet applied.
+    pub(crate) fn backlog(&self) -> u64 {
+        self.raft.last_index().0 - self.table.applied().0
+    }
+
+    /// The backlog without committed entries recovered at startup, which do not reflect current load.
+    fn new_backlog(&self) -> u64 {
+        let recovered = self.replay_through.min(self.raft.committed());
+        self.raft.last_index().0 - self.table.applied().max(recovered).0
+    }
+
+    /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
+    pub(crate) fn admit(
+        &mut self,
+        call: Call,
+        admission: Admission,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) -> Option<LogIndex> {
+        // Reject invalid commands up front, so that they take no space in the log.
+        if let Some(error) = self.table.validate(command) {
+            send_response(self, call, error, fx);
+            return None;
+        }
+        if self.is_stopping {
+            self.reject_with_redirect(
+                call,
+                Status::ShuttingDown,
+                "this node is shutting down; try another member",
+                fx,
+            );
+            return None;
+        }
+        if self.lacks_space_for(admission, command, now) {
+            let detail = match self.raft.has_space(now) {
+                true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
+                false => "this cell is out of disk space",
+            };
+            let rejection =
+                Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };
+            self.reply(call, &Reply::Rejected(rejection), fx);
+            return None;
+        }
+        if self.raft.is_commit_stalled(now) {
+            mutant!(StallReportsNotExecuted, { _ = self.propose(command, now, fx) });
+            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
+            return None;
+        }
+        // Followers can commit without the leader, so its own WAL may be the slowest stage.
+        let finished = self.table.applied().min(self.raft.durable());
+        self.leader_state.shares.release(finished);
+        let (shares, source) = (&self.leader_state.shares, || self.writer(call));
+        let exempt = shares.exempt_entries(call.connection).filter(|_| !shares.is_source_full(source));
+        let is_busy = exempt.is_none_or(|exempt| match admission {
+            Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
+            Admission::Acquire => self.backlog() >= exempt + BACKLOG_MAX,
+            // Opening sessions faster than they can expire would delay every expiry.
+            Admission::Open => {
+                self.backlog() >= exempt + BACKLOG_MAX / 2
+                    || ((shares.is_used_by(call.connection) || shares.is_source_busy(source))
+                        && self.leases.is_behind())
+            }
+        });
+        if is_busy {
+            self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
+            return None;
+        }
+        let cost = Some(self.table.cost(command, self.leader_state.last_end)).filter(|cost| cost.scans > 0);
+        if cost.is_some() {
+            self.leader_state.costly.release(self.table.applied());
+            if self.leader_state.costly.is_full(self.writer(call), self.config.apply_per_iteration) {
+                self.reject_overloaded(call, "too many requests for locks with many holders are pending", fx);
+                return None;
+            }
+        }
+        let charge = self.check_quotas(call, command, now, fx)?;
+        let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
+            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
+            return None;
+        };
+        self.leader_state.meters.on_proposed(index, charge);
+        if let Some(cost) = cost {
+            self.leader_state.costly.on_proposed(index, self.writer(call), cost);
+        }
+        if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
+            let source = self.writer(call);
+            self.leader_state.shares.on_proposed(index, source, call.connection, bytes);
+        }
+        Some(index)
+    }
+
+    /// Whether this cell leads, and has enough unfinished entries to delay the shard's other cells.
+    pub fn has_write_backlog(&self) -> bool {
+        let finished = self.table.applied().min(self.raft.durable());
+        self.raft.is_leader() && self.raft.last_index().0 >= finished.0 + TRACKED_BACKLOG_MIN
+    }
+
+    /// Divides each source's backlog limit by the number of cells in the shard that have a write backlog.
+    pub fn share_write_backlog(&mut self, busy_cells: usize) {
+        self.leader_state.shares.busy_cells = busy_cells;
+    }
+
+    /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
+    /// no sign of a hung disk.
+    pub fn on_wal_progress(&mut self, at: Time, duration: crate::Span) {
+        self.wal_write = duration;
+        self.raft.on_wal_progress(at);
+    }
+
+    /// Like [`Cell::admit`], and keeps the call until its entry is applied.
+    pub(crate) fn admit_sessionless(
+        &mut self,
+        call: Call,
+        admission: Admission,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if let Some(index) = self.admit(call, admission, command, now, fx) {
+            self.attachments.on_connected(call.connection);
+            self.calls.add_by_entry(Proposed { index, call });
+        }
+    }
+
+    /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
+    /// that free resources and for the leader's own entries. Retries of executed requests add no state and
+    /// are admitted.
+    fn lacks_space_for(&self, admission: Admission, command: &Command<'_>, now: Time) -> bool {
+        if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
+            return false;
+        }
+        let frees = admission == Admission::Release && !self.would_bloat_window(command);
+        mutant!(ReleaseRejectedForSpace, frees = false);
+        let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
+            self.table.session_by_nonce(nonce).is_some()
+        } else if let Command::Lease(lease) = command {
+            self.table.knows_key(lease.key)
+        } else {
+            self.table.replay(command).is_some()
+        };
+        !frees && !is_duplicate
+    }
+
+    /// Whether a release or cancel would add to a session's unseen outcomes, although those have already taken
+    /// the cell well over its memory quota.
+    fn would_bloat_window(&self, command: &Command<'_>) -> bool {
+        let (Command::Release { mutation, .. } | Command::Cancel { mutation, .. }) = command else {
+            return false;
+        };
+        self.table.memory_bytes() / 5 >= self.config.state_bytes_max / 4
+            && self.table.unseen_after(mutation)
+                + self.calls.unapplied(mutation.session, self.table.applied())
+                >= OVER_QUOTA_OUTCOMES_MAX
+    }
+
+    fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, now: Time, fx: &mut Effects) {
+        if !self.check_owns_name(call, acquire.name, fx) {
+            return;
+        }
+        if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
+            return self.reject(call, Status::Invalid, &detail, fx);
+        }
+        self.on_mutation(call, &acquire.mutation, Admission::Acquire, &Command::Acquire(*acquire), now, fx);
+    }
+
+    fn on_mutation(
+        &mut self,
+        call: Call,
+        mutation: &Mutation<'_>,
+        admission: Admission,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if self.attached(mutation.session, call).is_none() {
+            return self.reject_unattached(call, fx);
+        }
+        let Some(index) = self.admit(call, admission, command, now, fx) else { return };
+        let (session, request_id) = (mutation.session, mutation.request_id);
+        if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
+            let detail = "superseded by a retry with another correlation id";
+            // A proxy repeats a queued acquire. The wait continues, so this reply must not be measured as its end.
+            let previous =
+                if call.subject.is_relayed() { Call { since: call.since, ..previous } } else { previous };
+            self.reject(previous, Status::OutcomeUnknown, detail, fx);
+        }
+    }
+
+    /// The slot of a live session that the caller owns and has attached to its connection. A relayed call has
+    /// presented the secret instead.
+    pub(crate) fn attached(&self, session: SessionId, call: Call) -> Option<SessionSlot> {
+        let slot = self.table.session(session).ok().filter(|it| it.principal() == call.subject.id)?.slot();
+        (call.subject.is_relayed() || self.attachments.is_attached(session, slot, call.connection))
+            .then_some(slot)
+    }
+
+    fn reject_unattached(&self, call: Call, fx: &mut Effects) {
+        self.reject(call, Status::NotAttached, "the session is not attached to this connection", fx);
+    }
+
+    fn on_close(&mut self, call: Call, session: SessionId, now: Time, fx: &mut Effects) {
+        if self.visible_session(call.subject, session).is_err() {
+            return self.enqueue_query(call, Query::Gone(session), fx);
+        }
+        if self.attached(session, call).is_none() {
+            return self.reject_unattached(call, fx);
+        }
+        self.on_end_session(call, session, EndReason::Closed, now, fx);
+    }
+
+    /// Ends a session on behalf of an authorized client.
+    fn on_end_session(
+        &mut self,
+        call: Call,
+        session: SessionId,
+        reason: EndReason,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        let Ok(slot) = self.visible_session(call.subject, session).map(|session| session.slot()) else {
+            return self.enqueue_query(call, Query::Gone(session), fx);
+        };
+        if let Some(index) = self.calls.closing(session) {
+            return self.enqueue_query_after(index, call, Query::Gone(session), fx);
+        }
+        let sessions = [session];
+        let command = Command::EndSessions { reason, sessions: Rows::Slice(&sessions) };
+        if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
+            self.leases.mark_expiring(slot);
+            self.calls.add_closing(session, Proposed { index, call });
+        }
+    }
+
+    fn on_read(&mut self, call: Call, name: &str, query: Query, fx: &mut Effects) {
+        if self.check_owns_name(call, name, fx) {
+            self.enqueue_query(call, query, fx);
+        }
+    }
+
+    pub(crate) fn enqueue_query(&mut self, call: Call, query: Query, fx: &mut Effects) {
+        if let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) {
+            self.attachments.on_connected(call.connection);
+            mutant!(ReadWithoutReadIndex, round = RoundId(0));
+            self.queries.push(round, call, query);
+        }
+    }
+
+    fn enqueue_query_after(&mut self, after: LogIndex, call: Call, query: Query, fx: &mut Effects) {
+        if let Some(round) = self.admit_query(call, self.queries.awaiting_apply_len(), fx) {
+            self.queries.push_after(round, after, call, query);
+        }
+    }
+
+    /// Returns the ReadIndex round for a new query, or rejects the call if its queue is full.
+    pub(crate) fn admit_query(&mut self, call: Call, waiting: usize, fx: &mut Effects) -> Option<RoundId> {
+        if waiting >= QUERIES_MAX {
+            self.reject_overloaded(call, "too many queries are pending", fx);
+            return None;
+        }
+        let round = self.raft.request_round(Urgency::Now);
+        if round.is_none() {
+            self.reject_not_leader(call, fx);
+        }
+        round
+    }
+
+    fn on_keep_alive(&mut self, call: Call, sessions: &Rows<'_, SessionId>, fx: &mut Effects) {
+        let Some(round) = self.raft.request_round(Urgency::Paced) else {
+            return self.reject_not_leader(call, fx);
+        };
+        let mut count = 0;
+        for session in sessions.iter() {
+            let is_included = match self.attached(session, call) {
+                Some(slot) => self.leases.on_keep_alive(slot),
+                // Clients can send any number of unattached ids. Those over the limit get no row.
+                None => self.queries.keep_alive_sessions_len() < UNATTACHED_KEEP_ALIVES_MAX,
+            };
+            if is_included {
+                self.queries.push_keep_alive_session(session);
+                count += 1;
+            }
+        }
+        // A session's first pending keep-alive is never rejected. Those are bounded by the session count.
+        if count == 0 && self.queries.keep_alives_len() >= QUERIES_MAX {
+            return self.reject_overloaded(call, "too many keep-alives are pending", fx);
+        }
+        mutant!(KeepAliveWithoutReadIndex, round = RoundId(0));
+        self.queries.push_keep_alive(round, call, count);
+    }
+
+    fn on_attach(&mut self, call: Call, proofs: &Rows<'_, SessionProof>, now: Time, fx: &mut Effects) {
+        if proofs.len() > SMALL_ATTACH_MAX && self.queries.attach_sessions_len() >= ATTACH_SESSIONS_MAX {
+            return self.reject_overloaded(call, "too many attaches are pending", fx);
+        }
+        let waiting = self.queries.awaiting_apply_len();
+        let Some(round) = self.admit_query(call, waiting, fx) else { return };
+        self.attachments.on_connected(call.connection);
+        let (mut attaching, mut silent) = (Vec::new(), Vec::new());
+        let hashed =
+            |proof: SessionProof| SessionProof { nonce: proof.nonce.hashed(call.subject.id), ..proof };
+        let proofs: Box<[SessionProof]> = proofs.iter().map(hashed).collect();
+        for proof in &proofs {
+            if let Ok(session) = self.table.session(proof.session)
+                && session.is_opened_by(&proof.nonce)
+            {
+                let (slot, silence_ms) = (session.slot(), session.silence_ms());
+                self.attach(proof.session, slot, call, fx);
+                attaching.push(slot);
+                if self.leases.is_silent(slot, silence_ms, self.table.applied()) {
+                    silent.push(proof.session);
+                }
+            }
+        }
+        // Leases restart only when the no-op entry is applied. Extending one earlier would shorten it.
+        if self.leader_state.is_serving() {
+            self.log_return(&silent, now, fx);
+        }
+        // These sessions must not expire while the attach is pending, however slow the disks are.
+        for slot in attaching {
+            self.leases.on_attach(slot);
+        }
+        // Wait for the return entry, and for in-flight mutations from the previous connection, which consume
+        // request ids.
+        let after = self.raft.last_index();
+        self.queries.push_after(round, after, call, Query::Attach(proofs));
+    }
+
+    /// Attaches a session to the call's connection. Its pending calls on the previous connection fail with
+    /// `OutcomeUnknown` and must be resent.
+    pub(crate) fn attach(&mut self, session: SessionId, slot: SessionSlot, call: Call, fx: &mut Effects) {
+        if !self.attachments.attach(session, slot, call) {
+            return;
+        }
+        self.leases.clear_pending_keep_alive(slot);
+        for previous in self.calls.take_session(session) {
+            let detail = "the session moved to another connection; retry there with the same request id";
+            self.reject(previous, Status::OutcomeUnknown, detail, fx);
+        }
+    }
+}

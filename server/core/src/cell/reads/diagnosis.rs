@@ -1,0 +1,218 @@
+//! Answers the diagnostic lists (`docs/reference/protocol.md`, section 4.3).
+//!
+//! Invariants:
+//! - The work of a page does not grow with the number of locks or sessions.
+//! - Rows name only the locks and sessions that the caller may read.
+
+use std::collections::BTreeSet;
+
+use lockstep_wire::cursor::Writer;
+use lockstep_wire::diagnosis::{
+    BlockedRow, BucketRow, Findings, Overview, RANKING_ROWS_MAX, Topic, UsageRow,
+};
+use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::list::{ListRows, Page, SessionRow};
+use lockstep_wire::policy::{Principal, namespace_of};
+use lockstep_wire::reply::{Reply, WaiterView};
+use lockstep_wire::{LogIndex, Revision, Rows};
+
+use super::list::{lock_row, read_cursor};
+use crate::cell::Cell;
+use crate::cell::access::authentication::Subject;
+use crate::cell::calls::Call;
+use crate::effect::Effects;
+use crate::table::Table;
+use crate::time::Span;
+
+/// Number of scanned records after which a ranking or a page of waits ends.
+pub(crate) const SCANS_MAX: usize = 2_048;
+/// Number of changes that a page of history examines.
+const CHANGES_MAX: usize = 8_192;
+
+/// Selects the locks that match a path and that the caller may read.
+#[derive(Clone, Copy)]
+struct Filter<'a> {
+    path: &'a str,
+    /// `None` if the caller may read everything.
+    reader: Option<&'a Principal>,
+}
+
+impl Filter<'_> {
+    fn matches(&self, name: &str) -> bool {
+        name.strip_prefix(self.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            && self.reader.is_none_or(|reader| reader.grants.contains_key(namespace_of(name)))
+    }
+}
+
+impl Cell {
+    /// Records one sample of the latency from append to commit.
+    pub fn on_commit_sampled(&mut self, latency: Span) {
+        self.counts.commits.observe(latency);
+    }
+
+    /// Replies to an authorized request. Returns the number of records visited outside the table.
+    pub(crate) fn reply_diagnosis(
+        &self,
+        call: Call,
+        topic: Topic<&str>,
+        after: &[u8],
+        fx: &mut Effects,
+    ) -> usize {
+        let filter = Filter { path: topic.path(), reader: self.restricted_reader(call.subject) };
+        let Ok(cursor) = read_cursor(after, |reader| Ok((reader.u64("after")?, reader.u64("after")?))) else {
+            self.reject_cursor(call, fx);
+            return 0;
+        };
+        match topic {
+            Topic::Blocked { .. } => {
+                let after = LogIndex(cursor.map_or(0, |(index, _)| index));
+                let (rows, last) =
+                    oldest_waits(&self.table, |name| filter.matches(name), after, VIEW_ROWS_MAX);
+                self.reply_findings(
+                    call,
+                    Findings::Blocked(Rows::Slice(&rows)),
+                    last.map(|it| (it.0, 0)),
+                    fx,
+                );
+                0
+            }
+            Topic::History { name } => {
+                let before = cursor.map(|(revision, offset)| (Revision(revision), offset));
+                let mut page = self.watches.history().page_of(name, before, CHANGES_MAX);
+                for row in page.rows.iter_mut().filter(|row| row.end.is_some()) {
+                    row.client_id = self.table.session(row.session).map_or("", |session| session.client_id());
+                }
+                let start_ms = self.watches.history().start_ms().unwrap_or(self.table.wall_ms());
+                let next = page.next.map(|(revision, offset)| (revision.0, offset));
+                self.reply_findings(
+                    call,
+                    Findings::History { start_ms, rows: Rows::Slice(&page.rows) },
+                    next,
+                    fx,
+                );
+                page.scanned
+            }
+            Topic::Overview { .. } => {
+                self.reply_overview(call, filter, fx);
+                0
+            }
+        }
+    }
+
+    fn reply_findings(
+        &self,
+        call: Call,
+        findings: Findings<'_>,
+        cursor: Option<(u64, u64)>,
+        fx: &mut Effects,
+    ) {
+        let mut next = Vec::new();
+        if let Some((first, second)) = cursor {
+            next.put_u64(first);
+            next.put_u64(second);
+        }
+        let page = Page { revision: self.table.revision(), next: &next, rows: ListRows::Diagnosis(findings) };
+        self.reply(call, &Reply::Page(page), fx);
+    }
+
+    fn reply_overview(&self, call: Call, filter: Filter<'_>, fx: &mut Effects) {
+        // One row per lock, so that a long queue cannot hide the others.
+        let mut seen = BTreeSet::new();
+        let is_first = |name| filter.matches(name) && seen.insert(name);
+        let (blocked, more) = oldest_waits(&self.table, is_first, LogIndex(0), RANKING_ROWS_MAX);
+        let (contended, has_unseen_queues) = longest_queues(&self.table, filter);
+        let (late, has_unseen_sessions) = self.late_sessions(call.subject);
+        let bucket = |(bound, count): (Option<Span>, u64)| BucketRow {
+            bound_us: bound.and_then(|bound| u32::try_from(bound.0 / 1_000).ok()).unwrap_or(u32::MAX),
+            count,
+        };
+        let commits: Vec<BucketRow> = self.counts.commits.buckets().map(bucket).collect();
+        let namespaces = namespaces(&self.table, filter);
+        // Unless `contended` is full, it has every lock that `blocked` missed.
+        let has_unseen_waits =
+            more.is_some() && blocked.len() < RANKING_ROWS_MAX && contended.len() == RANKING_ROWS_MAX;
+        let overview = Overview {
+            term: self.raft.term().0,
+            requests: self.arrivals,
+            commits: Rows::Slice(&commits),
+            is_partial: has_unseen_waits || has_unseen_queues || has_unseen_sessions,
+            contended: Rows::Slice(&contended),
+            blocked: Rows::Slice(&blocked),
+            late: Rows::Slice(&late),
+            namespaces: Rows::Slice(&namespaces),
+        };
+        self.reply_findings(call, Findings::Overview(overview), None, fx);
+    }
+
+    /// Returns the late sessions that are closest to expiry, and whether the budget ran out.
+    fn late_sessions(&self, subject: Subject) -> (Vec<SessionRow<'_>>, bool) {
+        let reads_all = self.restricted_reader(subject).is_none();
+        let mut silent = self.table.silent_sessions();
+        let visible = silent.by_ref().take(SCANS_MAX).filter(|it| reads_all || it.principal() == subject.id);
+        let mut rows: Vec<SessionRow<'_>> = visible.map(|session| self.session_row(session)).collect();
+        // A new leader logs silence sooner.
+        rows.retain(|row| row.silence_ms >= row.ttl_ms / 2);
+        rows.sort_unstable_by_key(|row| (row.ttl_ms.saturating_sub(row.silence_ms), row.session));
+        rows.truncate(RANKING_ROWS_MAX);
+        (rows, silent.next().is_some())
+    }
+}
+
+fn blocked_row<'t>(table: &'t Table, name: &'t str, waiter: WaiterView<'t>) -> BlockedRow<'t> {
+    let WaiterView { session, acquire_id, mode, since_ms, client_id, principal, .. } = waiter;
+    let lock = table.lock(name);
+    BlockedRow {
+        session,
+        acquire_id,
+        mode,
+        since_ms,
+        client_id,
+        principal,
+        lock: lock_row(name, lock, lock.holders().next()),
+    }
+}
+
+/// Returns the oldest waits after `after` whose lock name `select` accepts, and the last one scanned if more follow.
+fn oldest_waits<'t>(
+    table: &'t Table,
+    mut select: impl FnMut(&'t str) -> bool,
+    after: LogIndex,
+    rows_max: usize,
+) -> (Vec<BlockedRow<'t>>, Option<LogIndex>) {
+    let (mut rows, mut last, start) = (Vec::new(), after, table.scanned());
+    for (index, name, waiter) in table.waits_after(after) {
+        if rows.len() == rows_max || table.scanned() - start > SCANS_MAX {
+            return (rows, Some(last));
+        }
+        last = index;
+        rows.extend(waiter.filter(|_| select(name)).map(|waiter| blocked_row(table, name, waiter)));
+    }
+    (rows, None)
+}
+
+/// Returns the first waiter of each of the longest queues, and whether the budget ran out.
+fn longest_queues<'t>(table: &'t Table, filter: Filter<'_>) -> (Vec<BlockedRow<'t>>, bool) {
+    let (mut rows, start) = (Vec::new(), table.scanned());
+    for name in table.contended_locks() {
+        if rows.len() == RANKING_ROWS_MAX {
+            break;
+        }
+        if table.scanned() - start > SCANS_MAX {
+            return (rows, true);
+        }
+        if filter.matches(name) {
+            rows.extend(table.lock(name).waiters().next().map(|waiter| blocked_row(table, name, waiter)));
+        }
+    }
+    (rows, false)
+}
+
+fn namespaces<'a>(table: &'a Table, filter: Filter<'a>) -> Vec<UsageRow<'a>> {
+    let names: Vec<&str> = match filter.reader {
+        _ if !filter.path.is_empty() => vec![namespace_of(filter.path)],
+        Some(reader) => reader.grants.keys().take(SCANS_MAX).map(String::as_str).collect(),
+        None => table.namespaces_in_use().take(VIEW_ROWS_MAX).collect(),
+    };
+    let rows = names.into_iter().map(|namespace| table.usage_of(namespace));
+    rows.filter(|row| row.holds + row.waits > 0).take(VIEW_ROWS_MAX).collect()
+}

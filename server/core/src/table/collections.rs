@@ -1,0 +1,5 @@
+//! The data structures that store the table's records. They know nothing about locks or sessions.
+
+pub(super) mod list;
+pub(super) mod name_map;
+pub(super) mod slab;

@@ -1,0 +1,4 @@
+//! Cell time, and the timers and delays that run on it.
+
+pub(super) mod delay;
+pub(super) mod timers;
