@@ -2,52 +2,23 @@
 //!
 //! Results go to stdout and diagnostics to stderr. Each kind of failure has its own exit code, so scripts do
 //! not need to parse messages.
-//!
-//! `lock` and `elect` require Linux, because they track a command's processes with `/proc` and a subreaper.
 
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod acquire;
 pub mod backup;
-mod blocked;
-mod cert;
-mod check;
-#[cfg(target_os = "linux")]
-mod child;
+mod cluster;
 mod credentials;
-mod get;
-mod health;
-mod history;
-mod init;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../../loadgen/local/src/latency.rs"]
 mod latency;
-mod lease;
-mod list;
+mod locks;
 #[cfg(target_os = "linux")]
-mod lock;
-mod members;
-mod namespace;
-mod outage;
-mod policy;
-#[cfg(target_os = "linux")]
-mod process_tree;
-#[cfg(target_os = "linux")]
-mod reexec;
-mod revoke;
-mod sessions;
-mod status;
-#[cfg(target_os = "linux")]
-mod supervisor;
+mod process;
+mod security;
 mod table;
 mod timestamp;
-mod token;
-mod transfer_leader;
-mod unblock;
-mod upgrade;
-mod watch;
 
 use std::time::Duration;
 
@@ -58,14 +29,21 @@ use lockstep_client::{Client, Config, Error, is_endpoint};
 use lockstep_wire::{CellId, ClusterId, Name, RequestId, SessionName, Status};
 use tokio::task::JoinSet;
 
-pub use self::blocked::blocked_json;
+pub use self::cluster::health::health_json;
+pub use self::cluster::members::{all_memberships, parse_address};
+pub use self::cluster::status::{find_leader, wait_for_leader};
+use self::cluster::{health, init, members, namespace, status, transfer_leader, upgrade};
 pub use self::credentials::CredentialArgs;
-pub use self::health::health_json;
-pub use self::history::history_json;
-pub use self::list::as_json as lock_json;
-pub use self::members::{all_memberships, parse_address};
-pub use self::sessions::as_json as session_json;
-pub use self::status::{find_leader, wait_for_leader};
+pub use self::locks::blocked::blocked_json;
+pub use self::locks::history::history_json;
+pub use self::locks::list::as_json as lock_json;
+#[cfg(target_os = "linux")]
+use self::locks::lock;
+pub use self::locks::sessions::as_json as session_json;
+use self::locks::{blocked, check, get, history, lease, list, revoke, sessions, unblock, watch};
+#[cfg(target_os = "linux")]
+use self::process::{reexec, supervisor};
+use self::security::{cert, policy, token};
 pub use self::table::align;
 pub use self::timestamp::rfc3339;
 

@@ -1,0 +1,218 @@
+//! `lockstep init`: creates a cluster from nodes that started with empty data directories.
+//!
+//! The command keeps no state. It repeatedly observes the initial members and takes the step that
+//! [`init_step`] chooses, so an interrupted or concurrent run needs no special handling.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::admin::{EmptyNodeInfo, members_of, provision, status_of};
+use lockstep_core::provision::{InitStep, MemberState, init_step};
+use lockstep_wire::provision::Assignment;
+use lockstep_wire::{CellId, ClusterId, Epoch, NodeId, Rows, Status};
+use tokio::task::JoinSet;
+
+use super::status;
+use crate::{Cluster, exit, print, print_stderr};
+
+/// Timeout for one request to one node.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Create a cluster from nodes that started with empty data directories.
+///
+/// Run this once, for a new cluster whose configuration has an `[unattended]` table. It waits up to --timeout
+/// for all initial members, and gives the cluster a random id. It is safe to rerun while any member has data.
+///
+/// After the loss of all data, use `lockstep restore` instead: a new cluster's fencing tokens start from zero.
+/// The command refuses if a member has been restored, or if the nodes' `[backup]` prefix has backups or cannot
+/// be listed.
+///
+/// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused; 77 not an admin.
+#[derive(Args, Debug)]
+pub struct InitArgs {
+    /// Create a cluster even if the `[backup]` prefix has backups or cannot be listed. Its fencing tokens start
+    /// from zero.
+    #[arg(long)]
+    ignore_backups: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// The settings on which all initial members must agree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Layout {
+    /// Client addresses, by id.
+    members: Vec<String>,
+    cells: u16,
+    shards: u16,
+}
+
+/// A node that responded.
+struct Observed {
+    state: MemberState,
+    node: NodeId,
+    /// Zero unless the node is empty.
+    nonce: u64,
+    layout: Layout,
+}
+
+pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> Result<u8, Error> {
+    let deadline = Instant::now() + cluster.timeout;
+    let (mut layout, mut is_new, mut reported) = (None::<Layout>, false, String::new());
+    loop {
+        let addresses = layout.as_ref().map_or(&cluster.endpoints, |layout| &layout.members).clone();
+        let nodes = observe(&cluster, &addresses).await?;
+        let states = nodes.iter().map(|node| node.as_ref().map_or(MemberState::Unknown, |node| node.state));
+        let states: Vec<MemberState> = states.collect();
+        let step = init_step(&states);
+        let empty = || (0..states.len()).filter(|index| states[*index] == MemberState::Empty);
+        let first = nodes.iter().flatten().next();
+        let (id, targets): (ClusterId, Vec<usize>) = match (step, &layout, first) {
+            (InitStep::Conflict, ..) => return Ok(refuse("the nodes belong to different clusters")),
+            (InitStep::Restoring, ..) => {
+                let restored = states.iter().position(|state| *state == MemberState::Restored);
+                return Ok(refuse(&format!(
+                    "{} was restored from a backup; run the same `lockstep restore` on every other member",
+                    addresses[restored.expect("a member is restored")]
+                )));
+            }
+            (InitStep::Done(id), Some(layout), _) if is_new => {
+                cluster.id = id;
+                for cell in (0..layout.cells).map(CellId) {
+                    cluster.timeout = deadline.saturating_duration_since(Instant::now()).max(ATTEMPT_TIMEOUT);
+                    await_leader(&cluster, cell).await?;
+                }
+                print(&format!("initialized cluster {id}"));
+                return Ok(0);
+            }
+            (InitStep::Done(id), ..) => {
+                print(&format!("cluster {id} is already initialized; nothing to do"));
+                for address in empty().map(|index| &addresses[index]) {
+                    print_stderr(&format!("{address} has no data; its log says how to proceed"));
+                }
+                return Ok(0);
+            }
+            (_, None, Some(first)) => {
+                layout = Some(first.layout.clone());
+                continue;
+            }
+            (InitStep::Create, Some(_), _) => (random_cluster()?, vec![0]),
+            (InitStep::Extend(id), Some(_), _) => (id, empty().collect()),
+            (InitStep::Wait, ..) | (_, None, None) => (ClusterId::default(), Vec::new()),
+        };
+        if let Some(layout) = layout.as_ref().filter(|_| step != InitStep::Wait) {
+            let differs = |(id, node): &(u16, &Observed)| node.node.0 != *id || node.layout != *layout;
+            if let Some((id, _)) = (1..).zip(nodes.iter().flatten()).find(differs) {
+                return Ok(refuse(&format!(
+                    "{} has another name, `members`, `cells` or `shards` than expected; give all nodes the \
+                     same `[unattended]` table",
+                    addresses[usize::from(id) - 1]
+                )));
+            }
+            is_new = true;
+        }
+        let describe =
+            |index: usize, error: &Error| format!("{}: {}", addresses[index], status::error_cause(error));
+        let errors =
+            nodes.iter().enumerate().filter_map(|(index, node)| Some(describe(index, node.as_ref().err()?)));
+        let mut errors: Vec<String> = errors.collect();
+        for index in targets {
+            let Ok(Observed { node, nonce, .. }) = nodes[index] else { continue };
+            let assignment = Assignment {
+                nonce,
+                cluster: id,
+                node,
+                contacts: Rows::Slice(&[]),
+                ignores_backups: ignore_backups,
+            };
+            match provision(&addresses[index], Some(assignment), ATTEMPT_TIMEOUT, &cluster.credentials).await
+            {
+                // The node is already formatting, or has restarted.
+                Ok(_) | Err(Error::Rejected { status: Status::Conflict, .. }) => {}
+                Err(Error::Rejected { status: Status::Invalid, detail, .. }) => {
+                    return Ok(refuse(&format!("{}: {detail}", addresses[index])));
+                }
+                Err(error) => errors.push(describe(index, &error)),
+            }
+        }
+        let reason = errors.join("; ");
+        if Instant::now() >= deadline {
+            let reason =
+                if errors.is_empty() { "the nodes have not bootstrapped; check their logs" } else { &reason };
+            print_stderr(&format!("timed out; rerun the command to resume: {reason}"));
+            return Ok(exit::NO_CLUSTER);
+        }
+        if !errors.is_empty() && reason != reported {
+            print_stderr(&format!("waiting for all initial members: {reason}"));
+            reported = reason;
+        }
+        tokio::time::sleep(status::RETRY_INTERVAL).await;
+    }
+}
+
+fn refuse(reason: &str) -> u8 {
+    print_stderr(&format!("cannot initialize the cluster: {reason}"));
+    exit::FAILED
+}
+
+fn random_cluster() -> Result<ClusterId, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::Stopped { operation: format!("reading random bytes ({error})") })?;
+    Ok(ClusterId(bytes))
+}
+
+/// Unlike [`status::wait_for_leader`], this also waits for the cell to bootstrap.
+async fn await_leader(cluster: &Cluster, cell: CellId) -> Result<(), Error> {
+    let deadline = Instant::now() + cluster.timeout;
+    loop {
+        match status::find_leader(cluster, cell).await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(status::RETRY_INTERVAL).await,
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Queries each address, the empty nodes first. Fails only if a node rejects the credentials.
+async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<Observed, Error>>, Error> {
+    let mut queries = JoinSet::new();
+    for (index, address) in addresses.iter().cloned().enumerate() {
+        let credentials = cluster.credentials.clone();
+        queries.spawn(async move { (index, provision(&address, None, ATTEMPT_TIMEOUT, &credentials).await) });
+    }
+    let mut replies = queries.join_all().await;
+    replies.sort_by_key(|(index, _)| *index);
+    let mut nodes = Vec::new();
+    for (index, reply) in replies {
+        let node = match reply {
+            Ok(Some(EmptyNodeInfo { nonce, node, cells, shards, members, .. })) => Ok(Observed {
+                state: MemberState::Empty,
+                node,
+                nonce,
+                layout: Layout { members, cells, shards },
+            }),
+            Ok(None) => observe_formatted(cluster, &addresses[index]).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error @ Error::Rejected { status: Status::Denied | Status::Unauthenticated, .. }) = node {
+            return Err(error);
+        }
+        nodes.push(node);
+    }
+    Ok(nodes)
+}
+
+async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed, Error> {
+    let credentials = &cluster.credentials;
+    let info = members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
+    let status = status_of(address, (info.cluster, CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
+    let state = match status.role.as_str() {
+        "bootstrapping" if status.lineage.epoch > Epoch(0) => MemberState::Restored,
+        "bootstrapping" => MemberState::Formatted(info.cluster),
+        _ => MemberState::Bootstrapped(info.cluster),
+    };
+    let members = info.members.into_iter().map(|member| member.client_address).collect();
+    let layout = Layout { members, cells: info.cells, shards: info.shards };
+    Ok(Observed { state, node: info.node, nonce: 0, layout })
+}

@@ -1,0 +1,363 @@
+//! `lockstep members replace`: replaces a member with a new node in every cell.
+//!
+//! All steps are validated before the first change, and each leaves a reachable quorum. Steps are idempotent,
+//! so a second run resumes an interrupted one.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::core::MembershipChange;
+use lockstep_core::MembershipError;
+use lockstep_wire::{CellId, NodeId};
+use serde_json::json;
+
+use super::wait::{self, Goal};
+use super::{
+    CellView, Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty,
+    id_gap_error, to_membership,
+};
+use crate::{exit, format_cells, print, print_stderr, select_cells};
+
+/// Replace a member with a new node in all cells.
+///
+/// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted
+/// once it catches up. The old node then transfers any leadership and is permanently removed. If interrupted,
+/// rerun the command with the old node's id to resume.
+#[derive(Args, Debug)]
+pub(super) struct ReplaceArgs {
+    /// Id or name of the node to replace; it may be down.
+    old: NodeArg,
+    /// Client address of the new node.
+    #[arg(value_name = "HOST:PORT", value_parser = crate::parse_endpoint)]
+    new: String,
+    /// Maximum time to wait for the new node to catch up.
+    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    wait: Duration,
+    // Shadows the global option to hide it from the help.
+    #[arg(long, hide = true)]
+    cell: Option<u16>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Add,
+    Promote,
+    Remove,
+}
+
+impl Step {
+    /// Returns whether the step would change the cell.
+    fn is_needed(self, view: &CellView, old: NodeId, new: NodeId) -> bool {
+        match self {
+            Step::Add => view.member(new).is_none(),
+            Step::Promote => !view.is_voter(new),
+            Step::Remove => view.member(old).is_some(),
+        }
+    }
+}
+
+/// Removing the old node last preserves fault tolerance throughout.
+const DEFAULT_ORDER: [Step; 3] = [Step::Add, Step::Promote, Step::Remove];
+/// Used when the new node reuses an address of the old one, which must then be down. Two members cannot share
+/// an address.
+const SAME_ADDRESS_ORDER: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
+
+pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<u8, Error> {
+    if args.cell.or(options.cell).is_some() {
+        let detail = "replace applies to all cells; omit --cell".to_owned();
+        return Err(Error::Invalid { operation: "replacing a node".to_owned(), detail });
+    }
+    args.cluster.discover_unique(None).await?;
+    let add = Change::Add { node: options.new.clone() };
+    let cells = affected_cells(&args, &add).await?;
+    let old = options.old.resolve(&cells)?;
+    let validate = |request: &MembershipChange| {
+        id_gap_error(&cells, |_| true, request)
+            .or_else(|| validation_error(&cells, old, request, &order(&cells, old, request)))
+    };
+    if let Err(reason) = empty::format(&args.cluster, &options.new, &cells, validate).await? {
+        return Ok(abort(&reason));
+    }
+    let request = match build_request(&add, &args, &cells).await? {
+        Ok(request) => request,
+        Err(reason) => return Ok(abort(&reason)),
+    };
+    if let Some(reason) = validate(&request) {
+        return Ok(abort(&reason));
+    }
+    let (new, steps) = (node_of(&request), order(&cells, old, &request));
+    let all = select_cells(args.cluster.cells, None)?;
+    let result = run_steps(&args, options, steps, Replacement { old, new }, &cells).await;
+    if !matches!(result, Ok(Ok(()))) {
+        print_stderr(&format!(
+            "replacement incomplete; to resume, run `lockstep members replace {old} {}`",
+            options.new
+        ));
+    }
+    if let Err(reason) = result? {
+        print_stderr(&reason);
+        return Ok(exit::FAILED);
+    }
+    let is_changed = cells.iter().any(|view| steps.iter().any(|step| step.is_needed(view, old, new)));
+    match args.json {
+        true => {
+            let cells: Vec<u16> = all.iter().map(|cell| cell.0).collect();
+            print(
+                &json!({ "cells": cells, "node": new.0, "replaced": old.0, "changed": is_changed })
+                    .to_string(),
+            );
+        }
+        false if !is_changed => {
+            print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"))
+        }
+        false => {
+            // A new node at the same address may also use the same directory.
+            let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
+            let advice = if is_elsewhere {
+                format!("; delete the data directory of node {old}")
+            } else {
+                String::new()
+            };
+            print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
+        }
+    }
+    Ok(0)
+}
+
+#[derive(Clone, Copy)]
+struct Replacement {
+    old: NodeId,
+    new: NodeId,
+}
+
+/// Runs the steps and reports progress. The inner error explains why a step could not run.
+async fn run_steps(
+    args: &MembersArgs,
+    options: &ReplaceArgs,
+    steps: [Step; 3],
+    Replacement { old, new }: Replacement,
+    cells: &[CellView],
+) -> Result<Result<(), String>, Error> {
+    let all: Vec<CellId> = cells.iter().map(|view| view.cell).collect();
+    let deadline = Instant::now() + options.wait;
+    for step in steps {
+        let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
+        let (change, progress) = match step {
+            Step::Add => {
+                (Change::Add { node: options.new.clone() }, format!("node {new} added; catching up"))
+            }
+            Step::Promote => (
+                Change::Promote { node: NodeArg::Id(new), wait, replaces: old },
+                format!("node {new} promoted to voter"),
+            ),
+            Step::Remove => (Change::Remove { node: NodeArg::Id(old) }, format!("node {old} removed")),
+        };
+        // Apply even a step that looks complete: it may not be committed yet.
+        let before = match apply_change(args, &change).await? {
+            Ok(applied) => applied.done,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let changed = before.iter().filter(|view| step.is_needed(view, old, new));
+        let changed: Vec<CellId> = changed.map(|view| view.cell).collect();
+        if !changed.is_empty() {
+            print_stderr(&format!("{}: {progress}", format_cells(&changed)));
+        }
+        if step == Step::Add
+            && let Err(reason) =
+                wait::until_caught_up(&args.cluster, &all, (new, Goal::Member), deadline).await
+        {
+            return Ok(Err(reason));
+        }
+    }
+    Ok(Ok(()))
+}
+
+fn node_of(request: &MembershipChange) -> NodeId {
+    let (MembershipChange::AddLearner { node, .. }
+    | MembershipChange::Promote { node, .. }
+    | MembershipChange::Remove { node }
+    | MembershipChange::SetAddresses { node, .. }) = request;
+    *node
+}
+
+/// Chooses the order of the steps.
+fn order(cells: &[CellView], old: NodeId, add: &MembershipChange) -> [Step; 3] {
+    let MembershipChange::AddLearner { peer_address, client_address, .. } = add else { return DEFAULT_ORDER };
+    let mut listed = cells.iter().flat_map(|view| &view.members.members).filter(|member| member.node == old);
+    let is_taken = listed.any(|member| {
+        [peer_address, client_address]
+            .iter()
+            .any(|at| [&member.peer_address, &member.client_address].contains(at))
+    });
+    if is_taken { SAME_ADDRESS_ORDER } else { DEFAULT_ORDER }
+}
+
+/// Returns why the replacement would fail, without changing anything.
+fn validation_error(
+    cells: &[CellView],
+    old: NodeId,
+    add: &MembershipChange,
+    steps: &[Step; 3],
+) -> Option<String> {
+    let new = node_of(add);
+    if old == new {
+        return Some(format!("that address belongs to node {old} itself; pass the address of the new node"));
+    }
+    if cells.iter().all(|view| view.members.node_max < old) {
+        return Some(format!("node {old} was never a member; see `lockstep members`"));
+    }
+    if !cells.iter().all(|view| to_membership(&view.members).may_replace(old, new)) {
+        return Some(format!(
+            "node {new} is already a voter and is not replacing node {old}; pass the address of a new node"
+        ));
+    }
+    cells.iter().find_map(|view| {
+        Some(match dry_run(view, old, add, steps).err()? {
+            MembershipError::AddressTaken { by, .. } => format!(
+                "node {by} has that address, not node {old}; if the data of node {by} is lost, use `lockstep \
+                 members replace {by}`"
+            ),
+            error => format!("cell {}: {error}", view.cell),
+        })
+    })
+}
+
+/// Simulates all steps. The new node counts as reachable: it just responded, and promotion waits for it.
+fn dry_run(
+    view: &CellView,
+    old: NodeId,
+    add: &MembershipChange,
+    steps: &[Step; 3],
+) -> Result<(), MembershipError> {
+    let new = node_of(add);
+    let mut membership = to_membership(&view.members);
+    for step in steps {
+        let request = match step {
+            Step::Add => add.clone(),
+            Step::Promote => MembershipChange::Promote { node: new, replaces: old },
+            // Skip cells that never had the old node.
+            Step::Remove if old > view.members.node_max => continue,
+            Step::Remove => MembershipChange::Remove { node: old },
+        };
+        membership = membership.with_change(&request.as_change(), &[])?;
+        membership.check_quorum(|node| node == new || view.is_healthy(node))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_client::core::MembersInfo;
+    use lockstep_wire::Incarnation;
+
+    use super::super::tests::{cell, member};
+    use super::*;
+
+    const THREE: NodeId = NodeId(3);
+
+    fn views(members: MembersInfo) -> [CellView; 1] {
+        [CellView { cell: CellId(0), members, role: "leader".to_owned(), stalled: Vec::new() }]
+    }
+
+    fn add(node: u16, at: u16) -> MembershipChange {
+        MembershipChange::AddLearner {
+            node: NodeId(node),
+            incarnation: Incarnation([7; 16]),
+            peer_address: format!("10.0.0.{at}:7500"),
+            client_address: format!("10.0.0.{at}:7400"),
+        }
+    }
+
+    fn rejection(members: MembersInfo, old: u16, add: &MembershipChange) -> Option<String> {
+        let (cells, old) = (views(members), NodeId(old));
+        validation_error(&cells, old, add, &order(&cells, old, add))
+    }
+
+    #[test]
+    fn replacing_dead_node_requires_quorum() {
+        assert_eq!(rejection(cell(), 3, &add(4, 4)), None, "node 3 is unreachable");
+        let alone = MembersInfo {
+            members: vec![member(1, true, true, 90), member(2, true, false, 0), member(3, true, false, 0)],
+            ..cell()
+        };
+        let message = rejection(alone, 3, &add(4, 4)).expect("one of three is not a quorum");
+        assert!(message.contains("only 1 of 3 voters would be reachable"), "{message}");
+    }
+
+    #[test]
+    fn same_address_removes_old_node_first() {
+        assert_eq!(order(&views(cell()), THREE, &add(4, 4)), DEFAULT_ORDER);
+        assert_eq!(order(&views(cell()), THREE, &add(4, 3)), SAME_ADDRESS_ORDER);
+        assert_eq!(rejection(cell(), 3, &add(4, 3)), None);
+        let message = rejection(cell(), 3, &add(4, 2)).expect("address is in use");
+        assert!(message.contains("use `lockstep members replace 2`"), "{message}");
+        let alone = MembersInfo { members: vec![member(3, true, true, 90)], ..cell() };
+        assert!(
+            rejection(alone, 3, &add(4, 3)).expect("no voter would remain").contains("is the last voter")
+        );
+    }
+
+    fn cluster(voters: u16, cells: u16) -> Vec<CellView> {
+        let members = (1..=voters).map(|node| member(node, true, true, 90)).collect();
+        let members = MembersInfo { members, node_max: NodeId(voters), ..cell() };
+        (0..cells)
+            .map(|cell| CellView {
+                cell: CellId(cell),
+                members: members.clone(),
+                role: "leader".to_owned(),
+                stalled: Vec::new(),
+            })
+            .collect()
+    }
+
+    #[test]
+    fn rerun_is_valid_after_every_change() {
+        for (voters, cells) in [(1, 1), (3, 1), (3, 2), (4, 2), (5, 8), (6, 8)] {
+            let (mut cells, old, new) = (cluster(voters, cells), NodeId(1), voters + 1);
+            for step in DEFAULT_ORDER {
+                for index in 0..cells.len() {
+                    let MembersInfo { members, node_max, .. } = &mut cells[index].members;
+                    *node_max = NodeId(new);
+                    match step {
+                        Step::Add => members.push(member(new, false, true, 90)),
+                        Step::Promote => {
+                            let new = members.last_mut().unwrap();
+                            (new.is_voter, new.replaces) = (true, old);
+                        }
+                        Step::Remove => members.retain(|member| member.node != old),
+                    }
+                    let error = validation_error(&cells, old, &add(new, new), &DEFAULT_ORDER);
+                    assert_eq!(error, None, "{voters} voters, after {step:?} in cell {index}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn existing_voter_cannot_be_the_replacement() {
+        for (voters, cells) in [(3, 1), (4, 1), (4, 8), (5, 8)] {
+            for new in (1..=voters).filter(|new| *new != THREE.0) {
+                let error = validation_error(&cluster(voters, cells), THREE, &add(new, new), &DEFAULT_ORDER);
+                assert!(error.is_some_and(|error| error.contains("is already a voter")), "{new} of {voters}");
+            }
+        }
+    }
+
+    #[test]
+    fn partial_removal_is_not_mistaken_for_a_replacement() {
+        for removed in 1..8 {
+            let mut cells = cluster(5, 8);
+            cells[..removed].iter_mut().for_each(|view| view.members.members.retain(|it| it.node != THREE));
+            for new in [2, 4, 5] {
+                assert!(validation_error(&cells, THREE, &add(new, new), &DEFAULT_ORDER).is_some());
+            }
+        }
+    }
+
+    #[test]
+    fn unknown_node_and_self_replacement_are_rejected() {
+        assert!(rejection(cell(), 9, &add(4, 4)).expect("unknown node").contains("never a member"));
+        assert!(rejection(cell(), 3, &add(3, 3)).expect("same node").contains("belongs to node 3 itself"));
+    }
+}

@@ -1,0 +1,258 @@
+//! `lockstep members wait`: waits for a member to catch up in every cell.
+//!
+//! The leader reports membership and the match index, and the member reports its applied index. The target is
+//! the leader's last index at the first query, because a busy cell always has newer entries.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::admin::status_of;
+use lockstep_client::core::MembersInfo;
+use lockstep_wire::{CellId, LogIndex, NodeId};
+use serde_json::json;
+
+use super::{CellView, MembersArgs, NodeArg, query_leader};
+use crate::cluster::status;
+use crate::{Cluster, exit, format_cells, group_by_message, print, print_stderr, query_cells};
+
+/// Wait up to --timeout for a node to be a voter and catch up.
+#[derive(Args, Debug)]
+pub(super) struct WaitArgs {
+    /// Node id or name.
+    node: NodeArg,
+}
+
+/// Minimum interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The state to wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// The node has persisted the log. It may still be a learner.
+    Member,
+    /// The node is a voter and has applied the log, so it could become leader.
+    Voter,
+}
+
+/// A node's progress in one cell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Progress {
+    CaughtUp,
+    /// The node lags by this many entries.
+    Behind(u64),
+    /// Another condition must be met first.
+    Blocked(String),
+    /// The goal can never be reached.
+    Impossible(String),
+}
+
+pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instant) -> Result<u8, Error> {
+    let deadline = start + args.cluster.timeout;
+    let cells = args.cluster.discover_unique(args.cell).await?;
+    let node = options.node.query(&args.cluster, &cells).await?;
+    match until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
+        Err(reason) => {
+            print_stderr(&reason);
+            Ok(exit::FAILED)
+        }
+        Ok(()) => {
+            let message = format!("{}: node {node} is a voter and has caught up", format_cells(&cells));
+            let json =
+                json!({ "node": node.0, "cells": cells.iter().map(|cell| cell.0).collect::<Vec<_>>() });
+            print(&if args.json { json.to_string() } else { message });
+            Ok(0)
+        }
+    }
+}
+
+/// Waits for the node to catch up in all `cells`, printing progress. Returns the reason on failure.
+pub(super) async fn until_caught_up(
+    cluster: &Cluster,
+    cells: &[CellId],
+    (node, goal): (NodeId, Goal),
+    deadline: Instant,
+) -> Result<(), String> {
+    let (mut pending, mut targets) = (cells.to_vec(), BTreeMap::new());
+    let (mut summary, mut last_report): (_, Option<(String, Instant)>) =
+        ("no response from a leader".to_owned(), None);
+    loop {
+        let query = |cell| {
+            let timeout = deadline.saturating_duration_since(Instant::now()).max(status::RETRY_INTERVAL);
+            let cluster = Cluster { timeout, ..cluster.clone() };
+            async move {
+                let reply = query_leader(&cluster, cell, false).await.ok();
+                let applied = match &reply {
+                    Some(view) => applied_by(&cluster, view, node).await,
+                    None => None,
+                };
+                (cell, reply, applied)
+            }
+        };
+        // An unresponsive member must not extend the wait past the deadline.
+        if let Ok(replies) = tokio::time::timeout_at(deadline.into(), query_cells(&pending, query)).await {
+            let progress = replies.into_iter().map(|(cell, reply, applied)| match reply {
+                Some(view) if view.stalled.contains(&node) && applied.is_some() => {
+                    (cell, Progress::Blocked(format!("node {node} is stalled or receiving a snapshot")))
+                }
+                Some(CellView { members, .. }) => {
+                    let target = targets.entry(cell).or_insert(members.last);
+                    (cell, progress(&members, (node, goal), target, applied))
+                }
+                None => (cell, Progress::Blocked("no response from a leader".to_owned())),
+            });
+            let progress: Vec<_> = progress.filter(|(_, progress)| *progress != Progress::CaughtUp).collect();
+            if let Some((cell, Progress::Impossible(reason))) =
+                progress.iter().find(|(_, progress)| matches!(progress, Progress::Impossible(_)))
+            {
+                return Err(format!("cell {cell}: {reason}"));
+            }
+            if progress.is_empty() {
+                return Ok(());
+            }
+            pending = progress.iter().map(|(cell, _)| *cell).collect();
+            summary = describe(&progress);
+        }
+        let now = Instant::now();
+        if now >= deadline {
+            return Err(format!("timed out waiting for node {node} to catch up; {summary}"));
+        }
+        if last_report.as_ref().is_none_or(|(last, at)| *last != summary && now >= *at + PROGRESS_INTERVAL) {
+            print_stderr(&format!("waiting for node {node}; {summary}"));
+            last_report = Some((summary.clone(), now));
+        }
+        tokio::time::sleep(status::RETRY_INTERVAL.min(deadline - now)).await;
+    }
+}
+
+/// Queries a member's applied index with a short timeout.
+async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<LogIndex> {
+    let member = view.members.members.iter().find(|member| member.node == node && member.is_reachable)?;
+    let status = status_of(
+        &member.client_address,
+        (cluster.id, view.cell),
+        status::SHORT_TIMEOUT,
+        &cluster.credentials,
+    )
+    .await
+    .ok()?;
+    (status.node == node).then_some(status.applied)
+}
+
+/// Computes a node's progress toward `target` from the leader's view and the node's applied index.
+fn progress(
+    members: &MembersInfo,
+    (node, goal): (NodeId, Goal),
+    target: &mut LogIndex,
+    applied: Option<LogIndex>,
+) -> Progress {
+    let Some(member) = members.members.iter().find(|member| member.node == node) else {
+        return match node <= members.node_max && !members.is_changing {
+            true => Progress::Impossible(format!("node {node} is not a member and its id is retired")),
+            false => Progress::Blocked(format!("node {node} is not a member yet")),
+        };
+    };
+    // A new leader may lack uncommitted entries of the previous one.
+    *target = members.last.min(*target);
+    let lag = |index: LogIndex| target.0.saturating_sub(index.0);
+    match (lag(member.matched), applied.map(lag)) {
+        _ if !member.is_reachable => Progress::Blocked(format!("node {node} is unreachable")),
+        (lag @ 1.., _) => Progress::Behind(lag),
+        (0, _) if goal == Goal::Member => Progress::CaughtUp,
+        (0, _) if !member.is_voter => {
+            Progress::Blocked(format!("node {node} is a learner; run `lockstep members promote {node}`"))
+        }
+        (0, _) if members.is_changing => Progress::Blocked("membership change in progress".to_owned()),
+        (0, None) => Progress::Blocked(format!("node {node} is not responding at {}", member.client_address)),
+        (0, Some(0)) => Progress::CaughtUp,
+        (0, Some(lag)) => Progress::Behind(lag),
+    }
+}
+
+/// Summarizes progress in one line, summing the lag across cells.
+fn describe(progress: &[(CellId, Progress)]) -> String {
+    let lag = |progress: &Progress| if let Progress::Behind(lag) = progress { *lag } else { 0 };
+    let behind = match progress.iter().map(|(_, progress)| lag(progress)).sum() {
+        1_u64 => "1 entry behind".to_owned(),
+        total => format!("{total} entries behind"),
+    };
+    let messages = progress.iter().map(|(cell, progress)| match progress {
+        Progress::Blocked(reason) | Progress::Impossible(reason) => (*cell, reason.clone()),
+        Progress::Behind(_) | Progress::CaughtUp => (*cell, behind.clone()),
+    });
+    group_by_message(messages).join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_client::core::MemberDetailInfo;
+
+    use super::super::tests::{cell, member};
+    use super::*;
+
+    const FOUR: NodeId = NodeId(4);
+
+    /// Returns node 4's progress when the leader has 90 entries and reports `state`.
+    fn progress_with(state: MemberDetailInfo, goal: Goal, target: u64) -> Progress {
+        let members = MembersInfo { node_max: FOUR, members: vec![state], ..cell() };
+        progress(&members, (FOUR, goal), &mut LogIndex(target), Some(LogIndex(90)))
+    }
+
+    #[test]
+    fn voter_catches_up_to_initial_target() {
+        assert_eq!(progress_with(member(4, true, true, 80), Goal::Voter, 80), Progress::CaughtUp);
+        assert_eq!(progress_with(member(4, true, true, 79), Goal::Voter, 80), Progress::Behind(1));
+        assert_eq!(
+            progress_with(member(4, true, true, 90), Goal::Voter, 95),
+            Progress::CaughtUp,
+            "target is capped at the leader's log"
+        );
+        assert!(matches!(progress_with(member(4, true, false, 90), Goal::Voter, 80), Progress::Blocked(_)));
+    }
+
+    #[test]
+    fn voter_must_apply_its_log() {
+        let members = MembersInfo { node_max: FOUR, members: vec![member(4, true, true, 90)], ..cell() };
+        let progress_of = |goal, applied| progress(&members, (FOUR, goal), &mut LogIndex(90), applied);
+        assert_eq!(progress_of(Goal::Voter, Some(LogIndex(88))), Progress::Behind(2));
+        assert!(matches!(progress_of(Goal::Voter, None), Progress::Blocked(_)), "applied index is unknown");
+        assert_eq!(progress_of(Goal::Member, None), Progress::CaughtUp, "only the match index counts");
+    }
+
+    #[test]
+    fn voter_goal_requires_committed_promotion() {
+        let learner = member(4, false, true, 90);
+        assert_eq!(progress_with(learner.clone(), Goal::Member, 90), Progress::CaughtUp);
+        let Progress::Blocked(reason) = progress_with(learner, Goal::Voter, 90) else {
+            panic!("a learner should be blocked")
+        };
+        assert!(reason.contains("`lockstep members promote 4`"), "{reason}");
+        let members = MembersInfo { is_changing: true, members: vec![member(4, true, true, 90)], ..cell() };
+        let promoted = progress(&members, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
+        assert!(matches!(promoted, Progress::Blocked(_)), "the promotion may be rolled back");
+    }
+
+    #[test]
+    fn removed_node_fails_immediately() {
+        let progress_of =
+            |node| progress(&cell(), (NodeId(node), Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
+        assert!(matches!(progress_of(4), Progress::Blocked(_)), "the node may still be added");
+        let removed = MembersInfo { node_max: FOUR, ..cell() };
+        assert!(matches!(
+            progress(&removed, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90))),
+            Progress::Impossible(_)
+        ));
+    }
+
+    #[test]
+    fn progress_is_one_line() {
+        let behind = |cell, lag| (CellId(cell), Progress::Behind(lag));
+        assert_eq!(describe(&[behind(0, 5), behind(1, 6)]), "cells 0 and 1: 11 entries behind");
+        let blocked = (CellId(2), Progress::Blocked("node 4 is unreachable".to_owned()));
+        assert_eq!(
+            describe(&[behind(0, 1), blocked]),
+            "cell 0: 1 entry behind; cell 2: node 4 is unreachable"
+        );
+    }
+}

@@ -1,0 +1,293 @@
+//! `lockstep get`: prints a lock's holders and waiters, and the revision at which they were read.
+
+use clap::Args;
+use lockstep_client::core::{DelayInfo, HolderInfo, Listing, LockInfo, PageRows};
+use lockstep_client::{Error, RequestId};
+use lockstep_wire::request::Mode;
+use serde_json::{Value, json};
+
+use crate::timestamp::{ago, left, rfc3339};
+use crate::{Cluster, GRACE_PERIOD_NOTICE, diagnose, format_claimant, format_client, print};
+
+/// Show the holders, waiters and delays of a lock.
+#[derive(Args, Debug)]
+pub struct GetArgs {
+    /// Lock name (/ls/<namespace>/...)
+    name: String,
+    /// List all holders and waiters instead of truncating long lists.
+    #[arg(long)]
+    all: bool,
+    /// Print JSON (64-bit integers as strings).
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(crate) async fn run(args: GetArgs) -> Result<u8, Error> {
+    let request = async { args.cluster.connect().await?.get(&args.name).await };
+    let mut lock = match request.await {
+        Ok(lock) => lock,
+        Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
+    };
+    if args.all {
+        fetch_remaining(&args, &mut lock).await?;
+    }
+    print(&if args.json { as_json(&args.name, &lock).to_string() } else { describe(&args.name, &lock) });
+    Ok(0)
+}
+
+/// Pages through the holders and waiters if the first reply was truncated.
+async fn fetch_remaining(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
+    let client = args.cluster.connect().await?;
+    let cell = client.cell(&args.name).await?;
+    if lock.holders.len() < lock.holders_total as usize {
+        lock.holders.clear();
+        let mut pages = client.list(cell, Listing::Holders { name: args.name.clone() });
+        while let Some(page) = pages.next().await? {
+            let PageRows::Holders(rows) = page.rows else { continue };
+            // A concurrent change can repeat rows across pages.
+            let is_new = |row: &HolderInfo, known: &[HolderInfo]| {
+                known.iter().all(|other| (other.session, other.acquire_id) != (row.session, row.acquire_id))
+            };
+            for row in rows {
+                if is_new(&row, &lock.holders) {
+                    lock.holders.push(row);
+                }
+            }
+        }
+        lock.holders_total = u32::try_from(lock.holders.len()).unwrap_or(u32::MAX);
+    }
+    if lock.waiters.len() < lock.waiters_total as usize {
+        lock.waiters.clear();
+        let mut pages = client.list(cell, Listing::Waiters { name: args.name.clone() });
+        while let Some(page) = pages.next().await? {
+            if let PageRows::Waiters(rows) = page.rows {
+                lock.waiters.extend(rows);
+            }
+        }
+        lock.waiters_total = u32::try_from(lock.waiters.len()).unwrap_or(u32::MAX);
+    }
+    Ok(())
+}
+
+/// Formats the `since` column, which is empty if the time is unknown.
+fn since(ms: u64) -> String {
+    ago(ms).map_or(String::new(), |ago| format!("  since {} ({ago})", rfc3339(ms)))
+}
+
+/// Formats the `slot` column, which only semaphores have.
+fn slot(mode: Mode, slot: u16) -> String {
+    match mode {
+        Mode::Permits(_) => format!("  slot {slot}"),
+        Mode::Exclusive | Mode::Shared => String::new(),
+    }
+}
+
+fn describe(name: &str, lock: &LockInfo) -> String {
+    let mut text = match lock.holders_total {
+        0 if lock.delays_total > 0 => format!("{name} has no holder, but a lock-delay or min-hold applies\n"),
+        0 => format!("{name} is free; fence floor {}\n", lock.fence_floor),
+        count => match lock.mode {
+            Mode::Permits(permits) => format!("{name} is held ({count} of {permits} permits)\n"),
+            Mode::Exclusive | Mode::Shared if count == 1 => {
+                format!("{name} is held ({})\n", lock.mode.name())
+            }
+            Mode::Exclusive | Mode::Shared => {
+                format!("{name} is held ({}, {count} holders)\n", lock.mode.name())
+            }
+        },
+    };
+    for holder in &lock.holders {
+        let client = format_client(&holder.client_id, &holder.principal);
+        let (token, fence) = (holder.token, holder.fence);
+        let since = since(holder.since_ms);
+        let slot = slot(lock.mode, holder.slot);
+        let id = format_claimant(holder.session, holder.acquire_id);
+        text += &format!("  holder   {client}  token {token}  fence {fence}{slot}  {id}{since}");
+        if holder.left_ms > 0 {
+            text += &format!("  {}", left(holder.left_ms));
+        }
+        text += if holder.is_release_requested { "  release requested\n" } else { "\n" };
+        if !holder.value.is_empty() {
+            text += &format!("           value {:?}\n", String::from_utf8_lossy(&holder.value));
+        }
+    }
+    text += &omitted_line(lock.holders_total, lock.holders.len());
+    for delay in &lock.delays {
+        let (slot, id) = (slot(delay.mode, delay.slot), format_claimant(delay.session, delay.acquire_id));
+        text += &format!("  delay    token {}{slot}  {id}  {}\n", delay.token, left(delay.left_ms));
+    }
+    if let more @ 1.. = (lock.delays_total as usize).saturating_sub(lock.delays.len()) {
+        text += &format!("           and {more} more\n");
+    }
+    for waiter in &lock.waiters {
+        let (position, client) = (waiter.position, format_client(&waiter.client_id, &waiter.principal));
+        let since = since(waiter.since_ms);
+        let mode = match waiter.mode {
+            Mode::Permits(permits) => format!("semaphore({permits})"),
+            Mode::Exclusive | Mode::Shared => waiter.mode.name().to_owned(),
+        };
+        let id = format_claimant(waiter.session, waiter.acquire_id);
+        text += &format!("  waiter   {position}. {client}  {mode}  {id}{since}\n");
+    }
+    text += &omitted_line(lock.waiters_total, lock.waiters.len());
+    if lock.in_grace_period {
+        text += &format!("  cell {GRACE_PERIOD_NOTICE}\n");
+    }
+    text + &format!("  revision {}\n", lock.revision)
+}
+
+fn omitted_line(total: u32, listed: usize) -> String {
+    match u64::from(total).saturating_sub(listed as u64) {
+        0 => String::new(),
+        more => format!("           and {more} more (use --all to list them)\n"),
+    }
+}
+
+pub(crate) fn as_json(name: &str, lock: &LockInfo) -> Value {
+    let is_held = lock.holders_total > 0;
+    let holders: Vec<Value> = lock
+        .holders
+        .iter()
+        .map(|holder| {
+            json!({
+                "client_id": holder.client_id,
+                "principal": holder.principal,
+                "session": holder.session.to_string(),
+                "acquire_id": holder.acquire_id.to_string(),
+                "token": holder.token.to_string(),
+                "fence": holder.fence.to_string(),
+                "slot": holder.slot,
+                "lease": holder.acquire_id == RequestId::LEASE,
+                "left_ms": (holder.left_ms > 0).then_some(holder.left_ms),
+                "release_requested": holder.is_release_requested,
+                "since": (holder.since_ms != 0).then(|| rfc3339(holder.since_ms)),
+                "value": String::from_utf8_lossy(&holder.value),
+            })
+        })
+        .collect();
+    let waiters: Vec<Value> = lock
+        .waiters
+        .iter()
+        .map(|waiter| {
+            json!({
+                "client_id": waiter.client_id,
+                "principal": waiter.principal,
+                "session": waiter.session.to_string(),
+                "acquire_id": waiter.acquire_id.to_string(),
+                "mode": waiter.mode.name(),
+                "permits": waiter.mode.permits(),
+                "position": waiter.position,
+                "lease": waiter.acquire_id == RequestId::LEASE,
+                "since": (waiter.since_ms != 0).then(|| rfc3339(waiter.since_ms)),
+            })
+        })
+        .collect();
+    json!({
+        "name": name,
+        "revision": lock.revision.to_string(),
+        "held": is_held,
+        "mode": is_held.then(|| lock.mode.name()),
+        "permits": is_held.then(|| lock.mode.permits()),
+        "in_grace_period": lock.in_grace_period,
+        "fence_floor": (!is_held).then(|| lock.fence_floor.to_string()),
+        "holders_total": lock.holders_total,
+        "holders": holders,
+        "waiters_total": lock.waiters_total,
+        "waiters": waiters,
+        "delays_total": lock.delays_total,
+        "delays": lock.delays.iter().map(delay_json).collect::<Value>(),
+    })
+}
+
+fn delay_json(delay: &DelayInfo) -> Value {
+    json!({
+        "session": delay.session.to_string(),
+        "acquire_id": delay.acquire_id.to_string(),
+        "token": delay.token.to_string(),
+        "mode": delay.mode.name(),
+        "slot": delay.slot,
+        "left_ms": delay.left_ms,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_client::core::WaiterInfo;
+    use lockstep_wire::{CellId, FencingToken, Revision, SessionId, SessionName};
+
+    use super::*;
+
+    fn lock() -> LockInfo {
+        LockInfo {
+            revision: Revision(40),
+            exists: true,
+            mode: Mode::Exclusive,
+            fence_floor: FencingToken(0),
+            in_grace_period: false,
+            holders_total: 1,
+            waiters_total: 3,
+            delays_total: 0,
+            delays: Vec::new(),
+            holders: vec![HolderInfo {
+                session: SessionName { cell: CellId(5), id: SessionId(12) },
+                acquire_id: RequestId(1),
+                token: FencingToken(1 << 60),
+                fence: FencingToken(1 << 60),
+                slot: 0,
+                since_ms: 0,
+                client_id: "alpha/77".to_owned(),
+                principal: "cert:shop".to_owned(),
+                value: b"here".to_vec(),
+                left_ms: 0,
+                is_release_requested: false,
+            }],
+            waiters: vec![WaiterInfo {
+                session: SessionName { cell: CellId(5), id: SessionId(15) },
+                acquire_id: RequestId(2),
+                mode: Mode::Shared,
+                position: 1,
+                since_ms: 0,
+                client_id: "beta/8".to_owned(),
+                principal: "anonymous".to_owned(),
+            }],
+        }
+    }
+
+    #[test]
+    fn output_lists_holders_and_waiters() {
+        let mut with_escapes = lock();
+        with_escapes.holders[0].client_id = "\u{1b}[2J\nx".to_owned();
+        assert!(
+            describe("/ls/a/b", &with_escapes).contains("  holder   \\u{1b}[2J\\nx as cert:shop  token ")
+        );
+        let text = describe("/ls/a/b", &lock());
+        let expected = "/ls/a/b is held (exclusive)
+  holder   alpha/77 as cert:shop  token 1152921504606846976  fence 1152921504606846976  session 5:12
+           value \"here\"
+  waiter   1. beta/8 as anonymous  shared  session 5:15
+           and 2 more (use --all to list them)
+  revision 40
+";
+        assert_eq!(text, expected);
+        let mut semaphore = LockInfo { mode: Mode::Permits(3), ..lock() };
+        semaphore.holders[0].slot = 2;
+        let text = describe("/ls/a/b", &semaphore);
+        assert!(text.starts_with("/ls/a/b is held (1 of 3 permits)\n"), "{text}");
+        assert!(text.contains("  slot 2  "), "{text}");
+        let free =
+            LockInfo { holders_total: 0, holders: vec![], waiters_total: 0, waiters: vec![], ..lock() };
+        assert!(describe("/ls/a/b", &free).starts_with("/ls/a/b is free;"));
+        let restored = describe("/ls/a/b", &LockInfo { in_grace_period: true, ..free });
+        assert!(restored.contains("  cell is in its post-restore grace period"), "{restored}");
+    }
+
+    #[test]
+    fn json_encodes_u64_as_string() {
+        let json = as_json("/ls/a/b", &lock());
+        assert_eq!(json["holders"][0]["token"], "1152921504606846976");
+        assert_eq!(json["waiters"][0]["position"], 1);
+        assert_eq!(json["fence_floor"], Value::Null);
+    }
+}

@@ -1,0 +1,104 @@
+//! `lockstep clear-delay` and `lockstep end-grace`: end a safety period early.
+
+use clap::Args;
+use lockstep_client::{Error, SessionName};
+use serde_json::json;
+
+use crate::{
+    Cluster, diagnose, diagnose_cell, exit, exit_code, format_cells, pluralize, print, print_stderr,
+    query_cells,
+};
+
+/// End a lock-delay or min-hold early.
+///
+/// The next waiter is granted the lock immediately, so make sure that the previous holder has stopped, and that
+/// its job may run again. Exits with 1 if no delay has the token.
+#[derive(Args, Debug)]
+pub struct ClearDelayArgs {
+    /// Lock name (/ls/<namespace>/...)
+    name: String,
+    /// Token of the delay, as shown by `lockstep get`.
+    token: u64,
+    /// Clear only the delay of this session or lease; shared and semaphore holds can have the same token.
+    #[arg(long, value_name = "CELL:ID")]
+    session: Option<SessionName>,
+    /// Print JSON (64-bit integers as strings).
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
+    let (client, name, token) = (args.cluster.connect().await?, &args.name, args.token);
+    let lock = match client.get(name).await {
+        Ok(lock) => lock,
+        Err(error) => return Err(diagnose(&args.cluster, name, error).await),
+    };
+    let mut cleared = 0;
+    for delay in &lock.delays {
+        if delay.token.0 == token && args.session.is_none_or(|session| session == delay.session) {
+            cleared += u32::from(client.clear_delay(name, delay).await?);
+        }
+    }
+    if lock.delays.len() < lock.delays_total as usize {
+        print_stderr(&format!(
+            "only the oldest {} of {} delays were checked",
+            lock.delays.len(),
+            lock.delays_total
+        ));
+    }
+    print(&match (args.json, cleared) {
+        (true, _) => json!({ "name": name, "token": token.to_string(), "cleared": cleared }).to_string(),
+        (false, 0) => format!("{name} has no matching delay with token {token}; nothing changed"),
+        (false, _) => format!("cleared {} of {name}", pluralize(cleared, "delay")),
+    });
+    Ok(if cleared == 0 { exit::STALE } else { 0 })
+}
+
+/// End the post-restore grace period early.
+///
+/// Holders from before the restore may still consider their locks valid. Use this only if they have all stopped,
+/// or if every protected resource checks fences.
+#[derive(Args, Debug)]
+pub struct EndGraceArgs {
+    /// End it only in this cell (default: all cells).
+    #[arg(long, value_name = "ID")]
+    cell: Option<u16>,
+    /// End the grace period. Without this flag, only describe the risk.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
+    if !args.force {
+        let detail = "holders from before the restore may still be running. If they have all stopped, or every \
+                      resource checks fences, add --force";
+        return Err(Error::Invalid {
+            operation: "ending the grace period".to_owned(),
+            detail: detail.to_owned(),
+        });
+    }
+    let cells = args.cluster.discover_unique(args.cell).await?;
+    let client = args.cluster.connect().await?;
+    let end = |cell| {
+        let client = client.clone();
+        async move { (cell, client.end_grace_period(cell).await) }
+    };
+    let (mut ended, mut code) = (Vec::new(), 0);
+    for (cell, result) in query_cells(&cells, end).await {
+        match result {
+            Ok(()) => ended.push(cell),
+            Err(error) => {
+                code = exit_code(&error);
+                print_stderr(&diagnose_cell(&args.cluster, cell, error).await.to_string());
+            }
+        }
+    }
+    if !ended.is_empty() {
+        print(&format!("{}: the grace period is over", format_cells(&ended)));
+    }
+    Ok(code)
+}

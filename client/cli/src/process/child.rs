@@ -1,0 +1,544 @@
+//! The lock holder's side of running a command under a lock.
+//!
+//! The command is a child of the supervisor (`supervisor.rs`), which stops it by the lease deadline even if
+//! this process dies. This process sends deadline updates, and releases the lock only after the supervisor
+//! reports that all of the command's processes have exited.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::future::poll_fn;
+use std::io::{self, IsTerminal};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::task::Poll;
+use std::time::Duration;
+
+use lockstep_client::core::{LossReason, Time};
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, Signal, getpid};
+use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
+
+use super::process_tree::{become_subreaper, kill_all, own_group};
+use super::supervisor::{Report, Request};
+use crate::{exit, print_stderr};
+
+/// Maximum interval between checks for a new lease deadline.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time allowed for the supervisor to connect.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Signals that cancel a pending acquire and are forwarded to a running command.
+const FORWARDED_SIGNALS: [Signal; 7] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM];
+
+/// The lock under which a command runs.
+pub(crate) trait Lease {
+    /// Returns the time until which the lock is held without further renewals.
+    fn safe_until(&self) -> Time;
+    /// Resolves when the lock is permanently lost.
+    fn lost(&self) -> impl Future<Output = LossReason>;
+    /// Returns whether an operator has asked for the lock.
+    fn is_release_requested(&self) -> bool;
+}
+
+/// A command to run under a lease.
+pub(crate) struct Task {
+    /// The command and its arguments.
+    pub(crate) command: Vec<OsString>,
+    /// Additional environment variables.
+    pub(crate) environment: Vec<(String, String)>,
+    /// How long before the deadline to send SIGTERM.
+    pub(crate) margin: Duration,
+}
+
+/// How the command exited.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Outcome {
+    /// The exit code, or `128 + signal` if the command was killed.
+    pub(crate) code: u8,
+    /// The command was killed by SIGINT.
+    pub(crate) is_interrupted: bool,
+    /// The command was stopped because the lock was lost or about to expire.
+    pub(crate) is_stopped: bool,
+    /// The command was sent SIGTERM because of a release request.
+    pub(crate) has_yielded: bool,
+}
+
+/// Listeners for [`FORWARDED_SIGNALS`].
+pub(crate) struct ForwardedSignals {
+    listeners: Vec<(Signal, Signals)>,
+    /// SIGINT, SIGTERM or SIGQUIT was received, so no further command may start.
+    pub(crate) is_terminating: bool,
+}
+
+impl ForwardedSignals {
+    /// Installs the handlers. Signals that were ignored at startup (under `nohup`, or in a background job)
+    /// stay ignored, both here and in the command.
+    pub(crate) fn new() -> io::Result<ForwardedSignals> {
+        let ignored = ignored_signals();
+        let active =
+            FORWARDED_SIGNALS.iter().filter(|forwarded| ignored & (1 << (forwarded.as_raw() - 1)) == 0);
+        let listeners =
+            active.map(|forwarded| Ok((*forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?)));
+        Ok(ForwardedSignals { listeners: listeners.collect::<io::Result<_>>()?, is_terminating: false })
+    }
+
+    pub(crate) async fn next(&mut self) -> Signal {
+        poll_fn(|cx| {
+            let received = self.listeners.iter_mut().find_map(|(signal, signals)| {
+                matches!(signals.poll_recv(cx), Poll::Ready(Some(()))).then_some(*signal)
+            });
+            self.is_terminating |= matches!(received, Some(Signal::INT | Signal::TERM | Signal::QUIT));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// Returns the mask of ignored signals, or 0 if `/proc` does not report it.
+fn ignored_signals() -> u64 {
+    procfs::process::Process::myself().and_then(|own| own.status()).map_or(0, |status| status.sigign)
+}
+
+/// Returns a command that runs this executable, even if it has been replaced on disk.
+pub(crate) fn self_command() -> Command {
+    Command::new("/proc/self/exe")
+}
+
+/// Runs a command under a lease until it and the rest of its process group have exited.
+pub(crate) async fn run(
+    task: &Task,
+    lease: &impl Lease,
+    forwarded: &mut ForwardedSignals,
+) -> io::Result<Outcome> {
+    let (mut supervisor, stream) = start(task).await?;
+    let outcome = monitor(stream, task.margin, lease, forwarded).await;
+    supervisor.wait()?;
+    outcome
+}
+
+/// Spawns the supervisor, which then waits for the first deadline.
+async fn start(task: &Task) -> io::Result<(Child, UnixStream)> {
+    // If SIGCHLD were inherited as ignored, waiting for the supervisor would fail.
+    let _sigchld = signal(SignalKind::child())?;
+    let name =
+        format!("lockstep-{}-{:016x}", std::process::id(), getrandom::u64().map_err(io::Error::other)?);
+    let listener =
+        std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(name.as_bytes())?)?;
+    listener.set_nonblocking(true)?;
+    let listener = UnixListener::from_std(listener)?;
+    // If the supervisor is killed, the command's processes are reparented to this process.
+    become_subreaper();
+    let mut command = self_command();
+    command.args(["supervise", &name, &task.margin.as_millis().to_string()]);
+    command
+        .args(Terminal::is_sole_foreground_process().then_some("--has-terminal"))
+        .arg("--")
+        .args(&task.command);
+    // Remove numbered variables inherited from an outer `lockstep lock`, which may hold more locks.
+    for (inherited, _) in std::env::vars_os() {
+        let numbered = inherited.to_str().and_then(|name| name.rsplit_once('_'));
+        if numbered.is_some_and(|(stem, number)| {
+            number.parse::<u32>().is_ok() && task.environment.iter().any(|(name, _)| name == stem)
+        }) {
+            command.env_remove(inherited);
+        }
+    }
+    command.envs(task.environment.iter().map(|(name, value)| (name, value)));
+    // A separate process group shields the supervisor and the command from terminal signals sent to this one.
+    let mut supervisor = command.process_group(0).spawn()?;
+    let connected = async {
+        loop {
+            let (stream, _) = listener.accept().await?;
+            let peer = socket_peercred(&stream)?.pid.as_raw_nonzero().get();
+            if u32::try_from(peer) == Ok(supervisor.id()) {
+                return Ok(stream);
+            }
+        }
+    };
+    match tokio::time::timeout(START_TIMEOUT, connected).await {
+        Ok(Ok(stream)) => Ok((supervisor, stream)),
+        outcome => {
+            let _ = supervisor.kill();
+            supervisor.wait()?;
+            outcome
+                .unwrap_or_else(|_| Err(io::Error::other("timed out waiting for the supervisor process")))
+                .map(|stream| (supervisor, stream))
+        }
+    }
+}
+
+/// Sends deadline updates and signals to the supervisor until the command exits.
+async fn monitor(
+    stream: UnixStream,
+    margin: Duration,
+    lease: &impl Lease,
+    forwarded: &mut ForwardedSignals,
+) -> io::Result<Outcome> {
+    let (reports, mut requests) = stream.into_split();
+    let mut reports = BufReader::new(reports).lines();
+    let lost = lease.lost();
+    tokio::pin!(lost);
+    let (mut sent_deadline, mut is_lost, mut group) = (Time(0), false, 0);
+    let (mut wants_terminal, mut terminal, mut has_yielded) = (false, None, false);
+    let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    loop {
+        if wants_terminal && terminal.is_none() {
+            terminal = Terminal::give(group);
+            if terminal.is_some() {
+                request(&mut requests, Request::HasTerminal).await;
+            }
+        }
+        let until = lease.safe_until();
+        if until != sent_deadline {
+            sent_deadline = until;
+            request(&mut requests, Request::Deadline(until)).await;
+        }
+        if !has_yielded && lease.is_release_requested() {
+            has_yielded = true;
+            request(&mut requests, Request::Forward(Signal::TERM.as_raw())).await;
+            print_stderr(
+                "an operator or a namespace move has requested the lock's release; sending SIGTERM to the command",
+            );
+        }
+        tokio::select! {
+            report = reports.next_line() => match report.ok().flatten().and_then(|line| Report::parse(&line)) {
+                Some(Report::Message(message)) => print_stderr(&message),
+                Some(Report::Started(id)) => group = id,
+                Some(Report::WantsTerminal) => wants_terminal = true,
+                Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno)),
+                Some(Report::Ended { code, is_interrupted, is_stopped }) => {
+                    if let Some(terminal) = &terminal {
+                        terminal.reclaim().await;
+                    }
+                    return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
+                }
+                None => {
+                    let is_dead = kill_all(group).await;
+                    let outcome = if is_dead { "was killed" } else { "could not be killed" };
+                    print_stderr(&format!("supervisor process exited unexpectedly; the command {outcome}"));
+                    return Ok(Outcome { code: exit::LOST, is_interrupted: false, is_stopped: true, has_yielded });
+                }
+            },
+            signal = forwarded.next() => request(&mut requests, Request::Forward(signal.as_raw())).await,
+            _ = suspended.recv() => print_stderr("cannot suspend a command that holds a lock"),
+            reason = &mut lost, if !is_lost => {
+                is_lost = true;
+                request(&mut requests, Request::Kill).await;
+                print_stderr(&format!("lock lost ({reason}); killing the command"));
+            }
+            () = tokio::time::sleep(POLL_INTERVAL.min(margin / 4)) => {}
+        }
+    }
+}
+
+/// Ignores write errors: a dead supervisor is detected as EOF on the read side.
+async fn request(requests: &mut OwnedWriteHalf, request: Request) {
+    let _ = requests.write_all(request.to_string().as_bytes()).await;
+}
+
+/// The controlling terminal, while the command is in the foreground.
+///
+/// The command gets the terminal immediately if no other process shares it. In a pipeline or script, it gets
+/// the terminal only when it tries to read from or configure it.
+struct Terminal {
+    terminal: File,
+    /// The previous foreground process group.
+    own_group_id: Pid,
+    child_group_id: Pid,
+}
+
+impl Terminal {
+    /// Returns whether this process was started on its own from an interactive shell. In a script, the script
+    /// leads the process group and must keep receiving Ctrl-C.
+    fn is_sole_foreground_process() -> bool {
+        let stdin = std::io::stdin();
+        let is_alone =
+            own_group() == Some(getpid()) && stdin.is_terminal() && std::io::stdout().is_terminal();
+        is_alone && tcgetpgrp(&stdin).is_ok_and(|foreground| foreground == getpid())
+    }
+
+    fn give(group: i32) -> Option<Terminal> {
+        let terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
+        let (own_group_id, child_group_id) = (own_group()?, Pid::from_raw(group)?);
+        let is_ours = tcgetpgrp(&terminal).is_ok_and(|foreground| foreground == own_group_id);
+        let is_given = is_ours && tcsetpgrp(&terminal, child_group_id).is_ok();
+        is_given.then_some(Terminal { terminal, own_group_id, child_group_id })
+    }
+
+    /// Reclaims the terminal if the command still has it.
+    ///
+    /// Only a member of the foreground group may reassign the terminal, so a helper process joins that group,
+    /// which exists until the supervisor reaps the command. The wait is bounded so that it cannot block the
+    /// lock's release.
+    async fn reclaim(&self) {
+        if tcgetpgrp(&self.terminal).is_ok_and(|foreground| foreground != self.child_group_id) {
+            return;
+        }
+        let Ok(terminal) = self.terminal.try_clone() else { return };
+        let mut command = self_command();
+        command.arg("give-terminal").arg(self.own_group_id.as_raw_nonzero().to_string());
+        command.process_group(self.child_group_id.as_raw_nonzero().get()).stdin(terminal);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let Ok(mut helper) = command.spawn() else { return };
+        for _ in 0..100 {
+            if !matches!(helper.try_wait(), Ok(None)) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let _ = helper.kill();
+        let _ = helper.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Instant;
+
+    use lockstep_client::clock;
+    use lockstep_wire::reply::EndReason;
+    use tokio::sync::watch;
+
+    use super::super::supervisor::{SupervisorOptions, supervise};
+    use super::*;
+    use crate::latency::{checks_latency, latency_limit};
+
+    struct FakeLease {
+        safe_until: AtomicU64,
+        lost: watch::Sender<Option<LossReason>>,
+    }
+
+    impl FakeLease {
+        fn expire_in(&self, ms: u64) {
+            self.safe_until.store(clock::now().plus_ms(ms).0, Ordering::Relaxed);
+        }
+
+        fn lasting(ms: u64) -> FakeLease {
+            let until = clock::now().plus_ms(ms);
+            FakeLease { safe_until: AtomicU64::new(until.0), lost: watch::Sender::new(None) }
+        }
+    }
+
+    /// Checks when the command last ran. The time at which it is reaped also depends on the machine's load.
+    fn assert_last_write_by(file: &Path, deadline: Time, slack_ms: u64) {
+        let modified = file.metadata().unwrap().modified().unwrap();
+        let overdue = Duration::from_nanos(clock::now().0.saturating_sub(deadline.0));
+        let slack = latency_limit(Duration::from_millis(slack_ms));
+        assert!(
+            modified.elapsed().unwrap_or_default() + slack >= overdue,
+            "the command outlived the deadline"
+        );
+    }
+
+    /// Waits for the command to create a file.
+    async fn created(file: &Path) {
+        let start = Instant::now();
+        while !file.exists() {
+            assert!(start.elapsed() < Duration::from_secs(20), "{} was not created", file.display());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Runs a script in `directory`. Calls `on_ready` once the script has created the file `ready`, so that a
+    /// slow start cannot let a signal arrive before the script's traps are set.
+    async fn run_script(
+        directory: &Path,
+        (mut command, margin): (Command, Duration),
+        on_ready: impl AsyncFnOnce(&FakeLease),
+    ) -> (Outcome, FakeLease) {
+        command.current_dir(directory);
+        let (lease, mut forwarded) = (FakeLease::lasting(60_000), ForwardedSignals::new().unwrap());
+        let (outcome, ()) = tokio::join!(run((command, margin), &lease, &mut forwarded), async {
+            created(&directory.join("ready")).await;
+            on_ready(&lease).await;
+        });
+        (outcome.unwrap(), lease)
+    }
+
+    impl Lease for FakeLease {
+        fn is_release_requested(&self) -> bool {
+            false
+        }
+        fn safe_until(&self) -> Time {
+            Time(self.safe_until.load(Ordering::Relaxed))
+        }
+        async fn lost(&self) -> LossReason {
+            let mut lost = self.lost.subscribe();
+            let lost = lost.wait_for(Option::is_some).await.expect("sender is alive");
+            lost.expect("checked by wait_for")
+        }
+    }
+
+    /// Returns a shell command and its SIGTERM margin.
+    fn shell(script: &str, margin_ms: u64) -> (Command, Duration) {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).env("LOCKSTEP_TOKEN", "7");
+        (command, Duration::from_millis(margin_ms))
+    }
+
+    /// Runs the supervisor in-process.
+    async fn run(
+        (command, margin): (Command, Duration),
+        lease: &FakeLease,
+        forwarded: &mut ForwardedSignals,
+    ) -> io::Result<Outcome> {
+        let (local, remote) = UnixStream::pair()?;
+        let (outcome, supervised) = tokio::join!(
+            monitor(local, margin, lease, forwarded),
+            supervise(remote, command, margin, SupervisorOptions::default())
+        );
+        supervised?;
+        outcome
+    }
+
+    #[tokio::test]
+    async fn command_sees_token_and_exit_code_is_returned() {
+        let outcome = run(
+            shell("exit $LOCKSTEP_TOKEN", 100),
+            &FakeLease::lasting(60_000),
+            &mut ForwardedSignals::new().unwrap(),
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            outcome,
+            Outcome { code: 7, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
+        let outcome =
+            run(shell("kill -9 $$", 100), &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap())
+                .await
+                .unwrap();
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
+    }
+
+    #[tokio::test]
+    async fn sigterm_is_sent_one_margin_before_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 30_000);
+        let (outcome, lease) =
+            run_script(directory.path(), task, async |lease| lease.expire_in(30_600)).await;
+        assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true, has_yielded: false });
+        let left = clock::until(lease.safe_until());
+        let delay = Duration::from_secs(30).checked_sub(left).expect("SIGTERM was sent early");
+        assert!(delay <= latency_limit(Duration::from_secs(5)), "{delay:?}");
+    }
+
+    #[tokio::test]
+    async fn group_ignoring_sigterm_is_killed_by_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let activity = directory.path().join("ready");
+        let task = shell("trap '' TERM; (while :; do echo x >> ready; sleep 0.01; done) & wait", 200);
+        let (outcome, lease) = run_script(directory.path(), task, async |lease| lease.expire_in(700)).await;
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+        );
+        assert_last_write_by(&activity, lease.safe_until(), 100);
+        let size = std::fs::metadata(&activity).unwrap().len();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(std::fs::metadata(&activity).unwrap().len(), size, "grandchild is still running");
+    }
+
+    #[tokio::test]
+    async fn command_keeps_running_while_lease_is_renewed() {
+        // Without renewals, SIGTERM would arrive after 1.8 s.
+        let lease = FakeLease::lasting(2_000);
+        let renew = async {
+            for _ in 0..400 {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                lease.expire_in(latency_limit(Duration::from_secs(2)).as_secs() * 1_000);
+            }
+        };
+        let mut forwarded = ForwardedSignals::new().unwrap();
+        let outcome = tokio::select! {
+            outcome = run(shell("sleep 2.2; exit 3", 200), &lease, &mut forwarded) => outcome,
+            () = renew => panic!("the command did not exit"),
+        };
+        assert_eq!(
+            outcome.unwrap(),
+            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
+    }
+
+    #[tokio::test]
+    async fn lost_lock_kills_command_immediately() {
+        let directory = tempfile::tempdir().unwrap();
+        let lose = async |lease: &FakeLease| {
+            lease.lost.send_replace(Some(LossReason::Ended(EndReason::Revoked)));
+        };
+        let script =
+            format!("trap '' TERM; : > ready; sleep {}", latency_limit(Duration::from_secs(5)).as_secs());
+        let (outcome, _) = run_script(directory.path(), shell(&script, 200), lose).await;
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+        );
+    }
+
+    /// The shell exits on SIGTERM, while its child shuts down slowly.
+    #[tokio::test]
+    async fn whole_group_gets_full_margin_and_is_awaited() {
+        let directory = tempfile::tempdir().unwrap();
+        let done = directory.path().join("done");
+        let slow = "trap 'sleep 0.4; touch done; exit' TERM; : > ready; while :; do sleep 0.01; done";
+        let task = shell(&format!("sh -c \"{slow}\"; true"), 10_000);
+        let (outcome, _) = run_script(directory.path(), task, async |lease| lease.expire_in(10_000)).await;
+        assert!(outcome.is_stopped && done.exists(), "{outcome:?}: killed before it finished shutting down");
+
+        let task = shell(&format!("(sleep 0.5; touch {}2) & exit 3", done.display()), 100);
+        let outcome =
+            run(task, &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap();
+        assert_eq!(
+            outcome,
+            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
+        assert!(directory.path().join("done2").exists(), "the lock would have been released too early");
+    }
+
+    #[tokio::test]
+    async fn holder_exit_stops_command_by_last_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let (activity, got_term) = (directory.path().join("activity"), directory.path().join("got-term"));
+        let (mut local, remote) = UnixStream::pair().unwrap();
+        local
+            .write_all(Request::Deadline(clock::now().plus_ms(60_000)).to_string().as_bytes())
+            .await
+            .unwrap();
+        // With no margin, only the holder's exit can cause a SIGTERM.
+        let (mut command, margin) =
+            shell("trap ': > got-term' TERM; while :; do echo x >> activity; sleep 0.01; done", 0);
+        command.current_dir(directory.path());
+        let leave = async {
+            created(&activity).await;
+            // The shell must run its trap before this deadline.
+            let until = clock::now().plus_ms(if checks_latency() { 1_500 } else { 5_000 });
+            local.write_all(Request::Deadline(until).to_string().as_bytes()).await.unwrap();
+            drop(local);
+            until
+        };
+        let (supervised, until) =
+            tokio::join!(supervise(remote, command, margin, SupervisorOptions::default()), leave);
+        supervised.unwrap();
+        assert!(got_term.exists(), "SIGTERM was not delivered");
+        assert_last_write_by(&activity, until, 50);
+    }
+
+    #[tokio::test]
+    async fn missing_command_is_an_error() {
+        let task = (Command::new("/nonexistent/command"), Duration::from_millis(100));
+        let error =
+            run(task, &FakeLease::lasting(1_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+    }
+}

@@ -1,0 +1,211 @@
+//! Finds and kills a command's processes using `/proc`.
+//!
+//! Only members of the command's process group and descendants in this session are ever signalled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use procfs::process as proc;
+use rustix::process::{Pid, Signal, child_subreaper, getpid, kill_process, set_child_subreaper};
+
+/// Polling interval while waiting for processes to exit.
+pub(crate) const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A process that survives SIGKILL for this long is considered unkillable.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of consecutive scans for newly forked processes.
+const SCANS_MAX: u32 = 20;
+
+/// A command's processes: its process group and, if this process is a subreaper, all descendants in the same
+/// session.
+#[derive(Clone, Copy)]
+pub(crate) struct ProcessTree {
+    pub(crate) group: i32,
+    pub(crate) is_subreaper: bool,
+}
+
+impl ProcessTree {
+    /// Returns the live entries of `processes` that belong to the tree.
+    pub(crate) fn members(self, processes: &[(Process, ProcessStat)]) -> Vec<(Process, ProcessStat)> {
+        let own_pid = getpid().as_raw_nonzero().get();
+        let mut children: BTreeMap<i32, Vec<&(Process, ProcessStat)>> = BTreeMap::new();
+        if self.is_subreaper {
+            processes.iter().for_each(|process| children.entry(process.1.parent).or_default().push(process));
+        }
+        let session =
+            processes.iter().find(|(process, _)| process.pid == own_pid).map(|(_, stat)| stat.session);
+        let mut descendants = BTreeSet::new();
+        let mut parents = vec![own_pid];
+        while let Some(parent) = parents.pop() {
+            for (child, stat) in children.remove(&parent).into_iter().flatten() {
+                parents.push(child.pid);
+                if Some(stat.session) == session {
+                    descendants.insert(child.pid);
+                }
+            }
+        }
+        let is_member = |(process, stat): &&(Process, ProcessStat)| {
+            // Kernel threads and groups created outside the PID namespace report group 0.
+            let in_group = self.group > 0 && stat.group == self.group;
+            !stat.is_dead && (in_group || descendants.contains(&process.pid))
+        };
+        processes.iter().filter(is_member).cloned().collect()
+    }
+
+    /// Kills every process in the tree and returns whether none remain.
+    ///
+    /// A process that forks and exits in a loop can evade a full scan. Its orphans are reparented to this
+    /// process, so direct children are also killed in a tight loop.
+    pub(crate) fn kill(self) -> bool {
+        for _ in 0..SCANS_MAX {
+            if self.is_subreaper {
+                let session = own_stat().map(|own| own.session);
+                for _ in 0..SCANS_MAX {
+                    let in_session = children().into_iter().filter(|child| session_of(*child) == session);
+                    in_session.for_each(|child| send_signal(child, Signal::KILL));
+                }
+            }
+            let before = children();
+            let members = self.members(&processes().collect::<Vec<_>>());
+            if members.is_empty() && self.new_child(&before).is_none() {
+                return true;
+            }
+            members.iter().for_each(|(member, _)| send_signal(member.pid, Signal::KILL));
+        }
+        false
+    }
+
+    /// Returns a child that is not in `before`. A `/proc` scan that races with a fork can miss both parent
+    /// and child.
+    pub(crate) fn new_child(self, before: &[i32]) -> Option<i32> {
+        let is_new = |child: &i32| !before.contains(child);
+        let session = own_stat().map(|own| own.session);
+        children().into_iter().filter(is_new).find(|child| self.is_subreaper && session_of(*child) == session)
+    }
+}
+
+/// Returns this process's children, including zombies.
+pub(crate) fn children() -> Vec<i32> {
+    let threads = proc::Process::myself().and_then(|own| own.tasks()).into_iter().flatten().flatten();
+    threads.flat_map(|thread| thread.children().unwrap_or_default()).map(u32::cast_signed).collect()
+}
+
+/// Ignores errors: either the process has exited or the next scan finds it again.
+pub(crate) fn send_signal(pid: i32, signal: Signal) {
+    let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+}
+
+/// Makes this process adopt its orphaned descendants. Returns whether that succeeded.
+pub(crate) fn become_subreaper() -> bool {
+    set_child_subreaper(Some(getpid())).is_ok()
+}
+
+/// Kills a command's process tree after its supervisor has died. Returns whether no process remains.
+pub(crate) async fn kill_all(group: i32) -> bool {
+    let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
+    let (start, tree) = (Instant::now(), ProcessTree { group, is_subreaper });
+    while start.elapsed() < KILL_TIMEOUT {
+        if tree.kill() {
+            return true;
+        }
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+    }
+    false
+}
+
+/// Fields of `/proc/PID/stat`. A group or session created outside the PID namespace is 0, which rustix's
+/// `getsid` and `getpgrp` cannot return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProcessStat {
+    pub(crate) parent: i32,
+    pub(crate) group: i32,
+    pub(crate) session: i32,
+    /// All threads have exited.
+    pub(crate) is_dead: bool,
+}
+
+/// Returns whether `/proc` belongs to this process's PID namespace. Otherwise a command's processes cannot be
+/// tracked.
+pub(crate) fn proc_matches_pid_namespace() -> bool {
+    proc::Process::myself().is_ok_and(|own| own.pid == getpid().as_raw_nonzero().get())
+}
+
+pub(crate) fn own_stat() -> Option<ProcessStat> {
+    process(getpid().as_raw_nonzero().get()).map(|(_, stat)| stat)
+}
+
+/// Returns this process's group, unless it was created outside the PID namespace.
+pub(crate) fn own_group() -> Option<Pid> {
+    Pid::from_raw(own_stat()?.group)
+}
+
+fn session_of(pid: i32) -> Option<i32> {
+    process(pid).map(|(_, stat)| stat.session)
+}
+
+/// Lists all visible processes. Signalling a group of zombies succeeds, so only a scan shows which processes
+/// are alive.
+pub(crate) fn processes() -> impl Iterator<Item = (Process, ProcessStat)> {
+    proc::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok()).map(from_stat)
+}
+
+/// Reads one process, or returns `None` if it no longer exists.
+pub(crate) fn process(pid: i32) -> Option<(Process, ProcessStat)> {
+    proc::Process::new(pid).ok()?.stat().ok().map(from_stat)
+}
+
+fn from_stat(stat: proc::Stat) -> (Process, ProcessStat) {
+    // A process whose main thread has exited shows as a zombie while its other threads still run.
+    let is_dead = matches!(stat.state, 'Z' | 'X' | 'x') && stat.num_threads <= 1;
+    (
+        Process { pid: stat.pid, name: stat.comm },
+        ProcessStat { parent: stat.ppid, group: stat.pgrp, session: stat.session, is_dead },
+    )
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Process {
+    pub(crate) pid: i32,
+    pub(crate) name: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn zombie_is_alive_while_it_has_other_threads() {
+        let is_dead = |threads| {
+            let mut stat = proc::Process::myself().unwrap().stat().unwrap();
+            (stat.state, stat.num_threads) = ('Z', threads);
+            from_stat(stat).1.is_dead
+        };
+        assert!(is_dead(1) && !is_dead(2));
+    }
+
+    #[test]
+    fn process_is_found_under_any_name() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r"printf 'a) b (\377)' > /proc/self/comm; echo; read line"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let found = processes().find(|(process, _)| process.pid == child.id().cast_signed());
+        child.wait().unwrap();
+        let (process, stat) = found.unwrap();
+        assert_eq!(
+            (process.name.as_str(), stat.parent),
+            ("a) b (\u{fffd})", std::process::id().cast_signed())
+        );
+    }
+
+    #[test]
+    fn group_zero_matches_no_process() {
+        let other = ProcessStat { parent: 0, group: 0, session: 0, is_dead: false };
+        let processes = [(Process { pid: 2, name: "kthreadd".to_owned() }, other)];
+        assert_eq!(ProcessTree { group: 0, is_subreaper: false }.members(&processes), []);
+        let in_group = [(processes[0].0.clone(), ProcessStat { group: 9, ..other })];
+        assert_eq!(ProcessTree { group: 9, is_subreaper: false }.members(&in_group), in_group);
+    }
+}

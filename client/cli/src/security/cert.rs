@@ -1,0 +1,143 @@
+//! `lockstep cert`: a minimal certificate authority.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use lockstep_tls::issue::{self, Paths, Subject};
+use lockstep_tls::{Certificate, format_time};
+use lockstep_wire::transport::CertificateRole;
+
+use crate::{escape, exit, print, print_stderr};
+
+type Outcome = Result<String, Box<dyn std::error::Error>>;
+
+/// Create a CA and TLS certificates, or inspect them.
+///
+/// See docs/ops/tls.md for set-up and rotation.
+#[derive(Args, Debug)]
+pub struct CertArgs {
+    #[command(subcommand)]
+    command: CertCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CertCommand {
+    /// Create a certificate authority: ca.crt and ca.key.
+    Ca {
+        /// Cluster name, such as `prod`. Keep it the same when you replace the CA.
+        cluster: String,
+        /// Directory for the CA.
+        #[arg(long, value_name = "DIR", default_value = "certs")]
+        dir: PathBuf,
+        /// Lifetime of the CA.
+        #[arg(long, value_name = "DURATION", default_value = "10y", value_parser = humantime::parse_duration)]
+        valid_for: Duration,
+    },
+    /// Issue a node certificate: NAME.crt and NAME.key.
+    Node {
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// The DNS names and IP addresses that clients connect to, including the advertised one.
+        #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
+        host: Vec<String>,
+    },
+    /// Issue a proxy certificate. It can act as any principal that has a client certificate.
+    Proxy {
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// The DNS names and IP addresses that callers connect to.
+        #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
+        host: Vec<String>,
+    },
+    /// Issue a client certificate for the principal cert:NAME.
+    Client(IssueArgs),
+    /// Show the names, expiry and fingerprint of the certificates in a file.
+    Show {
+        /// PEM file.
+        file: PathBuf,
+        /// Print only the first certificate's fingerprint, as a deny-list entry.
+        #[arg(long)]
+        fingerprint: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+struct IssueArgs {
+    /// Name of the certificate and its files.
+    name: String,
+    /// Directory with ca.crt and ca.key.
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    dir: PathBuf,
+    /// Directory for the new files (default: --dir).
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Lifetime of the certificate, limited by that of the CA.
+    #[arg(long, value_name = "DURATION", default_value = "1y", value_parser = humantime::parse_duration)]
+    valid_for: Duration,
+    /// Replace existing files. The previous certificate stays valid.
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) fn run(args: CertArgs) -> u8 {
+    match execute(args.command) {
+        Ok(text) => {
+            print(&text);
+            0
+        }
+        Err(error) => {
+            print_stderr(&error.to_string());
+            exit::FAILED
+        }
+    }
+}
+
+fn execute(command: CertCommand) -> Outcome {
+    match command {
+        CertCommand::Ca { cluster, dir, valid_for } => created(&issue::create_ca(&dir, &cluster, valid_for)?),
+        CertCommand::Node { issue, host } => issue.run(CertificateRole::Node, &host),
+        CertCommand::Proxy { issue, host } => issue.run(CertificateRole::Proxy, &host),
+        CertCommand::Client(issue) => issue.run(CertificateRole::Client, &[]),
+        CertCommand::Show { file, fingerprint: false } => show(&file),
+        CertCommand::Show { file, fingerprint: true } => {
+            let certificate = Certificate::read_all(&file)?.remove(0);
+            Ok(format!("{} # {}", certificate.fingerprint, escape(&certificate.subject)))
+        }
+    }
+}
+
+impl IssueArgs {
+    fn run(&self, role: CertificateRole, hosts: &[String]) -> Outcome {
+        if Paths::new(&self.dir, "ca").existing().is_none() {
+            return Err(
+                format!("no CA in {}; run `lockstep cert ca` or set --dir", self.dir.display()).into()
+            );
+        }
+        let out = self.out.as_ref().unwrap_or(&self.dir);
+        if let Some(path) = Paths::new(out, &self.name).existing().filter(|_| !self.force) {
+            return Err(format!("{} already exists; to replace it, pass --force", path.display()).into());
+        }
+        let subject = Subject { role, name: &self.name, hosts, valid_for: self.valid_for };
+        created(&issue::issue(&self.dir, &subject, out)?)
+    }
+}
+
+fn created(Paths { cert, key }: &Paths) -> Outcome {
+    Ok(format!("wrote {} and {}\n{}", cert.display(), key.display(), show(cert)?))
+}
+
+fn show(file: &Path) -> Outcome {
+    let describe = |certificate: Certificate| {
+        let addresses = certificate.addresses.iter().map(ToString::to_string).collect();
+        format!(
+            "subject:     {}\nissuer:      {}\nnames:       {}\nexpires:     {}\nfingerprint: {}\n\n",
+            escape(&certificate.subject),
+            escape(&certificate.issuer),
+            escape(&[certificate.uris, certificate.dns_names, addresses].concat().join(", ")),
+            format_time(certificate.not_after),
+            certificate.fingerprint,
+        )
+    };
+    Ok(Certificate::read_all(file)?.into_iter().map(describe).collect())
+}

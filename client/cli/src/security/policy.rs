@@ -1,0 +1,263 @@
+//! `lockstep policy` and `lockstep whoami`.
+
+mod file;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use lockstep_client::{Client, Error};
+use lockstep_wire::CellId;
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Policy, PolicyId, Principal, PrincipalId, checksum};
+use serde_json::json;
+
+use crate::{
+    Cluster, escape, exit_code, group_by_message, pluralize, print, print_stderr, query_cells, table,
+};
+
+/// Check, apply or show the access policy.
+#[derive(Args, Debug)]
+pub struct PolicyArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Validate a policy file and explain what it grants. Needs no cluster.
+    Check {
+        /// Policy file.
+        file: PathBuf,
+        /// Explain only this principal, such as cert:web or token:ci.
+        #[arg(long = "as", value_name = "PRINCIPAL", value_parser = file::principal_name)]
+        principal: Option<String>,
+    },
+    /// Replace the policy of every cell. Safe to rerun after a partial failure.
+    ///
+    /// Removing a permission ends waits and watches, but not holds. The surviving holds are listed.
+    Apply {
+        /// Policy file.
+        file: PathBuf,
+        /// List the principals that would be added, changed or removed, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Print the policy in effect as TOML.
+    Show {
+        /// Cell to read.
+        #[arg(long, value_name = "ID", default_value_t = 0)]
+        cell: u16,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+}
+
+/// Show your principal, permissions and quotas.
+#[derive(Args, Debug)]
+pub struct WhoamiArgs {
+    /// Cell to ask.
+    #[arg(long, value_name = "ID", default_value_t = 0)]
+    cell: u16,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(crate) async fn run(args: PolicyArgs) -> Result<u8, Error> {
+    match args.action {
+        Action::Check { file, principal } => print(&check(&load(&file)?, principal.as_deref())),
+        Action::Apply { file, dry_run, cluster } => return apply(&file, dry_run, cluster).await,
+        Action::Show { cell, cluster } => {
+            let info = cluster.connect().await?.policy(CellId(cell)).await?;
+            print(&format!("# Cell {cell} has {}.\n{}", info.id, file::render(&info.policy)));
+        }
+    }
+    Ok(0)
+}
+
+pub(crate) async fn whoami(args: WhoamiArgs) -> Result<u8, Error> {
+    let info = args.cluster.connect().await?.who_am_i(CellId(args.cell)).await?;
+    for principal in info.policy.principals.values() {
+        let grants = principal.grants.iter().map(|(namespace, it)| (namespace.clone(), json!(it.name())));
+        let json = json!({
+            "principal": principal.name,
+            "cluster_admin": principal.is_cluster_admin,
+            "permissions": grants.collect::<serde_json::Map<_, _>>(),
+            "policy_version": info.id.version.to_string(),
+        });
+        print(&if args.json {
+            json.to_string()
+        } else {
+            format!("{}{}", explain(&info.policy, principal), info.id)
+        });
+    }
+    Ok(0)
+}
+
+fn invalid(path: &Path, detail: String) -> Error {
+    Error::Invalid { operation: path.display().to_string(), detail }
+}
+
+fn load(path: &Path) -> Result<Policy, Error> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+    text.and_then(|text| file::parse(&text)).map_err(|detail| invalid(path, detail))
+}
+
+fn check(policy: &Policy, only: Option<&str>) -> String {
+    if let Some(name) = only {
+        let absent =
+            || format!("{name} is not in the policy; it cannot connect unless it is in a node's `admins`");
+        return policy.principals.get(&PrincipalId::of(name)).map_or_else(absent, |it| explain(policy, it));
+    }
+    format!(
+        "{}valid: {}, {}, checksum {:016x}",
+        file::by_name(policy).into_iter().map(|principal| explain(policy, principal)).collect::<String>(),
+        pluralize(policy.principals.len() as u64, "principal"),
+        pluralize(policy.namespaces.len() as u64, "namespace"),
+        checksum(&policy.encode()),
+    )
+}
+
+/// Describes a principal's effective permissions and quotas.
+fn explain(policy: &Policy, principal: &Principal) -> String {
+    let mut heading = vec![escape(&principal.name)];
+    heading.extend(principal.is_cluster_admin.then(|| "cluster admin".to_owned()));
+    heading.extend(file::principal_quotas(principal));
+    let rows = principal.grants.keys().map(|namespace| {
+        let permissions = Permission::ALL.into_iter().filter(|it| principal.may(*it, namespace));
+        let path =
+            if namespace == ANY_NAMESPACE { "all namespaces".to_owned() } else { format!("/ls/{namespace}") };
+        let quotas = file::namespace_quotas(policy.quotas(namespace).1);
+        [escape(&path), permissions.map(Permission::name).collect::<Vec<_>>().join(", "), quotas.join(", ")]
+    });
+    let rows = if principal.grants.is_empty() { String::new() } else { table::indented(rows) };
+    format!("{}\n{rows}", heading.join(", "))
+}
+
+/// Reuses the newest version if it is this policy, so that a rerun only completes the remaining cells.
+fn next_id(current: &[PolicyId], checksum: u64) -> PolicyId {
+    let newest = current.iter().map(|id| id.version).max().unwrap_or(0);
+    let is_same = newest > 0 && current.iter().all(|id| id.version < newest || id.checksum == checksum);
+    PolicyId { version: newest.saturating_add(u64::from(!is_same)), checksum }
+}
+
+/// Lists the principals whose access differs, one line per kind of change.
+fn changes(old: &Policy, new: &Policy) -> Vec<String> {
+    let access = |policy: &Policy| -> BTreeMap<String, (String, Vec<_>)> {
+        let mut tokens: BTreeMap<PrincipalId, Vec<_>> = BTreeMap::new();
+        policy.tokens.iter().for_each(|(hash, owner)| tokens.entry(*owner).or_default().push(*hash));
+        let row = |(id, it): (_, &Principal)| {
+            (escape(&it.name), (explain(policy, it), tokens.remove(id).unwrap_or_default()))
+        };
+        policy.principals.iter().map(row).collect()
+    };
+    let (old, new) = (access(old), access(new));
+    let changed = new.iter().filter(|(name, it)| old.get(*name).is_some_and(|old| old != *it));
+    let kinds: [(_, Vec<&str>); 3] = [
+        ("added", new.keys().filter(|name| !old.contains_key(*name)).map(String::as_str).collect()),
+        ("changed", changed.map(|(name, _)| name.as_str()).collect()),
+        ("removed", old.keys().filter(|name| !new.contains_key(*name)).map(String::as_str).collect()),
+    ];
+    let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+    kinds.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect()
+}
+
+async fn apply(path: &Path, is_dry_run: bool, mut cluster: Cluster) -> Result<u8, Error> {
+    let policy = load(path)?;
+    let cells = cluster.discover_unique(None).await?;
+    let client = cluster.connect().await?;
+    let before = query_cells(&cells, |cell| {
+        let client = client.clone();
+        async move { client.policy(cell).await }
+    })
+    .await;
+    let has_admin = policy.principals.values().any(|principal| principal.is_cluster_admin);
+    if !has_admin && before.iter().flatten().any(|info| !info.is_node_admin) {
+        let detail = "this policy would lock out the operators: set `cluster_admin = true` for a principal, or \
+                      apply it as one of the nodes' `admins`";
+        return Err(invalid(path, detail.to_owned()));
+    }
+    let newest = before.iter().flatten().max_by_key(|info| info.id);
+    newest.iter().flat_map(|info| changes(&info.policy, &policy)).for_each(|line| print(&line));
+    if is_dry_run {
+        before.into_iter().try_for_each(|info| info.map(drop))?;
+        print("dry run: nothing was changed");
+        return Ok(0);
+    }
+    let current: Vec<PolicyId> = before.iter().flatten().map(|info| info.id).collect();
+    let id = next_id(&current, checksum(&policy.encode()));
+    // An unavailable cell must not prevent a lock-out in the others.
+    let results = query_cells(&cells, |cell| {
+        let (client, policy) = (client.clone(), policy.clone());
+        let before = before[usize::from(cell.0)].as_ref().map(|info| info.id).map_err(Error::clone);
+        async move {
+            if before? == id {
+                return Ok(format!("unchanged at {id}"));
+            }
+            client.apply_policy(cell, id.version, &policy).await.map(|()| format!("applied {id}"))
+        }
+    })
+    .await;
+    let (mut done, mut failed, mut code) = (Vec::new(), Vec::new(), 0);
+    for (cell, result) in cells.into_iter().zip(results) {
+        match result {
+            Ok(message) => done.push((cell, message)),
+            Err(error) => {
+                code = exit_code(&error);
+                failed.push((cell, error.to_string()));
+            }
+        }
+    }
+    let updated: Vec<CellId> = done.iter().map(|(cell, _)| *cell).collect();
+    group_by_message(done).iter().for_each(|line| print(line));
+    group_by_message(failed).iter().for_each(|line| print_stderr(line));
+    if let Err(error) = print_surviving_holds(&client, &updated).await {
+        print_stderr(&format!("the policy is in effect, but {error}"));
+    }
+    if code != 0 && !updated.is_empty() {
+        print_stderr("the cells may now have different policies; run this command again");
+    }
+    Ok(code)
+}
+
+async fn print_surviving_holds(client: &Client, cells: &[CellId]) -> Result<(), Error> {
+    let mut rows = Vec::new();
+    for cell in cells {
+        let locks = client.surviving_holds(*cell).await?;
+        rows.extend(locks.iter().map(|it| {
+            [
+                escape(&it.name),
+                format!("holder {}", it.session),
+                crate::format_client(&it.client_id, &it.principal),
+            ]
+        }));
+    }
+    if !rows.is_empty() {
+        let count = pluralize(rows.len() as u64, "lock");
+        print(&format!(
+            "{count} held without permission until released, expired or revoked:\n{}",
+            table::indented(rows)
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rerun_keeps_its_version_unless_another_policy_has_it() {
+        let next = |ids: [(u64, u64); 2]| {
+            next_id(&ids.map(|(version, checksum)| PolicyId { version, checksum }), 7).version
+        };
+        assert_eq!(next([(0, 0), (0, 0)]), 1);
+        assert_eq!(next([(3, 7), (2, 5)]), 3);
+        assert_eq!(next([(3, 7), (3, 5)]), 4);
+        assert_eq!(next([(2, 7), (3, 5)]), 4);
+    }
+}
