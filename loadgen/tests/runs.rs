@@ -11,8 +11,8 @@ use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_local::process::{Process, SINGLE_CELL, Signal};
 use lockstep_local::{WAIT_TIMEOUT, skip_unless, wait_until};
-use lockstep_server::IoMode;
-use lockstep_server::dev::{DevCluster, Topology};
+use lockstep_server::node::IoMode;
+use lockstep_server::node::dev::{DevCluster, Topology};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{self, Hello, HelloReply, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
@@ -47,7 +47,7 @@ fn rate_floor(per_second: f64) -> f64 {
 }
 
 fn stop(cluster: DevCluster) {
-    for stopper in cluster.nodes.iter().map(lockstep_server::Node::stop_handle) {
+    for stopper in cluster.nodes.iter().map(lockstep_server::node::Node::stop_handle) {
         stopper.stop();
     }
     for node in cluster.nodes {

@@ -1,5 +1,6 @@
 //! The subcommands that run a node or access its files. The others are in `lockstep_cli`.
 
+pub(crate) mod arguments;
 #[cfg(target_os = "linux")]
 mod check_host;
 #[cfg(target_os = "linux")]
@@ -26,7 +27,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use lockstep_cli::{exit, print, print_stderr};
 #[cfg(target_os = "linux")]
-use lockstep_server::{ConfigError, NodeError};
+use lockstep_server::{config::ConfigError, node::NodeError};
 
 // Each subcommand's help text is the doc comment of its arguments struct.
 #[derive(Debug, Subcommand)]
@@ -91,7 +92,7 @@ pub(crate) struct CompletionsArgs {
 
 fn print_completions(args: &CompletionsArgs) -> u8 {
     let mut script = Vec::new();
-    let all = crate::arguments::definition();
+    let all = arguments::definition();
     let visible = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
     let mut arguments = clap::Command::new("lockstep").args(all.get_arguments()).subcommands(visible);
     clap_complete::generate(args.shell, &mut arguments, "lockstep", &mut script);
@@ -107,7 +108,7 @@ pub(crate) struct ManPagesArgs {
 }
 
 fn write_man_pages(args: &ManPagesArgs) -> u8 {
-    match clap_mangen::generate_to(crate::arguments::definition(), &args.directory) {
+    match clap_mangen::generate_to(arguments::definition(), &args.directory) {
         Ok(()) => 0,
         Err(error) => {
             print_stderr(&format!("cannot write to {}: {error}", args.directory.display()));

@@ -14,10 +14,9 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::BackupConfig;
-use crate::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
+use crate::backup::schedule::BackupConfig;
+use crate::node::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
 use crate::node::{NodeAddress, NodeConfig, Timing};
-use crate::unattended::Unattended;
 
 /// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +47,21 @@ pub enum ConfigError {
         /// The problem and how to fix it.
         reason: String,
     },
+}
+
+/// The `[unattended]` settings of one node.
+#[derive(Clone, Debug)]
+pub struct Unattended {
+    /// The node's name.
+    pub name: String,
+    /// Its addresses, and its id as an initial member or else 0.
+    pub own: NodeAddress,
+    /// The cell count to format with.
+    pub cells: u16,
+    /// The shard count to format with.
+    pub shards: u16,
+    /// The segment size to format with. By default it depends on the volume.
+    pub segment_bytes: Option<u64>,
 }
 
 /// A node's configuration and listen addresses.

@@ -4,28 +4,8 @@
 
 #![cfg(target_os = "linux")]
 
-mod acceptor;
 pub mod backup;
 pub mod config;
-pub mod control;
-mod descriptors;
-pub mod dev;
-pub mod format;
-mod level;
+pub mod http;
 pub mod node;
-pub mod origin;
-pub mod proxy;
-mod report;
-mod resolver;
-pub mod restore;
-mod shard;
-mod tls;
-pub mod unattended;
-
-pub use config::ConfigError;
-pub use lockstep_ring::{Backend, IoMode};
-pub use node::{
-    LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, StopHandle, Timing,
-    resolve_listen_address,
-};
-pub use shard::ShardError;
+pub mod startup;

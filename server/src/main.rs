@@ -3,11 +3,12 @@
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod arguments;
 mod command;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+
+use self::command::arguments;
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();

@@ -3,22 +3,35 @@
 //! A node binds both ports or neither. It runs only on a directory that was formatted for it and that it has
 //! locked exclusively.
 
+pub(crate) mod acceptor;
+pub(crate) mod descriptors;
+pub mod dev;
+pub mod format;
+mod level;
+pub(crate) mod marker;
+pub(crate) mod report;
+mod resolver;
+pub mod restore;
+pub(crate) mod shard;
+pub(crate) mod status;
+pub(crate) mod tls;
+
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lockstep_core::hello::{Identity, shard_of};
 use lockstep_core::table::Limits;
 use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
+use lockstep_ring::Backend;
+pub use lockstep_ring::IoMode;
 use lockstep_ring::net::{self, SocketOptions};
 use lockstep_ring::probe::{self, Requirements};
 use lockstep_ring::storage::DataDirectory;
-use lockstep_ring::{Backend, IoMode};
 use lockstep_shard::find_unsupported_level;
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
@@ -27,14 +40,13 @@ use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, NodeId, hello};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::acceptor::Ingress;
-use crate::control::StatusHandle;
-use crate::descriptors::Descriptors;
-use crate::level;
-use crate::resolver::Resolver;
-use crate::shard::handoff::{Mailbox, Mailboxes};
-use crate::shard::{self, CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardError, ShardPlan};
-use crate::tls::Tls;
+use self::acceptor::Ingress;
+use self::descriptors::Descriptors;
+use self::resolver::Resolver;
+use self::shard::handoff::{Mailbox, Mailboxes};
+use self::shard::{CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardError, ShardPlan};
+use self::status::StatusHandle;
+use self::tls::Tls;
 
 /// Listen backlog.
 const BACKLOG: u32 = 4_096;
@@ -310,7 +322,7 @@ impl Node {
         let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
         let LockedDirectory { directory, superblock } = locked;
         level::mark_used(&config.data)
-            .and_then(|()| crate::origin::unmark(&config.data))
+            .and_then(|()| marker::unmark(&config.data))
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));

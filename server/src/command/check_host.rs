@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use lockstep_cli::{exit, print};
-use lockstep_server::IoMode;
-use lockstep_server::node::{CONNECTIONS_MIN, host_requirements};
+use lockstep_server::node::{CONNECTIONS_MIN, IoMode, host_requirements};
 use lockstep_tuning::{check_host, is_sufficient};
 use serde_json::json;
 

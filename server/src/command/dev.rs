@@ -9,9 +9,11 @@ use clap::Args;
 use lockstep_cli::pluralize;
 use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
-use lockstep_server::dev::{DevCluster, Topology};
-use lockstep_server::format::DEFAULT_CELLS;
-use lockstep_server::{IoMode, control, proxy};
+use lockstep_server::http;
+use lockstep_server::node::IoMode;
+use lockstep_server::node::dev::{DevCluster, Topology};
+use lockstep_server::node::format::DEFAULT_CELLS;
+use lockstep_server::startup::proxy;
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
@@ -89,14 +91,9 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
 /// Starts the HTTP port of the first node, and returns its address.
 fn serve_dashboard(cluster: &DevCluster, arguments: &DevArgs) -> Result<SocketAddr> {
     // The usual HTTP port is the client port of the third replica.
-    let listener = control::bind(arguments.http_listen.unwrap_or(SocketAddr::new(arguments.listen.ip(), 0)))?;
+    let listener = http::bind(arguments.http_listen.unwrap_or(SocketAddr::new(arguments.listen.ip(), 0)))?;
     let address = listener.local_addr()?;
-    control::serve(
-        listener,
-        cluster.nodes[0].status_handle(),
-        arguments.hosts.clone(),
-        cluster.endpoints[0],
-    )?;
+    http::serve(listener, cluster.nodes[0].status_handle(), arguments.hosts.clone(), cluster.endpoints[0])?;
     Ok(address)
 }
 

@@ -8,12 +8,14 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_server::config::ServeConfig;
-use lockstep_server::node::{check_host, check_owner};
-use lockstep_server::{
-    IoMode, Node, NodeError, Ports, backup, config, control, origin, proxy, resolve_listen_address,
-    unattended,
+use lockstep_server::backup::schedule;
+use lockstep_server::config::{self, ServeConfig};
+use lockstep_server::http;
+use lockstep_server::node::format::is_empty;
+use lockstep_server::node::{
+    IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address,
 };
+use lockstep_server::startup::{origin, proxy, unattended};
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
 
@@ -51,7 +53,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
     let directory = match settings.unattended.clone() {
-        Some(unattended) if unattended::is_empty(&settings.node.data)? => {
+        Some(unattended) if is_empty(&settings.node.data)? => {
             // A waiting node does not lock its empty directory.
             if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
                 return check_running(arguments, &settings, unattended.shards);
@@ -73,9 +75,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let ports =
         Ports::bind(resolve_listen_address(&settings.client)?, resolve_listen_address(&settings.peer)?)?;
     let http = match &settings.http {
-        Some(address) => Some(control::bind(resolve_listen_address(address)?)?),
+        Some(address) => Some(http::bind(resolve_listen_address(address)?)?),
         // The default port is best effort, since several nodes may share a host.
-        None => control::bind(control::DEFAULT_ADDRESS).ok(),
+        None => http::bind(http::DEFAULT_ADDRESS).ok(),
     };
     let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
     let proxy_listener = match &settings.proxy {
@@ -125,13 +127,13 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
         Some((address, listener)) => {
-            control::serve(listener, running.status_handle(), settings.http_hosts, client)?;
+            http::serve(listener, running.status_handle(), settings.http_hosts, client)?;
             address.to_string()
         }
         None => "none".to_owned(),
     };
     if let Some(config) = settings.backup {
-        backup::schedule(config, running.status_handle())?;
+        schedule::start(config, running.status_handle())?;
     }
     let proxy =
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
@@ -216,7 +218,7 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, shards: u16) -> 
 }
 
 fn is_in_use(address: SocketAddr) -> Result<bool, NodeError> {
-    match control::bind(address) {
+    match http::bind(address) {
         Err(NodeError::Listen { source, .. }) if source.kind() == ErrorKind::AddrInUse => Ok(true),
         result => result.map(|_| false),
     }

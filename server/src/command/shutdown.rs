@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use lockstep_proxy::Proxy;
-use lockstep_server::{Node, NodeError};
+use lockstep_server::node::{Node, NodeError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -54,7 +54,7 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
     }
     let stop = |proxy: &Option<Proxy>| match proxy {
         Some(proxy) => proxy.stop(),
-        None => handles.iter().for_each(lockstep_server::StopHandle::stop),
+        None => handles.iter().for_each(lockstep_server::node::StopHandle::stop),
     };
     while running > 0 || handles.is_empty() && proxy.is_some() {
         tokio::select! {

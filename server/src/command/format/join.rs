@@ -12,7 +12,7 @@ use std::time::Duration;
 use lockstep_cli::{Cluster, all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
-use lockstep_server::format::FormatOptions;
+use lockstep_server::node::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 

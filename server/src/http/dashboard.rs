@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use self::callers::{Caller, Callers, hello_token, lock};
-use super::StatusHandle;
+use crate::node::status::StatusHandle;
 
 /// Allows only the dashboard's own files, and no DOM API that parses HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, FromArgMatches, Subcommand};
 use lockstep_cli::{Cluster, exit};
 
-use crate::command::Command;
+use super::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),

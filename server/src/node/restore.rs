@@ -13,9 +13,8 @@ use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot,
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId};
 
-use crate::format::{FormatOptions, format_with};
-use crate::node::{NodeError, random};
-use crate::{level, origin, unattended};
+use crate::node::format::{FormatOptions, format_with, is_empty};
+use crate::node::{NodeError, level, marker, random};
 
 /// The state that a restored cell starts from.
 #[derive(Debug)]
@@ -55,8 +54,8 @@ pub fn restore(
         }
     }
     let mut warning = None;
-    if unattended::is_empty(data)? {
-        warning = format_with(data, options, &[(origin::RESTORING_FILE, "")])?;
+    if is_empty(data)? {
+        warning = format_with(data, options, &[(marker::RESTORING_FILE, "")])?;
     }
     let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
     let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
@@ -88,7 +87,7 @@ pub fn restore(
         }
     }
     let was_already_restored = missing.is_empty();
-    origin::mark_restoring(data)
+    marker::mark_restoring(data)
         .and_then(|()| level::mark_used(data))
         .map_err(|error| data_error(error.to_string()))?;
     for InitialState { cell, id, table } in missing {
@@ -109,7 +108,7 @@ pub fn restore(
     }
     // A waiting node opens the directory as soon as the marker is gone.
     drop(directory);
-    origin::unmark(data).map_err(|error| data_error(error.to_string()))?;
+    marker::unmark(data).map_err(|error| data_error(error.to_string()))?;
     Ok(RestoreOutcome { was_already_restored, warning })
 }
 

@@ -22,10 +22,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 
-use super::{Order, Unattended};
-use crate::acceptor::{Ingress, admission};
-use crate::config::{NodeTable, check_nodes};
-use crate::tls::Tls;
+use super::Order;
+use crate::config::{NodeTable, Unattended, check_nodes};
+use crate::node::acceptor::{Ingress, admission};
+use crate::node::tls::Tls;
 
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

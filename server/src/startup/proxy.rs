@@ -29,7 +29,7 @@ const SOCKET_BUFFER_BYTES: usize = 32 * 1024;
 ///
 /// Fails if the address cannot be bound.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
-    let listener = crate::control::bind(address)?;
+    let listener = crate::http::bind(address)?;
     // Accepted sockets inherit the buffer sizes.
     set_socket_send_buffer_size(&listener, SOCKET_BUFFER_BYTES)
         .and_then(|()| set_socket_recv_buffer_size(&listener, SOCKET_BUFFER_BYTES))
@@ -56,7 +56,7 @@ pub fn config(
         connections_max: connections_max(raise_open_files()).min(memory.connections_max()),
         threads: NonZeroUsize::MIN,
         drain_delay: Duration::ZERO,
-        registry: crate::control::process_registry(SystemTime::now()),
+        registry: crate::http::process_registry(SystemTime::now()),
     }
 }
 
@@ -70,7 +70,7 @@ fn connections_max(open_files: u64) -> usize {
 ///
 /// Fails if the thread cannot be created.
 pub fn reload(files: ServerTls) -> io::Result<TlsState> {
-    crate::tls::start_reloading(files)
+    crate::node::tls::start_reloading(files)
 }
 
 /// Returns the settings of a node's embedded proxy, if it has one.

@@ -16,44 +16,26 @@ use std::time::Duration;
 
 use lockstep_core::hello::Port;
 use lockstep_core::provision::Backups;
-use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
-use lockstep_wal::disk::{FileName, StorageRead as _};
+use lockstep_wal::disk::FileName;
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use crate::acceptor::Ingress;
-use crate::backup::BackupConfig;
-use crate::config::{NodeTable, ServeConfig, check_nodes};
-use crate::descriptors::Descriptors;
-use crate::format::{
-    DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, check_foreign_files, choose_segment_bytes,
-};
-use crate::node::{LockedDirectory, NodeAddress, NodeError, Ports, raise_open_files, random};
-use crate::tls::Tls;
-use crate::{control, origin};
+use crate::backup::schedule::BackupConfig;
+use crate::config::{NodeTable, ServeConfig, Unattended, check_nodes};
+use crate::http::serve_empty;
+use crate::node::acceptor::Ingress;
+use crate::node::descriptors::Descriptors;
+use crate::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, choose_segment_bytes};
+use crate::node::tls::Tls;
+use crate::node::{LockedDirectory, NodeError, Ports, marker, raise_open_files, random};
 
 /// Time between listings of the backup prefix.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between checks for a finished restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The `[unattended]` settings of one node.
-#[derive(Clone, Debug)]
-pub struct Unattended {
-    /// The node's name.
-    pub name: String,
-    /// Its addresses, and its id as an initial member or else 0.
-    pub own: NodeAddress,
-    /// The cell count to format with.
-    pub cells: u16,
-    /// The shard count to format with.
-    pub shards: u16,
-    /// The segment size to format with. By default it depends on the volume.
-    pub segment_bytes: Option<u64>,
-}
 
 /// The contents of [`JOIN_FILE`].
 #[derive(Debug, Deserialize, Serialize)]
@@ -72,24 +54,6 @@ struct Order {
     node: NodeId,
     /// Empty for an initial member.
     contacts: Vec<NodeTable>,
-}
-
-/// Creates the data directory if needed, and returns whether it is empty or was only partly formatted.
-///
-/// # Errors
-///
-/// Fails if the directory is inaccessible, or is unformatted and contains unrelated files.
-pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
-    let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    let directory = if data.exists() { DataDirectory::open(data) } else { DataDirectory::create(data) };
-    let mut directory = directory.map_err(|error| data_error(error.to_string()))?;
-    let files = directory.list().map_err(|error| data_error(error.to_string()))?;
-    let has = |name| files.iter().any(|(file, _)| *file == name);
-    let is_empty = files.is_empty() || (has(FileName::FormatMarker) && !has(FileName::Superblock));
-    if is_empty {
-        check_foreign_files(data)?;
-    }
-    Ok(is_empty)
 }
 
 /// Opens a formatted directory. For an unattended node that was added later, this also replaces the
@@ -168,7 +132,7 @@ pub async fn wait(
     let (advice_sender, advice) = watch::channel(WAITING.to_owned());
     let probes = async {
         let Some(listener) = http else { return std::future::pending().await };
-        control::serve_empty(listener.try_clone()?, ingress, settings.http_hosts.clone(), advice).await
+        serve_empty(listener.try_clone()?, ingress, settings.http_hosts.clone(), advice).await
     };
     let format = async {
         let order = tokio::select! {
@@ -216,7 +180,7 @@ async fn list_backups(config: Option<&BackupConfig>, backups: watch::Sender<Back
 /// Resolves once the directory is completely restored.
 async fn restored(data: &Path) {
     // The marker precedes the superblock, so it must be checked second.
-    while !data.join(FileName::Superblock.to_string()).exists() || origin::is_marked(data) {
+    while !data.join(FileName::Superblock.to_string()).exists() || marker::is_marked(data) {
         tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
     }
     tracing::info!("the data directory was restored");
@@ -232,29 +196,7 @@ fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeErr
     let options = FormatOptions { cluster, node, shards, cells, segment_bytes };
     let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
-    crate::format::format_with(data, &options, &files)?;
+    crate::node::format::format_with(data, &options, &files)?;
     tracing::info!(%node, %cluster, "formatted the data directory");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_directory_that_never_held_data_is_empty() {
-        let check = |files: &[String]| {
-            let directory = tempfile::tempdir().unwrap();
-            files.iter().for_each(|file| std::fs::write(directory.path().join(file), "").unwrap());
-            is_empty(directory.path()).ok()
-        };
-        let [marker, staging, superblock] =
-            [FileName::FormatMarker, FileName::SuperblockStaging, FileName::Superblock]
-                .map(|it| it.to_string());
-        assert_eq!(check(&[]), Some(true));
-        assert_eq!(check(&[JOIN_FILE.to_owned(), marker.clone(), staging.clone()]), Some(true));
-        assert_eq!(check(&[marker, superblock]), Some(false));
-        assert_eq!(check(&[staging]), Some(false));
-        assert_eq!(check(&["photo.jpeg".to_owned()]), None);
-    }
 }

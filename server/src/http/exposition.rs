@@ -23,8 +23,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::acceptor::Ingress;
-use crate::shard::handoff::StatusReport;
+use crate::node::acceptor::Ingress;
+use crate::node::shard::handoff::StatusReport;
 
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

@@ -35,7 +35,7 @@ pub(crate) enum Handoff {
         /// Bounds the queue.
         _slot: OwnedSemaphorePermit,
     },
-    /// The result of a [`crate::tls::DialStep`], and the bytes to send.
+    /// The result of a [`crate::node::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
     /// See [`lockstep_core::Input::BackupWarning`].
     BackupWarning(String),

@@ -12,7 +12,7 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
+use crate::node::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
 use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing, check_host};
 
 /// Small segments keep the disk usage of five replicas low.

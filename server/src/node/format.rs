@@ -8,13 +8,13 @@ use std::path::Path;
 
 use lockstep_ring::probe;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_wal::disk::{DiskError, FileName, Storage as _};
+use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
+use crate::node::marker::{RESTORING_FILE, UNUSED_FILE};
 use crate::node::{NodeError, fill_random, low_space_warning};
-use crate::origin::{RESTORING_FILE, UNUSED_FILE};
 
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
@@ -96,7 +96,7 @@ pub(crate) fn format_with(
     }
     directory.lock().map_err(|error| data_error(error.to_string()))?;
     // If the directory is formatted, the next step reports that.
-    if crate::unattended::is_empty(path)? {
+    if is_empty(path)? {
         for name in EXTRA_FILES {
             let text = files.iter().find(|(other, _)| *other == name).map(|(_, text)| *text);
             store_file(&path.join(name), text)
@@ -115,6 +115,24 @@ pub(crate) fn format_with(
     Ok(low_space_warning(&mut directory, &superblock))
 }
 
+/// Creates the data directory if needed, and returns whether it is empty or was only partly formatted.
+///
+/// # Errors
+///
+/// Fails if the directory is inaccessible, or is unformatted and contains unrelated files.
+pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
+    let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
+    let directory = if data.exists() { DataDirectory::open(data) } else { DataDirectory::create(data) };
+    let mut directory = directory.map_err(|error| data_error(error.to_string()))?;
+    let files = directory.list().map_err(|error| data_error(error.to_string()))?;
+    let has = |name| files.iter().any(|(file, _)| *file == name);
+    let is_empty = files.is_empty() || (has(FileName::FormatMarker) && !has(FileName::Superblock));
+    if is_empty {
+        check_foreign_files(data)?;
+    }
+    Ok(is_empty)
+}
+
 /// Writes the file, or removes one that an interrupted format left. Formatting then syncs the directory.
 fn store_file(path: &Path, text: Option<&str>) -> io::Result<()> {
     match text {
@@ -126,7 +144,7 @@ fn store_file(path: &Path, text: Option<&str>) -> io::Result<()> {
     }
 }
 
-pub(crate) fn check_foreign_files(path: &Path) -> Result<(), NodeError> {
+fn check_foreign_files(path: &Path) -> Result<(), NodeError> {
     let reason = match foreign_file(path) {
         Ok(None) => return Ok(()),
         Ok(Some(name)) => {
@@ -207,5 +225,22 @@ mod tests {
         }
         assert_eq!(fitting_segment_bytes(0, 1), MIB);
         assert!(free_bytes(Path::new("not/created/yet")).is_some());
+    }
+
+    #[test]
+    fn only_a_directory_that_never_held_data_is_empty() {
+        let check = |files: &[String]| {
+            let directory = tempfile::tempdir().unwrap();
+            files.iter().for_each(|file| std::fs::write(directory.path().join(file), "").unwrap());
+            is_empty(directory.path()).ok()
+        };
+        let [marker, staging, superblock] =
+            [FileName::FormatMarker, FileName::SuperblockStaging, FileName::Superblock]
+                .map(|it| it.to_string());
+        assert_eq!(check(&[]), Some(true));
+        assert_eq!(check(&[JOIN_FILE.to_owned(), marker.clone(), staging.clone()]), Some(true));
+        assert_eq!(check(&[marker, superblock]), Some(false));
+        assert_eq!(check(&[staging]), Some(false));
+        assert_eq!(check(&["photo.jpeg".to_owned()]), None);
     }
 }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use host::SystemHost;
 use lockstep_core::Time;
 use lockstep_core::hello::Identity;
 use lockstep_ring::{Backend, RingConfig};
@@ -23,9 +24,8 @@ use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
-use crate::acceptor::Ingress;
-use crate::resolver::Resolver;
-use host::SystemHost;
+use crate::node::acceptor::Ingress;
+use crate::node::resolver::Resolver;
 
 /// Client receive buffers, as `(count, bytes)`. Throttled connections take at most a quarter per iteration.
 pub(crate) const CLIENT_BUFFERS: (u16, u32) = (1_024, 4 * 1024);

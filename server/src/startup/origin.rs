@@ -1,21 +1,10 @@
 //! Stops a node from bootstrapping cells that should have been restored, whose tokens would start from zero.
-//!
-//! `format` and `restore` leave an empty marker file before they write the superblock. A directory without a
-//! marker has been in use, was provisioned by an administrator, or is completely restored.
-
-use std::fs::File;
-use std::io;
-use std::path::Path;
 
 use lockstep_wire::ClusterId;
 
 use crate::config::ServeConfig;
 use crate::node::NodeError;
-
-/// Marks a directory that was formatted by hand, until its first start.
-pub(crate) const UNUSED_FILE: &str = "unused";
-/// Marks a directory until every cell is restored.
-pub(crate) const RESTORING_FILE: &str = "restoring";
+use crate::node::marker::{RESTORING_FILE, UNUSED_FILE};
 
 /// Checks that the node may start from its directory, which is formatted for `cluster`.
 ///
@@ -65,26 +54,4 @@ pub async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), Nod
             ),
         }),
     }
-}
-
-/// Returns whether the directory has a marker.
-pub(crate) fn is_marked(data: &Path) -> bool {
-    [UNUSED_FILE, RESTORING_FILE].iter().any(|name| data.join(name).exists())
-}
-
-/// Durably marks the directory as being restored.
-pub(crate) fn mark_restoring(data: &Path) -> io::Result<()> {
-    File::create(data.join(RESTORING_FILE))?;
-    File::open(data)?.sync_all()
-}
-
-/// Durably removes the markers.
-pub(crate) fn unmark(data: &Path) -> io::Result<()> {
-    for path in [UNUSED_FILE, RESTORING_FILE].map(|name| data.join(name)) {
-        if path.exists() {
-            std::fs::remove_file(path)?;
-            File::open(data)?.sync_all()?;
-        }
-    }
-    Ok(())
 }

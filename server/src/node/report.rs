@@ -324,6 +324,18 @@ fn address(driver: &dyn Driver, socket: Socket) -> String {
     address.map_or_else(|| "unknown".to_owned(), |address| address.to_string())
 }
 
+/// A node's backup metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BackupStats {
+    pub(crate) saved: u64,
+    pub(crate) failed: u64,
+    /// Unix time at which the newest backup that this node has seen started, or 0.
+    pub(crate) newest_ms: u64,
+    pub(crate) newest_bytes: u64,
+    /// Duration of the last backup that this node saved.
+    pub(crate) duration: Duration,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,12 +24,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backup::BackupStats;
-use crate::descriptors::Descriptors;
-use crate::report::Reporter;
-use crate::shard::handoff::{Handoff, Mailboxes};
-use crate::shard::stream::Stream;
-use crate::tls::Tls;
+use crate::node::descriptors::Descriptors;
+use crate::node::report::{BackupStats, Reporter};
+use crate::node::shard::handoff::{Handoff, Mailboxes};
+use crate::node::shard::stream::Stream;
+use crate::node::tls::Tls;
 
 /// Time from accepting a connection to the end of its first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

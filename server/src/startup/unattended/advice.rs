@@ -9,8 +9,7 @@ use lockstep_core::provision::Backups;
 use lockstep_wire::{CellId, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
 
-use super::Unattended;
-use crate::config::ServeConfig;
+use crate::config::{ServeConfig, Unattended};
 use crate::node::{NodeAddress, NodeError};
 
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);

@@ -2,18 +2,17 @@
 //!
 //! They are separate, so that neither a stalled file system nor inbound handshakes delay a peer link.
 
-use std::io;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use lockstep_core::ConnectionId;
 use lockstep_tls::rustls::ClientConnection;
 use lockstep_tls::{Channel, ServerState, ServerTls, describe};
 use tokio::sync::watch;
 
-use crate::shard::handoff::{Handoff, Mailboxes};
+use crate::node::shard::handoff::{Handoff, Mailboxes};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -14,7 +14,7 @@ mod exposition;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
@@ -25,28 +25,23 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use lockstep_proxy::admission::{Admission, Turns, linger};
+use lockstep_proxy::admission::{Admission, linger};
 use lockstep_proxy::guard::{self, Guard};
-use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{ClusterId, NodeId};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
-pub use self::exposition::process_registry;
-use crate::acceptor::Ingress;
 use crate::node::NodeError;
-use crate::shard::handoff::StatusReport;
+use crate::node::acceptor::Ingress;
+use crate::node::shard::handoff::StatusReport;
+use crate::node::status::{STATUS_TIMEOUT, StatusHandle};
 
-/// Timeout for a shard's status reply. Far longer than the longest iteration.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub use self::exposition::process_registry;
 
-/// Minimum interval between status queries, each of which scans a shard's connections.
-const STATUS_INTERVAL: Duration = Duration::from_millis(10);
 /// Buffer limit per connection, which also limits the size of a request's headers.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
@@ -55,76 +50,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `GET` includes `HEAD`. HAProxy's checks use `OPTIONS` by default.
 const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
-
-/// A handle for querying the status of a node's shards.
-#[derive(Clone, Debug)]
-pub struct StatusHandle(Arc<Shared>);
-
-#[derive(Debug)]
-struct Shared {
-    cluster: ClusterId,
-    node: NodeId,
-    ingress: Arc<Ingress>,
-    backend: Backend,
-    started: SystemTime,
-    /// Serializes status queries.
-    last_query: Arc<Mutex<Option<Query>>>,
-    /// Spaces out the rendering of metrics, so that a flood of scrapes cannot delay a probe.
-    scrapes: Turns,
-}
-
-/// A completed status query.
-#[derive(Debug)]
-struct Query {
-    started: Instant,
-    statuses: Vec<Option<StatusReport>>,
-}
-
-impl StatusHandle {
-    pub(crate) fn new(
-        cluster: ClusterId,
-        node: NodeId,
-        backend: Backend,
-        ingress: Arc<Ingress>,
-    ) -> StatusHandle {
-        let (started, last_query) = (SystemTime::now(), Arc::default());
-        StatusHandle(Arc::new(Shared {
-            cluster,
-            node,
-            backend,
-            ingress,
-            started,
-            last_query,
-            scrapes: Turns::default(),
-        }))
-    }
-
-    pub(crate) fn ingress(&self) -> &Ingress {
-        &self.0.ingress
-    }
-
-    /// Returns each shard's status, or `None` for a shard that times out.
-    ///
-    /// All waiting requests share the next query. They wait outside the blocking pool, where an aborted
-    /// request would leave its task behind.
-    pub(crate) async fn statuses(&self) -> Vec<Option<StatusReport>> {
-        let arrived = Instant::now();
-        let mut last = Arc::clone(&self.0.last_query).lock_owned().await;
-        if let Some(last) = &*last {
-            if last.started > arrived {
-                return last.statuses.clone();
-            }
-            tokio::time::sleep(STATUS_INTERVAL.saturating_sub(last.started.elapsed())).await;
-        }
-        let mailboxes = Arc::clone(&self.0.ingress.mailboxes);
-        let query = move || {
-            let started = Instant::now();
-            let statuses = mailboxes.iter().map(|mailbox| mailbox.request_status(STATUS_TIMEOUT)).collect();
-            last.insert(Query { started, statuses }).statuses.clone()
-        };
-        tokio::task::spawn_blocking(query).await.unwrap_or_default()
-    }
-}
 
 /// The default HTTP listen address (loopback only).
 pub const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7402);
@@ -353,24 +278,4 @@ async fn version(State(handle): State<StatusHandle>) -> impl IntoResponse {
 fn version_response(node: Option<u16>) -> impl IntoResponse {
     let version = json!({ "version": env!("CARGO_PKG_VERSION"), "node": node });
     ([(header::CONTENT_TYPE, "application/json")], version.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn waiting_requests_share_a_status_query() {
-        let descriptors = crate::descriptors::Descriptors::divide(1_024, 1, 1);
-        let ingress = Ingress::new(NodeId(1), Vec::new().into(), None, descriptors);
-        let handle = StatusHandle::new(ClusterId::default(), NodeId(1), Backend::Epoll, ingress);
-        let mut running = handle.0.last_query.lock().await;
-        let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            *running = Some(Query { started: Instant::now(), statuses: vec![None] });
-            drop(running);
-        });
-        assert_eq!(statuses.len(), 1);
-        assert!(handle.statuses().await.is_empty(), "a later request gets a fresh result");
-    }
 }

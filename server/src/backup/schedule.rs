@@ -1,0 +1,277 @@
+//! Scheduled backups to object storage (`docs/design/snapshots.md`).
+//!
+//! The leader of cell 0 runs `lockstep snapshot save` as a child process, so a backup uses none of the node's
+//! threads, memory or file descriptors. The bucket records when the last backup started, so the schedule
+//! survives restarts and leader changes.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::process::{Output, Stdio};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use lockstep_cli::backup::ObjectUrl;
+use lockstep_tls::ServerOptions;
+use lockstep_wire::CellId;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use crate::node::NodeError;
+use crate::node::report::BackupStats;
+use crate::node::shard::handoff::Handoff;
+use crate::node::status::StatusHandle;
+
+/// Maximum time between leadership checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between leadership checks during a backup.
+const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum delay after a failed backup.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Time for a cancelled backup to abort its upload.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum duration of the listing that precedes a bootstrap.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+const DURATION_MIN: Duration = Duration::from_secs(1);
+const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
+
+/// The `[backup]` table.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BackupTable {
+    url: String,
+    interval: Option<String>,
+    keep: Option<NonZeroUsize>,
+    timeout: Option<String>,
+    token_file: Option<PathBuf>,
+    tls_server_name: Option<String>,
+}
+
+/// A validated backup schedule.
+#[derive(Clone, Debug)]
+pub struct BackupConfig {
+    prefix: ObjectUrl,
+    interval: Duration,
+    timeout: Duration,
+    /// The arguments of `lockstep`.
+    arguments: Vec<OsString>,
+}
+
+impl BackupConfig {
+    /// Parses the `[backup]` table of a node with this client address and TLS settings.
+    pub(crate) fn parse(
+        table: toml::Table,
+        endpoint: &str,
+        tls: Option<&ServerOptions>,
+    ) -> Result<BackupConfig, String> {
+        let table: BackupTable =
+            table.try_into().map_err(|error| error.to_string().trim().replace('\n', " "))?;
+        let url: ObjectUrl = table.url.parse().map_err(|message| format!("`url`: {message}"))?;
+        let prefix = url.join("");
+        let duration = |key: &str, text: Option<&str>| {
+            let expected = format!("`{key}` must be a duration between 1s and 365d, such as \"30m\"");
+            match humantime::parse_duration(text.unwrap_or("1h")) {
+                Ok(duration) if (DURATION_MIN..=DURATION_MAX).contains(&duration) => Ok(duration),
+                Ok(duration) => Err(format!("{expected}, got {}", humantime::format_duration(duration))),
+                // The text may be a misplaced secret.
+                Err(_) => Err(expected),
+            }
+        };
+        let interval = duration("interval", table.interval.as_deref())?;
+        let mut arguments = ["snapshot", "save", &prefix.to_string(), "--json"].map(OsString::from).to_vec();
+        let mut flag = |name: &str, value: Option<OsString>| {
+            arguments.extend(value.into_iter().flat_map(|value| [format!("--{name}").into(), value]));
+        };
+        flag("scheduled", Some(format!("{}ms", interval.as_millis()).into()));
+        flag("keep", Some(table.keep.map_or(24, NonZeroUsize::get).to_string().into()));
+        flag("endpoints", Some(endpoint.into()));
+        flag("token-file", table.token_file.map(Into::into));
+        // A node's certificate is a cluster admin.
+        if let Some(tls) = tls {
+            for (name, path) in [("tls-ca", &tls.ca), ("tls-cert", &tls.cert), ("tls-key", &tls.key)] {
+                flag(name, Some(path.into()));
+            }
+            flag("tls-cluster", tls.cluster.as_ref().map(Into::into));
+            flag("tls-node-names", (!tls.node_names.is_empty()).then(|| tls.node_names.join(",").into()));
+            flag("tls-server-name", table.tls_server_name.map(Into::into));
+        }
+        Ok(BackupConfig {
+            prefix,
+            interval,
+            timeout: duration("timeout", table.timeout.as_deref())?,
+            arguments,
+        })
+    }
+
+    /// The prefix that the backups are saved to. It ends with a slash.
+    pub fn prefix(&self) -> &ObjectUrl {
+        &self.prefix
+    }
+
+    /// Returns the ids of the clusters that have backups below the prefix. The process must be `lockstep`.
+    pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>, String> {
+        let arguments = ["snapshot", "list", &self.prefix.to_string(), "--json"].map(OsString::from);
+        let output = timeout(LIST_TIMEOUT, lockstep(&arguments).output()).await;
+        let output = output.map_err(|_| format!("{}: no reply within {LIST_TIMEOUT:?}", self.prefix))?;
+        let report =
+            parse_report(&output.map_err(|error| format!("cannot run `lockstep snapshot`: {error}"))?)?;
+        let backups = report["backups"].as_array().into_iter().flatten();
+        Ok(backups.filter_map(|backup| backup["cluster"].as_str().map(str::to_owned)).collect())
+    }
+}
+
+/// Prepares a child process that ignores the node's `LOCKSTEP_*` variables.
+fn lockstep(arguments: &[OsString]) -> Command {
+    // This is still the running version after the file has been replaced.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("lockstep").args(arguments).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("LOCKSTEP_")) {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Runs the schedule on a background thread until the process exits. The process must be `lockstep`.
+///
+/// # Errors
+/// Fails if the thread or its runtime cannot be created.
+pub fn start(config: BackupConfig, node: StatusHandle) -> Result<(), NodeError> {
+    let kernel = |error: std::io::Error| NodeError::Kernel {
+        what: "cannot start the backup thread",
+        reason: error.to_string(),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
+    let scheduler = Scheduler { config, node, stats: BackupStats::default(), warning: String::new() };
+    scheduler.node.ingress().backups.send_replace(Some(scheduler.stats));
+    let thread = std::thread::Builder::new().name("backup".to_owned());
+    thread.spawn(move || runtime.block_on(scheduler.run())).map(drop).map_err(kernel)
+}
+
+struct Scheduler {
+    config: BackupConfig,
+    node: StatusHandle,
+    stats: BackupStats,
+    warning: String,
+}
+
+impl Scheduler {
+    async fn run(mut self) {
+        let mut due = Instant::now();
+        loop {
+            match self.is_leader().await {
+                Some(true) if Instant::now() >= due => {
+                    let delay = self.attempt().await;
+                    due = Instant::now() + delay;
+                }
+                // The next leader reports its own failures.
+                Some(false) => {
+                    self.set_warning(String::new());
+                    due = Instant::now();
+                }
+                Some(true) | None => {}
+            }
+            let wait = due.checked_duration_since(Instant::now()).unwrap_or(self.config.interval);
+            sleep(wait.min(POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Returns whether this node leads cell 0, or `None` if the shard is unresponsive.
+    async fn is_leader(&self) -> Option<bool> {
+        let statuses = self.node.statuses().await;
+        let mut cells = statuses.iter().flatten().flat_map(|status| &status.shard.cells);
+        cells.find(|status| status.cell == CellId(0)).map(|status| status.is_leader)
+    }
+
+    /// Saves a backup if one is due, and returns the time until the next attempt.
+    async fn attempt(&mut self) -> Duration {
+        let (started, interval) = (Instant::now(), self.config.interval);
+        let outcome = self.run_child().await.and_then(|output| output.as_ref().map(parse_report).transpose());
+        let delay = match outcome {
+            Ok(None) => Duration::ZERO,
+            Ok(Some(report)) => {
+                let number = |key: &str| report[key].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
+                (self.stats.newest_ms, self.stats.newest_bytes) = (number("started_ms"), number("bytes"));
+                if report["snapshots"][0].is_object() {
+                    (self.stats.saved, self.stats.duration) = (self.stats.saved + 1, started.elapsed());
+                    let (url, deleted) =
+                        (report["file"].as_str(), report["deleted"].as_array().map(Vec::len));
+                    tracing::info!(url, bytes = self.stats.newest_bytes, deleted, "saved a backup");
+                }
+                self.set_warning(String::new());
+                let age = (UNIX_EPOCH + Duration::from_millis(self.stats.newest_ms)).elapsed();
+                interval.saturating_sub(age.unwrap_or_default())
+            }
+            Err(error) => {
+                tracing::warn!(error, "scheduled backup failed");
+                self.stats.failed += 1;
+                self.set_warning(error);
+                interval.min(RETRY_DELAY)
+            }
+        };
+        self.node.ingress().backups.send_replace(Some(self.stats));
+        delay.max(DURATION_MIN)
+    }
+
+    /// Returns `None` if the backup was cancelled because this node lost leadership.
+    async fn run_child(&self) -> Result<Option<Output>, String> {
+        let failed = |error| format!("cannot run `lockstep snapshot save`: {error}");
+        let mut child = lockstep(&self.config.arguments).spawn().map_err(failed)?;
+        let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
+        let deposed = async {
+            while self.is_leader().await != Some(false) {
+                sleep(RUNNING_POLL_INTERVAL).await;
+            }
+        };
+        let cancelled = tokio::select! {
+            (status, stdout, stderr) = async { tokio::join!(child.wait(), stdout, stderr) } => {
+                return Ok(Some(Output { status: status.map_err(failed)?, stdout, stderr }));
+            }
+            () = deposed => Ok(None),
+            () = sleep(self.config.timeout) => {
+                let limit = humantime::format_duration(self.config.timeout);
+                Err(format!("not finished within {limit}; check the store, or raise `backup.timeout`"))
+            }
+        };
+        // A child has no id once it is reaped, so this cannot signal another process.
+        if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+            let _ = kill_process(pid, Signal::TERM);
+        }
+        if timeout(CANCEL_TIMEOUT, child.wait()).await.is_err() {
+            let _ = child.kill().await;
+        }
+        cancelled
+    }
+
+    fn set_warning(&mut self, warning: String) {
+        if warning != self.warning {
+            for mailbox in self.node.ingress().mailboxes.iter() {
+                mailbox.push(Handoff::BackupWarning(warning.clone()));
+            }
+            self.warning = warning;
+        }
+    }
+}
+
+async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // The exit status reports any failure.
+    let _ = pipe.expect("the stream is piped").read_to_end(&mut bytes).await;
+    bytes
+}
+
+/// Returns the JSON output of `lockstep snapshot`, or its error message.
+fn parse_report(output: &Output) -> Result<Value, String> {
+    if output.status.success() {
+        return serde_json::from_slice(&output.stdout).map_err(|error| format!("invalid report: {error}"));
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    match stderr.trim().trim_start_matches("lockstep: ") {
+        "" => Err(format!("`lockstep snapshot` ended with {}", output.status)),
+        message => Err(message.replace('\n', " ")),
+    }
+}
