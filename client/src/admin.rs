@@ -1,5 +1,10 @@
 //! Cluster administration: lists, status, membership and backups. Applications rarely need this module.
 
+mod diagnosis;
+mod policy;
+pub(crate) mod probe;
+mod provision;
+
 use std::collections::BTreeSet;
 
 use lockstep_wire::diagnosis::Topic;
@@ -8,18 +13,18 @@ pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
 pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
 
-use crate::client::Client;
+pub use self::diagnosis::{Diagnosis, LockHistory, PastHold};
+pub use self::probe::*;
+pub use self::provision::{EmptyNodeInfo, provision};
+use crate::api::client::Client;
+use crate::api::route::Redirects;
+use crate::api::session::{ClosedSessionInfo, unexpected_outcome};
 pub use crate::core::{
     ChunkInfo, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, PageInfo,
     PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
-pub use crate::diagnosis::{Diagnosis, LockHistory, PastHold};
 use crate::error::Error;
-pub use crate::probe::*;
-pub use crate::provision::{EmptyNodeInfo, provision};
-use crate::route::Redirects;
-use crate::session::{ClosedSessionInfo, unexpected_outcome};
 
 /// A paginated list from one cell. Pages are fetched on demand.
 #[derive(Debug)]

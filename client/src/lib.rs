@@ -24,7 +24,7 @@
 //!
 //! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
 //! in-memory cell for application tests, and [`admin`] manages a cluster. [`session`] and the sans-io [`core`]
-//! are the lower layers, and [`proxy`] is the upstream side of the proxy.
+//! are the lower layers, and [`runtime`] has the I/O for driving the core.
 //!
 //! # Fencing
 //!
@@ -35,59 +35,37 @@
 //! A cloned VM is similar: both copies consider the session theirs until one sends a keep-alive, and
 //! only the fence stops the other.
 
-pub mod clock;
-pub mod core;
-
 pub mod admin;
-pub mod blocking;
-pub mod proxy;
-pub mod session;
-#[cfg(feature = "testing")]
-pub mod testing;
-
-mod claim;
-mod client;
-mod credentials;
-mod diagnosis;
-mod driver;
-mod election;
+mod api;
+pub mod core;
 mod error;
-mod exit;
 #[cfg(test)]
 mod fake;
-mod guard;
-mod hold;
-mod host;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../loadgen/local/src/latency.rs"]
 mod latency;
-mod lease;
-mod lock;
-mod name;
-mod operation;
-mod policy;
-mod probe;
-mod process;
-mod provision;
-mod route;
-mod socket;
+pub mod runtime;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
-mod token;
-mod token_source;
-mod watch;
 
-pub use crate::core::{Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
-pub use client::{Client, Config, is_endpoint};
-pub use credentials::Credentials;
-pub use election::{Campaign, Leadership, Shutdown};
+pub use crate::core::{
+    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, WaiterInfo,
+};
+pub use api::client::{Client, Config, is_endpoint};
+pub use api::election::{Campaign, Leadership, Shutdown};
+pub use api::guard::{LockGuard, LockHandle};
+pub use api::lease::{Lease, LeaseBuilder, LeaseStatus};
+pub use api::lock::Lock;
+pub use api::name::escape_segment;
+pub use api::token::TokenInfo;
+pub use api::watch::{Observer, Watch};
+pub use api::{blocking, session};
 #[doc(hidden)]
 pub use error::abbreviate;
 pub use error::{Error, ErrorKind};
-pub use guard::{LockGuard, LockHandle};
-pub use lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
-pub use lock::Lock;
 pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
 pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
@@ -95,7 +73,6 @@ pub use lockstep_wire::request::Mode;
 pub use lockstep_wire::{
     CellId, ClusterId, FencingToken, RequestId, Revision, SessionId, SessionName, Status,
 };
-pub use name::escape_segment;
-pub use token::TokenInfo;
-pub use token_source::TokenSource;
-pub use watch::{Observer, Watch};
+pub use runtime::clock;
+pub use runtime::credentials::Credentials;
+pub use runtime::token_source::TokenSource;

@@ -48,9 +48,8 @@ use lockstep_wire::{Name, SessionId};
 use tokio::runtime::Handle;
 
 use self::network::Network;
-use crate::client::{Client, Config, Discovery};
-use crate::host;
-use crate::proxy::{Upstream, UpstreamConfig};
+use crate::api::client::{Client, Config, Discovery};
+use crate::runtime::host::{self, Host};
 
 /// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.
 const GRANT_DELIVERY_DELAY: Duration = Duration::from_millis(10);
@@ -66,6 +65,9 @@ impl Default for Cell {
 }
 
 impl Cell {
+    /// The address of the only member.
+    pub const ENDPOINT: &str = replica::ENDPOINT;
+
     /// Creates an empty cell.
     ///
     /// # Panics
@@ -92,27 +94,15 @@ impl Cell {
         client
     }
 
-    /// Creates the upstream side of an independent proxy. Like a plaintext cluster, the cell accepts no
-    /// certificate names.
-    pub fn upstream(&self) -> Upstream {
-        self.upstream_with(UpstreamConfig::new([replica::ENDPOINT]))
+    /// Returns a machine called `name`, for a custom driver of the [core](crate::core). Its connections lead to
+    /// this cell.
+    pub fn host(&self, name: &str) -> Arc<dyn Host> {
+        self.0.host_of(name)
     }
 
-    /// Like [`Cell::upstream`], with other timeouts and limits. The endpoints are ignored.
-    pub fn upstream_with(&self, config: UpstreamConfig) -> Upstream {
-        let (seed, endpoints) = (self.0.next_client(), vec![replica::ENDPOINT.to_owned()]);
-        Upstream::start_on(
-            self.0.host_of(&format!("proxy-{seed}")),
-            UpstreamConfig { endpoints, ..config },
-            seed,
-        )
-    }
-
-    #[cfg(test)]
-    pub(crate) fn partition_proxies(&self) {
-        for seed in 0..self.0.next_client() {
-            self.0.with(|replica| replica.partition(&format!("proxy-{seed}")));
-        }
+    /// Partitions a [host](Cell::host) from the cell.
+    pub fn partition_host(&self, name: &str) {
+        self.0.with(|replica| replica.partition(name));
     }
 
     /// Ends all holds of a lock, like `lockstep revoke --force`. As in production, a lock-delay applies, and

@@ -15,10 +15,10 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use crate::admin::{self, SnapshotDownload};
+use crate::api::session::Hold;
 use crate::core::{Condition, LossReason};
 use crate::fake::{CELL, FakeCell, Port, SNAPSHOT};
 use crate::latency::latency_limit;
-use crate::session::Hold;
 use crate::{Client, Config, Error, ErrorKind};
 
 mod allocation;
@@ -235,7 +235,7 @@ async fn hold_is_at_risk_at_the_lease_deadline() {
     server.with(|cell| cell.leader_hint = Some(String::new()));
     let deadline = guard.safe_until();
     tokio::time::timeout(latency_limit(Duration::from_secs(3)), guard.at_risk()).await.unwrap();
-    assert!(crate::clock::now() >= deadline);
+    assert!(crate::runtime::clock::now() >= deadline);
     assert!(!guard.is_held());
     assert_eq!(session.condition(), Condition::Jeopardy);
     server.with(|cell| {

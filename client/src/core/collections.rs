@@ -6,42 +6,51 @@ use std::hash::{BuildHasherDefault, Hash, Hasher};
 /// A hash map for ids that the client assigns. It never exposes the hash order, which keeps the core
 /// deterministic across platforms.
 #[derive(Debug)]
-pub(crate) struct IdMap<K, V>(HashMap<K, V, BuildHasherDefault<IdHasher>>);
+pub struct IdMap<K, V>(HashMap<K, V, BuildHasherDefault<IdHasher>>);
 
 impl<K: Copy + Ord + Hash, V> IdMap<K, V> {
-    pub(crate) fn new() -> Self {
+    /// Creates an empty map.
+    pub fn new() -> Self {
         IdMap(HashMap::default())
     }
 
-    pub(crate) fn len(&self) -> usize {
+    /// Returns the number of entries.
+    pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns whether there are no entries.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn contains_key(&self, key: &K) -> bool {
+    /// Returns whether `key` has a value.
+    pub fn contains_key(&self, key: &K) -> bool {
         self.0.contains_key(key)
     }
 
-    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+    /// Returns the value of `key`.
+    pub fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key)
     }
 
-    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    /// Returns the value of `key` for modification.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.0.get_mut(key)
     }
 
-    pub(crate) fn insert(&mut self, key: K, value: V) {
+    /// Sets or replaces the value of `key`.
+    pub fn insert(&mut self, key: K, value: V) {
         self.0.insert(key, value);
     }
 
-    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
+    /// Removes and returns the value of `key`.
+    pub fn remove(&mut self, key: &K) -> Option<V> {
         self.0.remove(key)
     }
 
-    pub(crate) fn sorted_keys(&self) -> Vec<K> {
+    /// Returns all keys in ascending order.
+    pub fn sorted_keys(&self) -> Vec<K> {
         let mut keys: Vec<K> = self.0.keys().copied().collect();
         keys.sort_unstable();
         keys

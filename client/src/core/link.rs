@@ -23,11 +23,11 @@ use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Statu
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
 pub use self::lineage::KnownLineage;
-use super::ClientConfig;
-use super::collections::IdMap;
-use super::outcome::{Action, ConnectionId, Failure};
-use super::time::{LazyTimers, Time};
 use crate::TokenSource;
+use crate::core::ClientConfig;
+use crate::core::collections::IdMap;
+use crate::core::outcome::{Action, ConnectionId, Failure};
+use crate::core::time::{LazyTimers, Time};
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
@@ -38,7 +38,7 @@ const CELL_SHIFT: u32 = 40;
 
 impl ConnectionId {
     /// The cell of a proxy's connection.
-    pub(super) fn cell(self) -> CellId {
+    pub fn cell(self) -> CellId {
         CellId((self.0 >> CELL_SHIFT).to_le_bytes()[0].into())
     }
 }
@@ -494,6 +494,7 @@ impl<T> Link<T> {
     }
 }
 
-pub(super) fn describe_rejection(status: Status, detail: &str) -> String {
+/// Formats a rejection for an error message.
+pub fn describe_rejection(status: Status, detail: &str) -> String {
     if detail.is_empty() { status.name().to_owned() } else { format!("{}: {detail}", status.name()) }
 }

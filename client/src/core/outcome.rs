@@ -8,9 +8,9 @@ use lockstep_wire::reply::{EndReason, Grant, Rejection};
 use lockstep_wire::route::{NamespaceRow, Route};
 use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
-use super::leases::LeaseGrant;
-use super::time::Time;
-use super::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
+use crate::core::lease::LeaseGrant;
+use crate::core::time::Time;
+use crate::core::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
 
 /// Identifies a connection within a core. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

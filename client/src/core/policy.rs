@@ -4,8 +4,8 @@ use lockstep_wire::CellId;
 use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, PolicyRequest};
 use lockstep_wire::reply::Reply;
 
-use super::outcome::Outcome;
-use super::view::PageInfo;
+use crate::core::outcome::Outcome;
+use crate::core::view::PageInfo;
 
 /// An owned [`PolicyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]

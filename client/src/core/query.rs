@@ -6,14 +6,13 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
-    CellId, ClusterId, FeatureLevel, FencingToken, Name, NodeId, RequestId, SessionId, SnapshotId,
-    routing_name,
+    CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId,
+    SessionId, SnapshotId, routing_name,
 };
 
-use super::call::MembershipChange;
-use super::outcome::Outcome;
-use super::policy::{self, PolicyQuery};
-use super::view::{Listing, LockInfo, MembersInfo, PageInfo};
+use crate::core::outcome::Outcome;
+use crate::core::policy::{self, PolicyQuery};
+use crate::core::view::{Listing, LockInfo, MembersInfo, PageInfo};
 
 /// A request that needs no session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -245,4 +244,64 @@ impl Query {
 
 fn name_error(name: &str) -> Option<String> {
     Name::parse(name).err().map(|error| error.to_string())
+}
+
+/// An owned version of [`MemberChange`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    /// Adds a non-voting member.
+    AddLearner {
+        /// The node to add.
+        node: NodeId,
+        /// Incarnation of its data directory.
+        incarnation: Incarnation,
+        /// Its address for peer connections.
+        peer_address: String,
+        /// Its address for client connections.
+        client_address: String,
+    },
+    /// Promotes a caught-up learner to voter.
+    Promote {
+        /// The learner.
+        node: NodeId,
+        /// The member that it replaces, or 0. This only records the intent to remove that member.
+        replaces: NodeId,
+    },
+    /// Removes a member permanently.
+    Remove {
+        /// The member.
+        node: NodeId,
+    },
+    /// Changes a member's addresses.
+    SetAddresses {
+        /// The member.
+        node: NodeId,
+        /// New address for peer connections.
+        peer_address: String,
+        /// New address for client connections.
+        client_address: String,
+    },
+}
+
+impl MembershipChange {
+    /// Returns the borrowed wire representation.
+    pub fn as_change(&self) -> MemberChange<'_> {
+        match self {
+            MembershipChange::AddLearner { node, incarnation, peer_address, client_address } => {
+                MemberChange::AddLearner {
+                    node: *node,
+                    incarnation: *incarnation,
+                    peer_address,
+                    client_address,
+                }
+            }
+            MembershipChange::Promote { node, replaces } => {
+                MemberChange::Promote { node: *node, replaces: *replaces }
+            }
+            MembershipChange::Remove { node } => MemberChange::Remove { node: *node },
+            MembershipChange::SetAddresses { node, peer_address, client_address } => {
+                MemberChange::SetAddresses { node: *node, peer_address, client_address }
+            }
+        }
+    }
 }

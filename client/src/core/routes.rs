@@ -27,7 +27,8 @@ impl Routes {
         self.cell_of_namespace(namespace_of(path))
     }
 
-    pub(super) fn cell_of_namespace(&self, namespace: &str) -> CellId {
+    /// Returns the cell that serves `namespace`.
+    pub fn cell_of_namespace(&self, namespace: &str) -> CellId {
         self.learned.get(namespace).map_or_else(|| cell_of(namespace, self.cells), |route| route.cell)
     }
 

@@ -1,185 +1,361 @@
-//! Per-session state: lease, request window and holds.
-//!
-//! `safe_until` never decreases. A hold is listed exactly as long as it is valid, subject to the lease.
+//! The session layer: deadlines, request ids and holds.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+mod call;
+mod command;
+mod hold_options;
+mod keep_alive;
+mod lifecycle;
+pub(super) mod reply;
+mod send;
+mod state;
+#[cfg(test)]
+mod tests;
 
-use lockstep_wire::limit::{REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX, TTL_MS_MAX};
-use lockstep_wire::reply::Grant;
-use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
+use std::collections::{BTreeMap, VecDeque};
 
-use super::call::{AcquireOptions, Seen};
-use super::collections::{SortedMap, SortedSet};
-use super::outcome::{CallId, Condition};
-use super::time::{Time, validity_ns};
+use lockstep_wire::SessionId;
 
-/// The rest of the request window is reserved for cancels and releases.
-const ACQUIRES_IN_FLIGHT_MAX: usize = REQUEST_WINDOW_MAX - 16;
-/// Maximum acquires queued locally for the window. Further ones fail with `Backlog`.
-pub(super) const BACKLOG_MAX: usize = 4_096;
+pub use self::call::AcquireOptions;
+use self::call::{Body, Call, InFlight, Purpose};
+use self::state::Session;
+use super::collections::{IdMap, SortedSet};
+use super::config::ClientConfig;
+use super::lease::Leases;
+use super::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
+use super::outcome::{Action, CallId, ConnectionId, Event, SessionKey};
+use super::query::Query;
+use super::time::{LazyTimers, Time, Timers};
+use super::watch::{WatchEvent, Watches};
 
-/// Returns the client-side lease for a session TTL.
-pub(super) fn lease_ns(ttl_ms: u32) -> u64 {
-    validity_ns(ttl_ms.min(TTL_MS_MAX))
-}
+/// Maximum number of sessions per core.
+pub const SESSIONS_MAX: usize = 65_536;
+/// Number of pending calls at which new queries are rejected.
+pub const READS_MAX: usize = 65_536;
 
-#[derive(Clone, Debug)]
-pub(super) struct Hold {
-    pub(super) options: Arc<AcquireOptions>,
-    pub(super) acquire_id: RequestId,
-    pub(super) grant: Grant,
-    /// The local max-hold deadline.
-    pub(super) ends_at: Time,
-    /// Orders grants within the core, so that reconciliation ignores grants newer than its query.
-    pub(super) grant_sequence: u64,
-    /// The grant arrived while the session was not safe, and has not been delivered yet.
-    pub(super) is_withheld: bool,
-}
-
+/// The client state machine for one cell.
 #[derive(Debug)]
-pub(super) struct Session {
-    pub(super) nonce: Nonce,
-    /// The pending open call.
-    pub(super) opening: Option<CallId>,
-    /// Set once the session is open.
-    pub(super) id: Option<SessionId>,
-    pub(super) ttl_ms: u32,
-    pub(super) condition: Condition,
-    /// Closed locally; the cell may still need to be notified.
-    pub(super) is_closing: bool,
-    pub(super) safe_until: Time,
-    /// Attached to the current connection.
-    pub(super) is_attached: bool,
-    /// An attach or keep-alive is in flight.
-    pub(super) is_keep_alive_pending: bool,
-    /// Consecutive attach or keep-alive replies that did not confirm the session.
-    pub(super) unconfirmed: u32,
-    next_request_id: RequestId,
-    pub(super) calls: SortedSet<CallId>,
-    /// Calls that have a request id and no final outcome.
-    pub(super) unfinished: SortedMap<RequestId, CallId>,
-    /// Unfinished requests that need to be sent or resent.
-    pub(super) unsent: SortedSet<RequestId>,
-    /// Unfinished requests that the cell may not have received. They could become gaps in its window.
-    pub(super) unprocessed: SortedSet<RequestId>,
-    /// Outcomes not yet acknowledged to the cell through `seen`.
-    unseen: SortedSet<RequestId>,
-    /// Releases and cancels that have no request id yet.
-    pub(super) releases: VecDeque<CallId>,
-    /// Value updates that have no request id yet. Only one is active at a time, to preserve their order.
-    pub(super) value_updates: VecDeque<CallId>,
-    pub(super) active_value_update: Option<CallId>,
-    /// Acquires that have no request id yet.
-    pub(super) acquires: VecDeque<CallId>,
-    /// Non-mutations waiting for the session to be attached.
-    pub(super) other_calls: SortedSet<CallId>,
-    pub(super) holds: SortedMap<CallId, Hold>,
+pub struct ClientCore {
+    config: ClientConfig,
+    now: Time,
+    link: Link<InFlight>,
+    buffer: ReadBuffer,
+    watches: Watches,
+    lease_calls: Leases,
+    /// The pending read of the revision for new watches.
+    revision_read: Option<CallId>,
+    refusals: u64,
+    events: VecDeque<Event>,
+    /// When the member last proved its leadership with a reply that requires a ReadIndex round.
+    leader_confirmed_at: Option<Time>,
+    calls: IdMap<CallId, Call>,
+    /// Sessionless calls waiting to be sent.
+    unsent: SortedSet<CallId>,
+    sessions: IdMap<SessionKey, Session>,
+    by_id: BTreeMap<SessionId, SessionKey>,
+    /// The session of each granted acquire.
+    holds: IdMap<CallId, SessionKey>,
+    grants: u64,
+    /// Sessions that may have something to send.
+    dirty: SortedSet<SessionKey>,
+    /// Each call's retry time or deadline.
+    timers: LazyTimers<CallId>,
+    /// End of each session's lease or grace period.
+    leases: Timers<SessionKey>,
+    /// The local deadline of each hold that has a max-hold.
+    max_holds: Timers<CallId>,
+    /// Next attach or keep-alive of each open session that has none in flight.
+    keep_alives: Timers<SessionKey>,
+    next_key: u64,
 }
 
-impl Session {
-    pub(super) fn new(nonce: Nonce, ttl_ms: u32, opening: CallId) -> Session {
-        let mut calls = SortedSet::new();
-        calls.insert(opening);
-        Session {
-            nonce,
-            opening: Some(opening),
-            id: None,
-            ttl_ms,
-            condition: Condition::Opening,
-            is_closing: false,
-            safe_until: Time(0),
-            is_attached: false,
-            is_keep_alive_pending: false,
-            unconfirmed: 0,
-            next_request_id: RequestId(1),
-            calls,
-            unfinished: SortedMap::new(),
+impl ClientCore {
+    /// Creates a core. It connects on the first call.
+    ///
+    /// # Panics
+    /// Panics if `config.endpoints` is empty.
+    pub fn new(config: ClientConfig, now: Time) -> ClientCore {
+        let target = if config.is_pinned { Target::Pinned } else { Target::Leader };
+        let lineage = KnownLineage::default();
+        ClientCore {
+            link: Link::new(&config, &lineage, target, 0),
+            buffer: ReadBuffer::default(),
+            watches: Watches::new(&config, &lineage),
+            lease_calls: Leases::new(&config, &lineage),
+            revision_read: None,
+            refusals: 0,
+            config,
+            now,
+            events: VecDeque::new(),
+            leader_confirmed_at: None,
+            calls: IdMap::new(),
             unsent: SortedSet::new(),
-            unprocessed: SortedSet::new(),
-            unseen: SortedSet::new(),
-            releases: VecDeque::new(),
-            value_updates: VecDeque::new(),
-            active_value_update: None,
-            acquires: VecDeque::new(),
-            other_calls: SortedSet::new(),
-            holds: SortedMap::new(),
+            sessions: IdMap::new(),
+            by_id: BTreeMap::new(),
+            holds: IdMap::new(),
+            grants: 0,
+            dirty: SortedSet::new(),
+            timers: LazyTimers::new(),
+            leases: Timers::new(),
+            max_holds: Timers::new(),
+            keep_alives: Timers::new(),
+            next_key: 0,
         }
     }
 
-    /// Whether the session is open and not closing.
-    pub(super) fn is_live(&self) -> bool {
-        !self.is_closing && matches!(self.condition, Condition::Safe | Condition::Jeopardy)
+    /// Handles an established connection.
+    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
+        self.advance_time(now);
+        self.link.on_connected(connection, self.now);
+        self.watches.on_connected(connection, self.now);
+        self.lease_calls.on_connected(connection, self.now);
+        self.flush();
     }
 
-    /// Whether the lease is valid at `now`.
-    pub(super) fn is_safe(&self, now: Time) -> bool {
-        self.is_live() && now < self.safe_until
+    /// Handles a failed connection attempt. `reason` is used in error messages.
+    pub fn on_connect_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.on_disconnected(connection, reason, now);
     }
 
-    pub(super) fn assign_request_id(&mut self, call: CallId) -> RequestId {
-        let id = self.next_request_id;
-        self.next_request_id = RequestId(id.0 + 1);
-        self.unfinished.insert(id, call);
-        self.unprocessed.insert(id);
-        self.unsent.insert(id);
-        id
+    /// Like [`ClientCore::on_disconnected`], but a pinned client does not retry a failed TLS handshake.
+    pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.advance_time(now);
+        self.link.on_tls_failed(connection, reason, self.now);
+        self.on_disconnected(connection, reason, now);
     }
 
-    /// Advances to the next request id reported by the cell. Ignores out-of-range values.
-    pub(super) fn skip_to(&mut self, next: RequestId) {
-        if next.0 < REQUEST_ID_LIMIT {
-            self.next_request_id = self.next_request_id.max(next);
+    /// Handles a lost connection. `reason` is used in error messages.
+    pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.advance_time(now);
+        self.link.on_disconnected(connection, reason, self.now);
+        self.watches.on_disconnected(connection, reason, self.now);
+        self.lease_calls.on_disconnected(connection, reason, self.now);
+        self.flush();
+    }
+
+    /// Handles received bytes.
+    pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
+        self.advance_time(now);
+        self.watches.on_bytes(connection, bytes, self.now);
+        self.lease_calls.on_bytes(connection, bytes, self.now);
+        let mut buffer = std::mem::take(&mut self.buffer);
+        while let Some(incoming) = self.link.read(connection, &mut buffer, &mut bytes, self.now) {
+            match incoming {
+                Incoming::Reply(correlation, reply) => self.on_reply(correlation, reply),
+                Incoming::Event(event) => self.on_server_event(&event),
+                Incoming::Handled => {}
+            }
+        }
+        self.buffer = buffer;
+        self.flush();
+    }
+
+    /// Fires expired timers. Call no later than [`ClientCore::deadline`].
+    pub fn on_tick(&mut self, now: Time) {
+        self.advance_time(now);
+        while let Some(call) = self.timers.take_due(self.now) {
+            self.on_call_due(call);
+        }
+        while let Some(correlation) = self.link.poll_timed_out(self.now) {
+            self.on_attempt_timeout(correlation);
+        }
+        self.link.on_tick(self.now);
+        self.watches.on_tick(self.now);
+        self.lease_calls.on_tick(self.now);
+        self.flush();
+    }
+
+    /// Returns when [`ClientCore::on_tick`] must be called next. That tick may find nothing due.
+    pub fn deadline(&self) -> Option<Time> {
+        let keep_alive = self.keep_alives.first().filter(|_| self.link.is_ready());
+        [
+            self.timers.first(),
+            self.leases.first(),
+            keep_alive,
+            self.link.deadline(),
+            self.watches.deadline(),
+            self.lease_calls.deadline(),
+            self.max_holds.first(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Returns the next action for the driver. Drain this after every input.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.link
+            .poll_action()
+            .or_else(|| self.watches.poll_action())
+            .or_else(|| self.lease_calls.poll_action())
+    }
+
+    /// Returns the next watch event. Drain this after every input.
+    pub fn poll_watch_event(&mut self) -> Option<WatchEvent> {
+        self.watches.poll_event()
+    }
+
+    /// Returns the next event for the user. Drain this after every input.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.events.pop_front().or_else(|| self.lease_calls.poll_event())
+    }
+
+    /// Adds member addresses that another core has discovered.
+    pub fn learn_members(&mut self, members: &[String]) {
+        self.link.learn_members(members.iter().map(String::as_str));
+        self.watches.learn_members(members);
+        self.lease_calls.learn_members(members);
+    }
+
+    /// Returns whether the hold is valid at `now`.
+    pub fn is_held(&self, acquire: CallId, now: Time) -> bool {
+        self.safe_until(acquire).is_some_and(|until| now < until)
+    }
+
+    /// Returns the hold's lease deadline, or `None` if it is not held.
+    pub fn safe_until(&self, acquire: CallId) -> Option<Time> {
+        let session = self.sessions.get(self.holds.get(&acquire)?)?;
+        let hold = session.holds.get(&acquire)?;
+        (session.is_live() && !hold.is_withheld).then_some(session.safe_until.min(hold.ends_at))
+    }
+
+    /// Returns the session's lease deadline, or `None` if it is not open.
+    pub fn session_safe_until(&self, session: SessionKey) -> Option<Time> {
+        let session = self.sessions.get(&session)?;
+        session.is_live().then_some(session.safe_until)
+    }
+
+    /// Returns the server-assigned id, or `None` before the session opens and after it ends.
+    pub fn session_id(&self, session: SessionKey) -> Option<SessionId> {
+        self.sessions.get(&session)?.id
+    }
+
+    /// Returns the request id that identifies the hold on the server.
+    pub fn acquire_id(&self, acquire: CallId) -> Option<lockstep_wire::RequestId> {
+        let session = self.sessions.get(self.holds.get(&acquire)?)?;
+        session.holds.get(&acquire).map(|hold| hold.acquire_id)
+    }
+
+    /// Describes why requests are not completing.
+    pub fn last_error(&self) -> String {
+        self.link.last_error()
+    }
+
+    /// Returns whether a keep-alive was denied since the last call. The driver should then reload the token.
+    pub fn poll_denial(&mut self) -> bool {
+        std::mem::take(&mut self.link.was_denied)
+    }
+
+    /// Returns the number of pending calls, including cancelled ones that await a reply.
+    pub fn outstanding_total(&self) -> usize {
+        self.calls.len() + self.lease_calls.outstanding_total()
+    }
+
+    /// Returns whether any lease call is pending, including a background release.
+    pub fn has_lease_calls(&self) -> bool {
+        self.lease_calls.outstanding_total() > 0
+    }
+
+    /// Returns how many attempts the cell has refused with a request to retry later.
+    pub fn refusals(&self) -> u64 {
+        self.refusals + self.lease_calls.refusals()
+    }
+
+    /// Returns whether any session is opening, open or closing.
+    pub fn has_sessions(&self) -> bool {
+        !self.sessions.is_empty()
+    }
+
+    /// Returns whether the connection is ready for requests.
+    pub fn is_connected(&self) -> bool {
+        self.link.is_ready()
+    }
+
+    /// Returns whether there are no sessions and no pending calls.
+    pub fn is_idle(&self) -> bool {
+        self.sessions.is_empty() && self.outstanding_total() == 0
+    }
+
+    /// Runs before every input, so that expired leases take effect before any reply is handled.
+    fn advance_time(&mut self, now: Time) {
+        self.now = self.now.max(now);
+        while let Some(session) = self.leases.take_due(self.now) {
+            self.on_lease_timer(session);
+        }
+        while let Some(acquire) = self.max_holds.take_due(self.now) {
+            self.on_max_hold(acquire);
         }
     }
 
-    /// Returns the `seen` list for mutation `id`.
-    pub(super) fn seen_below(&self, id: RequestId) -> Seen {
-        self.unseen.iter().take_while(|seen| **seen < id).take(REQUEST_WINDOW_MAX).copied().collect()
-    }
-
-    /// Drops acknowledgements that the cell has processed.
-    pub(super) fn forget_seen(&mut self, seen: &[RequestId]) {
-        for id in seen {
-            self.unseen.remove(id);
+    /// Runs after every input: connects if needed and sends pending requests.
+    fn flush(&mut self) {
+        self.handle_link_events();
+        if let Some(members) = self.watches.flush(self.now) {
+            self.on_members(members);
+        }
+        if let Some(members) = self.lease_calls.flush(self.now) {
+            self.on_members(members);
+        }
+        if let Some(name) = self.watches.poll_revision_read() {
+            let call = self.new_call(None, Body::Query(Query::Lock { name }));
+            self.revision_read = Some(call);
+            self.requeue(call);
+        }
+        self.link.connect_if(self.has_sessions() || !self.calls.is_empty(), self.now);
+        if self.link.is_ready() {
+            self.send_due();
         }
     }
 
-    /// Number of acknowledgements that do not fit in the next `seen` list.
-    fn seen_overflow(&self) -> usize {
-        self.unseen.len().saturating_sub(REQUEST_WINDOW_MAX)
-    }
-
-    /// Whether another acquire fits in the window, whatever happens to those in flight.
-    pub(super) fn admits_acquire(&self) -> bool {
-        self.unfinished.is_empty() || self.seen_overflow() + self.unfinished.len() < ACQUIRES_IN_FLIGHT_MAX
-    }
-
-    /// Whether another value update fits. The cell applies the same limit as for acquires.
-    pub(super) fn admits_value_update(&self) -> bool {
-        let is_next = self.active_value_update.is_none();
-        is_next && self.seen_overflow() + self.unfinished.len() < REQUEST_WINDOW_MAX
-    }
-
-    /// Whether another release or cancel fits.
-    pub(super) fn admits_release(&self) -> bool {
-        self.unprocessed.is_empty() || self.seen_overflow() + self.unprocessed.len() < REQUEST_WINDOW_MAX
-    }
-
-    /// Completes a mutation. `is_retained` means that the cell keeps the outcome until it is acknowledged.
-    pub(super) fn finish(&mut self, id: RequestId, is_retained: bool) {
-        let call = self.unfinished.remove(&id);
-        self.active_value_update.take_if(|next| call == Some(*next));
-        self.unprocessed.remove(&id);
-        self.unsent.remove(&id);
-        if is_retained {
-            self.unseen.insert(id);
+    fn handle_link_events(&mut self) {
+        while let Some(event) = self.link.poll_event() {
+            match event {
+                LinkEvent::Ready => {
+                    for key in self.by_id.values() {
+                        self.keep_alives.set(*key, self.now);
+                    }
+                }
+                LinkEvent::Lost(requests) => self.on_connection_lost(requests),
+                LinkEvent::MembersLearned(members) => self.on_members(members),
+                LinkEvent::Failed(failure) => self.fail_all(&failure),
+            }
         }
     }
 
-    /// Finds the acquire call of a current hold.
-    pub(super) fn call_of_hold(&self, acquire_id: RequestId, token: FencingToken) -> Option<CallId> {
-        let is_match = |hold: &Hold| hold.acquire_id == acquire_id && hold.grant.token == token;
-        self.holds.iter().find(|(_, hold)| is_match(hold)).map(|(call, _)| *call)
+    fn on_members(&mut self, members: Vec<String>) {
+        self.learn_members(&members);
+        self.events.push_back(Event::MembersLearned { members });
+    }
+
+    /// Closes the connection and moves on to another member.
+    fn fail_over(&mut self, reason: &str, hint: &str) {
+        self.link.fail_over(reason, hint, self.now);
+        self.handle_link_events();
+    }
+
+    /// Marks in-flight calls as in doubt and queues them for the next connection.
+    fn on_connection_lost(&mut self, requests: Vec<InFlight>) {
+        self.leader_confirmed_at = None;
+        for request in requests {
+            if let Purpose::Call(call) = request.purpose
+                && let Some(state) = self.calls.get_mut(&call)
+            {
+                state.in_flight = None;
+                state.is_in_doubt = true;
+                if matches!(state.body, Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_)) {
+                    // The next attach reconciles again.
+                    self.remove_call(call);
+                } else {
+                    self.requeue(call);
+                }
+            }
+        }
+        for key in self.sessions.sorted_keys() {
+            let Some(session) = self.sessions.get_mut(&key) else { continue };
+            session.is_attached = false;
+            session.is_keep_alive_pending = false;
+            if session.id.is_some() {
+                self.keep_alives.set(key, Time(0));
+            }
+        }
     }
 }

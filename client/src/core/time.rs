@@ -5,7 +5,7 @@ use std::hash::Hash;
 
 use lockstep_wire::mutant;
 
-use super::collections::IdMap;
+use crate::core::collections::IdMap;
 
 /// Nanoseconds since a driver-chosen origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -89,12 +89,12 @@ impl<K: Copy + Ord> Timers<K> {
     }
 }
 
-/// [`Timers`] for timeouts, which are almost always cleared before they expire.
+/// A timer queue for timeouts, which are almost always cleared before they expire.
 ///
 /// New timers stay unsorted until the earliest of them would have been due. Only those still set by then are
 /// sorted, each once.
 #[derive(Debug)]
-pub(super) struct LazyTimers<K> {
+pub struct LazyTimers<K> {
     unsorted: IdMap<K, Time>,
     /// A lower bound of the deadlines in `unsorted`, or `None` if it is empty.
     sort_at: Option<Time>,
@@ -102,12 +102,13 @@ pub(super) struct LazyTimers<K> {
 }
 
 impl<K: Copy + Ord + Hash> LazyTimers<K> {
-    pub(super) fn new() -> LazyTimers<K> {
+    /// Creates an empty queue.
+    pub fn new() -> LazyTimers<K> {
         LazyTimers { unsorted: IdMap::new(), sort_at: None, sorted: Timers::new() }
     }
 
     /// Sets or replaces the deadline of `key`.
-    pub(super) fn set(&mut self, key: K, at: Time) {
+    pub fn set(&mut self, key: K, at: Time) {
         self.clear(key);
         if at < Time::NEVER {
             self.unsorted.insert(key, at);
@@ -115,7 +116,8 @@ impl<K: Copy + Ord + Hash> LazyTimers<K> {
         }
     }
 
-    pub(super) fn clear(&mut self, key: K) {
+    /// Removes the deadline of `key`.
+    pub fn clear(&mut self, key: K) {
         if self.unsorted.remove(&key).is_none() {
             self.sorted.clear(key);
         } else if self.unsorted.is_empty() {
@@ -124,12 +126,12 @@ impl<K: Copy + Ord + Hash> LazyTimers<K> {
     }
 
     /// Returns a lower bound of the earliest deadline.
-    pub(super) fn first(&self) -> Option<Time> {
+    pub fn first(&self) -> Option<Time> {
         self.sort_at.into_iter().chain(self.sorted.first()).min()
     }
 
     /// Removes and returns the earliest key that is due by `until`.
-    pub(super) fn take_due(&mut self, until: Time) -> Option<K> {
+    pub fn take_due(&mut self, until: Time) -> Option<K> {
         if self.sort_at.take_if(|at| *at <= until).is_some() {
             for (key, at) in self.unsorted.take_sorted() {
                 self.sorted.set(key, at);

@@ -11,7 +11,7 @@ use lockstep_wire::{
     NodeId, RequestId, Revision, SessionId, SessionName, SnapshotId, Term,
 };
 
-use crate::diagnosis::Diagnosis;
+use crate::admin::diagnosis::Diagnosis;
 
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -388,7 +388,8 @@ pub struct ChunkInfo {
 }
 
 impl LockInfo {
-    pub(super) fn from_wire(cell: CellId, view: reply::LockView<'_>) -> LockInfo {
+    /// Copies a reply of `cell`.
+    pub fn from_wire(cell: CellId, view: reply::LockView<'_>) -> LockInfo {
         LockInfo {
             revision: view.revision,
             exists: view.exists,
@@ -459,7 +460,8 @@ impl From<reply::ClaimView<'_>> for ClaimInfo {
 }
 
 impl PageInfo {
-    pub(super) fn from_wire(cell: CellId, page: list::Page<'_>) -> PageInfo {
+    /// Copies a reply of `cell`.
+    pub fn from_wire(cell: CellId, page: list::Page<'_>) -> PageInfo {
         let rows = match page.rows {
             ListRows::Locks(rows) => {
                 PageRows::Locks(rows.iter().map(|row| LockSummary::from_wire(cell, row)).collect())

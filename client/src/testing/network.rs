@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::replica::{Output, Replica};
 use crate::core::Time;
-use crate::host::{Connecting, Host, Stream};
+use crate::runtime::host::{Connecting, Host, Stream};
 
 /// Buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 64 * 1024;

@@ -4,7 +4,7 @@ use tokio::runtime::{Builder, Handle};
 
 use super::*;
 use crate::core::Time;
-use crate::host::{self, Connecting, Host};
+use crate::runtime::host::{self, Connecting, Host};
 
 const PAIRS: u64 = 200;
 

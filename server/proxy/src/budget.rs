@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use lockstep_client::proxy::Caller;
+use lockstep_relay::Caller;
 use lockstep_wire::transport::host_of;
 
 use crate::problem::Problem;

@@ -13,7 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
-use lockstep_client::proxy::Caller;
+use lockstep_relay::Caller;
 use lockstep_tls::{Certificate, ServerState};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};

@@ -1,9 +1,10 @@
 //! Conversions between the API's messages and the client's types.
 
-use lockstep_client::proxy::{
-    Acquired, ClaimInfo, Grant, HoldOptions, LockRequest, LockSummary, Validity, WatchUpdate,
-};
+use lockstep_client::core::{ClaimInfo, LockSummary};
 use lockstep_client::{Change, EndReason, HolderInfo, LockInfo, Mode, WaiterInfo};
+use lockstep_relay::{Acquired, LockRequest, Validity, WatchUpdate};
+use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::reply::Grant;
 
 use crate::problem::Problem;
 use crate::v1::{self, Outcome};

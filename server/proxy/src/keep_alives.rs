@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, Stream, StreamExt};
 use lockstep_client::Status;
-use lockstep_client::proxy::{Pending, Renewed};
+use lockstep_relay::Renewed;
 use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Streaming;
@@ -16,6 +16,7 @@ use tonic::Streaming;
 use crate::budget::Permit;
 use crate::problem::Problem;
 use crate::service::Api;
+use crate::upstream::Pending;
 use crate::v1::{KeepAliveError, KeepAliveStreamRequest, KeepAliveStreamResponse};
 
 /// A stream ends after a whole interval without a renewal. That is longer than any session's TTL.

@@ -1,7 +1,7 @@
 //! The gRPC and HTTP/JSON API, served on one port. See `docs/guide/proxy.md`.
 //!
 //! This crate only translates requests and limits its callers. Routing, batching and retries are in
-//! [`lockstep_client::proxy`], where the simulator runs them. The proto file is the one definition of the API:
+//! [`lockstep_relay`], where the simulator runs them. The proto file is the one definition of the API:
 //! the JSON mapping and the OpenAPI document are derived from its descriptors.
 //!
 //! A node's own listeners share [`admission`] and [`guard`].
@@ -24,6 +24,7 @@ mod scheduler;
 mod server;
 mod service;
 mod throttle;
+pub mod upstream;
 
 pub use budget::Memory;
 pub use server::{Config, Proxy, TlsState};

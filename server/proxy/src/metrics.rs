@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use lockstep_client::Status;
-use lockstep_client::proxy::Upstream;
 use lockstep_wire::Retry;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
@@ -20,6 +19,7 @@ use prometheus_client::registry::Registry;
 use crate::TlsState;
 use crate::budget::{Budget, POOLS};
 use crate::problem::Problem;
+use crate::upstream::Upstream;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const SHARED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);

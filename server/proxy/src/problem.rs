@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use lockstep_client::proxy::Error;
 use lockstep_client::{EndReason, FencingToken, Status};
+use lockstep_relay::Error;
 use lockstep_wire::Retry;
 use serde_json::json;
 use tonic::Code;

@@ -16,7 +16,7 @@ use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Buf, Frame, Incoming, SizeHint};
 use lockstep_client::Status;
-use lockstep_client::proxy::Caller;
+use lockstep_relay::Caller;
 use prometheus_client::metrics::histogram::Histogram;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tokio::sync::mpsc;

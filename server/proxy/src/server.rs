@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockstep_client::proxy::{Caller, Upstream, UpstreamConfig};
 use lockstep_client::{FencingToken, Status};
+use lockstep_relay::Caller;
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
@@ -27,6 +27,7 @@ use crate::metrics::{Metrics, State};
 use crate::router::Router;
 use crate::scheduler::Scheduler;
 use crate::throttle::Throttle;
+use crate::upstream::{Upstream, UpstreamConfig};
 use crate::v1::lock_service_server::SERVICE_NAME;
 
 /// How long a drain waits for the requests in progress. Callers can repeat any that remain.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::response::Response as HttpResponse;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream, WatchUpdate};
 use lockstep_client::{EndReason, FencingToken, LeaseKey, Mode, RequestId, SessionName, Status};
+use lockstep_relay::{Caller, LeaseRelease, LeaseRenewal, WatchUpdate};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tokio::time::timeout;
 use tonic::{Request, Response, Streaming};
@@ -16,6 +16,7 @@ use crate::budget::Permit;
 use crate::connection::Connection;
 use crate::keep_alives::KeepAlives;
 use crate::problem::Problem;
+use crate::upstream::Upstream;
 use crate::v1::lock_service_server::LockService;
 use crate::{convert, json, v1};
 

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
-use lockstep_client::proxy::UpstreamConfig;
 use lockstep_proxy::guard::Guard;
+use lockstep_proxy::upstream::UpstreamConfig;
 use lockstep_proxy::{Config, Memory, Proxy, TlsState};
 use lockstep_tls::{ClientTls, ServerTls};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use lockstep_client::admin::{Policy, RouteState};
-use lockstep_client::proxy::{
-    Acquired, Caller, HoldOptions, LeaseRelease, LockRequest, Upstream, UpstreamConfig,
-};
 use lockstep_client::{Client, Error, LeaseKey};
+use lockstep_proxy::upstream::{Upstream, UpstreamConfig};
+use lockstep_relay::{Acquired, Caller, LeaseRelease, LockRequest};
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;
 use lockstep_wire::route::AbortReason;
 use lockstep_wire::{CellId, RequestId, Status};

@@ -7,8 +7,8 @@ mod caller;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_client::core::proxy::{Caller, Cursor, Error, Operation, ProxyConfig, ProxyCore, Response};
 use lockstep_client::core::{Action, CallId, ConnectionId, Time};
+use lockstep_relay::{Caller, Cursor, Error, Operation, Relay, RelayConfig, Response};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::Request;
@@ -31,7 +31,7 @@ const FAULT_GAP_MEAN: SimTime = 1_000 * MS;
 
 #[derive(Debug)]
 struct Proxy {
-    core: ProxyCore,
+    core: Relay,
     wires: BTreeMap<ConnectionId, WireId>,
     calls: BTreeMap<CallId, Attempt>,
     inbox: VecDeque<ClientArrival>,
@@ -64,7 +64,7 @@ pub(super) struct Proxies {
     site: Site,
     nodes: usize,
     rng: RngStream,
-    config: ProxyConfig,
+    config: RelayConfig,
     proxies: Vec<Proxy>,
     applications: Vec<Application>,
     watch: Watch,
@@ -99,12 +99,12 @@ impl World {
 impl Proxies {
     pub(super) fn new(plan: &Plan) -> Proxies {
         let mut rng = RngStream::new(plan.seed, Purpose::Proxies, 0);
-        let config = ProxyConfig {
+        let config = RelayConfig {
             attempt_timeout_ms: u64::from(plan.workload.ttl_ms.0) / 4,
             keep_alive_interval_ms: rng.one_of(&[0, 20, 100]),
             poll_timeout_ms: rng.one_of(&[50, 300, 10_000]),
             call_timeout_ms: rng.one_of(&[500, 10_000]),
-            ..ProxyConfig::new((0..plan.nodes_total()).map(Plan::address).collect(), 0)
+            ..RelayConfig::new((0..plan.nodes_total()).map(Plan::address).collect(), 0)
         };
         let path = format!("/ls/{}", plan.names(CellId(0)).namespace);
         Proxies {
@@ -311,9 +311,9 @@ impl Proxies {
 }
 
 impl Proxy {
-    fn new(config: &ProxyConfig, rng: &mut RngStream) -> Proxy {
+    fn new(config: &RelayConfig, rng: &mut RngStream) -> Proxy {
         Proxy {
-            core: ProxyCore::new(ProxyConfig { seed: rng.next_u64(), ..config.clone() }),
+            core: Relay::new(RelayConfig { seed: rng.next_u64(), ..config.clone() }),
             wires: BTreeMap::new(),
             calls: BTreeMap::new(),
             inbox: VecDeque::new(),

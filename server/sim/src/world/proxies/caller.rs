@@ -2,9 +2,7 @@
 //!
 //! It repeats one operation until that has a result, and sends keep-alives independently.
 
-use lockstep_client::core::proxy::{
-    Acquired, Error, LockRequest, Operation, Response, SessionHandle, Validity,
-};
+use lockstep_relay::{Acquired, Error, LockRequest, Operation, Response, SessionHandle, Validity};
 use lockstep_wire::lease::{HoldOptions, LeaseKey};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;

@@ -1,0 +1,307 @@
+//! Sessionless admin requests: status, membership, leadership transfer and snapshot download.
+//!
+//! Requests go only to the given endpoints, except for snapshot downloads, which follow leader hints. A
+//! member of another cluster rejects the request, unless the given cluster id is zero.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Status, Term};
+
+use crate::api::client::{call_timeout_ms, random_seed};
+use crate::api::driver::{Command, Handle, start};
+use crate::api::session::unexpected_outcome;
+use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
+use crate::error::Error;
+use crate::runtime::credentials::Credentials;
+use crate::runtime::host::system;
+
+/// Exists in every cluster.
+const FIRST_CELL: CellId = CellId(0);
+
+/// Returns one member's view of a cell's status.
+///
+/// # Errors
+///
+/// Fails if the member rejects the request or does not respond within `timeout`.
+pub async fn status_of(
+    endpoint: &str,
+    (cluster, cell): (ClusterId, CellId),
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<StatusInfo, Error> {
+    let operation = format!("querying {endpoint} for the status of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    // Abandoning a slow handshake for a new one would only add to the member's load.
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    match query_once(config, Query::Status, &operation, credentials).await? {
+        Outcome::Status(status) => Ok(*status),
+        other => Err(unexpected_outcome(&operation, &other)),
+    }
+}
+
+/// Returns one member's view of a cell's membership.
+///
+/// # Errors
+///
+/// Fails if the member rejects the request or does not respond within `timeout`.
+pub async fn members_of(
+    endpoint: &str,
+    (cluster, cell): (ClusterId, CellId),
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<MembersInfo, Error> {
+    let operation = format!("querying {endpoint} for the members of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    match query_once(config, Query::Members, &operation, credentials).await? {
+        Outcome::Members(members) => Ok(members),
+        other => Err(unexpected_outcome(&operation, &other)),
+    }
+}
+
+/// Sends a membership change to `endpoint`, which should be the cell's leader. It is sent at most once.
+/// Repeating a completed change is safe.
+///
+/// # Errors
+///
+/// Fails if the member rejects the change or does not confirm it within `timeout`.
+pub async fn change_members(
+    endpoint: &str,
+    (cluster, cell): (ClusterId, CellId),
+    change: MembershipChange,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<(), Error> {
+    let operation = format!("changing the members of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    match query_once(config, Query::ChangeMembers(change), &operation, credentials).await? {
+        Outcome::MembersChanged => Ok(()),
+        other => Err(unexpected_outcome(&operation, &other)),
+    }
+}
+
+/// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count and the
+/// membership of cell 0.
+///
+/// # Errors
+///
+/// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
+/// counts as unavailable, unless it rejects the credentials.
+pub async fn cluster_at(
+    endpoints: &[String],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<MembersInfo, Error> {
+    discover(endpoints, &start_probes(endpoints, timeout, credentials)?).await.map(|(_, members)| members)
+}
+
+/// Starts one driver per endpoint, for [`discover`].
+pub(crate) fn start_probes(
+    endpoints: &[String],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Vec<Handle>, Error> {
+    let configs =
+        endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
+    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, None, credentials))
+}
+
+/// Like [`cluster_at`], but also returns the index of the responding endpoint.
+pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<(usize, MembersInfo), Error> {
+    let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
+    if endpoints.is_empty() {
+        return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
+    }
+    let requests = probes.iter().map(|probe| probe.query(Query::Members, &operation));
+    let result = first_success(requests.map(Box::pin).collect()).await;
+    match result.map_err(|errors| all_unavailable(&operation, endpoints, errors))? {
+        (index, Outcome::Members(members)) => Ok((index, members)),
+        (_, other) => Err(unexpected_outcome(&operation, &other)),
+    }
+}
+
+/// Combines the errors of all endpoints.
+fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
+    let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
+        error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
+        Error::Rejected { operation, detail, .. } if lockstep_tls::blames_local_credentials(&detail) => {
+            Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
+        }
+        Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
+        Error::Unavailable { last_error, .. } => Ok(last_error),
+        other => Err(other),
+    });
+    match causes.collect::<Result<Vec<_>, _>>() {
+        Ok(causes) => Error::Unavailable { operation: operation.to_owned(), last_error: causes.join("; ") },
+        Err(error) => error,
+    }
+}
+
+/// Returns the index and output of the first future to succeed, or all errors in order.
+async fn first_success<T, F>(mut requests: Vec<Pin<Box<F>>>) -> Result<(usize, T), Vec<Error>>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut errors = vec![None; requests.len()];
+    poll_fn(|cx| {
+        for index in 0..requests.len() {
+            if errors[index].is_some() {
+                continue;
+            }
+            match requests[index].as_mut().poll(cx) {
+                Poll::Pending => {}
+                Poll::Ready(Ok(reply)) => return Poll::Ready(Ok((index, reply))),
+                Poll::Ready(Err(error)) => {
+                    errors[index] = Some(error);
+                    if !errors.contains(&None) {
+                        return Poll::Ready(Err(errors.drain(..).flatten().collect()));
+                    }
+                }
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+/// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.
+/// Returns the new leader and term. It is sent at most once.
+///
+/// # Errors
+///
+/// Fails if the member rejects the transfer or does not confirm it within `timeout`.
+pub async fn transfer_leader(
+    endpoint: &str,
+    (cluster, cell): (ClusterId, CellId),
+    to: Option<NodeId>,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<(NodeId, Term), Error> {
+    let operation = match to {
+        Some(to) => format!("transferring leadership of cell {cell} to node {to}"),
+        None => format!("transferring leadership of cell {cell}"),
+    };
+    let to = to.unwrap_or_default();
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    // A failed transfer takes an election timeout to report, so use the whole timeout for one attempt.
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    match query_once(config, Query::TransferLeader { to }, &operation, credentials).await? {
+        Outcome::Transferred { leader, term } => Ok((leader, term)),
+        other => Err(unexpected_outcome(&operation, &other)),
+    }
+}
+
+/// Maximum number of concurrent snapshot chunk requests.
+pub const CHUNKS_IN_FLIGHT_MAX: usize = 8;
+
+/// Time allowed for the leader to produce a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Downloads a cell's snapshot for a backup.
+#[derive(Debug)]
+pub struct SnapshotDownload {
+    handle: Handle,
+    operation: String,
+}
+
+impl SnapshotDownload {
+    /// Prepares a download. The first request finds the leader, starting from `endpoints`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the background thread cannot start or the system RNG is unavailable.
+    pub fn connect(
+        endpoints: Vec<String>,
+        (cluster, cell): (ClusterId, CellId),
+        credentials: &Credentials,
+    ) -> Result<SnapshotDownload, Error> {
+        let operation = format!("saving a snapshot of cell {cell}");
+        let config = ClientConfig {
+            is_pinned: false,
+            endpoints,
+            first_endpoint: Some(0),
+            attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
+            ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
+        };
+        let mut handles = start(&system()?, vec![config], None, credentials);
+        let handle = handles.pop().expect("one configuration has one handle");
+        Ok(SnapshotDownload { handle, operation })
+    }
+
+    /// Fetches the first chunk of a snapshot that covers everything applied so far. On `None`, call this
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader is unavailable or rejects the request.
+    pub async fn begin(&self) -> Result<Option<ChunkInfo>, Error> {
+        self.chunk(SnapshotId::default(), 0).await
+    }
+
+    /// Fetches a further chunk. Chunks must be requested in order. The request is sent immediately, so up to
+    /// [`CHUNKS_IN_FLIGHT_MAX`] can be pipelined.
+    ///
+    /// Yields `None` if the snapshot is gone, the leader changed, or the chunk does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader is unavailable or rejects the request.
+    pub fn next(
+        &self,
+        snapshot: SnapshotId,
+        chunk: u32,
+    ) -> impl Future<Output = Result<Option<ChunkInfo>, Error>> + use<> {
+        self.chunk(snapshot, chunk)
+    }
+
+    fn chunk(
+        &self,
+        snapshot: SnapshotId,
+        chunk: u32,
+    ) -> impl Future<Output = Result<Option<ChunkInfo>, Error>> + use<> {
+        let operation = self.operation.clone();
+        let query = Query::Chunk { snapshot, chunk };
+        let sent = self.handle.send(&operation, |reply| Command::Query {
+            query,
+            reply,
+            operation: operation.clone(),
+        });
+        async move {
+            let reply = sent?.await.map_err(|_| Error::Stopped { operation: operation.clone() })?;
+            match reply? {
+                Outcome::Chunk(found) if found.chunk == chunk => Ok(Some(found)),
+                Outcome::Chunk(found) => {
+                    let last_error = format!("received chunk {}, expected {chunk}", found.chunk);
+                    Err(Error::Unavailable { operation, last_error })
+                }
+                Outcome::SnapshotGone => Ok(None),
+                other => Err(unexpected_outcome(&operation, &other)),
+            }
+        }
+    }
+}
+
+fn pinned_config(
+    endpoint: &str,
+    (cluster, cell): (ClusterId, CellId),
+    timeout: Duration,
+) -> Result<ClientConfig, Error> {
+    Ok(ClientConfig {
+        cluster,
+        is_pinned: true,
+        call_timeout_ms: call_timeout_ms(timeout),
+        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "probe", random_seed()?)
+    })
+}
+
+async fn query_once(
+    config: ClientConfig,
+    query: Query,
+    operation: &str,
+    credentials: &Credentials,
+) -> Result<Outcome, Error> {
+    start(&system()?, vec![config], None, credentials)[0].query(query, operation).await
+}

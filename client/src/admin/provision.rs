@@ -1,0 +1,127 @@
+//! Queries and formats a node whose data directory is empty.
+
+use std::io;
+use std::time::Duration;
+
+use lockstep_wire::frame::{self, Assembler, Header};
+use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
+use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
+use lockstep_wire::provision::{self, Assignment, ProvisionReply};
+use lockstep_wire::request::kind;
+use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::error::Error;
+use crate::runtime::credentials::Credentials;
+use crate::runtime::host::{self, Stream};
+use crate::{BearerToken, TokenSource};
+
+/// The configuration of a node whose data directory is empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EmptyNodeInfo {
+    /// Identifies the process in an assignment.
+    pub nonce: u64,
+    /// Its id as an initial member, or 0 if it is not one.
+    pub node: NodeId,
+    /// Its peer address.
+    pub peer_address: String,
+    /// Its client address.
+    pub client_address: String,
+    /// The cell count that it would format.
+    pub cells: u16,
+    /// The shard count that it would format.
+    pub shards: u16,
+    /// The client addresses of the initial members, by id.
+    pub members: Vec<String>,
+}
+
+/// Describes the empty node at `endpoint`, and sends it the assignment, if any. Returns `None` if the node
+/// has data. Makes one attempt, and must run on a Tokio runtime.
+///
+/// # Errors
+///
+/// Fails if the node rejects the request or does not respond within `timeout`.
+pub async fn provision(
+    endpoint: &str,
+    assignment: Option<Assignment<'_>>,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Option<EmptyNodeInfo>, Error> {
+    let operation = format!("contacting {endpoint}");
+    let result = tokio::time::timeout(timeout, request(endpoint, assignment, credentials)).await;
+    let (status, detail) = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        Ok(Ok(node)) => return Ok(node),
+        Ok(Err(rejection)) => rejection,
+        Err(error) => match lockstep_tls::describe_io(&error) {
+            Some(detail) => (Status::Unsupported, detail),
+            None => return Err(Error::Unavailable { operation, last_error: error.to_string() }),
+        },
+    };
+    let status =
+        if lockstep_tls::blames_local_credentials(&detail) { Status::Unauthenticated } else { status };
+    Err(Error::Rejected { operation, status, detail })
+}
+
+async fn request(
+    endpoint: &str,
+    assignment: Option<Assignment<'_>>,
+    credentials: &Credentials,
+) -> io::Result<Result<Option<EmptyNodeInfo>, (Status, String)>> {
+    let host = host::current_host().ok_or_else(|| io::Error::other("there is no Tokio runtime"))?;
+    let mut stream = host.connect(endpoint.to_owned(), credentials).await?;
+    let token = credentials.token.as_ref().map(TokenSource::current);
+    let hello = Hello {
+        protocol_min: PROTOCOL.0,
+        protocol_max: PROTOCOL.1,
+        cluster: ClusterId::default(),
+        role: Role::Client,
+        awaits_leader: false,
+        peer_address: "",
+        credentials: token.as_ref().map_or("", BearerToken::expose).as_bytes(),
+    };
+    let body = exchange(&mut stream, kind::HELLO, |out| hello.put(out)).await?;
+    let reply = HelloReply::decode(&body).map_err(invalid)?;
+    if reply.cluster != ClusterId::default() {
+        return Ok(Ok(None));
+    }
+    if reply.status != Status::NoQuorum {
+        return Ok(Err((reply.status, reply.detail.to_owned())));
+    }
+    let body =
+        exchange(&mut stream, provision::KIND, |out| assignment.iter().for_each(|it| it.put(out))).await?;
+    Ok(match ProvisionReply::decode(&body).map_err(invalid)? {
+        ProvisionReply::Rejected(status, detail) => Err((status, detail.to_owned())),
+        ProvisionReply::Accepted(node) => Ok(Some(EmptyNodeInfo {
+            nonce: node.nonce,
+            node: node.own.node,
+            peer_address: node.own.peer_address.to_owned(),
+            client_address: node.own.client_address.to_owned(),
+            cells: node.cells,
+            shards: node.shards,
+            members: node.members.iter().map(|member| member.0.to_owned()).collect(),
+        })),
+    })
+}
+
+/// Sends one frame and returns the body of the reply.
+async fn exchange(
+    stream: &mut Box<dyn Stream>,
+    kind: u16,
+    body: impl FnOnce(&mut Vec<u8>),
+) -> io::Result<Vec<u8>> {
+    let (mut bytes, mut assembler) = (Vec::new(), Assembler::default());
+    frame::encode(&mut bytes, Header { kind, cell: CellId(0), correlation: Correlation(0) }, body);
+    stream.write_all(&bytes).await?;
+    stream.flush().await?;
+    let mut input = [0; 1_024];
+    while let len @ 1.. = stream.read(&mut input).await? {
+        if let Some(frame) = assembler.next(&mut &input[..len], CLIENT_FRAME_BYTES_MAX).map_err(invalid)? {
+            return Ok(frame.body.to_vec());
+        }
+    }
+    Err(io::Error::other("the node closed the connection"))
+}
+
+fn invalid(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("invalid reply: {error}"))
+}

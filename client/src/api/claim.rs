@@ -1,0 +1,100 @@
+//! Reference-counted holds for reentrant locks.
+//!
+//! A hold is released when the last reference to its [`Claim`] is dropped. A reentrant acquire joins only a
+//! hold that is granted, valid and not being released. The server sees a single acquire and knows nothing
+//! about owners.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use lockstep_wire::request::Mode;
+
+use crate::api::hold::Hold;
+use crate::error::Error;
+
+/// Owner and lock name.
+type Key = (String, String);
+
+/// The claims of one client's reentrant owners.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Owners(Arc<Mutex<BTreeMap<Key, Weak<Claim>>>>);
+
+/// One acquire, from request to release.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    mode: Mode,
+    /// Empty until the lock is granted.
+    pub(crate) hold: OnceLock<Arc<Hold>>,
+    /// The entry through which the owner's later acquires find this claim.
+    registration: Option<(Owners, Key)>,
+}
+
+impl Claim {
+    /// Creates a non-reentrant claim.
+    pub(crate) fn new(mode: Mode) -> Arc<Claim> {
+        Arc::new(Claim { mode, hold: OnceLock::new(), registration: None })
+    }
+}
+
+impl Owners {
+    /// Returns the owner's granted claim on the lock, or registers a new, ungranted one.
+    pub(crate) fn claim(&self, owner: &str, name: &str, mode: Mode) -> Result<Arc<Claim>, Error> {
+        let key = (owner.to_owned(), name.to_owned());
+        let mut claims = self.claims();
+        let Some(existing) = claims.get(&key).and_then(Weak::upgrade) else {
+            let registration = Some((self.clone(), key.clone()));
+            let claim = Arc::new(Claim { mode, hold: OnceLock::new(), registration });
+            claims.insert(key, Arc::downgrade(&claim));
+            return Ok(claim);
+        };
+        // `existing` may now be the last reference, and dropping it locks the mutex.
+        drop(claims);
+        let (owner, name) = key;
+        let is_covered = existing.mode == mode || (existing.mode, mode) == (Mode::Exclusive, Mode::Shared);
+        match existing.hold.get() {
+            None => Err(Error::OwnerWaiting { name, owner }),
+            Some(hold) if !hold.is_held() => Err(Error::NotHeld { name }),
+            Some(_) if is_covered => Ok(existing),
+            Some(_) => Err(Error::Invalid {
+                operation: format!("acquiring {name} again"),
+                detail: format!(
+                    "owner {owner:?} holds the lock in another mode ({}); release that hold first",
+                    existing.mode.name()
+                ),
+            }),
+        }
+    }
+
+    fn claims(&self) -> MutexGuard<'_, BTreeMap<Key, Weak<Claim>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if let Some(hold) = self.hold.get() {
+            hold.release_in_background();
+        }
+        if let Some((owners, key)) = &self.registration {
+            let mut claims = owners.claims();
+            // The owner may have a newer claim already.
+            if claims.get(key).is_some_and(|claim| claim.strong_count() == 0) {
+                claims.remove(key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropping_the_last_claim_removes_the_owner() {
+        let owners = Owners::default();
+        let claim = owners.claim("request 1", "/ls/a/b", Mode::Exclusive).unwrap();
+        assert_eq!(owners.claims().len(), 1);
+        drop(claim);
+        assert!(owners.claims().is_empty());
+    }
+}

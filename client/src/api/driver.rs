@@ -1,0 +1,608 @@
+//! The task that connects one cell's core to sockets, a clock and the public API.
+//!
+//! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
+//! waits briefly until pending releases have been written to the socket.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use lockstep_wire::Nonce;
+use lockstep_wire::reply::EndReason;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::api::hold::{Hold, HoldState, LossNotifier};
+use crate::api::operation::Operation;
+use crate::api::route::SharedRoutes;
+use crate::api::session::{Session, SessionState};
+use crate::api::watch::{Publishers, WatchCommand};
+use crate::core::{
+    AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap,
+    LeaseCall, LossReason, Outcome, Query, SessionKey, Time, WatchId,
+};
+use crate::error::Error;
+use crate::runtime::credentials::Credentials;
+use crate::runtime::host::Host;
+use crate::runtime::process::Process;
+use crate::runtime::socket::{SocketEvent, Sockets};
+
+/// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
+const SLEEP_MAX: Duration = Duration::from_millis(500);
+/// Sleep duration when the core has no deadline.
+const IDLE_MAX: Duration = Duration::from_secs(3_600);
+const READ_BYTES: usize = 64 * 1024;
+/// Maximum commands handled per iteration. Their requests are sent together.
+const COMMANDS_MAX: usize = 256;
+/// How long a drop blocks until pending releases are written to the socket.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the driver keeps retrying releases after the last handle is dropped.
+const LINGER: Duration = crate::api::exit::STALL_TIMEOUT;
+
+pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
+
+/// A request to the driver. The channel is unbounded, because each command corresponds to a user's future or
+/// guard, and the core limits its own backlog.
+pub(crate) enum Command {
+    Open {
+        ttl_ms: u32,
+        nonce: Nonce,
+        reply: ReplySender<Session>,
+    },
+    Acquire {
+        session: Session,
+        options: AcquireOptions,
+        ticket: u64,
+        state: Arc<HoldState>,
+        reply: ReplySender<Hold>,
+    },
+    Lease {
+        call: Box<LeaseCall>,
+        ticket: u64,
+        reply: ReplySender<Outcome>,
+    },
+    /// The future of the call with this ticket was dropped.
+    Cancel {
+        ticket: u64,
+        /// Sent if the call has already finished.
+        undo: Option<Box<LeaseCall>>,
+    },
+    Release {
+        call: CallId,
+        reply: Option<ReplySender<Outcome>>,
+        operation: Operation,
+    },
+    SetValue {
+        call: CallId,
+        value: Vec<u8>,
+        reply: ReplySender<Outcome>,
+        operation: String,
+    },
+    Close {
+        session: SessionKey,
+        reply: Option<ReplySender<Outcome>>,
+    },
+    Query {
+        query: Query,
+        reply: ReplySender<Outcome>,
+        operation: String,
+    },
+    GetSession {
+        session: SessionKey,
+        reply: ReplySender<Outcome>,
+        operation: String,
+    },
+    Watch(WatchId, WatchCommand),
+    LastError {
+        reply: ReplySender<String>,
+    },
+    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session.
+    CloseAll {
+        reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
+    },
+    /// A guard saw its lease deadline pass, so its lock is lost even if the session recovers.
+    Expire {
+        call: CallId,
+    },
+    /// The final command. Signals `flushed` once all requests have been written to the socket.
+    Shutdown {
+        flushed: SyncSender<()>,
+    },
+}
+
+/// Sends commands to a driver.
+#[derive(Clone, Debug)]
+pub(crate) struct Handle(Arc<HandleInner>);
+
+/// Shuts the driver down on drop.
+#[derive(Debug)]
+pub(crate) struct HandleInner {
+    host: Arc<dyn Host>,
+    commands: mpsc::UnboundedSender<Command>,
+    /// The process that connected. A forked child cannot use its sessions.
+    process: Process,
+    /// `None` for handles that do not route by name.
+    routes: Option<SharedRoutes>,
+    member_list: MemberList,
+}
+
+impl Drop for HandleInner {
+    /// Waits for pending releases, because the process may exit right after dropping its last lock.
+    fn drop(&mut self) {
+        let (flushed, is_flushed) = sync_channel(1);
+        if self.host.runs_on_other_thread() && self.commands.send(Command::Shutdown { flushed }).is_ok() {
+            let _ = is_flushed.recv_timeout(FLUSH_TIMEOUT);
+        }
+    }
+}
+
+impl Handle {
+    fn new(
+        host: Arc<dyn Host>,
+        commands: mpsc::UnboundedSender<Command>,
+        routes: Option<SharedRoutes>,
+        member_list: MemberList,
+    ) -> Handle {
+        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes, member_list }))
+    }
+
+    pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
+        self.0.commands.clone()
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.0.host
+    }
+
+    pub(crate) fn routes(&self) -> Option<&SharedRoutes> {
+        self.0.routes.as_ref()
+    }
+
+    pub(crate) fn is_forked(&self) -> bool {
+        self.0.process.is_forked()
+    }
+
+    /// Sends a command and waits for its reply.
+    pub(crate) async fn request<T>(
+        &self,
+        operation: &(impl Display + ?Sized),
+        command: impl FnOnce(ReplySender<T>) -> Command,
+    ) -> Result<T, Error> {
+        let receiver = self.send(operation, command)?;
+        receiver.await.map_err(|_| Error::Stopped { operation: operation.to_string() })?
+    }
+
+    pub(crate) async fn query(&self, query: Query, operation: &str) -> Result<Outcome, Error> {
+        self.request(operation, |reply| Command::Query { query, reply, operation: operation.to_owned() })
+            .await
+    }
+
+    /// Sends a command immediately and returns the receiver for its reply, which closes if the driver stops.
+    pub(crate) fn send<T>(
+        &self,
+        operation: &(impl Display + ?Sized),
+        command: impl FnOnce(ReplySender<T>) -> Command,
+    ) -> Result<oneshot::Receiver<Result<T, Error>>, Error> {
+        if self.is_forked() {
+            return Err(Error::Forked { operation: operation.to_string() });
+        }
+        let (reply, receiver) = oneshot::channel();
+        let sent = self.0.commands.send(command(reply));
+        sent.map_err(|_| Error::Stopped { operation: operation.to_string() })?;
+        Ok(receiver)
+    }
+
+    /// Sends a command without waiting for a reply.
+    pub(crate) fn notify(&self, command: Command) {
+        if !self.is_forked() {
+            // A stopped driver has no sessions, so the command is moot.
+            let _ = self.0.commands.send(command);
+        }
+    }
+}
+
+/// The latest member addresses learned by any of a client's drivers.
+pub(crate) type MemberList = watch::Sender<Vec<String>>;
+
+/// Spawns one driver per configuration. Each runs until its handles are dropped.
+pub(crate) fn start(
+    host: &Arc<dyn Host>,
+    configs: Vec<ClientConfig>,
+    routes: Option<&SharedRoutes>,
+    credentials: &Credentials,
+) -> Vec<Handle> {
+    let member_list = watch::Sender::new(Vec::new());
+    let spawn = |config| {
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), member_list.clone());
+        let config = ClientConfig { token: credentials.token.clone(), ..config };
+        let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
+        host.runtime().spawn(driver.run());
+        handle
+    };
+    configs.into_iter().map(spawn).collect()
+}
+
+/// Where to deliver a call's outcome.
+enum PendingCall {
+    Open { state: Arc<SessionState>, reply: ReplySender<Session> },
+    Acquire { session: Session, wait_ms: u32, ticket: u64, state: Arc<HoldState>, reply: ReplySender<Hold> },
+    Lease { ticket: u64, reply: ReplySender<Outcome> },
+    Simple { reply: ReplySender<Outcome>, operation: Operation },
+}
+
+struct Driver {
+    host: Arc<dyn Host>,
+    credentials: Credentials,
+    core: ClientCore,
+    cell: lockstep_wire::CellId,
+    /// Shared between drivers, so that a long-unused cell still knows the current members.
+    member_list: MemberList,
+    member_updates: watch::Receiver<Vec<String>>,
+    inbox: mpsc::UnboundedReceiver<Command>,
+    /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
+    inner: Weak<HandleInner>,
+    sockets: Sockets,
+    watches: Publishers,
+    buffer: Vec<u8>,
+    /// Completion signal of a pending `Shutdown`.
+    flushed: Option<SyncSender<()>>,
+    is_closed: bool,
+    pending: IdMap<CallId, PendingCall>,
+    tickets: IdMap<u64, CallId>,
+    sessions: BTreeMap<SessionKey, Arc<SessionState>>,
+    holds: IdMap<CallId, LossNotifier>,
+}
+
+impl Driver {
+    fn new(
+        config: ClientConfig,
+        inbox: mpsc::UnboundedReceiver<Command>,
+        inner: &Arc<HandleInner>,
+        credentials: Credentials,
+    ) -> Driver {
+        Driver {
+            cell: config.cell,
+            host: Arc::clone(&inner.host),
+            credentials,
+            core: ClientCore::new(config, inner.host.now()),
+            member_updates: inner.member_list.subscribe(),
+            member_list: inner.member_list.clone(),
+            inbox,
+            inner: Arc::downgrade(inner),
+            sockets: Sockets::default(),
+            watches: Publishers::default(),
+            buffer: vec![0; READ_BYTES],
+            flushed: None,
+            is_closed: false,
+            pending: IdMap::new(),
+            tickets: IdMap::new(),
+            sessions: BTreeMap::new(),
+            holds: IdMap::new(),
+        }
+    }
+
+    async fn run(mut self) {
+        let mut ends_at = None;
+        let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
+        let mut sleeps_until = Time::NEVER;
+        loop {
+            self.drain_core();
+            if self.flushed.is_some() && self.is_flushed() {
+                // The receiver may have timed out.
+                let _ = self.flushed.take().map(|flushed| flushed.try_send(()));
+            }
+            // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it on every
+            // reply.
+            let (now, deadline) = (self.host.now(), self.core.deadline().unwrap_or(Time::NEVER));
+            if deadline < sleeps_until || sleeps_until <= now {
+                let length =
+                    self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
+                sleeps_until = now.plus_ns(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX));
+                sleep.as_mut().reset(tokio::time::Instant::now() + length);
+            }
+            tokio::select! {
+                command = self.inbox.recv(), if ends_at.is_none() => match command {
+                    Some(command) => {
+                        self.on_command(command);
+                        for _ in 1..COMMANDS_MAX {
+                            let Ok(command) = self.inbox.try_recv() else { break };
+                            self.on_command(command);
+                        }
+                    }
+                    None => ends_at = Some(tokio::time::Instant::now() + LINGER),
+                },
+                (connection, event) = self.sockets.next(&mut self.buffer) => self.on_socket_event(connection, event),
+                Ok(()) = self.member_updates.changed() => self.learn_members(),
+                () = sleep.as_mut() => {
+                    sleeps_until = Time(0);
+                    self.core.on_tick(self.host.now());
+                }
+            }
+            if ends_at.is_some_and(|at| self.core.is_idle() || tokio::time::Instant::now() >= at) {
+                return self.drain_core();
+            }
+        }
+    }
+
+    /// Whether no release remains to be written.
+    fn is_flushed(&self) -> bool {
+        !self.core.has_lease_calls()
+            && (!self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed()))
+    }
+
+    fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent) {
+        let now = self.host.now();
+        match event {
+            SocketEvent::Connected => self.core.on_connected(connection, now),
+            SocketEvent::Received(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
+            SocketEvent::TlsFailed(reason) => self.core.on_tls_failed(connection, &reason, now),
+            SocketEvent::Closed(reason) => self.core.on_disconnected(connection, &reason, now),
+        }
+    }
+
+    fn learn_members(&mut self) {
+        self.core.learn_members(&self.member_updates.borrow_and_update());
+    }
+
+    fn on_command(&mut self, command: Command) {
+        if self.member_updates.has_changed().unwrap_or(false) {
+            self.learn_members();
+        }
+        let now = self.host.now();
+        match command {
+            Command::Open { reply, .. } if self.is_closed => {
+                let _ = reply.send(Err(Error::Closed { operation: "opening a session".to_owned() }));
+            }
+            Command::Open { ttl_ms, nonce, reply } => {
+                let (key, call) = self.core.open_session(ttl_ms, nonce, now);
+                let state = Arc::new(SessionState::new(key, self.cell));
+                self.sessions.insert(key, Arc::clone(&state));
+                self.pending.insert(call, PendingCall::Open { state, reply });
+            }
+            Command::Acquire { session, options, ticket, state, reply } => {
+                let wait_ms = options.wait_ms;
+                let call = self.core.acquire(session.key(), options, now);
+                self.tickets.insert(ticket, call);
+                self.pending.insert(call, PendingCall::Acquire { session, wait_ms, ticket, state, reply });
+            }
+            Command::Lease { call, ticket, reply } => {
+                let call = self.core.lease(*call, now);
+                self.tickets.insert(ticket, call);
+                self.pending.insert(call, PendingCall::Lease { ticket, reply });
+            }
+            Command::Cancel { ticket, undo } => {
+                if let Some(call) = self.tickets.remove(&ticket) {
+                    self.pending.remove(&call);
+                    self.core.cancel(call, now);
+                } else if let Some(undo) = undo {
+                    self.core.lease(*undo, now);
+                }
+            }
+            Command::Release { call, reply, operation } => {
+                self.holds.remove(&call);
+                let release = self.core.release(call, now);
+                self.register_reply(release, reply, operation);
+            }
+            Command::SetValue { call, value, reply, operation } => {
+                let call = self.core.set_value(call, value, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::Close { session, reply } => self.close(session, reply),
+            Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
+            Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
+            Command::CloseAll { reply } => {
+                self.watches.close(&mut self.core, now);
+                self.is_closed = true;
+                let mut outcomes = Vec::new();
+                for session in self.sessions.keys().copied().collect::<Vec<_>>() {
+                    let (reply, outcome) = oneshot::channel();
+                    self.close(session, Some(reply));
+                    outcomes.push(outcome);
+                }
+                let _ = reply.send(Ok(outcomes));
+            }
+            Command::Query { query, reply, operation } => {
+                let call = self.core.query(query, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::GetSession { session, reply, operation } => {
+                let call = self.core.get_session(session, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::Expire { call } => {
+                self.core.abandon(call, now);
+                // Prefer the core's reason, if it has one.
+                self.drain_core();
+                if let Some(lost) = self.holds.remove(&call) {
+                    lost.notify(LossReason::Unconfirmed);
+                }
+            }
+            Command::Shutdown { flushed } => self.flushed = Some(flushed),
+        }
+    }
+
+    fn close(&mut self, session: SessionKey, reply: Option<ReplySender<Outcome>>) {
+        // Invalidate the guards before the cell can grant their locks to other clients.
+        if let Some(state) = self.sessions.get(&session) {
+            state.publish_lease(None, None);
+        }
+        let call = self.core.close_session(session, self.host.now());
+        self.register_reply(call, reply, "closing the session");
+    }
+
+    fn register_reply(
+        &mut self,
+        call: CallId,
+        reply: Option<ReplySender<Outcome>>,
+        operation: impl Into<Operation>,
+    ) {
+        if let Some(reply) = reply {
+            self.pending.insert(call, PendingCall::Simple { reply, operation: operation.into() });
+        }
+    }
+
+    /// Executes the core's actions and delivers its events.
+    fn drain_core(&mut self) {
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Connect { connection, endpoint } => {
+                    tracing::debug!(%endpoint, "connecting");
+                    self.sockets.connect(connection, self.host.connect(endpoint, &self.credentials));
+                }
+                Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
+                Action::Disconnect { connection } => {
+                    tracing::debug!(
+                        connection = connection.0,
+                        last_error = self.core.last_error(),
+                        "disconnecting from member"
+                    );
+                    self.sockets.disconnect(connection);
+                }
+            }
+        }
+        if self.core.poll_denial() {
+            self.credentials.reload_token();
+        }
+        while let Some(event) = self.core.poll_watch_event() {
+            self.watches.deliver(event, self.host.now());
+        }
+        let mut is_published = false;
+        while let Some(event) = self.core.poll_event() {
+            // Only these events change deadlines, so the cost of a grant is independent of the session count.
+            if !is_published && matches!(event, Event::Confirmed { .. } | Event::SessionChanged { .. }) {
+                is_published = true;
+                for (key, state) in &self.sessions {
+                    state.publish_lease(self.core.session_safe_until(*key), self.core.session_id(*key));
+                }
+            }
+            self.deliver(event);
+        }
+    }
+
+    fn deliver(&mut self, event: Event) {
+        match event {
+            Event::Queued { call, position } => {
+                tracing::debug!(call = call.0, position, "acquire queued");
+                if let Some(PendingCall::Acquire { state, .. }) = self.pending.get(&call) {
+                    state.is_queued.store(true, Ordering::Relaxed);
+                }
+            }
+            Event::SessionChanged { session, condition } => {
+                if let Some(state) = self.sessions.get(&session) {
+                    self.log_condition(state, condition);
+                    state.set_condition(condition);
+                }
+                if matches!(condition, Condition::Ended(_)) {
+                    self.sessions.remove(&session);
+                }
+            }
+            Event::Confirmed { .. } => {}
+            Event::MembersLearned { members } => {
+                tracing::debug!(?members, "member list updated");
+                self.member_list.send_replace(members);
+            }
+            Event::ReleaseRequested { acquire, .. } => {
+                if let Some(hold) = self.holds.get(&acquire) {
+                    hold.request_release();
+                }
+            }
+            Event::HoldLost { acquire, reason, .. } => {
+                if let Some(lost) = self.holds.remove(&acquire) {
+                    lost.notify(reason);
+                }
+            }
+            Event::Finished { call, outcome } => self.finish(call, outcome),
+        }
+    }
+
+    fn log_condition(&self, state: &SessionState, condition: Condition) {
+        let (cell, last_error) = (self.cell, self.core.last_error());
+        match (state.condition(), condition) {
+            (_, Condition::Jeopardy) => {
+                tracing::warn!(%cell, last_error, "session in jeopardy: the cell is not responding; do not rely on its locks");
+            }
+            (Condition::Jeopardy, Condition::Safe) => {
+                tracing::info!(%cell, "session recovered")
+            }
+            (_, Condition::Ended(loss)) if loss != LossReason::Ended(EndReason::Closed) => {
+                tracing::warn!(%cell, %loss, "session ended");
+            }
+            (_, _) => tracing::debug!(%cell, ?condition, "session condition changed"),
+        }
+    }
+
+    fn finish(&mut self, call: CallId, outcome: Outcome) {
+        // If the receiver was dropped, the undelivered session or hold is dropped too, which closes or
+        // releases it.
+        match self.pending.remove(&call) {
+            None => {}
+            Some(PendingCall::Simple { reply, operation }) => {
+                let _ = reply.send(match outcome {
+                    Outcome::Failed(failure) => Err(Error::from_failure(&operation.to_string(), failure)),
+                    outcome => Ok(outcome),
+                });
+            }
+            Some(PendingCall::Lease { ticket, reply }) => {
+                self.tickets.remove(&ticket);
+                let _ = reply.send(Ok(outcome));
+            }
+            Some(PendingCall::Open { state, reply }) => {
+                let key = state.key();
+                let operation = "opening a session";
+                let opened = match (outcome, self.inner.upgrade()) {
+                    (Outcome::Opened { ttl_ms }, Some(inner)) => {
+                        state.set_ttl(ttl_ms);
+                        Ok(Session::new(state, Handle(inner)))
+                    }
+                    (Outcome::Failed(failure), _) => Err(Error::from_failure(operation, failure)),
+                    (_, _) => Err(Error::Stopped { operation: operation.to_owned() }),
+                };
+                if opened.is_err() {
+                    self.sessions.remove(&key);
+                    // A watch may keep the driver running, which would keep the session alive.
+                    self.close(key, None);
+                }
+                let _ = reply.send(opened);
+            }
+            Some(PendingCall::Acquire { session, wait_ms, ticket, state, reply }) => {
+                self.tickets.remove(&ticket);
+                let _ = reply.send(self.acquired(call, session, state, wait_ms, outcome));
+            }
+        }
+    }
+
+    fn acquired(
+        &mut self,
+        call: CallId,
+        session: Session,
+        state: Arc<HoldState>,
+        wait_ms: u32,
+        outcome: Outcome,
+    ) -> Result<Hold, Error> {
+        if let Outcome::Granted(grant) = outcome {
+            let ends_at = match grant.hold_left_ms {
+                0 => Time::NEVER,
+                _ => self.core.max_hold_deadline(call).unwrap_or_default(),
+            };
+            let (hold, lost) = Hold::new(session, call, state, grant, ends_at);
+            self.holds.insert(call, lost);
+            return Ok(hold);
+        }
+        let name = state.name.clone();
+        match outcome {
+            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name }),
+            Outcome::TimedOut => {
+                Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)) })
+            }
+            Outcome::Lost { token, reason } => Err(Error::Lost { name, token, reason }),
+            Outcome::Failed(failure) => Err(Error::from_acquire(&name, failure)),
+            _ => {
+                let last_error = "unexpected reply".to_owned();
+                Err(Error::from_acquire(&name, Failure::OutcomeUnknown { last_error }))
+            }
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Guards and handles for held locks.
+//!
+//! Every validity check reads the clock, so it is correct even after a suspend. The fence is available only
+//! while the lock is held, and a reported loss is final.
+
+use std::fmt;
+use std::ops::Deref;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use lockstep_wire::{FencingToken, SessionName};
+
+use crate::api::claim::Claim;
+use crate::api::election::{Shutdown, unless};
+use crate::api::hold::Hold;
+use crate::error::Error;
+
+/// A cloneable handle to one or more held locks.
+///
+/// It does not keep them held: they are released when the work finishes or the [`LockGuard`] is dropped.
+#[derive(Clone)]
+pub struct LockHandle(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// Sorted by name; never empty.
+    holds: Vec<Arc<Hold>>,
+    resigned: Shutdown,
+    /// Whether `resign` leaves the release to the election, which first lets the work clean up.
+    defers_release: AtomicBool,
+    /// Whether a release request counts as a resignation, as it does in an election.
+    resigns_on_request: AtomicBool,
+    /// Whether a method has failed because a lock was no longer held.
+    has_reported_loss: AtomicBool,
+}
+
+impl LockHandle {
+    fn new(holds: Vec<Arc<Hold>>) -> LockHandle {
+        LockHandle(Arc::new(Shared { holds, ..Shared::default() }))
+    }
+
+    /// Returns the fence to send with every write. The resource must reject a fence lower than the highest it
+    /// has seen, which stops a paused holder that has not noticed losing its lock.
+    ///
+    /// # Errors
+    /// Fails if the lock is lost, in which case the work must stop. Also fails if the handle covers several
+    /// locks; use [`LockHandle::fence_of`] for those.
+    pub fn fence(&self) -> Result<FencingToken, Error> {
+        self.fence_of(self.single_name("fence")?)
+    }
+
+    /// Returns the fence of one of several locks.
+    ///
+    /// # Errors
+    /// Fails if any of the locks is lost, or `name` is not one of them.
+    pub fn fence_of(&self, name: &str) -> Result<FencingToken, Error> {
+        Ok(self.hold_of(name)?.grant().fence)
+    }
+
+    /// Returns this hold's [semaphore](crate::Lock::permits) slot: the lowest number, from 0, that was free
+    /// at grant time. The resource must track one fence per slot. Other locks use slot 0.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn slot(&self) -> Result<u16, Error> {
+        self.slot_of(self.single_name("slot")?)
+    }
+
+    /// Returns the slot in one of several semaphores.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn slot_of(&self, name: &str) -> Result<u16, Error> {
+        Ok(self.hold_of(name)?.grant().slot)
+    }
+
+    /// Returns the token for [`Client::check`](crate::Client::check). It equals the fence, except in shared
+    /// mode.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn token(&self) -> Result<FencingToken, Error> {
+        self.token_of(self.single_name("token")?)
+    }
+
+    /// Returns the token of one of several locks.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn token_of(&self, name: &str) -> Result<FencingToken, Error> {
+        Ok(self.hold_of(name)?.grant().token)
+    }
+
+    /// Returns the session that holds the lock, for [`Client::check`](crate::Client::check).
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn session(&self) -> Result<SessionName, Error> {
+        self.session_of(self.single_name("session")?)
+    }
+
+    /// Returns the session that holds one of several locks.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn session_of(&self, name: &str) -> Result<SessionName, Error> {
+        Ok(self.hold_of(name)?.session().id())
+    }
+
+    /// Returns the lock names in sorted order.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.holds.iter().map(|hold| hold.name())
+    }
+
+    /// Replaces the value that readers and watchers see, up to 1 KiB.
+    ///
+    /// # Errors
+    /// Fails if the value is too large, a lock is lost, or its cell is unavailable.
+    #[doc(alias = "proclaim")]
+    pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        let value = value.into();
+        for hold in &self.0.holds {
+            self.ensure_held()?;
+            hold.set_value(value.clone()).await.or_else(|error| self.ensure_held().and(Err(error)))?;
+        }
+        Ok(())
+    }
+
+    /// Gives up the locks. The handle reports them as lost immediately.
+    ///
+    /// Under the async [`Lock::lead`](crate::Lock::lead), the work has 2 s to clean up and return before it
+    /// is cancelled, and only then does the next candidate take over. Elsewhere, the release is immediate.
+    pub fn resign(&self) {
+        if self.is_held() {
+            self.0.resigned.trigger();
+        }
+        if !self.0.defers_release.load(Ordering::Acquire) {
+            self.0.holds.iter().for_each(|hold| hold.release_in_background());
+        }
+    }
+
+    /// Returns whether an operator has asked for any of the locks with `lockstep revoke`.
+    pub fn is_release_requested(&self) -> bool {
+        self.0.holds.iter().any(|hold| hold.is_release_requested())
+    }
+
+    /// Resolves when an operator asks for any of the locks with `lockstep revoke`. They stay held, so the work
+    /// can stop cleanly. [`Lock::lead`](crate::Lock::lead) resigns automatically. Cancel-safe.
+    pub async fn release_requested(&self) {
+        first_of(self.0.holds.iter().map(|hold| hold.release_requested())).await;
+    }
+
+    pub(crate) fn resign_on_request(&self) {
+        self.0.resigns_on_request.store(true, Ordering::Release);
+    }
+
+    /// Stops `resign` from releasing the locks. Returns an independent handle, which stays valid after that
+    /// resignation and can release them.
+    pub(crate) fn defer_release(&self) -> LockHandle {
+        self.0.defers_release.store(true, Ordering::Release);
+        LockHandle::new(self.0.holds.clone())
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.0.resigned.is_triggered()
+            || (self.0.resigns_on_request.load(Ordering::Acquire) && self.is_release_requested())
+    }
+
+    pub(crate) async fn resigned(&self) {
+        if self.0.resigns_on_request.load(Ordering::Acquire) {
+            unless(self.release_requested(), self.0.resigned.triggered()).await;
+        } else {
+            self.0.resigned.triggered().await;
+        }
+    }
+
+    /// Returns whether all locks are currently held.
+    pub fn is_held(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
+    /// it stays zero.
+    pub fn remaining(&self) -> Duration {
+        if self.has_resigned() {
+            return Duration::ZERO;
+        }
+        self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
+    }
+
+    /// Resolves when any of the locks is lost. This happens before the cell grants the lock to another
+    /// client, unless an operator revoked it. Cancel-safe.
+    pub async fn lost(&self) {
+        self.expires_within(Duration::ZERO).await;
+    }
+
+    /// Resolves when at most `margin` of the lease remains, so that the work can stop gracefully and
+    /// [resign](LockHandle::resign). With a 10 s TTL, a healthy lease has at least 6 s remaining.
+    /// Cancel-safe.
+    pub async fn expires_within(&self, margin: Duration) {
+        unless(self.resigned(), first_of(self.0.holds.iter().map(|hold| hold.expires_within(margin)))).await;
+    }
+
+    /// The blocking version of [`LockHandle::set_value`].
+    ///
+    /// # Errors
+    /// See [`LockHandle::set_value`].
+    ///
+    /// # Panics
+    /// Panics if called from a tokio task.
+    pub fn blocking_set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        self.runtime().block_on(self.set_value(value))
+    }
+
+    /// The blocking version of [`LockHandle::lost`].
+    ///
+    /// # Panics
+    /// Panics if called from a tokio task.
+    pub fn blocking_lost(&self) {
+        self.runtime().block_on(self.lost());
+    }
+
+    pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
+        self.0.holds[0].host().runtime()
+    }
+
+    /// Whether the holder resigned, and no method has failed as a result.
+    pub(crate) fn has_resigned_cleanly(&self) -> bool {
+        self.has_resigned() && !self.0.has_reported_loss.load(Ordering::Acquire)
+    }
+
+    fn ensure_held(&self) -> Result<(), Error> {
+        if self.is_held() {
+            return Ok(());
+        }
+        self.0.has_reported_loss.store(true, Ordering::Release);
+        let lost = self.0.holds.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0.holds[0]);
+        Err(Error::NotHeld { name: lost.name().to_owned() })
+    }
+
+    fn hold_of(&self, name: &str) -> Result<&Hold, Error> {
+        let hold = self.0.holds.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
+            operation: format!("looking up {name}"),
+            detail: "not one of this handle's locks".to_owned(),
+        })?;
+        self.ensure_held().map(|()| &**hold)
+    }
+
+    /// Returns the lock name, or an error if the handle covers several locks.
+    fn single_name(&self, property: &str) -> Result<&str, Error> {
+        match &self.0.holds[..] {
+            [only] => Ok(only.name()),
+            several => Err(Error::Invalid {
+                operation: format!("getting the {property}"),
+                detail: format!("this handle covers {} locks; use `{property}_of`", several.len()),
+            }),
+        }
+    }
+}
+
+/// Resolves when any of the futures does.
+fn first_of<F: Future, I: Iterator<Item = F>>(futures: I) -> FirstOf<F> {
+    FirstOf(futures.map(Box::pin).collect())
+}
+
+struct FirstOf<F>(Vec<Pin<Box<F>>>);
+
+impl<F: Future> Future for FirstOf<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        self.0.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    }
+}
+
+impl fmt::Debug for LockHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LockHandle ")?;
+        f.debug_map().entries(self.0.holds.iter().map(|hold| (hold.name(), hold.fence().ok()))).finish()
+    }
+}
+
+/// Holds one or more locks until dropped.
+///
+/// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. Dropping
+/// releases the locks in the background. When `main` returns, the process waits for the releases that
+/// the main thread started.
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct LockGuard {
+    claims: Vec<Arc<Claim>>,
+    handle: LockHandle,
+}
+
+impl LockGuard {
+    pub(crate) fn new(claims: Vec<Arc<Claim>>) -> LockGuard {
+        let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
+        LockGuard { handle: LockHandle::new(holds.collect()), claims }
+    }
+
+    /// Returns a handle for use in other tasks. The guard still controls the release.
+    pub fn handle(&self) -> LockHandle {
+        self.handle.clone()
+    }
+
+    /// Releases the locks and waits for confirmation. A [reentrant](crate::Lock::reentrant) lock stays held
+    /// while its owner has another guard. If the future is dropped, the release continues in the background.
+    ///
+    /// # Errors
+    /// Fails if a lock was already lost or its cell is unavailable. The lock is then freed when its TTL
+    /// expires, at the latest.
+    pub async fn release(self) -> Result<(), Error> {
+        let mut outcome = self.ensure_held();
+        for (claim, hold) in self.claims.into_iter().zip(&self.handle.0.holds).rev() {
+            if let Some(_last) = Arc::into_inner(claim) {
+                let released = hold.release_and_wait().await;
+                // Another lock's error must not hide a loss.
+                if released.as_ref().is_err_and(|error| outcome.is_ok() || error.is_loss()) {
+                    outcome = released;
+                }
+            }
+        }
+        outcome
+    }
+}
+
+impl Deref for LockGuard {
+    type Target = LockHandle;
+
+    fn deref(&self) -> &LockHandle {
+        &self.handle
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LockGuard").field(&self.handle).finish()
+    }
+}

@@ -1,0 +1,393 @@
+//! Leases: locks with their own TTL, which need no running process (see `docs/guide/leases.md`).
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lockstep_wire::reply::EndReason;
+use lockstep_wire::{FencingToken, Status};
+
+use crate::api::client::{Client, fill_random};
+use crate::api::driver::{Command, Handle};
+use crate::api::election::unless;
+use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock};
+use crate::api::route::Redirects;
+use crate::api::session::{TICKETS, unexpected_outcome};
+use crate::core::{
+    AcquireOptions, LeaseCall, LeaseGrant, LeaseKey, LeaseOperation, LeaseOptions, Outcome, Time,
+};
+use crate::error::{Error, ErrorKind};
+
+impl LeaseKey {
+    /// Generates a key with 128 random bits.
+    ///
+    /// # Errors
+    /// Fails if the operating system provides no random bytes.
+    pub fn generate() -> Result<LeaseKey, Error> {
+        let mut bytes = [0; 16];
+        fill_random(&mut bytes)?;
+        Ok(LeaseKey(format!("{:032x}", u128::from_le_bytes(bytes))))
+    }
+}
+
+impl FromStr for LeaseKey {
+    type Err = Error;
+
+    /// Accepts 16 to 128 bytes of random text, such as a version 4 UUID.
+    fn from_str(text: &str) -> Result<LeaseKey, Error> {
+        LeaseCall::validate_key(text.as_bytes())
+            .map_err(|detail| Error::Invalid { operation: "parsing a lease key".to_owned(), detail })?;
+        Ok(LeaseKey(text.to_owned()))
+    }
+}
+
+impl Lock {
+    /// Returns a builder that acquires this lock as a [`Lease`] with a TTL of 1 s to 24 h. The lock's other
+    /// options apply, but it must be a single, non-reentrant lock.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lockstep_client::Error> {
+    /// # let client = lockstep_client::testing::Cell::new().client();
+    /// let ttl = Duration::from_secs(30 * 60);
+    /// let lease = client.lock("/ls/ci/deploy").lease(ttl).owner("pipeline 812").acquire().await?;
+    /// let stored = lease.key().expose().to_owned();
+    ///
+    /// // Later, in any process:
+    /// let lease = client.renew_lease("/ls/ci/deploy", &stored.parse()?, ttl).await?;
+    /// println!("deploying with fence {}", lease.fence()?);
+    /// lease.release().await
+    /// # }
+    /// ```
+    pub fn lease(self, ttl: Duration) -> LeaseBuilder {
+        LeaseBuilder { owner: self.client.id().to_owned(), lock: self, ttl, key: None }
+    }
+}
+
+/// A builder for acquiring a [`Lease`]. See [`Lock::lease`].
+#[derive(Clone, Debug)]
+#[must_use = "a `LeaseBuilder` does nothing until you call `acquire` or `try_acquire`"]
+pub struct LeaseBuilder {
+    pub(crate) lock: Lock,
+    ttl: Duration,
+    owner: String,
+    key: Option<LeaseKey>,
+}
+
+impl LeaseBuilder {
+    /// Sets the label that other clients see, 1 to 128 bytes. The default is the client id. It proves nothing:
+    /// two callers with the same label contend for the lock.
+    pub fn owner(mut self, owner: impl Into<String>) -> LeaseBuilder {
+        self.owner = owner.into();
+        self
+    }
+
+    /// Uses a key that the caller has already stored. After a crash or an unknown outcome, acquiring with the
+    /// same key, owner and options resumes the same lease.
+    ///
+    /// The client never releases such a key on its own, and waits for at most one day.
+    pub fn key(mut self, key: LeaseKey) -> LeaseBuilder {
+        self.key = Some(key);
+        self
+    }
+
+    /// Acquires the lease, waiting up to [`Lock::wait`]. During an outage, this can take
+    /// [`Config::call_timeout`](crate::Config::call_timeout) longer.
+    ///
+    /// If the call fails or its future is dropped, the client tries to release the key that it generated.
+    ///
+    /// # Errors
+    /// See [`Lock::acquire`]. Returns [`Error::LeaseEnded`] if the [key](LeaseBuilder::key) has ended.
+    pub async fn acquire(&self) -> Result<Lease, Error> {
+        let host = self.lock.client.host();
+        let (deadline, mut backoff) = (host.after(self.lock.wait), BACKOFF_MIN);
+        loop {
+            let error = match self.attempt(deadline).await {
+                Ok(lease) => return Ok(lease),
+                Err(error) => error,
+            };
+            let can_retry = match error.kind() {
+                ErrorKind::Invalid => false,
+                ErrorKind::Unavailable => true,
+                ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
+            };
+            if !can_retry || host.until(deadline) <= backoff {
+                return Err(error);
+            }
+            tracing::warn!(%error, "acquire failed; retrying");
+            host.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Acquires the lease without queueing, or returns `None` if the lock is taken. A failed try ends its key.
+    ///
+    /// # Errors
+    /// See [`LeaseBuilder::acquire`].
+    pub async fn try_acquire(&self) -> Result<Option<Lease>, Error> {
+        match self.attempt(Time(0)).await {
+            Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    async fn attempt(&self, deadline: Time) -> Result<Lease, Error> {
+        let ((name, _), mut redirects) = (self.lock.single("a lease")?, Redirects::default());
+        loop {
+            match self.attempt_in_cell(deadline).await {
+                Ok(lease) => return Ok(lease),
+                Err(error) => self.lock.client.follow(name, error, &mut redirects).await?,
+            }
+        }
+    }
+
+    async fn attempt_in_cell(&self, deadline: Time) -> Result<Lease, Error> {
+        let (client, (name, mode)) = (&self.lock.client, self.lock.single("a lease")?);
+        let AcquireOptions { name, mode, wait_ms, value, timing } =
+            self.lock.options(name, mode, client.host().until(deadline));
+        let ttl_ms = ttl_ms(&name, self.ttl)?;
+        let options = LeaseOptions { owner: self.owner.clone(), mode, ttl_ms, wait_ms, value, timing };
+        let (key, operation) = match &self.key {
+            Some(key) => (key.clone(), LeaseOperation::Resume(options)),
+            None => (LeaseKey::generate()?, LeaseOperation::Acquire(options)),
+        };
+        let timeout_at = client.host().now().plus_validity(wait_ms);
+        match client.call_lease_in_cell(&name, &key, operation).await? {
+            Outcome::Leased(grant) => Ok(Lease { client: client.clone(), name, key, grant }),
+            Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name }),
+            // The wait was not refreshed in time, because of a pause or a partition.
+            Outcome::TimedOut if client.host().now() < timeout_at => {
+                Err(Error::LeaseEnded { name, token: FencingToken(0), reason: EndReason::Expired })
+            }
+            Outcome::TimedOut if deadline == Time::NEVER => {
+                Err(Error::TimedOut { name, waited: Duration::from_millis(wait_ms.into()) })
+            }
+            Outcome::TimedOut => Err(Error::TimedOut { name, waited: self.lock.wait }),
+            other => Err(unexpected_outcome("acquiring a lease", &other)),
+        }
+    }
+}
+
+/// A lock that is held until it is released or its TTL runs out.
+///
+/// Nothing renews it automatically, and neither dropping it nor closing the client releases it. It learns of
+/// a revoke, or of a release elsewhere, only when it is renewed.
+#[must_use = "a lease cannot be released without its key"]
+pub struct Lease {
+    pub(crate) client: Client,
+    name: String,
+    key: LeaseKey,
+    grant: LeaseGrant,
+}
+
+impl Lease {
+    /// Returns the lock name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the key with which another process can renew or release the lease.
+    pub fn key(&self) -> &LeaseKey {
+        &self.key
+    }
+
+    /// Returns the [fence](crate::LockHandle::fence) to send with every write.
+    ///
+    /// # Errors
+    /// Fails once no time [remains](Lease::remaining).
+    pub fn fence(&self) -> Result<FencingToken, Error> {
+        match self.remaining().is_zero() {
+            true => Err(Error::NotHeld { name: self.name.clone() }),
+            false => Ok(self.grant.fence),
+        }
+    }
+
+    /// Returns the [token](crate::LockHandle::token), which renewals do not change.
+    ///
+    /// # Errors
+    /// See [`Lease::fence`].
+    pub fn token(&self) -> Result<FencingToken, Error> {
+        self.fence().map(|_| self.grant.token)
+    }
+
+    /// Returns the zero-based semaphore slot, or 0 for other locks.
+    pub fn slot(&self) -> u16 {
+        self.grant.slot
+    }
+
+    /// Returns the time until the local deadline, which always comes before the cell expires the lease.
+    pub fn remaining(&self) -> Duration {
+        self.client.host().until(self.grant.safe_until)
+    }
+
+    /// Returns whether an operator had asked for a release by the time of the latest renewal.
+    pub fn is_release_requested(&self) -> bool {
+        self.grant.is_release_requested
+    }
+
+    /// Extends the lease to `ttl` from now, or up to its max-hold. This never shortens it.
+    ///
+    /// # Errors
+    /// See [`Client::renew_lease`]. Unless the lease turns out to be lost, its previous deadline stands.
+    pub async fn renew(&mut self, ttl: Duration) -> Result<(), Error> {
+        let result = match self.client.renew_lease(&self.name, &self.key, ttl).await {
+            // The cell forgot the ended key, and it was used again.
+            Ok(other) if other.grant.token != self.grant.token => Err(Error::NotHeld { name: other.name }),
+            result => result,
+        };
+        if result.as_ref().is_err_and(Error::is_loss) {
+            self.grant.safe_until = Time(0);
+        }
+        self.grant = result?.grant;
+        Ok(())
+    }
+
+    /// Releases the lease.
+    ///
+    /// # Errors
+    /// See [`Client::release_lease`].
+    pub async fn release(self) -> Result<(), Error> {
+        self.client.release_lease(&self.name, &self.key).await
+    }
+}
+
+impl fmt::Debug for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lease")
+            .field("name", &self.name)
+            .field("fence", &self.fence().ok())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The result of [`Client::lease_status`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseStatus {
+    /// The key holds the lock.
+    Held {
+        /// The hold's token.
+        token: FencingToken,
+    },
+    /// The key is in the wait queue.
+    Queued,
+    /// The key has ended or is unknown.
+    Absent,
+}
+
+impl Client {
+    /// Extends the lease of `key` to `ttl` from now, or up to its max-hold. This never shortens it.
+    ///
+    /// # Errors
+    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key holds no lease. Also fails if `ttl`
+    /// is not 1 s to 24 h, the key is still queued, or the cell is unavailable. Retrying is safe.
+    pub async fn renew_lease(&self, name: &str, key: &LeaseKey, ttl: Duration) -> Result<Lease, Error> {
+        match self.call_lease(name, key, LeaseOperation::Renew { ttl_ms: ttl_ms(name, ttl)? }).await? {
+            Outcome::Leased(grant) => {
+                Ok(Lease { client: self.clone(), name: name.to_owned(), key: key.clone(), grant })
+            }
+            other => Err(unexpected_outcome("renewing a lease", &other)),
+        }
+    }
+
+    /// Releases the lease of `key`, or cancels its acquire. The key cannot be used again.
+    ///
+    /// # Errors
+    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key had no lease, so another client may
+    /// have held the lock. Also fails if the cell is unavailable. Retrying is safe.
+    pub async fn release_lease(&self, name: &str, key: &LeaseKey) -> Result<(), Error> {
+        self.call_lease(name, key, LeaseOperation::Release).await.map(drop)
+    }
+
+    /// Returns the status of `key` without extending its lease.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the cell is unavailable.
+    pub async fn lease_status(&self, name: &str, key: &LeaseKey) -> Result<LeaseStatus, Error> {
+        match self.call_lease(name, key, LeaseOperation::Renew { ttl_ms: 0 }).await {
+            Ok(Outcome::Leased(grant)) => Ok(LeaseStatus::Held { token: grant.token }),
+            Ok(other) => Err(unexpected_outcome("checking a lease", &other)),
+            Err(Error::Rejected { status: Status::Conflict, .. }) => Ok(LeaseStatus::Queued),
+            Err(Error::LeaseEnded { .. } | Error::LeaseUnknown { .. }) => Ok(LeaseStatus::Absent),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn call_lease(
+        &self,
+        name: &str,
+        key: &LeaseKey,
+        operation: LeaseOperation,
+    ) -> Result<Outcome, Error> {
+        let mut redirects = Redirects::default();
+        loop {
+            match self.call_lease_in_cell(name, key, operation.clone()).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(error) => self.follow(name, error, &mut redirects).await?,
+            }
+        }
+    }
+
+    async fn call_lease_in_cell(
+        &self,
+        name: &str,
+        key: &LeaseKey,
+        operation: LeaseOperation,
+    ) -> Result<Outcome, Error> {
+        let (verb, advice) = match operation {
+            LeaseOperation::Acquire(_) => {
+                ("acquiring", "any lease is being released, or expires with its TTL")
+            }
+            LeaseOperation::Resume(_) => ("acquiring", "retry with the same key, or release it"),
+            LeaseOperation::Renew { ttl_ms: 0 } => ("checking", "safe to retry"),
+            LeaseOperation::Renew { .. } => ("renewing", "the previous deadline stands; safe to retry"),
+            LeaseOperation::Release => ("releasing", "safe to retry"),
+        };
+        let description = format!("{verb} a lease on {name}");
+        let (handle, ticket) = (self.driver(name).await?, TICKETS.fetch_add(1, Ordering::Relaxed));
+        let new_key = matches!(operation, LeaseOperation::Acquire(_)).then_some(key);
+        let mut cancel_on_drop = CancelOnDrop { handle, ticket: Some(ticket), name, new_key };
+        let call = lease_call(name, key, operation);
+        let request = handle.request(&description, |reply| Command::Lease { call, ticket, reply });
+        let Some(outcome) = unless(self.closed().triggered(), request).await else {
+            return Err(Error::Closed { operation: description });
+        };
+        cancel_on_drop.ticket = None;
+        match outcome? {
+            Outcome::Lost { token, reason } => {
+                Err(Error::LeaseEnded { name: name.to_owned(), token, reason })
+            }
+            Outcome::StaleToken => Err(Error::LeaseUnknown { name: name.to_owned() }),
+            Outcome::Failed(failure) => Err(Error::from_failure(&description, failure).with_advice(advice)),
+            outcome => Ok(outcome),
+        }
+    }
+}
+
+fn lease_call(name: &str, key: &LeaseKey, operation: LeaseOperation) -> Box<LeaseCall> {
+    Box::new(LeaseCall { name: name.to_owned(), key: key.0.clone().into_bytes(), operation })
+}
+
+fn ttl_ms(name: &str, ttl: Duration) -> Result<u32, Error> {
+    LeaseCall::validate_ttl(ttl.as_millis())
+        .map_err(|detail| Error::Invalid { operation: format!("leasing {name}"), detail })
+}
+
+/// Cancels a lease call when its future is dropped.
+struct CancelOnDrop<'a> {
+    handle: &'a Handle,
+    ticket: Option<u64>,
+    name: &'a str,
+    /// A generated key that the caller has not received.
+    new_key: Option<&'a LeaseKey>,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(ticket) = self.ticket {
+            let undo = self.new_key.map(|key| lease_call(self.name, key, LeaseOperation::Release));
+            self.handle.notify(Command::Cancel { ticket, undo });
+        }
+    }
+}

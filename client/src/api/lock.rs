@@ -1,0 +1,361 @@
+//! The lock builder, and running work under a lock.
+//!
+//! Work is never polled past the lease deadline, and succeeds only if the lock was held until it finished.
+//! Multiple locks are acquired in name order to prevent deadlocks.
+
+use std::future::poll_fn;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::limit::WAIT_MS_MAX;
+use lockstep_wire::request::Mode;
+
+use crate::api::claim::Claim;
+use crate::api::client::{Client, parse_name};
+use crate::api::guard::{LockGuard, LockHandle};
+use crate::api::hold::HoldState;
+use crate::api::route::Redirects;
+use crate::api::session::{Hold, Session};
+use crate::core::{AcquireOptions, Time};
+use crate::error::{Error, ErrorKind, describe_ms};
+
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Allowed max-hold durations. A shorter hold could end before its grant arrives.
+const MAX_HOLD_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
+/// How long finished work waits for its release, which then continues in the background.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A builder for acquiring one or more locks. Nothing is sent until [`Lock::run`], [`Lock::lead`] or
+/// [`Lock::acquire`] is called.
+///
+/// All three are cancel-safe: dropping the future leaves the wait queue and releases any locks.
+#[derive(Clone, Debug)]
+#[must_use = "a `Lock` does nothing until you call `run`, `lead` or `acquire`"]
+pub struct Lock {
+    pub(crate) client: Client,
+    /// Sorted and deduplicated.
+    names: Vec<String>,
+    pub(crate) wait: Duration,
+    /// `None` for shared mode.
+    permits: Option<u32>,
+    value: Vec<u8>,
+    owner: Option<String>,
+    timing: HoldOptions,
+}
+
+impl Lock {
+    pub(crate) fn new(client: Client, mut names: Vec<String>) -> Lock {
+        names.sort_unstable();
+        names.dedup();
+        Lock {
+            client,
+            names,
+            wait: Duration::MAX,
+            permits: Some(1),
+            value: Vec::new(),
+            owner: None,
+            timing: HoldOptions::NONE,
+        }
+    }
+
+    /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
+    /// [`ErrorKind::Busy`]. This does not limit how long the lock is held.
+    ///
+    /// By default the client waits indefinitely, rejoining the wait queue once a day. Zero tries once without
+    /// queueing, which may take up to [`Config::call_timeout`](crate::Config::call_timeout).
+    pub fn wait(mut self, timeout: Duration) -> Lock {
+        self.wait = timeout;
+        self
+    }
+
+    /// Acquires the lock in shared (reader) mode.
+    pub fn shared(mut self) -> Lock {
+        self.permits = None;
+        self
+    }
+
+    /// Uses the lock as a semaphore with 1 to 65,535 permits. Each holder gets a [slot](LockHandle::slot),
+    /// and the resource must track one fence per slot. A lock has at most 1,024 holders regardless of
+    /// `permits`.
+    #[doc(alias = "semaphore")]
+    pub fn permits(mut self, permits: u32) -> Lock {
+        self.permits = Some(permits);
+        self
+    }
+
+    /// Sets the value that other clients see on the hold, such as a leader's address. At most 1 KiB.
+    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Lock {
+        self.value = value.into();
+        self
+    }
+
+    /// Keeps the lock unavailable for `delay`, up to 60 s, if the hold expires, is revoked or reaches its
+    /// max-hold. This lets in-flight writes drain at a resource that cannot check fences.
+    pub fn lock_delay(mut self, delay: Duration) -> Lock {
+        self.timing.lock_delay_ms = ceil_ms(delay);
+        self
+    }
+
+    /// Ends the hold `limit` after its grant, even if the process is alive but hung. The holder sees an
+    /// ordinary loss first. `limit` is 1 s to 30 days, or zero for none.
+    pub fn max_hold(mut self, limit: Duration) -> Lock {
+        self.timing.max_hold_ms = ceil_ms(limit);
+        self
+    }
+
+    /// Keeps the lock unavailable for `period` after its grant, up to 24 h, even if it is released earlier.
+    /// With [`Lock::try_acquire`], a job that starts on many hosts runs once. Requires a single lock.
+    pub fn min_hold(mut self, period: Duration) -> Lock {
+        self.timing.min_hold_ms = ceil_ms(period);
+        self
+    }
+
+    /// Shares an existing hold of the same `owner` on this client instead of waiting for it. The lock is
+    /// released with the owner's last guard. An owner should identify one unit of work, such as a request or
+    /// job, because acquires with the same owner do not exclude each other.
+    ///
+    /// A nested acquire leaves the hold's value and time limits unchanged. It fails immediately if the first
+    /// is still waiting ([`ErrorKind::Busy`]), the hold is lost ([`ErrorKind::Lost`]), or the hold's mode
+    /// does not cover the requested one ([`ErrorKind::Invalid`]).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lockstep_client::Error> {
+    /// # let client = lockstep_client::testing::Cell::new().client();
+    /// let account = client.lock("/ls/bank/anna").reentrant("request 4711");
+    /// let outer = account.acquire().await?;
+    /// let inner = account.acquire().await?;
+    /// assert_eq!(inner.fence()?, outer.fence()?);
+    /// drop(inner);
+    /// assert!(outer.is_held());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn reentrant(mut self, owner: impl Into<String>) -> Lock {
+        self.owner = Some(owner.into());
+        self
+    }
+
+    /// Acquires the lock, runs `work` once, and releases the lock. If the lock is lost, `work` is cancelled
+    /// at its current `await`.
+    ///
+    /// If the error type cannot be inferred, end the closure with `Ok::<_, Error>(())` or `anyhow::Ok(())`.
+    ///
+    /// # Errors
+    /// Returns errors from `work` and [`Lock::acquire`]. Returns [`ErrorKind::Lost`] if the lock was lost
+    /// before `work` finished; any part of it may have run.
+    pub async fn run<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(LockHandle) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let guard = self.acquire().await?;
+        let result = while_held(&guard, work(guard.handle())).await;
+        self.finish_run(guard, result).await
+    }
+
+    /// Acquires the lock and returns a guard that releases it on drop.
+    ///
+    /// # Errors
+    /// When the [`Lock::wait`] timeout expires, returns [`ErrorKind::Busy`] if the lock was taken, or the
+    /// last error if the cluster was unavailable. Permanent errors, such as an invalid name or a closed
+    /// client, are returned immediately.
+    pub async fn acquire(&self) -> Result<LockGuard, Error> {
+        let mode = self.validate()?;
+        let deadline = if self.wait.is_zero() { Time::NEVER } else { self.client.host().after(self.wait) };
+        loop {
+            let mut claims = Vec::new();
+            for name in &self.names {
+                let claim = match &self.owner {
+                    Some(owner) => self.client.owners().claim(owner, name, mode)?,
+                    None => Claim::new(mode),
+                };
+                if claim.hold.get().is_none() {
+                    let hold = self.acquire_one(name, mode, deadline).await?;
+                    claim.hold.get_or_init(|| Arc::new(hold));
+                }
+                claims.push(claim);
+            }
+            // An earlier lock may have been lost while waiting for a later one.
+            let guard = LockGuard::new(claims);
+            if guard.is_held() {
+                return Ok(guard);
+            }
+        }
+    }
+
+    /// Acquires the lock without queueing, or returns `None` if it is taken. Ignores [`Lock::wait`].
+    ///
+    /// # Errors
+    /// Fails if the options are invalid, or the cell does not respond within
+    /// [`Config::call_timeout`](crate::Config::call_timeout).
+    #[doc(alias = "try_lock")]
+    pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
+        match self.clone().wait(Duration::ZERO).acquire().await {
+            Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Acquires the lock in an explicit [session](crate::session). This makes a single attempt, in which
+    /// [`Lock::wait`] limits only the time in the wait queue, to at most one day.
+    ///
+    /// # Errors
+    /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
+    pub async fn acquire_in(self, session: &Session) -> Result<Hold, Error> {
+        let (name, mode) = self.single("`acquire_in`")?;
+        session.acquire_here(self.options(name, mode, self.wait)).await
+    }
+
+    /// Validates the options for a `feature` that supports only a single, non-reentrant lock.
+    pub(crate) fn single(&self, feature: &str) -> Result<(&str, Mode), Error> {
+        match (self.validate()?, &self.names[..], &self.owner) {
+            (mode, [name], None) => Ok((name, mode)),
+            _ => Err(Error::Invalid {
+                operation: format!("acquiring {:?}", self.names),
+                detail: format!("{feature} requires a single, non-reentrant lock"),
+            }),
+        }
+    }
+
+    pub(crate) fn options(&self, name: &str, mode: Mode, wait: Duration) -> AcquireOptions {
+        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
+        AcquireOptions {
+            name: name.to_owned(),
+            mode,
+            wait_ms,
+            value: self.value.clone(),
+            timing: self.timing,
+        }
+    }
+
+    /// Validates all options before waiting for any lock.
+    fn validate(&self) -> Result<Mode, Error> {
+        let invalid = |detail| Error::Invalid { operation: format!("acquiring {:?}", self.names), detail };
+        if self.names.is_empty() {
+            return Err(invalid("no lock names given".to_owned()));
+        }
+        for name in &self.names {
+            parse_name(name)?;
+        }
+        // Otherwise a failed attempt would leave the earlier locks blocked, although no work ran.
+        if self.timing.min_hold_ms > 0 && self.names.len() > 1 {
+            return Err(invalid("min-hold requires a single lock".to_owned()));
+        }
+        let max_hold = Duration::from_millis(self.timing.max_hold_ms.into());
+        if !max_hold.is_zero() && !MAX_HOLD_RANGE.contains(&max_hold) {
+            let received = describe_ms(self.timing.max_hold_ms);
+            return Err(invalid(format!("max-hold must be between 1 s and 30 days, got {received}")));
+        }
+        let Some(permits) = self.permits else { return Ok(Mode::Shared) };
+        let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::from_permits);
+        mode.ok_or_else(|| invalid(format!("permits must be between 1 and {}, got {permits}", u16::MAX)))
+    }
+
+    /// Acquires one lock, retrying transient errors until `deadline`.
+    async fn acquire_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
+        let host = self.client.host();
+        let (mut backoff, mut redirects) = (BACKOFF_MIN, Redirects::default());
+        loop {
+            let error = match self.try_one(name, mode, deadline).await {
+                Ok(hold) => return Ok(hold),
+                Err(error) => error,
+            };
+            let Err(error) = self.client.follow(name, error, &mut redirects).await else { continue };
+            if self.client.is_closed() {
+                return Err(Error::Closed { operation: format!("acquiring {name}") });
+            }
+            if self.wait.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
+                return Err(error);
+            }
+            tracing::warn!(lock = name, %error, "acquire failed; retrying");
+            host.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Makes one attempt, waiting until `deadline` or the cell's maximum wait time.
+    async fn try_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
+        let operation = || format!("acquiring {name}");
+        let no_response = |cause| format!("no response within {:?}; {cause}", self.wait);
+        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait };
+        let unavailable = |last_error| Err(Error::Unavailable { operation: operation(), last_error });
+        let session = match self.with_deadline(deadline, self.client.session(name)).await {
+            // No acquire was sent, and an unconfirmed session expires on its own.
+            Some(Err(Error::OutcomeUnknown { last_error, .. })) => return unavailable(last_error),
+            Some(session) => session?,
+            None => return unavailable(no_response(self.client.last_error(name).await?)),
+        };
+        let wait = self.client.host().until(deadline).min(self.wait);
+        let state = HoldState::new(name);
+        let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&state));
+        // Dropping the future cancels the acquire.
+        match self.with_deadline(deadline, acquire).await {
+            Some(Err(error)) if error.kind() == ErrorKind::Busy && deadline < Time::NEVER => Err(timed_out()),
+            Some(outcome) => outcome,
+            None if state.is_queued.load(Ordering::Relaxed) => Err(timed_out()),
+            None => Err(Error::OutcomeUnknown {
+                operation: operation(),
+                last_error: no_response(self.client.last_error(name).await?),
+                advice: "the acquire is being cancelled",
+            }),
+        }
+    }
+
+    /// Awaits `future`, or returns `None` at `deadline`.
+    async fn with_deadline<T>(&self, deadline: Time, future: impl Future<Output = T>) -> Option<T> {
+        let host = self.client.host();
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = async { host.sleep(host.until(deadline)).await }, if deadline < Time::NEVER => None,
+        }
+    }
+
+    /// Releases the lock and determines the result of `run`.
+    pub(crate) async fn finish_run<T, E: From<Error>>(
+        &self,
+        guard: LockGuard,
+        result: Option<Result<T, E>>,
+    ) -> Result<T, E> {
+        let was_held = self.release(guard).await;
+        let result = result.filter(|outcome| was_held || outcome.is_err());
+        result.unwrap_or_else(|| Err(Error::NotHeld { name: self.names.join(", ") }.into()))
+    }
+
+    /// Releases the lock and returns whether it was still held. If the release fails, the TTL frees the lock.
+    pub(crate) async fn release(&self, guard: LockGuard) -> bool {
+        if !guard.is_held() {
+            return false;
+        }
+        let released = self.with_deadline(self.client.host().after(RELEASE_TIMEOUT), guard.release()).await;
+        // The reply can reveal a revoke or an ended session that the client had not seen yet.
+        !matches!(released, Some(Err(error)) if error.is_loss())
+    }
+}
+
+/// Rounds up to milliseconds, saturating.
+fn ceil_ms(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+}
+
+/// Awaits `work`, or returns `None` if the lock is lost first.
+pub(crate) async fn while_held<T>(handle: &LockHandle, work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, mut lost) = (pin!(work), pin!(handle.lost()));
+    poll_fn(|cx| {
+        // After a process pause, the work may wake before any timer fires, so check the clock.
+        if !handle.is_held() {
+            return Poll::Ready(None);
+        }
+        match work.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => lost.as_mut().poll(cx).map(|()| None),
+        }
+    })
+    .await
+}

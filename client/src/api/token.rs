@@ -1,0 +1,119 @@
+//! Checking and revoking holds by token.
+//!
+//! Shared and semaphore holds that one log entry grants have the same token, so a hold is identified by its
+//! token and session.
+
+use lockstep_wire::request::Mode;
+use lockstep_wire::{FencingToken, RequestId, SessionId, SessionName};
+
+use crate::api::client::Client;
+use crate::api::session::unexpected_outcome;
+use crate::core::{Outcome, Query};
+use crate::error::Error;
+
+/// The result of [`Client::check`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenInfo {
+    /// Whether the token belongs to a current hold.
+    pub is_current: bool,
+    /// The lock's latest token, or 0 if it is free.
+    pub latest_token: FencingToken,
+    /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
+    pub fence_floor: FencingToken,
+}
+
+impl Client {
+    /// Checks whether `session` holds the lock with `token`. The holder gets both from its
+    /// [`LockHandle`](crate::LockHandle). The session is optional for exclusive locks.
+    ///
+    /// If one session has several holds with the token, it is current until the last of them ends.
+    ///
+    /// # Errors
+    /// Returns [`Error::AmbiguousToken`] if `session` is `None` and a shared or semaphore hold has the token.
+    /// Also fails if the name is invalid or the cell is unavailable.
+    pub async fn check(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: Option<SessionName>,
+    ) -> Result<TokenInfo, Error> {
+        let (operation, session_cell) =
+            (format!("checking a token of {name}"), session.map(|session| session.cell));
+        // On the wire, session 0 matches any session.
+        let session = session.map_or(SessionId(0), |session| session.id);
+        let read = || async {
+            let query = Query::Token { name: name.to_owned(), token, session };
+            let (cell, outcome) = self.query(name, query, &operation).await?;
+            match outcome {
+                Outcome::Checked { is_current, latest_token, fence_floor } => {
+                    // A session of another cell can only have held the lock before a move.
+                    let is_current = is_current && session_cell.is_none_or(|other| other == cell);
+                    Ok(TokenInfo { is_current, latest_token, fence_floor })
+                }
+                other => Err(unexpected_outcome(&operation, &other)),
+            }
+        };
+        let checked = read().await?;
+        if !checked.is_current || session != SessionId(0) {
+            return Ok(checked);
+        }
+        // Only an exclusive hold's token is unique. The holder may have changed, so answer from this read.
+        let lock = self.get(name).await?;
+        let latest_token = match lock.holders.first() {
+            Some(holder) if lock.mode == Mode::Exclusive => holder.token,
+            // These holders may have replaced an exclusive one since the first read.
+            Some(_) => match read().await? {
+                checked if !checked.is_current => return Ok(checked),
+                _ => return Err(Error::AmbiguousToken { name: name.to_owned(), token }),
+            },
+            None => FencingToken(0),
+        };
+        Ok(TokenInfo { is_current: latest_token == token, latest_token, fence_floor: lock.fence_floor })
+    }
+
+    /// Forcibly ends every hold that `session` has on the lock with `token`, and returns whether there was
+    /// one. The holder may keep working until it is notified, so only resources that check fences are
+    /// protected.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
+    pub async fn revoke(&self, name: &str, token: FencingToken, session: SessionName) -> Result<bool, Error> {
+        let query = |acquire_id| Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    /// Like [`Client::revoke`], but only [asks the holder](crate::LockHandle::release_requested) to release.
+    ///
+    /// # Errors
+    /// See [`Client::revoke`].
+    pub async fn request_release(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+    ) -> Result<bool, Error> {
+        let query =
+            |acquire_id| Query::RequestRelease { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    async fn revoke_with(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+        query: impl Fn(RequestId) -> Query,
+    ) -> Result<bool, Error> {
+        let operation = format!("revoking a hold of {name}");
+        let mut holders = self.holders(name).await?;
+        holders.retain(|holder| (holder.token, holder.session) == (token, session));
+        let mut is_revoked = false;
+        for holder in holders {
+            match self.query_cell(session.cell, query(holder.acquire_id), &operation).await? {
+                Outcome::Revoked { was_held } => is_revoked |= was_held,
+                other => return Err(unexpected_outcome(&operation, &other)),
+            }
+        }
+        Ok(is_revoked)
+    }
+}

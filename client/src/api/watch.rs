@@ -1,0 +1,301 @@
+//! Watches on lock holders, served by any member.
+//!
+//! Changes are delivered once and in order, even across failovers. After a gap, the full state is delivered
+//! again and flagged as such. Waiters are not reported; use [`Client::get`] for those.
+
+mod publisher;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
+use lockstep_wire::Name;
+use lockstep_wire::route::Route;
+use tokio::sync::{mpsc, watch};
+
+use self::publisher::Publisher;
+pub(crate) use self::publisher::{Publishers, WatchCommand};
+use crate::api::client::Client;
+use crate::api::driver::Command;
+use crate::api::election::unless;
+use crate::api::route::{Redirects, Router};
+use crate::core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
+use crate::error::Error;
+use crate::runtime::host::Host;
+
+/// A stream of lock changes. Dropping it cancels the watch.
+///
+/// A client's watches share one connection per cell. A watch that is not polled buffers about 1 MiB, then
+/// pauses and catches up later.
+///
+/// As a [`Stream`], it ends after yielding an error, or without one when the client is closed.
+#[derive(Debug)]
+pub struct Watch {
+    id: WatchId,
+    /// Keeps the driver running. It is not a `Handle`, because dropping the last handle flushes releases.
+    driver: Option<mpsc::UnboundedSender<Command>>,
+    batches: mpsc::UnboundedReceiver<Result<Batch, Error>>,
+    last_contact: watch::Receiver<Time>,
+    /// The error that ended the watch.
+    error: Option<Error>,
+    /// `None` once the watch has ended.
+    resume: Option<Resume>,
+}
+
+/// What a watch needs to start again in another cell.
+#[derive(Debug)]
+struct Resume {
+    host: Arc<dyn Host>,
+    router: Router,
+    path: String,
+    is_prefix: bool,
+    last_contact: watch::Sender<Time>,
+    redirects: Redirects,
+}
+
+impl Watch {
+    pub(crate) fn start(
+        client: &Client,
+        name: Result<Name<'_>, Error>,
+        path: &str,
+        is_prefix: bool,
+    ) -> Watch {
+        let id = next_id();
+        let (sender, batches) = mpsc::unbounded_channel();
+        let (contact, last_contact) = watch::channel(client.host().now());
+        let resume = Resume {
+            host: Arc::clone(client.host()),
+            router: Arc::clone(client.router()),
+            path: path.to_owned(),
+            is_prefix,
+            last_contact: contact.clone(),
+            redirects: Redirects::default(),
+        };
+        let publisher =
+            Publisher { path: path.to_owned(), is_prefix, batches: sender, last_contact: contact };
+        let mut watch = Watch { id, driver: None, batches, last_contact, error: None, resume: Some(resume) };
+        match name.map(|name| (name, client.driver_of(name))) {
+            Ok((_, Some(handle))) if handle.is_forked() => {
+                publisher.fail(|operation| Error::Forked { operation })
+            }
+            Ok((_, Some(handle))) => {
+                watch.driver = Some(handle.commands());
+                watch.notify(WatchCommand::Start(publisher));
+            }
+            Ok((name, None)) => {
+                let (lazy, name) = (client.clone(), name.to_string());
+                let driver = async move { Ok(lazy.wait_for_driver(&name).await?.commands()) };
+                watch.start_later(&**client.host(), publisher, driver);
+            }
+            Err(error) => publisher.fail(|_| error),
+        }
+        watch
+    }
+
+    /// Subscribes to the time of the last message from a member, initially the start of the watch. A healthy
+    /// watch updates it at least every 5 s. Changes since that time may not have arrived yet.
+    pub fn last_contact(&self) -> watch::Receiver<Time> {
+        self.last_contact.clone()
+    }
+
+    /// Returns the initial state on the first call, then waits for each batch of changes. Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails only on permanent errors, such as an invalid name, [`Error::Closed`] or
+    /// [`Error::ClusterChanged`]. Outages are retried.
+    pub async fn next(&mut self) -> Result<Batch, Error> {
+        poll_fn(|cx| self.poll_batch(cx)).await
+    }
+
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Batch, Error>> {
+        if let Some(error) = &self.error {
+            return Poll::Ready(Err(error.clone()));
+        }
+        let stopped = || Err(Error::Stopped { operation: "watching".to_owned() });
+        let result = ready!(self.batches.poll_recv(cx)).unwrap_or_else(stopped);
+        match &result {
+            Ok(batch) => self.notify(WatchCommand::Consumed { bytes: batch.size_bytes() }),
+            Err(Error::Moved { route, .. }) => {
+                self.follow(*route);
+                return self.poll_batch(cx);
+            }
+            Err(error) => (self.error, self.driver, self.resume) = (Some(error.clone()), None, None),
+        }
+        Poll::Ready(result)
+    }
+
+    /// Starts the watch once its driver is known, then relays its commands to that driver.
+    fn start_later(
+        &mut self,
+        host: &dyn Host,
+        publisher: Publisher,
+        driver: impl Future<Output = Result<mpsc::UnboundedSender<Command>, Error>> + Send + 'static,
+    ) {
+        let ((relay, mut commands), id) = (mpsc::unbounded_channel(), self.id);
+        self.driver = Some(relay);
+        host.runtime().spawn(async move {
+            let driver = match unless(publisher.batches.closed(), driver).await {
+                Some(Ok(driver)) => driver,
+                Some(Err(error)) => return publisher.fail(|_| error),
+                None => return,
+            };
+            let _ = driver.send(Command::Watch(id, WatchCommand::Start(publisher)));
+            while let Some(command) = commands.recv().await {
+                let _ = driver.send(command);
+            }
+        });
+    }
+
+    /// Starts over with an initial state in the namespace's new cell.
+    fn follow(&mut self, route: Route) {
+        let resume = self.resume.as_mut().expect("the watch has not ended");
+        let (routes, drivers) = resume.router.get().expect("a cell has replied");
+        routes.learn(&resume.path, route);
+        let driver = drivers[usize::from(routes.cell(&resume.path).0)].clone();
+        let (host, (delay, _)) = (Arc::clone(&resume.host), resume.redirects.next(&*resume.host));
+        let (batches, receiver) = mpsc::unbounded_channel();
+        let (path, last_contact) = (resume.path.clone(), resume.last_contact.clone());
+        let publisher = Publisher { path, is_prefix: resume.is_prefix, batches, last_contact };
+        (self.id, self.batches) = (next_id(), receiver);
+        self.start_later(&*Arc::clone(&host), publisher, async move {
+            host.sleep(delay).await;
+            Ok(driver)
+        });
+    }
+
+    fn notify(&self, command: WatchCommand) {
+        if let Some(driver) = &self.driver {
+            let _ = driver.send(Command::Watch(self.id, command));
+        }
+    }
+}
+
+fn next_id() -> WatchId {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    WatchId(NEXT_ID.fetch_add(1, Ordering::Relaxed))
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.notify(WatchCommand::Stop);
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Batch, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.error.is_some() { Poll::Ready(None) } else { self.poll_batch(cx).map(unless_closed) }
+    }
+}
+
+fn unless_closed<T>(result: Result<T, Error>) -> Option<Result<T, Error>> {
+    (!matches!(result, Err(Error::Closed { .. }))).then_some(result)
+}
+
+/// Follows the holder of an exclusive lock, such as an elected leader. If there are several holders, it
+/// reports the oldest. It is also a [`Stream`], which ends like that of a [`Watch`].
+///
+/// ```no_run
+/// # async fn observe(client: lockstep_client::Client) -> Result<(), lockstep_client::Error> {
+/// let mut observer = client.observe("/ls/shop/scheduler");
+/// loop {
+///     match observer.next().await? {
+///         Some(leader) => println!("the leader is at {}", String::from_utf8_lossy(&leader.value)),
+///         None => println!("no leader"),
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Observer {
+    watch: Watch,
+    holds: HoldSet,
+    /// `None` before the first report.
+    last_reported: Option<Option<HoldInfo>>,
+    pending: VecDeque<Option<HoldInfo>>,
+    is_after_gap: bool,
+}
+
+impl Observer {
+    pub(crate) fn new(watch: Watch) -> Observer {
+        Observer {
+            watch,
+            holds: HoldSet::default(),
+            last_reported: None,
+            pending: VecDeque::new(),
+            is_after_gap: false,
+        }
+    }
+
+    /// See [`Watch::last_contact`].
+    pub fn last_contact(&self) -> watch::Receiver<Time> {
+        self.watch.last_contact()
+    }
+
+    /// Returns the current holder on the first call, then waits until the holder or its value changes. `None`
+    /// means that the lock is free.
+    ///
+    /// Holders are reported in grant order. A vacancy may be skipped if the next holder is already known.
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// See [`Watch::next`].
+    pub async fn next(&mut self) -> Result<Option<HoldInfo>, Error> {
+        poll_fn(|cx| self.poll_holder(cx)).await
+    }
+
+    fn poll_holder(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<HoldInfo>, Error>> {
+        loop {
+            if let Some(next) = self.pending.pop_front() {
+                return Poll::Ready(Ok(next));
+            }
+            let batch = ready!(self.watch.poll_batch(cx))?;
+            self.on_batch(batch);
+        }
+    }
+
+    /// Returns whether holders may have been skipped before the last result of [`Observer::next`]. This
+    /// happens if the history was compacted while the client was disconnected, the namespace was moved, or
+    /// the cluster was restored from a backup.
+    pub fn is_after_gap(&self) -> bool {
+        self.is_after_gap
+    }
+
+    fn on_batch(&mut self, batch: Batch) {
+        // After a gap, report the current holder even if it is unchanged.
+        self.is_after_gap = batch.is_initial_state && self.last_reported.take().is_some();
+        if batch.is_initial_state {
+            self.holds = HoldSet::default();
+        }
+        for change in batch.changes {
+            let is_held = matches!(change, Change::Held(_));
+            self.holds.apply(change);
+            if is_held && !batch.is_initial_state {
+                self.report_if_changed();
+            }
+        }
+        // Report a vacancy only at the end of the batch, so that a direct handoff shows none.
+        self.report_if_changed();
+    }
+
+    fn report_if_changed(&mut self) {
+        let current = self.holds.first().cloned();
+        if self.last_reported.as_ref() != Some(&current) {
+            self.last_reported = Some(current.clone());
+            self.pending.push_back(current);
+        }
+    }
+}
+
+impl Stream for Observer {
+    type Item = Result<Option<HoldInfo>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.watch.error.is_some() { Poll::Ready(None) } else { self.poll_holder(cx).map(unless_closed) }
+    }
+}

@@ -1,0 +1,503 @@
+//! Multiplexes the watches of one cell over links of their own, so that they never delay a keep-alive.
+//!
+//! A watch that is interrupted, whether by a failover, an overloaded member or a slow consumer, resumes after
+//! its last complete batch. One watch never blocks another.
+
+mod state;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use lockstep_wire::limit::WATCHES_PER_CONNECTION_MAX;
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::Request;
+use lockstep_wire::watch::Changes;
+use lockstep_wire::{ClusterId, Correlation, Retry, Revision, Status};
+
+pub(crate) use self::state::HoldSet;
+use self::state::WatchState;
+pub use self::state::{Batch, Change, HoldInfo, ProxiedCaller};
+use crate::core::ClientConfig;
+use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use crate::core::outcome::{Action, ConnectionId, Failure};
+use crate::core::time::{Time, Timers};
+
+/// Maximum number of watches per cell.
+pub const WATCHES_MAX: usize = 64 * WATCHES_PER_CONNECTION_MAX;
+/// Fail over after this long without a reply to any watch on a connection. Members report progress every 5 s.
+const SILENCE_MS_MAX: u64 = 12_000;
+/// Delay before restarting a watch that a member ended. It doubles until a batch completes.
+const RETRY_MS_MIN: u64 = 20;
+const RETRY_MS_MAX: u64 = 5_000;
+/// Consecutive failures after which [`WatchEvent::Stalled`] is emitted.
+const STALLED_FAILURES: u32 = 6;
+
+/// Identifies a watch. The caller chooses it and must not reuse it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WatchId(pub u64);
+
+/// A notification about watches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// A complete batch. It counts as buffered until it is reported as consumed.
+    Batch(WatchId, Batch),
+    /// A member replied, but there is nothing to deliver.
+    Progress(WatchId),
+    /// The watch ended with a permanent error.
+    Failed(WatchId, Failure),
+    /// Some watches keep failing for the given reason, and are still being retried.
+    Stalled(String),
+}
+
+#[derive(Debug)]
+struct Entry {
+    state: WatchState,
+    /// Index of the watch's lane, once the leader's revision is known.
+    lane: Option<usize>,
+    /// Set while the member is serving the watch.
+    correlation: Option<Correlation>,
+    /// Size of the batches that were delivered but not consumed.
+    buffered_bytes: usize,
+    is_paused: bool,
+    /// Restarts since the last complete batch.
+    restarts: u32,
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        self.buffered_bytes + self.state.partial_bytes
+    }
+}
+
+/// A link and its share of the watches.
+#[derive(Debug)]
+struct Lane {
+    /// Unwatch requests have no tag.
+    link: Link<Option<WatchId>>,
+    buffer: ReadBuffer,
+    assigned: usize,
+    /// Number of watches in flight.
+    active: usize,
+    unsent: BTreeSet<WatchId>,
+    last_contact: Time,
+    /// Connections lost since the last reply.
+    failures: u32,
+}
+
+impl Lane {
+    fn silence_deadline(&self) -> Option<Time> {
+        (self.active > 0).then(|| self.last_contact.plus_ms(SILENCE_MS_MAX))
+    }
+}
+
+/// The watches of one cell. Its links are numbered from 1.
+///
+/// After every input, call [`Watches::flush`] and drain the `poll_*` methods.
+#[derive(Debug)]
+pub struct Watches {
+    config: ClientConfig,
+    lineage: KnownLineage,
+    members: Vec<String>,
+    entries: BTreeMap<WatchId, Entry>,
+    lanes: Vec<Lane>,
+    /// Watches that need a revision read. A read that began before a watch was added could be stale for it.
+    added: BTreeSet<WatchId>,
+    /// Watches that share the pending revision read.
+    reading: BTreeSet<WatchId>,
+    retries: Timers<WatchId>,
+    /// Growth of the watches since their memory was last summed.
+    unchecked_bytes: usize,
+    events: VecDeque<WatchEvent>,
+}
+
+impl Watches {
+    /// Creates an empty set, which has no connections.
+    pub fn new(config: &ClientConfig, lineage: &KnownLineage) -> Watches {
+        Watches {
+            // Starting at a random member spreads clients over the cell.
+            config: ClientConfig { first_endpoint: None, ..config.clone() },
+            lineage: lineage.clone(),
+            members: Vec::new(),
+            entries: BTreeMap::new(),
+            lanes: Vec::new(),
+            added: BTreeSet::new(),
+            reading: BTreeSet::new(),
+            retries: Timers::new(),
+            unchecked_bytes: 0,
+            events: VecDeque::new(),
+        }
+    }
+
+    /// Adds a watch on a lock or prefix.
+    ///
+    /// # Panics
+    /// Panics if `id` is in use.
+    pub fn add(&mut self, id: WatchId, path: &str, is_prefix: bool) {
+        assert!(!self.entries.contains_key(&id), "watch ids are unique");
+        if self.entries.len() >= WATCHES_MAX {
+            return self.events.push_back(WatchEvent::Failed(id, Failure::Backlog));
+        }
+        match WatchState::new(self.config.cell, path, is_prefix) {
+            Ok(state) => {
+                let entry = Entry {
+                    state,
+                    lane: None,
+                    correlation: None,
+                    buffered_bytes: 0,
+                    is_paused: false,
+                    restarts: 0,
+                };
+                self.entries.insert(id, entry);
+                self.added.insert(id);
+            }
+            Err(failure) => self.events.push_back(WatchEvent::Failed(id, failure)),
+        }
+    }
+
+    /// Adds a watch on behalf of a proxy's caller. `at_least` is the leader's revision, and `since` is 0 to start
+    /// with the initial state.
+    pub fn add_relayed(
+        &mut self,
+        id: WatchId,
+        path: &str,
+        is_prefix: bool,
+        caller: Box<dyn ProxiedCaller>,
+        since: Revision,
+        at_least: Revision,
+    ) {
+        self.add(id, path, is_prefix);
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.state.relay(caller, since);
+            self.added.remove(&id);
+            self.start(id, at_least);
+        }
+    }
+
+    /// Removes a watch, if it exists.
+    pub fn remove(&mut self, id: WatchId) {
+        self.unwatch(id);
+        self.added.remove(&id);
+        self.retries.clear(id);
+        if let Some(lane) = self.entries.remove(&id).and_then(|entry| entry.lane) {
+            self.lanes[lane].assigned -= 1;
+            self.lanes[lane].unsent.remove(&id);
+        }
+    }
+
+    /// Records that the consumer took a batch of [`Batch::size_bytes`]. A paused watch resumes once its
+    /// buffer is half empty.
+    pub fn on_consumed(&mut self, id: WatchId, bytes: usize) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        entry.buffered_bytes = entry.buffered_bytes.saturating_sub(bytes);
+        if entry.buffered_bytes <= self.config.watch_buffer_bytes / 2 && std::mem::take(&mut entry.is_paused)
+        {
+            self.enqueue(id);
+        }
+    }
+
+    /// Returns a lock that the owner must read from the leader, and answer with [`Watches::on_revision`]. The
+    /// revision prevents a lagging member from serving a stale initial state.
+    pub fn poll_revision_read(&mut self) -> Option<String> {
+        let first = self.added.first().filter(|_| self.reading.is_empty())?;
+        let name = self.entries[first].state.lock_name();
+        self.reading = std::mem::take(&mut self.added);
+        Some(name)
+    }
+
+    /// Handles the result of the revision read from `cluster`.
+    pub fn on_revision(&mut self, cluster: ClusterId, result: Result<Revision, Failure>) {
+        self.config.cluster = cluster;
+        let mut ids = std::mem::take(&mut self.reading);
+        match (&result, ids.first()) {
+            (Err(Failure::NotExecuted { last_error }), _) => {
+                self.events.push_back(WatchEvent::Stalled(last_error.clone()));
+            }
+            // The failure may be specific to the name that was read.
+            (Err(failure), Some(first)) => self.fail(*first, failure.clone()),
+            (_, _) => {}
+        }
+        ids.retain(|id| self.entries.contains_key(id));
+        let Ok(revision) = result else { return self.added.append(&mut ids) };
+        for id in ids {
+            self.start(id, revision);
+        }
+    }
+
+    fn start(&mut self, id: WatchId, at_least: Revision) {
+        let lane = self.assign_lane();
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.lane = Some(lane);
+            entry.state.start_at(at_least);
+        }
+        self.enqueue(id);
+    }
+
+    /// Ends all watches with an error.
+    pub fn fail_all(&mut self, failure: &Failure) {
+        while let Some((id, _)) = self.entries.first_key_value() {
+            self.fail(*id, failure.clone());
+        }
+    }
+
+    /// Updates the member list.
+    pub fn learn_members(&mut self, members: &[String]) {
+        self.members = members.to_vec();
+        for lane in &mut self.lanes {
+            lane.link.learn_members(members.iter().map(String::as_str));
+        }
+    }
+
+    /// Handles an established connection.
+    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
+        self.lanes.iter_mut().for_each(|lane| lane.link.on_connected(connection, now));
+    }
+
+    /// Handles a lost connection or a failed connection attempt.
+    pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.lanes.iter_mut().for_each(|lane| lane.link.on_disconnected(connection, reason, now));
+    }
+
+    /// Handles received bytes.
+    pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
+        for lane in 0..self.lanes.len() {
+            let mut buffer = std::mem::take(&mut self.lanes[lane].buffer);
+            while let Some(incoming) = self.lanes[lane].link.read(connection, &mut buffer, &mut bytes, now) {
+                if let Incoming::Reply(correlation, reply) = incoming {
+                    self.on_reply(lane, correlation, &reply, now);
+                }
+            }
+            self.lanes[lane].buffer = buffer;
+        }
+    }
+
+    /// Fires expired timers. Call no later than [`Watches::deadline`].
+    pub fn on_tick(&mut self, now: Time) {
+        while let Some(id) = self.retries.take_due(now) {
+            self.enqueue(id);
+        }
+        for lane in &mut self.lanes {
+            lane.link.on_tick(now);
+            if lane.silence_deadline().is_some_and(|at| at <= now) {
+                lane.link.fail_over_unresponsive("no watch progress", now);
+            }
+        }
+    }
+
+    /// Returns when [`Watches::on_tick`] must be called next.
+    pub fn deadline(&self) -> Option<Time> {
+        let lanes = self.lanes.iter().flat_map(|lane| [lane.link.deadline(), lane.silence_deadline()]);
+        lanes.flatten().chain(self.retries.first()).min()
+    }
+
+    /// Opens and closes connections as needed, and sends pending requests. Returns the member list if a
+    /// member reported a new one.
+    pub fn flush(&mut self, now: Time) -> Option<Vec<String>> {
+        let mut learned = None;
+        for lane in 0..self.lanes.len() {
+            while let Some(event) = self.lanes[lane].link.poll_event() {
+                match event {
+                    LinkEvent::Ready => {}
+                    LinkEvent::Lost(ids) => self.on_lost(lane, ids),
+                    LinkEvent::MembersLearned(members) => learned = Some(members),
+                    LinkEvent::Failed(failure) => self.fail_all(&failure),
+                }
+            }
+        }
+        for lane in &mut self.lanes {
+            lane.link.connect_if(!lane.unsent.is_empty(), now);
+            if lane.active == 0 {
+                lane.last_contact = now;
+                if lane.unsent.is_empty() {
+                    lane.link.close();
+                }
+            }
+            while lane.link.is_ready()
+                && let Some(id) = lane.unsent.pop_first()
+                && let Some(entry) = self.entries.get_mut(&id)
+            {
+                let send = |request: &Request<'_>| lane.link.send(request, Some(id), Time::NEVER);
+                entry.correlation = Some(entry.state.with_request(send));
+                lane.active += 1;
+            }
+        }
+        learned
+    }
+
+    /// Returns the next action for the driver.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.lanes.iter_mut().find_map(|lane| lane.link.poll_action())
+    }
+
+    /// Returns the next event for the user.
+    pub fn poll_event(&mut self) -> Option<WatchEvent> {
+        self.events.pop_front()
+    }
+
+    fn assign_lane(&mut self) -> usize {
+        let free = self.lanes.iter().position(|lane| lane.assigned < WATCHES_PER_CONNECTION_MAX);
+        let index = free.unwrap_or(self.lanes.len());
+        if free.is_none() {
+            let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of lanes");
+            let mut link = Link::new(&self.config, &self.lineage, Target::AnyMember, number);
+            link.learn_members(self.members.iter().map(String::as_str));
+            self.lanes.push(Lane {
+                link,
+                buffer: ReadBuffer::default(),
+                assigned: 0,
+                active: 0,
+                unsent: BTreeSet::new(),
+                last_contact: Time(0),
+                failures: 0,
+            });
+        }
+        self.lanes[index].assigned += 1;
+        index
+    }
+
+    fn on_lost(&mut self, lane: usize, ids: Vec<Option<WatchId>>) {
+        for id in ids.into_iter().flatten() {
+            self.deactivate(id);
+            self.enqueue(id);
+        }
+        let lane = &mut self.lanes[lane];
+        lane.failures = if lane.unsent.is_empty() { 0 } else { lane.failures.saturating_add(1) };
+        if lane.failures == STALLED_FAILURES {
+            self.events.push_back(WatchEvent::Stalled(lane.link.last_error()));
+        }
+    }
+
+    fn on_reply(&mut self, lane: usize, correlation: Correlation, reply: &Reply<'_>, now: Time) {
+        let lane = &mut self.lanes[lane];
+        match (lane.link.tag_mut(correlation).copied().flatten(), reply) {
+            (None, Reply::Done) => drop(lane.link.finish(correlation)),
+            (Some(id), Reply::Changes(changes)) => {
+                (lane.last_contact, lane.failures) = (now, 0);
+                if changes.is_complete {
+                    lane.link.on_progress();
+                }
+                self.on_changes(id, changes);
+            }
+            (Some(id), Reply::Compacted) => {
+                if let Some(entry) = self.entries.get_mut(&id) {
+                    entry.state.on_compacted();
+                }
+                self.restart(id, "the change history was compacted", 0, now);
+            }
+            // A proxy's caller must learn of its quota.
+            (Some(id), Reply::Rejected(rejection))
+                if rejection.status == Status::Overloaded
+                    || (rejection.status == Status::QuotaExceeded && !self.config.is_proxy) =>
+            {
+                let reason = describe_rejection(rejection.status, rejection.detail);
+                self.restart(id, &reason, rejection.retry_after_ms, now);
+            }
+            (Some(id), Reply::Rejected(rejection))
+                if rejection.status.retry() == Retry::Never || rejection.status == Status::QuotaExceeded =>
+            {
+                self.deactivate(id);
+                self.fail(id, Failure::from_rejection(rejection));
+            }
+            (_, Reply::Rejected(rejection)) => {
+                lane.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);
+            }
+            (_, _) => lane.link.fail_over("unexpected reply", "", now),
+        }
+    }
+
+    fn on_changes(&mut self, id: WatchId, changes: &Changes<'_>) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let has_content = changes.is_initial_state || !changes.rows.is_empty();
+        if has_content && entry.buffered_bytes > self.config.watch_buffer_bytes {
+            // Not reading the socket would block the other watches, so leave the backlog with the member.
+            entry.is_paused = true;
+            return self.unwatch(id);
+        }
+        if changes.is_complete {
+            entry.restarts = 0;
+        }
+        let before = entry.bytes();
+        self.events.push_back(match entry.state.on_changes(changes) {
+            Some(batch) => {
+                entry.buffered_bytes += batch.size_bytes();
+                WatchEvent::Batch(id, batch)
+            }
+            None => WatchEvent::Progress(id),
+        });
+        self.unchecked_bytes = self.unchecked_bytes.saturating_add(entry.bytes().saturating_sub(before));
+        if self.unchecked_bytes > self.config.watches_bytes_max / 4 {
+            self.enforce_memory_limit();
+        }
+    }
+
+    /// Whether the watch waits for its consumer.
+    pub fn is_paused(&self, id: WatchId) -> bool {
+        self.entries.get(&id).is_some_and(|entry| entry.is_paused)
+    }
+
+    /// The growth since the last [`Watches::measure`].
+    pub fn unchecked_bytes(&self) -> usize {
+        self.unchecked_bytes
+    }
+
+    /// Returns the memory of each watch.
+    pub fn measure(&mut self) -> Vec<(usize, WatchId)> {
+        self.unchecked_bytes = 0;
+        self.entries.iter().map(|(id, entry)| (entry.bytes(), *id)).collect()
+    }
+
+    /// Fails the largest watches until the rest fit.
+    fn enforce_memory_limit(&mut self) {
+        let mut sizes = self.measure();
+        let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+        sizes.sort_unstable();
+        while total > self.config.watches_bytes_max
+            && let Some((bytes, id)) = sizes.pop()
+        {
+            total -= bytes;
+            self.fail(id, Failure::Backlog);
+        }
+    }
+
+    /// Schedules a new request for a watch that the member ended.
+    fn restart(&mut self, id: WatchId, reason: &str, after_ms: u32, now: Time) {
+        let Some((lane, _)) = self.deactivate(id) else { return };
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let ms = (RETRY_MS_MIN << entry.restarts.min(10)).max(after_ms.into()).min(RETRY_MS_MAX);
+        self.retries.set(id, now.plus_ms(ms + self.lanes[lane].link.rng.below(ms / 2)));
+        entry.restarts = entry.restarts.saturating_add(1);
+        if entry.restarts == STALLED_FAILURES {
+            self.events.push_back(WatchEvent::Stalled(reason.to_owned()));
+        }
+    }
+
+    fn enqueue(&mut self, id: WatchId) {
+        if let Some(lane) = self.entries.get(&id).and_then(|entry| entry.lane) {
+            self.lanes[lane].unsent.insert(id);
+        }
+    }
+
+    /// Stops accepting replies for a watch. Returns its lane and correlation id if it was in flight.
+    fn deactivate(&mut self, id: WatchId) -> Option<(usize, Correlation)> {
+        let entry = self.entries.get_mut(&id)?;
+        let (lane, correlation) = (entry.lane?, entry.correlation.take()?);
+        entry.state.discard_partial();
+        self.lanes[lane].active -= 1;
+        self.lanes[lane].link.finish(correlation);
+        Some((lane, correlation))
+    }
+
+    fn unwatch(&mut self, id: WatchId) {
+        if let Some((lane, watch)) = self.deactivate(id)
+            && self.lanes[lane].link.is_ready()
+        {
+            self.lanes[lane].link.send(&Request::Unwatch { watch }, None, Time::NEVER);
+        }
+    }
+
+    /// Ends one watch with an error.
+    pub fn fail(&mut self, id: WatchId, failure: Failure) {
+        if self.entries.contains_key(&id) {
+            self.remove(id);
+            self.events.push_back(WatchEvent::Failed(id, failure));
+        }
+    }
+}

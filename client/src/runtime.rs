@@ -1,0 +1,13 @@
+//! The I/O that a driver of the sans-io [core](crate::core) needs: a clock, timers and connections.
+//!
+//! Applications do not need this module, because a [`Client`](crate::Client) has its own driver.
+
+pub mod clock;
+pub(crate) mod credentials;
+pub(crate) mod host;
+pub(crate) mod process;
+pub(crate) mod socket;
+pub(crate) mod token_source;
+
+pub use host::{Connecting, Host, Stream, current_host};
+pub use socket::{SocketEvent, Sockets};

@@ -1,0 +1,134 @@
+//! How a client secures its connections.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsConnector;
+
+use crate::error::Error;
+use crate::runtime::host::Stream;
+use crate::{Tls, TlsOptions, TokenSource};
+
+/// How long a connection waits for a credential file to be read again before it uses the previous contents.
+pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// A client's security settings. The default is anonymous plaintext.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
+    pub tls: Option<Tls>,
+    /// Authenticates as a `token:` principal. Needs TLS, except over loopback.
+    pub token: Option<TokenSource>,
+}
+
+impl Credentials {
+    /// Loads TLS files.
+    ///
+    /// ```no_run
+    /// # use lockstep_client::{Config, Credentials, TlsOptions};
+    /// let credentials = Credentials::with_tls(TlsOptions {
+    ///     ca: Some("ca.crt".into()),
+    ///     cert: Some("shop.crt".into()),
+    ///     key: Some("shop.key".into()),
+    ///     ..TlsOptions::default()
+    /// })?;
+    /// let config = Config { credentials, ..Config::from("db1:7400") };
+    /// # Ok::<(), lockstep_client::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options are incomplete, or a file is unreadable or invalid.
+    pub fn with_tls(options: TlsOptions) -> Result<Credentials, Error> {
+        let tls = options.load().map_err(|error| Error::Invalid {
+            operation: "loading the TLS files".to_owned(),
+            detail: error.to_string(),
+        })?;
+        Ok(Credentials { tls, token: None })
+    }
+
+    /// Reads the variables listed at [`TlsOptions::from_env`] and [`Credentials::load_token`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Credentials::with_tls`].
+    pub fn from_env() -> Result<Credentials, Error> {
+        let mut credentials = Credentials::with_tls(TlsOptions::from_env())?;
+        credentials.load_token(None)?;
+        Ok(credentials)
+    }
+
+    /// Loads the token from `file`, `LOCKSTEP_TOKEN_FILE` or `LOCKSTEP_AUTH_TOKEN`, whichever is set first.
+    /// Each new connection reads a file again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable or the token is malformed.
+    pub fn load_token(&mut self, file: Option<&Path>) -> Result<(), Error> {
+        let var = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let file_source = if file.is_some() { "the token file" } else { "the file in LOCKSTEP_TOKEN_FILE" };
+        let file = file.map(Path::to_owned).or_else(|| var("LOCKSTEP_TOKEN_FILE").map(PathBuf::from));
+        // Errors omit the path, in case it is the token itself.
+        let (source, token) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
+            (Some(file), _) => (file_source, TokenSource::from_file(&file)),
+            (None, Some(text)) => {
+                ("LOCKSTEP_AUTH_TOKEN", text.to_string_lossy().parse().map_err(io::Error::other))
+            }
+            (None, None) => return Ok(()),
+        };
+        let invalid = |error: io::Error| Error::Invalid {
+            operation: format!("reading {source}"),
+            detail: error.to_string(),
+        };
+        self.token = Some(token.map_err(invalid)?);
+        Ok(())
+    }
+
+    /// Starts reading the token file again, if there is one. A stalled file system must not block the thread
+    /// that sends keep-alives.
+    pub(crate) fn reload_token(&self) -> Option<JoinHandle<()>> {
+        let token = self.token.clone().filter(TokenSource::has_file)?;
+        Some(tokio::task::spawn_blocking(move || token.reload()))
+    }
+
+    /// Checks that these credentials are safe to send to `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a token would leave this host in plaintext.
+    pub fn check_destination(&self, address: SocketAddr) -> io::Result<()> {
+        if self.token.is_some() && self.tls.is_none() && !address.ip().to_canonical().is_loopback() {
+            return Err(io::Error::other("refusing to send a token without TLS; configure the cluster's CA"));
+        }
+        Ok(())
+    }
+}
+
+/// Performs the TLS handshake with the latest files.
+pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+    let reloading = tls.clone();
+    // A stalled file system must not block the thread that sends keep-alives.
+    let reload = tokio::task::spawn_blocking(move || reloading.reload());
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(RELOAD_TIMEOUT, reload).await {
+        tracing::warn!(%error, "cannot reload the TLS files; using the previous ones");
+    }
+    let name = tls.server_name(endpoint).map_err(io::Error::other)?;
+    Ok(Box::new(TlsConnector::from(tls.config()).connect(name, stream).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_sent_in_plaintext_only_over_loopback() {
+        let credentials =
+            Credentials { tls: None, token: Some(crate::BearerToken::from_random([1; 32]).into()) };
+        let is_safe = |address: &str| credentials.check_destination(address.parse().unwrap()).is_ok();
+        assert_eq!(["127.0.0.2:1", "[::1]:1", "10.0.0.1:1"].map(is_safe), [true, true, false]);
+    }
+}

@@ -1,0 +1,139 @@
+//! The client's environment: runtime, clock and network.
+//!
+//! In production, one background thread drives all clients in the process, so user code cannot stall
+//! keep-alives and needs no timer support. A forked child starts its own thread. In application tests, the
+//! test supplies the environment.
+
+use std::fmt::Debug;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Handle};
+use tokio::time::Sleep;
+
+use crate::core::Time;
+use crate::error::Error;
+use crate::runtime::clock;
+use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT, handshake};
+use crate::runtime::process::Process;
+
+/// A connection to a member.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// A pending connection attempt.
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>>;
+
+/// Provides a runtime, a clock and connections.
+pub trait Host: Debug + Send + Sync {
+    /// The runtime for the client's tasks and timers.
+    fn runtime(&self) -> &Handle;
+
+    /// Reads the clock used for lease deadlines.
+    fn now(&self) -> Time;
+
+    /// Connects to `host:port`. The future must be polled on the host's runtime.
+    fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting;
+
+    /// Whether the client's tasks keep running while the calling thread blocks.
+    fn runs_on_other_thread(&self) -> bool;
+
+    /// Returns the time until `deadline`, or zero if it has passed.
+    fn until(&self, deadline: Time) -> Duration {
+        Duration::from_nanos(deadline.0.saturating_sub(self.now().0))
+    }
+
+    /// Returns `now + duration`.
+    fn after(&self, duration: Duration) -> Time {
+        self.now().plus_ns(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// A timer that any executor can await.
+    fn sleep(&self, duration: Duration) -> Sleep {
+        let _entered = self.runtime().enter();
+        tokio::time::sleep(duration)
+    }
+}
+
+/// The production host: the system clock, TCP and a background thread.
+#[derive(Debug)]
+struct SystemHost {
+    process: Process,
+    thread: ThreadId,
+    runtime: Handle,
+}
+
+/// Returns the process-wide host. Its thread starts on first use and runs until exit.
+pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
+    static SYSTEM: Mutex<Option<Arc<SystemHost>>> = Mutex::new(None);
+    let mut current = SYSTEM.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(system) = current.clone().filter(|system| !system.process.is_forked()) {
+        return Ok(system);
+    }
+    let system = start()?;
+    // After a fork, dropping the parent's runtime would wait for threads that do not exist in the child.
+    std::mem::forget(current.replace(Arc::clone(&system)));
+    Ok(system)
+}
+
+/// Returns a host that runs on the calling thread's runtime, if it has one.
+pub fn current_host() -> Option<Arc<dyn Host>> {
+    let (process, thread) = (Process::current(), thread::current().id());
+    Some(Arc::new(SystemHost { process, thread, runtime: Handle::try_current().ok()? }))
+}
+
+/// Returns a host with its own thread, which runs until exit.
+pub(crate) fn dedicated() -> Result<Arc<dyn Host>, Error> {
+    Ok(start()?)
+}
+
+fn start() -> Result<Arc<SystemHost>, Error> {
+    let stopped = |error| Error::Stopped { operation: format!("starting the client ({error})") };
+    SystemHost::start().map(Arc::new).map_err(stopped)
+}
+
+impl SystemHost {
+    fn start() -> io::Result<SystemHost> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let run = move || runtime.block_on(std::future::pending::<()>());
+        let thread = thread::Builder::new().name("lockstep-client".to_owned()).spawn(run)?;
+        Ok(SystemHost { process: Process::current(), thread: thread.thread().id(), runtime: handle })
+    }
+}
+
+impl Host for SystemHost {
+    fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    fn now(&self) -> Time {
+        clock::now()
+    }
+
+    fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
+        let credentials = credentials.clone();
+        Box::pin(async move {
+            let stream = TcpStream::connect(&endpoint).await?;
+            stream.set_nodelay(true)?;
+            credentials.check_destination(stream.peer_addr()?)?;
+            if let Some(reload) = credentials.reload_token() {
+                let _ = tokio::time::timeout(RELOAD_TIMEOUT, reload).await;
+            }
+            match credentials.tls {
+                Some(tls) => handshake(tls, &endpoint, stream).await,
+                None => Ok(Box::new(stream) as Box<dyn Stream>),
+            }
+        })
+    }
+
+    fn runs_on_other_thread(&self) -> bool {
+        !self.process.is_forked() && self.thread != thread::current().id()
+    }
+}

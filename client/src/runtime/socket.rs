@@ -1,0 +1,154 @@
+//! The driver's connections. Output is written in order, as soon as the socket accepts it.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::core::ConnectionId;
+use crate::runtime::host::{Connecting, Stream};
+
+/// What happened on a connection.
+#[derive(Debug)]
+pub enum SocketEvent {
+    /// The connection is established.
+    Connected,
+    /// Number of bytes read.
+    Received(usize),
+    /// The connection failed or closed, with the reason.
+    Closed(String),
+    /// Like `Closed`, but caused by a TLS error.
+    TlsFailed(String),
+}
+
+/// Sockets are polled in rotation, so that a busy watch connection cannot starve keep-alives.
+#[derive(Default)]
+pub struct Sockets(VecDeque<Socket>);
+
+impl Sockets {
+    /// Adds a connection attempt.
+    pub fn connect(&mut self, connection: ConnectionId, connecting: Connecting) {
+        self.0.push_back(Socket {
+            connection,
+            state: State::Connecting(connecting),
+            outgoing: VecDeque::new(),
+            needs_flush: false,
+        });
+    }
+
+    /// Closes a connection, and discards its unwritten output.
+    pub fn disconnect(&mut self, connection: ConnectionId) {
+        self.0.retain(|socket| socket.connection != connection);
+    }
+
+    /// Writes `bytes`, or queues them until the socket accepts them.
+    pub fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
+        let socket = self.0.iter_mut().find(|socket| socket.connection == connection);
+        let Some(Socket { state: State::Open(stream), outgoing, needs_flush, .. }) = socket else { return };
+        // Fast path: the write usually completes immediately. `poll` handles any remainder or error.
+        let cx = &mut Context::from_waker(Waker::noop());
+        let write = || Pin::new(&mut *stream).poll_write(cx, bytes);
+        let written =
+            if let Some(Poll::Ready(Ok(count))) = outgoing.is_empty().then(write) { count } else { 0 };
+        outgoing.extend(&bytes[written..]);
+        *needs_flush = !matches!(Pin::new(stream).poll_flush(cx), Poll::Ready(Ok(())));
+    }
+
+    /// Whether all output has been written to the sockets.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.0.iter().all(|socket| socket.outgoing.is_empty() && !socket.needs_flush)
+    }
+
+    /// Waits for the next event. Cancel-safe.
+    pub async fn next(&mut self, buffer: &mut [u8]) -> (ConnectionId, SocketEvent) {
+        poll_fn(|cx| {
+            for _ in 0..self.0.len() {
+                self.0.rotate_left(1);
+                let connection = self.0[0].connection;
+                if let Poll::Ready(result) = self.0[0].poll(cx, buffer) {
+                    let event = result.unwrap_or_else(|error| {
+                        self.disconnect(connection);
+                        match lockstep_tls::describe_io(&error) {
+                            Some(reason) => SocketEvent::TlsFailed(reason),
+                            None if error.kind() == io::ErrorKind::UnexpectedEof => {
+                                SocketEvent::Closed("the member closed the connection".to_owned())
+                            }
+                            None => SocketEvent::Closed(error.to_string()),
+                        }
+                    });
+                    return Poll::Ready((connection, event));
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+enum State {
+    Connecting(Connecting),
+    Open(Box<dyn Stream>),
+}
+
+struct Socket {
+    connection: ConnectionId,
+    state: State,
+    /// Unwritten bytes. Bounded by the core's request windows and timeouts.
+    outgoing: VecDeque<u8>,
+    /// The TLS layer may hold bytes that the socket has not accepted.
+    needs_flush: bool,
+}
+
+impl Socket {
+    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<SocketEvent>> {
+        let stream = match &mut self.state {
+            State::Connecting(connecting) => {
+                self.state = State::Open(ready!(connecting.as_mut().poll(cx))?);
+                return Poll::Ready(Ok(SocketEvent::Connected));
+            }
+            State::Open(stream) => stream,
+        };
+        while !self.outgoing.is_empty()
+            && let Poll::Ready(count) = Pin::new(&mut *stream).poll_write(cx, self.outgoing.as_slices().0)?
+        {
+            self.outgoing.drain(..count);
+            self.needs_flush = true;
+        }
+        if self.needs_flush {
+            self.needs_flush = Pin::new(&mut *stream).poll_flush(cx)?.is_pending();
+        }
+        let mut buffer = ReadBuf::new(buffer);
+        ready!(Pin::new(stream).poll_read(cx, &mut buffer))?;
+        Poll::Ready(match buffer.filled().len() {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            count => Ok(SocketEvent::Received(count)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, BufWriter, duplex};
+
+    use super::*;
+
+    /// Like TLS, `BufWriter` accepts bytes that the socket has no space for.
+    #[tokio::test(start_paused = true)]
+    async fn bytes_buffered_by_the_stream_are_flushed() {
+        let ((local, mut remote), mut sockets) = (duplex(4), Sockets::default());
+        let stream: Box<dyn Stream> = Box::new(BufWriter::new(local));
+        sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
+        let (mut input, mut received) = ([0; 1], [0; 100]);
+        sockets.next(&mut input).await;
+        sockets.send(ConnectionId(1), &[7; 100]);
+        assert!(!sockets.is_flushed());
+        tokio::select! {
+            event = sockets.next(&mut input) => panic!("{event:?}"),
+            () = tokio::time::sleep(std::time::Duration::from_secs(1)) => panic!("the bytes are stuck"),
+            _ = remote.read_exact(&mut received) => assert!(sockets.is_flushed()),
+        }
+    }
+}

@@ -1,0 +1,573 @@
+//! The sans-io core of a proxy, which relays calls to all cells of a cluster (`docs/design/proxy.md`).
+//!
+//! After every batch of inputs, call [`Relay::flush`] and drain the `poll_*` methods.
+//!
+//! Invariants:
+//! - It keeps no state beyond a route cache and the pending calls, and each of those is safe to repeat on any proxy.
+//! - It sends a keep-alive only for a pending call, and answers that call only from its own row.
+//! - It sends nothing for a call that arrived more than [`CALL_MS_MAX`] ago, other than a watch.
+
+mod identity;
+mod keep_alive;
+mod lane;
+mod operation;
+mod reply;
+mod response;
+mod route;
+mod watch;
+
+use std::collections::VecDeque;
+
+use lockstep_client::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client::core::{
+    Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
+    WatchId, Watches,
+};
+use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
+use lockstep_wire::list::{List, ListTarget};
+use lockstep_wire::proxy::Proxied;
+use lockstep_wire::request::Request;
+use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId, Status};
+use smallvec::smallvec;
+
+pub use self::identity::{Caller, Cursor, PageToken, SessionHandle};
+pub use self::operation::{LockRequest, Operation};
+pub use self::response::{
+    Acquired, Checked, Closed, Error, LeaseRelease, LeaseRenewal, LockPage, Opened, Renewed, Response, Stats,
+    Validity, WatchUpdate,
+};
+
+use self::lane::{Lane, Sent};
+
+/// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
+pub const POLL_MS_MAX: u64 = 10_000;
+/// Maximum age of a call that is sent. The cell remembers ended lease keys for longer than this.
+pub const CALL_MS_MAX: u64 = 30_000;
+/// Maximum age of a keep-alive that is sent, which bounds how long one outlives its caller.
+const KEEP_ALIVE_MS_MAX: u64 = 3_000;
+/// Memory for the unconsumed batches of one watch.
+const WATCH_BYTES: usize = 256 * 1024;
+/// A close can return 128 names, and the leader does not pace such replies.
+const CLOSE_COST: usize = 16;
+/// The lanes of a cell.
+const REQUESTS: usize = 0;
+const KEEP_ALIVES: usize = 1;
+
+/// Configuration of a [`Relay`].
+#[derive(Clone, Debug)]
+pub struct RelayConfig {
+    /// At least one member address as `host:port`.
+    pub endpoints: Vec<String>,
+    /// Seed for jitter. Should differ between proxies.
+    pub seed: u64,
+    /// Timeout for connecting to a member, and for a batch of keep-alives.
+    pub attempt_timeout_ms: u64,
+    /// Minimum time between a cell's keep-alive batches.
+    pub keep_alive_interval_ms: u64,
+    /// Duration of a long poll, capped at [`POLL_MS_MAX`].
+    pub poll_timeout_ms: u64,
+    /// How long a call is retried, capped at [`CALL_MS_MAX`].
+    pub call_timeout_ms: u64,
+    /// Maximum number of pending calls, excluding keep-alives and watches.
+    pub calls_max: usize,
+    /// Maximum number of pending keep-alives.
+    pub keep_alives_max: usize,
+    /// Maximum number of watches.
+    pub watches_max: usize,
+    /// Memory for the unconsumed batches of all watches. They can exceed it by a quarter.
+    pub watches_bytes_max: usize,
+}
+
+impl RelayConfig {
+    /// Creates a configuration with default timeouts and limits.
+    pub fn new(endpoints: Vec<String>, seed: u64) -> RelayConfig {
+        RelayConfig {
+            endpoints,
+            seed,
+            attempt_timeout_ms: 1_000,
+            keep_alive_interval_ms: 100,
+            poll_timeout_ms: POLL_MS_MAX,
+            call_timeout_ms: 10_000,
+            calls_max: 131_072,
+            keep_alives_max: 262_144,
+            watches_max: 65_536,
+            watches_bytes_max: 48 << 20,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// In a lane's backlog, or waiting for discovery.
+    Unsent,
+    /// Waiting until this time for a retry.
+    Delayed(Time),
+    Sent,
+    /// In the lock's wait queue. The final reply follows.
+    Queued(Correlation),
+    /// Served by [`Watches`].
+    Watching,
+}
+
+#[derive(Debug)]
+struct Call {
+    caller: Caller,
+    operation: Operation,
+    /// Set when the call is first queued.
+    cell: CellId,
+    state: State,
+    arrived_at: Time,
+    sent_at: Time,
+    deadline: Time,
+    /// Set while an acquire is known to be queued.
+    position: Option<u32>,
+    /// Whether an earlier attempt may have executed.
+    is_in_doubt: bool,
+    /// See [`Call::must_locate`].
+    is_located: bool,
+    retries: u32,
+    /// For a session with many claims: those read so far, and the next cursor.
+    claims: Option<Box<(SessionInfo, Vec<u8>)>>,
+}
+
+/// The connections to one cell.
+#[derive(Debug)]
+struct CellLinks {
+    lanes: [Lane; 2],
+    next_batch_at: Time,
+    watches: Watches,
+}
+
+/// The upstream side of a proxy.
+#[derive(Debug)]
+pub struct Relay {
+    config: RelayConfig,
+    /// Learns the cluster id and the cell count, and is idle afterwards.
+    discovery: Link<()>,
+    discovery_buffer: ReadBuffer,
+    /// Empty until the cell count is known.
+    cells: Vec<CellLinks>,
+    routes: Routes,
+    calls: IdMap<CallId, Call>,
+    timers: LazyTimers<CallId>,
+    results: VecDeque<(CallId, Result<Response, Error>)>,
+    stats: Stats,
+    is_draining: bool,
+}
+
+impl Relay {
+    /// Creates a core, which connects at the first [`Relay::flush`].
+    ///
+    /// # Panics
+    /// Panics if `config.endpoints` is empty.
+    pub fn new(mut config: RelayConfig) -> Relay {
+        config.poll_timeout_ms = config.poll_timeout_ms.min(POLL_MS_MAX);
+        config.call_timeout_ms = config.call_timeout_ms.min(CALL_MS_MAX);
+        Relay {
+            discovery: Link::new(
+                &link_config(&config, CellId(0)),
+                &KnownLineage::default(),
+                Target::AnyMember,
+                u16::MAX,
+            ),
+            discovery_buffer: ReadBuffer::default(),
+            config,
+            cells: Vec::new(),
+            routes: Routes::new(1),
+            calls: IdMap::new(),
+            timers: LazyTimers::new(),
+            results: VecDeque::new(),
+            stats: Stats::default(),
+            is_draining: false,
+        }
+    }
+
+    /// Starts a call. Its `id` must be new. [`Relay::poll_result`] returns one result for it, or several for
+    /// a watch.
+    pub fn submit(&mut self, id: CallId, caller: Caller, operation: Operation, now: Time) {
+        if let Err(error) = self.admit(&caller, &operation) {
+            return self.results.push_back((id, Err(error)));
+        }
+        let timeout_ms = match operation {
+            Operation::KeepAlive(_) => self.config.call_timeout_ms.min(KEEP_ALIVE_MS_MAX),
+            _ => self.config.call_timeout_ms,
+        };
+        *self.gauge(&operation).0 += 1;
+        let call = Call {
+            caller,
+            operation,
+            cell: CellId(0),
+            state: State::Unsent,
+            arrived_at: now,
+            sent_at: now,
+            deadline: now.plus_ms(timeout_ms),
+            position: None,
+            is_in_doubt: false,
+            is_located: false,
+            retries: 0,
+            claims: None,
+        };
+        self.calls.insert(id, call);
+        self.enqueue(id);
+    }
+
+    /// Forgets a call whose caller is gone. This ends a watch, but leaves an acquire in its queue.
+    pub fn abandon(&mut self, id: CallId) {
+        let Some(call) = self.calls.remove(&id) else { return };
+        self.timers.clear(id);
+        *self.gauge(&call.operation).0 -= 1;
+        match call.state {
+            State::Queued(correlation) => {
+                drop(self.links(call.cell).lanes[REQUESTS].link.finish(correlation))
+            }
+            State::Watching => self.links(call.cell).watches.remove(WatchId(id.0)),
+            State::Unsent | State::Delayed(_) | State::Sent => {}
+        }
+    }
+
+    /// Records that the caller took a watch's batch of [`Batch::size_bytes`](lockstep_client::core::Batch::size_bytes).
+    pub fn on_consumed(&mut self, id: CallId, bytes: usize) {
+        if let Some(&Call { cell, state: State::Watching, .. }) = self.calls.get(&id) {
+            self.links(cell).watches.on_consumed(WatchId(id.0), bytes);
+        }
+    }
+
+    /// Ends all watches and long polls, now and in future, so that their callers move to another proxy.
+    pub fn drain(&mut self) {
+        (self.is_draining, self.config.poll_timeout_ms) = (true, 0);
+        for id in self.calls.sorted_keys() {
+            match self.calls.get(&id).map(|call| &call.operation) {
+                Some(Operation::Watch { .. }) => self.finish(id, Err(Error::stopping())),
+                _ => self.schedule(id),
+            }
+        }
+    }
+
+    /// Handles an established connection.
+    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
+        self.discovery.on_connected(connection, now);
+        if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
+            links.lanes.iter_mut().for_each(|lane| lane.link.on_connected(connection, now));
+            links.watches.on_connected(connection, now);
+        }
+    }
+
+    /// Handles a lost connection or a failed connection attempt.
+    pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.discovery.on_disconnected(connection, reason, now);
+        if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
+            links.lanes.iter_mut().for_each(|lane| lane.link.on_disconnected(connection, reason, now));
+            links.watches.on_disconnected(connection, reason, now);
+        }
+    }
+
+    /// Handles received bytes.
+    pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
+        if self.cells.is_empty() {
+            while self.discovery.read(connection, &mut self.discovery_buffer, &mut bytes, now).is_some() {}
+            return;
+        }
+        let cell = connection.cell();
+        for lane in [REQUESTS, KEEP_ALIVES] {
+            let mut buffer = std::mem::take(&mut self.links(cell).lanes[lane].buffer);
+            while let Some(incoming) =
+                self.links(cell).lanes[lane].link.read(connection, &mut buffer, &mut bytes, now)
+            {
+                if let Incoming::Reply(correlation, reply) = incoming {
+                    self.on_reply(cell, lane, correlation, &reply, now);
+                }
+            }
+            self.links(cell).lanes[lane].buffer = buffer;
+        }
+        self.links(cell).watches.on_bytes(connection, bytes, now);
+        self.limit_watch_memory();
+    }
+
+    /// Fires timers, maintains the connections and sends what is pending. Call no later than
+    /// [`Relay::deadline`].
+    pub fn flush(&mut self, now: Time) {
+        self.discover(now);
+        for cell in (0..self.stats.cells).map(CellId) {
+            self.maintain(cell, now);
+        }
+        while let Some(id) = self.timers.take_due(now) {
+            self.on_timer(id, now);
+        }
+        for cell in (0..self.stats.cells).map(CellId) {
+            self.send_keep_alives(cell, now);
+            self.send_requests(cell, now);
+            self.flush_watches(cell, now);
+        }
+    }
+
+    /// Returns when [`Relay::flush`] must be called next.
+    pub fn deadline(&self) -> Option<Time> {
+        let cells = self.cells.iter().flat_map(|links| {
+            let batch = links.lanes[KEEP_ALIVES].can_send().then_some(links.next_batch_at);
+            let lanes = links.lanes.iter().flat_map(|lane| [lane.link.deadline(), lane.silence_deadline()]);
+            lanes.chain([batch, links.watches.deadline()])
+        });
+        cells.chain([self.discovery.deadline(), self.timers.first()]).flatten().min()
+    }
+
+    /// Returns the next action for the driver.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.discovery.poll_action().or_else(|| {
+            self.cells.iter_mut().find_map(|CellLinks { lanes, watches, .. }| {
+                lanes.iter_mut().find_map(|lane| lane.link.poll_action()).or_else(|| watches.poll_action())
+            })
+        })
+    }
+
+    /// Returns the next result of a call.
+    pub fn poll_result(&mut self) -> Option<(CallId, Result<Response, Error>)> {
+        self.results.pop_front()
+    }
+
+    /// Returns the current counters.
+    pub fn stats(&self) -> Stats {
+        let connected = self.cells.iter().filter(|links| links.lanes.iter().all(|lane| lane.link.is_ready()));
+        let cells_connected = connected.fold(0, |count, _| count + 1);
+        Stats { is_ready: cells_connected > 0, cells_connected, ..self.stats }
+    }
+
+    /// Describes why a leader is not connected, if one is not. It names members, so callers must not see it.
+    pub fn last_error(&self) -> Option<String> {
+        if self.cells.is_empty() {
+            return Some(self.discovery.last_error());
+        }
+        self.cells.iter().enumerate().find_map(|(cell, links)| {
+            let lane = links.lanes.iter().find(|lane| !lane.link.is_ready())?;
+            Some(format!("cell {cell}: {}", lane.link.last_error()))
+        })
+    }
+
+    fn links(&mut self, cell: CellId) -> &mut CellLinks {
+        &mut self.cells[usize::from(cell.0)]
+    }
+
+    /// The number of pending calls of this class, and its limit.
+    fn gauge(&mut self, operation: &Operation) -> (&mut usize, usize) {
+        match operation {
+            Operation::KeepAlive(_) => (&mut self.stats.keep_alives, self.config.keep_alives_max),
+            Operation::Watch { .. } => (&mut self.stats.watches, self.config.watches_max),
+            _ => (&mut self.stats.calls, self.config.calls_max),
+        }
+    }
+
+    fn admit(&mut self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
+        if caller.identity().bytes().len() > PRINCIPAL_BYTES_MAX {
+            return Err(Error::new(Status::Unauthenticated, "the certificate's name is too long"));
+        }
+        operation.validate()?;
+        if self.is_draining && matches!(operation, Operation::Watch { .. }) {
+            return Err(Error::stopping());
+        }
+        let (pending, limit) = self.gauge(operation);
+        if *pending < limit { Ok(()) } else { Err(Error::overloaded("the proxy has too many pending calls")) }
+    }
+
+    /// Routes a call and queues it for its next attempt.
+    fn enqueue(&mut self, id: CallId) {
+        let Some(call) = self.calls.get(&id) else { return };
+        if self.cells.is_empty() {
+            return self.schedule(id);
+        }
+        let lane = if matches!(call.operation, Operation::KeepAlive(_)) { KEEP_ALIVES } else { REQUESTS };
+        let (cell, invalid) = (
+            self.route(&call.operation),
+            call.operation.session().map_or(PageToken::invalid as fn() -> Error, |_| SessionHandle::invalid),
+        );
+        let (Some(links), Some(call)) = (self.cells.get_mut(usize::from(cell.0)), self.calls.get_mut(&id))
+        else {
+            return self.finish(id, Err(invalid()));
+        };
+        (call.cell, call.state) = (cell, State::Unsent);
+        links.lanes[lane].push(id, &call.caller);
+        links.lanes[lane].prune(self.calls.len(), |id| self.calls.contains_key(&id));
+        self.schedule(id);
+    }
+
+    /// Sets the call's timer to the end of its long poll or its deadline, or to an earlier retry.
+    fn schedule(&mut self, id: CallId) {
+        let Some(call) = self.calls.get(&id) else { return };
+        let ends_at = call.ends_at(&self.config);
+        self.timers.set(id, if let State::Delayed(at) = call.state { at.min(ends_at) } else { ends_at });
+    }
+
+    fn on_timer(&mut self, id: CallId, now: Time) {
+        let Some(call) = self.calls.get(&id) else { return };
+        if now < call.ends_at(&self.config) {
+            return self.enqueue(id);
+        }
+        // A watch that waits for its caller receives nothing.
+        if call.state == State::Watching
+            && self.cells[usize::from(call.cell.0)].watches.is_paused(WatchId(id.0))
+        {
+            return self.on_watch_progress(id, now);
+        }
+        let result = match call.position {
+            Some(position) => Ok(Response::Acquired(Acquired::Queued { position })),
+            None if call.is_in_doubt || (call.state == State::Sent && call.operation.is_write()) => {
+                Err(Error::new(Status::OutcomeUnknown, "the cell did not confirm the request; repeat it"))
+            }
+            None => Err(Error::new(
+                Status::NoQuorum,
+                "the proxy cannot reach a working leader of the cell; see its log",
+            )),
+        };
+        self.finish(id, result);
+    }
+
+    fn finish(&mut self, id: CallId, result: Result<Response, Error>) {
+        if self.calls.contains_key(&id) {
+            self.abandon(id);
+            self.results.push_back((id, result));
+        }
+    }
+
+    fn discover(&mut self, now: Time) {
+        if !self.cells.is_empty() {
+            return;
+        }
+        let mut members = Vec::new();
+        self.discovery.on_tick(now);
+        while let Some(event) = self.discovery.poll_event() {
+            if let LinkEvent::MembersLearned(learned) = event {
+                members = learned;
+            }
+        }
+        self.stats.cells = self.discovery.cells();
+        self.discovery.connect_if(self.stats.cells == 0, now);
+        if self.stats.cells == 0 {
+            return;
+        }
+        self.discovery.stop();
+        self.routes = Routes::new(self.stats.cells);
+        for cell in (0..self.stats.cells).map(CellId) {
+            let config = ClientConfig {
+                cluster: self.discovery.cluster(),
+                watch_buffer_bytes: WATCH_BYTES,
+                // The cells share one limit.
+                watches_bytes_max: usize::MAX,
+                ..link_config(&self.config, cell)
+            };
+            // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
+            let timeout_ms = config.attempt_timeout_ms;
+            let lineage = KnownLineage::default();
+            let lanes = [
+                Lane::new(&config, &lineage, 0, 3 * timeout_ms),
+                Lane::new(&config, &lineage, u16::MAX - 1, timeout_ms),
+            ];
+            self.cells.push(CellLinks {
+                lanes,
+                next_batch_at: now,
+                watches: Watches::new(&config, &lineage),
+            });
+            self.links(cell).learn_members(&members);
+        }
+        self.calls.sorted_keys().into_iter().for_each(|id| self.enqueue(id));
+    }
+
+    /// Replaces failed connections, and queues their calls again.
+    fn maintain(&mut self, cell: CellId, now: Time) {
+        let timeout_ms = self.config.attempt_timeout_ms;
+        let lanes = &mut self.links(cell).lanes;
+        let is_silent = |lane: &Lane| lane.silence_deadline().is_some_and(|at| at <= now);
+        // Long polls expect no reply, so only keep-alives reveal that their leader is gone.
+        let is_leader_gone = is_silent(&lanes[KEEP_ALIVES])
+            && lanes[REQUESTS].link.endpoint() == lanes[KEEP_ALIVES].link.endpoint()
+            && now.ms_since(lanes[REQUESTS].last_reply) >= timeout_ms;
+        for lane in lanes {
+            lane.link.on_tick(now);
+            if lane.link.is_ready() && (is_leader_gone || is_silent(lane)) {
+                lane.link.fail_over_unresponsive("no reply", now);
+            }
+        }
+        for lane in [REQUESTS, KEEP_ALIVES] {
+            while let Some(event) = self.links(cell).lanes[lane].link.poll_event() {
+                match event {
+                    LinkEvent::Ready => self.links(cell).lanes[lane].was_ready = true,
+                    LinkEvent::MembersLearned(members) => self.links(cell).learn_members(&members),
+                    // Tokens may decrease in another cluster or lineage, so following it takes a restart.
+                    LinkEvent::Failed(_) => {}
+                    LinkEvent::Lost(sent) => {
+                        self.stats.connections_lost += u64::from(self.links(cell).lanes[lane].on_lost());
+                        for id in sent.into_iter().flat_map(|sent| sent.calls) {
+                            if let Some(call) = self.calls.get_mut(&id) {
+                                call.is_in_doubt = call.operation.is_write();
+                                self.enqueue(id);
+                            }
+                        }
+                    }
+                }
+            }
+            self.links(cell).lanes[lane].link.connect_if(true, now);
+        }
+    }
+
+    fn send_requests(&mut self, cell: CellId, now: Time) {
+        let lane = &mut self.cells[usize::from(cell.0)].lanes[REQUESTS];
+        while lane.can_send()
+            && let Some(id) = lane.pop()
+        {
+            let Some(call) = self.calls.get_mut(&id) else { continue };
+            (call.state, call.sent_at) = (State::Sent, now);
+            let cost = if matches!(call.operation, Operation::CloseSession(_)) { CLOSE_COST } else { 1 };
+            let proof = call.operation.session().map(|session| session.proof);
+            let mut send = |request: &Request<'_>| {
+                let nonce = proof.map_or(Nonce::default(), |proof| proof.nonce);
+                let proxied = Request::Proxied(Proxied::new(call.caller.identity(), nonce, request));
+                lane.send(&proxied, Sent { calls: smallvec![id], cost }, now);
+            };
+            match (call.claims.as_deref(), proof) {
+                (Some((_, after)), Some(proof)) => {
+                    send(&Request::List(List {
+                        target: ListTarget::Claims { session: proof.session },
+                        after,
+                    }));
+                }
+                _ if call.must_locate(self.stats.cells) => {
+                    let name = &format!("/ls/{}/x", call.operation.namespace());
+                    send(&Request::CheckToken { name, token: FencingToken(0), session: SessionId(0) });
+                }
+                _ => call.operation.with_request(send),
+            }
+            self.stats.request_frames += 1;
+        }
+    }
+}
+
+impl Call {
+    /// Converts the duration that the cell granted to the latest attempt.
+    fn validity(&self, granted_ms: u32, now: Time) -> Validity {
+        let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
+        // This clock may run faster than the caller's.
+        let waited_until = self.arrived_at.plus_validity(narrow(now.ms_since(self.arrived_at)));
+        Validity {
+            waited_ms: narrow(waited_until.ms_since(self.arrived_at)),
+            valid_ms: narrow(self.sent_at.plus_validity(granted_ms).ms_since(now)),
+        }
+    }
+
+    fn ends_at(&self, config: &RelayConfig) -> Time {
+        if self.position.is_some() { self.arrived_at.plus_ms(config.poll_timeout_ms) } else { self.deadline }
+    }
+}
+
+impl CellLinks {
+    fn learn_members(&mut self, members: &[String]) {
+        for lane in &mut self.lanes {
+            lane.link.learn_members(members.iter().map(String::as_str));
+        }
+        self.watches.learn_members(members);
+    }
+}
+
+fn link_config(config: &RelayConfig, cell: CellId) -> ClientConfig {
+    ClientConfig {
+        is_proxy: true,
+        attempt_timeout_ms: config.attempt_timeout_ms,
+        ..ClientConfig::new(cell, config.endpoints.clone(), "", config.seed)
+    }
+}
