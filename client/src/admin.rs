@@ -13,15 +13,15 @@ pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
 pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
 
-pub use self::diagnosis::{Diagnosis, LockHistory, PastHold};
+pub use self::diagnosis::{LockHistory, PastHold};
 pub use self::probe::*;
 pub use self::provision::{EmptyNodeInfo, provision};
 use crate::api::client::Client;
 use crate::api::route::Redirects;
 use crate::api::session::{ClosedSessionInfo, unexpected_outcome};
 pub use crate::core::{
-    ChunkInfo, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, PageInfo,
-    PageRows, PolicyInfo, SessionSummary, StatusInfo,
+    ChunkInfo, Diagnosis, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange,
+    PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;

@@ -21,6 +21,7 @@ mod query;
 mod routes;
 mod session;
 mod time;
+mod token_source;
 mod validation;
 mod view;
 mod watch;
@@ -34,8 +35,10 @@ pub use query::{MembershipChange, Query};
 pub use routes::Routes;
 pub use session::{AcquireOptions, ClientCore, READS_MAX, SESSIONS_MAX};
 pub use time::{LazyTimers, Time};
+pub use token_source::TokenSource;
+pub(crate) use validation::describe_ms;
 pub use view::{
-    ChunkInfo, ClaimInfo, DelayInfo, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,
+    ChunkInfo, ClaimInfo, DelayInfo, Diagnosis, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,
     MemberInfo, MembersInfo, PageInfo, PageRows, SessionInfo, SessionSummary, StatusInfo, WaiterInfo,
 };
 pub use watch::{Batch, Change, HoldInfo, ProxiedCaller, WATCHES_MAX, WatchEvent, WatchId, Watches};

@@ -234,11 +234,6 @@ pub fn abbreviate(text: &str) -> String {
     text.chars().take(KEPT_CHARS).chain("...".chars()).collect()
 }
 
-/// Formats a rejected duration, whose conversion to milliseconds may have saturated.
-pub(crate) fn describe_ms(ms: u32) -> String {
-    if ms == u32::MAX { "more than 49 days".to_owned() } else { format!("{ms} ms") }
-}
-
 fn after_colon(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }

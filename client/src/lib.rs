@@ -52,7 +52,7 @@ pub mod testing;
 mod tests;
 
 pub use crate::core::{
-    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, WaiterInfo,
+    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, TokenSource, WaiterInfo,
 };
 pub use api::client::{Client, Config, is_endpoint};
 pub use api::election::{Campaign, Leadership, Shutdown};
@@ -75,4 +75,3 @@ pub use lockstep_wire::{
 };
 pub use runtime::clock;
 pub use runtime::credentials::Credentials;
-pub use runtime::token_source::TokenSource;

@@ -7,7 +7,7 @@ pub(crate) mod credentials;
 pub(crate) mod host;
 pub(crate) mod process;
 pub(crate) mod socket;
-pub(crate) mod token_source;
+mod token_file;
 
 pub use host::{Connecting, Host, Stream, current_host};
 pub use socket::{SocketEvent, Sockets};

@@ -1,30 +1,13 @@
 //! Reads for diagnosing contention: a lock's past holders, the oldest waits, and a summary of a cell.
 
-use lockstep_wire::cursor::Reader;
 use lockstep_wire::diagnosis::{Findings, Topic};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{CellId, FencingToken, RequestId, SessionName};
 
 use crate::admin::{Listing, PageRows, Pages};
 use crate::api::client::Client;
+use crate::core::Diagnosis;
 use crate::error::Error;
-
-/// The rows of a diagnostic page, in their wire encoding.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Diagnosis(Vec<u8>);
-
-impl Diagnosis {
-    pub(crate) fn new(findings: &Findings<'_>) -> Diagnosis {
-        let mut encoded = Vec::new();
-        findings.put(&mut encoded);
-        Diagnosis(encoded)
-    }
-
-    /// Returns the rows.
-    pub fn findings(&self) -> Findings<'_> {
-        Findings::read(self.0[0], &mut Reader::new(&self.0[1..])).expect("the page was decoded on arrival")
-    }
-}
 
 /// A hold that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -277,10 +277,10 @@ impl Driver {
             buffer: vec![0; READ_BYTES],
             flushed: None,
             is_closed: false,
-            pending: IdMap::new(),
-            tickets: IdMap::new(),
+            pending: IdMap::default(),
+            tickets: IdMap::default(),
             sessions: BTreeMap::new(),
-            holds: IdMap::new(),
+            holds: IdMap::default(),
         }
     }
 

@@ -21,8 +21,8 @@ use crate::api::guard::{LockGuard, LockHandle};
 use crate::api::hold::HoldState;
 use crate::api::route::Redirects;
 use crate::api::session::{Hold, Session};
-use crate::core::{AcquireOptions, Time};
-use crate::error::{Error, ErrorKind, describe_ms};
+use crate::core::{AcquireOptions, Time, describe_ms};
+use crate::error::{Error, ErrorKind};
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);

@@ -8,12 +8,13 @@ use std::hash::{BuildHasherDefault, Hash, Hasher};
 #[derive(Debug)]
 pub struct IdMap<K, V>(HashMap<K, V, BuildHasherDefault<IdHasher>>);
 
-impl<K: Copy + Ord + Hash, V> IdMap<K, V> {
-    /// Creates an empty map.
-    pub fn new() -> Self {
+impl<K, V> Default for IdMap<K, V> {
+    fn default() -> Self {
         IdMap(HashMap::default())
     }
+}
 
+impl<K: Copy + Ord + Hash, V> IdMap<K, V> {
     /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
@@ -191,7 +192,7 @@ mod tests {
     #[test]
     fn maps_match_a_btree() {
         let mut rng = Rng::new(1);
-        let (mut model, mut sorted, mut hashed) = (BTreeMap::new(), SortedMap::new(), IdMap::new());
+        let (mut model, mut sorted, mut hashed) = (BTreeMap::new(), SortedMap::new(), IdMap::default());
         for step in 0..5_000 {
             let key = rng.below(20);
             if rng.below(2) == 0 {

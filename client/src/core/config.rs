@@ -2,7 +2,7 @@
 
 use lockstep_wire::{CellId, ClusterId};
 
-use crate::TokenSource;
+use crate::core::token_source::TokenSource;
 
 /// Configuration of a [`ClientCore`](super::ClientCore).
 #[derive(Clone, Debug)]

@@ -23,11 +23,11 @@ use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Statu
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
 pub use self::lineage::KnownLineage;
-use crate::TokenSource;
 use crate::core::ClientConfig;
 use crate::core::collections::IdMap;
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::{LazyTimers, Time};
+use crate::core::token_source::TokenSource;
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
@@ -158,8 +158,8 @@ impl<T> Link<T> {
             connection: ConnectionId(id_base),
             out: Vec::new(),
             last_correlation: 0,
-            in_flight: IdMap::new(),
-            timeouts: LazyTimers::new(),
+            in_flight: IdMap::default(),
+            timeouts: LazyTimers::default(),
             actions: VecDeque::new(),
             events: VecDeque::new(),
         }
@@ -399,7 +399,7 @@ impl<T> Link<T> {
     fn drop_connection(&mut self) {
         self.phase = Phase::Idle;
         self.out.clear();
-        self.timeouts = LazyTimers::new();
+        self.timeouts = LazyTimers::default();
         let tags = self.in_flight.take_sorted().into_iter().map(|(_, (_, tag))| tag);
         self.events.push_back(LinkEvent::Lost(tags.collect()));
     }

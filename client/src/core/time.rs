@@ -101,12 +101,13 @@ pub struct LazyTimers<K> {
     sorted: Timers<K>,
 }
 
-impl<K: Copy + Ord + Hash> LazyTimers<K> {
-    /// Creates an empty queue.
-    pub fn new() -> LazyTimers<K> {
-        LazyTimers { unsorted: IdMap::new(), sort_at: None, sorted: Timers::new() }
+impl<K: Copy + Ord> Default for LazyTimers<K> {
+    fn default() -> LazyTimers<K> {
+        LazyTimers { unsorted: IdMap::default(), sort_at: None, sorted: Timers::new() }
     }
+}
 
+impl<K: Copy + Ord + Hash> LazyTimers<K> {
     /// Sets or replaces the deadline of `key`.
     pub fn set(&mut self, key: K, at: Time) {
         self.clear(key);
@@ -149,7 +150,7 @@ mod tests {
 
     #[test]
     fn lazy_timers_fire_like_sorted_timers() {
-        let (mut rng, mut lazy, mut model) = (Rng::new(1), LazyTimers::new(), Timers::new());
+        let (mut rng, mut lazy, mut model) = (Rng::new(1), LazyTimers::default(), Timers::new());
         for now in (0..20_000).map(Time) {
             let key = rng.below(8);
             let at = if rng.below(2) == 0 { Time::NEVER } else { now.plus_ns(rng.below(30)) };

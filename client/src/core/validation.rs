@@ -10,10 +10,7 @@ pub(super) fn validate_acquire(wait_ms: u32, value: &[u8], timing: HoldOptions) 
         ("min-hold", timing.min_hold_ms, LEASE_MS_MAX),
     ] {
         if ms > ms_max {
-            return Err(format!(
-                "{option} must be at most {ms_max} ms, got {}",
-                crate::error::describe_ms(ms)
-            ));
+            return Err(format!("{option} must be at most {ms_max} ms, got {}", describe_ms(ms)));
         }
     }
     validate_value(value)
@@ -21,8 +18,13 @@ pub(super) fn validate_acquire(wait_ms: u32, value: &[u8], timing: HoldOptions) 
 
 pub(super) fn validate_value(value: &[u8]) -> Result<(), String> {
     let bytes = value.len();
-    match bytes > VALUE_BYTES_MAX {
-        true => Err(format!("value must be at most {VALUE_BYTES_MAX} bytes, got {bytes} bytes")),
-        false => Ok(()),
+    if bytes > VALUE_BYTES_MAX {
+        return Err(format!("value must be at most {VALUE_BYTES_MAX} bytes, got {bytes} bytes"));
     }
+    Ok(())
+}
+
+/// Formats a rejected duration, whose conversion to milliseconds may have saturated.
+pub(crate) fn describe_ms(ms: u32) -> String {
+    if ms == u32::MAX { "more than 49 days".to_owned() } else { format!("{ms} ms") }
 }

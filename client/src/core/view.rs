@@ -1,6 +1,7 @@
 //! Owned copies of the wire protocol's lock, session and member views.
 
-use lockstep_wire::diagnosis::Topic;
+use lockstep_wire::cursor::Reader;
+use lockstep_wire::diagnosis::{Findings, Topic};
 use lockstep_wire::lease::DelayView;
 use lockstep_wire::list::{self, ListRows};
 use lockstep_wire::policy::PolicyId;
@@ -10,8 +11,6 @@ use lockstep_wire::{
     BackupChunk, CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex,
     NodeId, RequestId, Revision, SessionId, SessionName, SnapshotId, Term,
 };
-
-use crate::admin::diagnosis::Diagnosis;
 
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -228,6 +227,23 @@ pub enum PageRows {
     Claims(Vec<ClaimInfo>),
     /// [`Listing::Diagnosis`].
     Diagnosis(Diagnosis),
+}
+
+/// The rows of a diagnostic page, in their wire encoding.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Diagnosis(Vec<u8>);
+
+impl Diagnosis {
+    fn new(findings: &Findings<'_>) -> Diagnosis {
+        let mut encoded = Vec::new();
+        findings.put(&mut encoded);
+        Diagnosis(encoded)
+    }
+
+    /// Returns the rows.
+    pub fn findings(&self) -> Findings<'_> {
+        Findings::read(self.0[0], &mut Reader::new(&self.0[1..])).expect("the page was decoded on arrival")
+    }
 }
 
 /// One page of a list.

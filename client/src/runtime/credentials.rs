@@ -91,7 +91,7 @@ impl Credentials {
     /// Starts reading the token file again, if there is one. A stalled file system must not block the thread
     /// that sends keep-alives.
     pub(crate) fn reload_token(&self) -> Option<JoinHandle<()>> {
-        let token = self.token.clone().filter(TokenSource::has_file)?;
+        let token = self.token.clone().filter(|token| token.file.is_some())?;
         Some(tokio::task::spawn_blocking(move || token.reload()))
     }
 

@@ -174,7 +174,7 @@ impl Driver {
             core,
             stats,
             sockets: Sockets::default(),
-            sinks: IdMap::new(),
+            sinks: IdMap::default(),
             warn_at: None,
         }
     }

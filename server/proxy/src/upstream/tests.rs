@@ -2,6 +2,7 @@
 
 use lockstep_client::testing::Cell;
 use lockstep_client::{BearerToken, Change, EndReason, Mode};
+use lockstep_relay::Validity;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::transport::KeyPrefix;
