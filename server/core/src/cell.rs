@@ -43,8 +43,7 @@ use crate::stats::LeaderStats;
 use crate::table::{Limits, Outcomes, SessionSlot, Table};
 use crate::time::{Span, Time};
 
-use access::authentication::DenyList;
-use admin::policy::LoggedPolicies;
+use access::state::Access;
 use admin::transfer::Transfers;
 use calls::{Attachments, Calls};
 use digest::DigestTracker;
@@ -58,7 +57,7 @@ use snapshots::garbage::Garbage;
 use ticks::LastTick;
 use watches::Watches;
 
-pub use access::authentication::{Caller, NodeAdmin};
+pub use access::authentication::{Credentials, NodeAdmin};
 pub use admission::quota::Quota;
 pub use memory::{CacheBytes, MemoryUse};
 pub use snapshots::SNAPSHOT_SLICE_BYTES;
@@ -141,11 +140,8 @@ pub struct Cell {
     last_tick: LastTick,
     calls: Calls,
     attachments: Attachments,
-    /// The connections that have credentials.
-    callers: BTreeMap<ConnectionId, Caller>,
-    /// Kept apart from `callers`, which every request searches and which omits anonymous connections.
+    access: Access,
     sources: BTreeMap<ConnectionId, Source>,
-    logged_policies: LoggedPolicies,
     queries: Queries,
     digests: DigestTracker,
     transfers: Transfers,
@@ -164,7 +160,6 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
-    deny_list: DenyList,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
     /// See [`Input::BackupWarning`].
@@ -189,7 +184,7 @@ pub struct Cell {
 pub struct Restore {
     restored: Restored,
     table: Option<Table>,
-    logged_policies: LoggedPolicies,
+    access: Access,
 }
 
 impl Restore {
@@ -205,7 +200,7 @@ impl Restore {
     /// bug.
     pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
         self.restored.on_record(head, payload);
-        self.logged_policies.on_record(head, payload);
+        self.access.on_record(head, payload);
     }
 
     /// Loads the first intact snapshot. Call this after the last record.
@@ -271,6 +266,8 @@ impl Cell {
         );
         let replay_through = raft.last_index();
         let table = restore.table.unwrap_or_else(|| Table::new(config.epoch, config.limits));
+        let mut access = restore.access;
+        access.set_admins(&config.admins);
         let mut watches = Watches::default();
         watches.limit_history(config.watch_limits.history_bytes_max);
         watches.on_state_replaced(table.revision());
@@ -284,9 +281,8 @@ impl Cell {
             last_tick: LastTick::default(),
             calls: Calls::default(),
             attachments: Attachments::default(),
-            callers: BTreeMap::new(),
+            access,
             sources: BTreeMap::new(),
-            logged_policies: restore.logged_policies,
             queries: Queries::default(),
             digests: DigestTracker::default(),
             transfers: Transfers::default(),
@@ -298,7 +294,6 @@ impl Cell {
             saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
-            deny_list: DenyList::default(),
             wall_clock: None,
             tls_warning: String::new(),
             backup_warning: String::new(),
@@ -351,9 +346,12 @@ impl Cell {
                 self.on_request(connection, correlation, &request, now, fx);
             }
             Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
-            Input::Connected { connection, caller } => self.on_connected(connection, caller),
+            Input::Connected { connection, caller } => {
+                self.access.on_connected(connection, caller);
+                self.sources.insert(connection, caller.source());
+            }
             Input::Disconnected { connection } => {
-                self.callers.remove(&connection);
+                self.access.on_disconnected(connection);
                 self.sources.remove(&connection);
                 self.attachments.on_disconnected(connection);
                 self.forget_laggard(connection);
@@ -362,7 +360,7 @@ impl Cell {
                 self.watches.on_disconnected(connection);
             }
             Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
-            Input::DenyList(keys) => self.deny_list = DenyList::new(keys),
+            Input::DenyList(keys) => self.access.set_deny_list(keys),
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
             Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
@@ -373,7 +371,7 @@ impl Cell {
         }
         for effect in &fx.list()[before..] {
             if let Effect::Append { head, payload, .. } = effect {
-                self.logged_policies.on_record(*head, &fx.bytes()[payload.clone()]);
+                self.access.on_record(*head, &fx.bytes()[payload.clone()]);
             }
         }
         self.is_halted |= fx.list()[before..].iter().any(|effect| matches!(effect, Effect::Halt(_)));

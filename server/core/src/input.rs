@@ -102,7 +102,7 @@ pub enum Input<'a> {
         /// The client connection.
         connection: ConnectionId,
         /// The result of [`crate::Cell::authenticate`].
-        caller: &'a crate::Caller,
+        caller: &'a crate::Credentials,
     },
     /// A client request.
     Request {

@@ -17,8 +17,8 @@ pub mod table;
 mod time;
 
 pub use cell::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Caller, Cell, CellConfig, LoadedSnapshot, MemoryUse,
-    NodeAdmin, Quota, Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot,
+    MemoryUse, NodeAdmin, Quota, Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
 };
 pub use effect::{
     AppendId, AuditEvent, AuditOutcome, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead,

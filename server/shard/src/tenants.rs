@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use lockstep_core::hello::HelloRejection;
-use lockstep_core::{Caller, ConnectionId, Span, Time};
+use lockstep_core::{ConnectionId, Credentials, Span, Time};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{CellId, Status};
 
@@ -44,7 +44,7 @@ impl<S: Copy + Debug> Shard<S> {
         &mut self,
         id: ConnectionId,
         cell: CellId,
-        caller: &Caller,
+        caller: &Credentials,
     ) -> Result<(), HelloRejection> {
         let Some(principal) = self.cells[&cell].policy_entry(caller) else { return Ok(()) };
         let (name, key) = (&principal.name, PrincipalId::of(&principal.name));

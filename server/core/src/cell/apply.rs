@@ -368,7 +368,7 @@ impl Cell {
                 self.send_view(call, query, fx);
             }
             Query::Members => self.reply(call, &Reply::Done, fx),
-            Query::Gone(session) => match self.visible_session(call.subject, session) {
+            Query::Gone(session) => match self.authorizer().visible_session(call.subject, session) {
                 Ok(_) => self.reject(call, Status::NotAttached, "", fx),
                 Err(response) => send_response(self, call, response, fx),
             },
@@ -383,7 +383,7 @@ impl Cell {
         let mut silent = Vec::new();
         for proof in proofs {
             let session = proof.session;
-            let view = self.visible_session(call.subject, session);
+            let view = self.authorizer().visible_session(call.subject, session);
             let is_owner = view.as_ref().is_ok_and(|view| view.is_opened_by(&proof.nonce));
             mutant!(AttachWithoutNonce, is_owner = true);
             let row = match view {
@@ -429,7 +429,7 @@ impl Cell {
 
     /// Returns the reply row for one session, if any, or `Err` if the session is silent.
     fn acknowledge_one(&mut self, call: Call, session: SessionId) -> Result<Option<KeptAlive>, SessionId> {
-        let (status, ttl_ms) = match self.visible_session(call.subject, session) {
+        let (status, ttl_ms) = match self.authorizer().visible_session(call.subject, session) {
             Ok(view) => {
                 let (slot, ttl_ms) = (view.slot(), view.ttl_ms());
                 if view.principal() != call.subject.id

@@ -61,7 +61,7 @@ impl Cell {
         if !self.check_serves(call, &request, fx) {
             return;
         }
-        let subject = self.identify_relayed(call.connection, proxied.caller);
+        let subject = self.authorizer().identify_relayed(call.connection, proxied.caller);
         // A follower may lack the first policy, under which the leader has already accepted this watcher.
         if matches!(request, Request::Watch(it) if it.at_least > self.table.revision())
             && self.table.policy().is_none()
@@ -89,7 +89,7 @@ impl Cell {
         };
         self.attachments.on_connected(call.connection);
         let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
-        match self.visible_session(call.subject, session) {
+        match self.authorizer().visible_session(call.subject, session) {
             Ok(view) if is_proven(view, &proof) => {
                 self.authorize_and_execute(call, Some(proxied.caller), &request, now, fx)
             }
@@ -117,7 +117,7 @@ impl Cell {
         fx: &mut Effects,
     ) {
         // A previous leader may already have confirmed the policy.
-        if self.is_policy_pending() && !self.leader_state.is_serving() {
+        if self.authorizer().is_policy_pending() && !self.leader_state.is_serving() {
             return self.reject_overloaded(call, OUT_OF_DATE, fx);
         }
         let Some(round) = self.raft.request_round(Urgency::Paced) else {
@@ -126,7 +126,7 @@ impl Cell {
         self.attachments.on_proxied_keep_alive(call.connection);
         let mut pending = Vec::with_capacity(rows.len());
         for (index, KeepAliveRow { caller, mut proof }) in (0..).zip(rows.iter()) {
-            let subject = self.identify_relayed(call.connection, caller).ok();
+            let subject = self.authorizer().identify_relayed(call.connection, caller).ok();
             let subject = subject.filter(|it| it.authority != Authority::None);
             let mut slot = None;
             if let Some(subject) = subject {
@@ -137,7 +137,7 @@ impl Cell {
                     .ok()
                     .filter(|it| is_proven(*it, &proof))
                     .map(|it| it.slot());
-            } else if !self.is_policy_current() {
+            } else if !self.authorizer().is_policy_current() {
                 continue;
             }
             // A session's first pending keep-alive is always admitted.
@@ -165,22 +165,23 @@ impl Cell {
         let (mut rows, mut silent) = (Vec::with_capacity(pending.len()), Vec::new());
         for &PendingRenewal { index, proof, subject } in pending {
             let session = proof.session;
-            let (status, ttl_ms, changes) = match subject.map(|it| self.visible_session(it, session)) {
-                None => (Status::Unauthenticated, 0, 0),
-                Some(Err(response)) => (response.status(), 0, 0),
-                Some(Ok(view)) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
-                Some(Ok(view)) => {
-                    let (slot, renewed) = (view.slot(), (Status::Ok, view.ttl_ms(), view.changes()));
-                    match self.renew(slot) {
-                        Renewal::Renewed => renewed,
-                        Renewal::Expiring => continue,
-                        Renewal::Silent => {
-                            silent.push(session);
-                            continue;
+            let (status, ttl_ms, changes) =
+                match subject.map(|it| self.authorizer().visible_session(it, session)) {
+                    None => (Status::Unauthenticated, 0, 0),
+                    Some(Err(response)) => (response.status(), 0, 0),
+                    Some(Ok(view)) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
+                    Some(Ok(view)) => {
+                        let (slot, renewed) = (view.slot(), (Status::Ok, view.ttl_ms(), view.changes()));
+                        match self.renew(slot) {
+                            Renewal::Renewed => renewed,
+                            Renewal::Expiring => continue,
+                            Renewal::Silent => {
+                                silent.push(session);
+                                continue;
+                            }
                         }
                     }
-                }
-            };
+                };
             rows.push(RenewedRow { index, session, status, ttl_ms, changes });
         }
         self.log_return(&silent, now, fx);

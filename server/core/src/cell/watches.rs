@@ -168,7 +168,7 @@ impl Cell {
         if !is_early && !self.check_owns_name(call, &name, fx) {
             return;
         }
-        if let Some(limit) = self.principal(call.subject).map(|it| it.watches_max)
+        if let Some(limit) = self.authorizer().principal(call.subject).map(|it| it.watches_max)
             && self.watches.registry.owners.get(call.subject.id.0) >= limit
         {
             self.counts.quota_rejections[Quota::Watches as usize] += 1;
@@ -277,7 +277,7 @@ impl Cell {
         mutant!(DeniedWatchesRemain, { return true });
         let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
         let (subject, path) = (
-            self.reidentify(connection, self.watches.registry.owner(key)),
+            self.authorizer().reidentify(connection, self.watches.registry.owner(key)),
             &self.watches.registry.get(key).0.path,
         );
         let need = Need::On(Permission::Read, path);
@@ -294,7 +294,7 @@ impl Cell {
         // This cell's history lacks the changes that other cells made before the namespace arrived.
         let has_gap = served.0 != 0 && self.table.route_of(path).is_some_and(|row| served < row.adopted);
         mutant!(WatchAcceptsOldCursor, has_gap = false);
-        if !self.satisfies(subject, need) {
+        if !self.authorizer().satisfies(subject, need) {
             self.deny_or_defer(call, need, fx);
         } else if !is_owned {
             self.reject_foreign(call, path, fx);

@@ -2,7 +2,6 @@
 //!
 //! The result is never cached, so a new policy applies to connections that are already open.
 
-use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
@@ -10,9 +9,9 @@ use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::policy::{ANONYMOUS, Delegation, Principal, PrincipalId, TokenHash};
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport, host_of};
-use lockstep_wire::{NodeId, Status, mutant};
+use lockstep_wire::{NodeId, Status, Term, mutant};
 
-use crate::cell::Cell;
+use super::state::Authorizer;
 use crate::cell::calls::Call;
 use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
@@ -25,8 +24,9 @@ const NAME_TOO_LONG: &str = "the certificate's name is too long";
 const PLAINTEXT_PROXY: &str =
     "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
 
+/// How a connection proved its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Credential {
+enum Proof {
     None,
     Token(TokenHash),
     Certificate,
@@ -61,30 +61,10 @@ pub(crate) enum Via {
     RelayedToken(TokenPrefix),
 }
 
-/// The node's deny-list. The host enforces it on the node's own connections, and the cell on relayed callers.
-#[derive(Debug, Default)]
-pub(crate) struct DenyList {
-    keys: BTreeSet<KeyPrefix>,
-    checksum: u64,
-}
-
-impl DenyList {
-    pub(crate) fn new(keys: &[KeyPrefix]) -> DenyList {
-        DenyList {
-            keys: keys.iter().copied().collect(),
-            checksum: keys.iter().fold(0, |sum, key| sum ^ key.0),
-        }
-    }
-
-    pub(crate) fn contains(&self, key: KeyPrefix) -> bool {
-        key != KeyPrefix::NONE && self.keys.contains(&key)
-    }
-}
-
 /// The verified credentials of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Caller {
-    credential: Credential,
+pub struct Credentials {
+    proof: Proof,
     /// For a token, its principal at the time of the Hello.
     name: String,
     id: PrincipalId,
@@ -92,22 +72,35 @@ pub struct Caller {
     key: KeyPrefix,
 }
 
-impl Caller {
-    fn new(credential: Credential, name: String) -> Caller {
-        Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown, key: KeyPrefix::NONE }
+impl Credentials {
+    fn new(proof: Proof, name: String) -> Credentials {
+        Credentials { proof, id: PrincipalId::of(&name), name, source: Source::Unknown, key: KeyPrefix::NONE }
+    }
+
+    /// Whether the connection proved nothing and has no role.
+    pub(super) fn is_empty(&self) -> bool {
+        self.proof == Proof::None
+    }
+
+    pub(super) fn is_proxy(&self) -> bool {
+        matches!(self.proof, Proof::Proxy(_))
     }
 
     /// Such a connection has no credentials, so it is admitted and limited as `anonymous`.
     fn is_plaintext_proxy(&self) -> bool {
-        matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote))
+        matches!(self.proof, Proof::Proxy(Trust::Loopback | Trust::Remote))
     }
 
-    fn with_transport(self, transport: &Transport) -> Caller {
+    fn with_transport(self, transport: &Transport) -> Credentials {
         let source = match self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
             true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
             false => Source::Principal(self.id),
         };
-        Caller { source, key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key), ..self }
+        Credentials {
+            source,
+            key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key),
+            ..self
+        }
     }
 
     /// The owner of the connection, for fair scheduling.
@@ -118,28 +111,32 @@ impl Caller {
 
 /// An entry of `admins` in a node's configuration: `cert:NAME`, or a token's hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeAdmin(Caller);
+pub struct NodeAdmin(Credentials);
 
 impl FromStr for NodeAdmin {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<NodeAdmin, &'static str> {
         if text.len() <= PRINCIPAL_BYTES_MAX && text.strip_prefix("cert:").is_some_and(|it| !it.is_empty()) {
-            return Ok(NodeAdmin(Caller::new(Credential::Certificate, text.to_owned())));
+            return Ok(NodeAdmin(Credentials::new(Proof::Certificate, text.to_owned())));
         }
         let hash = text.parse().map_err(|_| "expected cert:NAME or a token's hash (sha256:...)")?;
-        Ok(NodeAdmin(Caller::new(Credential::Token(hash), text.to_owned())))
+        Ok(NodeAdmin(Credentials::new(Proof::Token(hash), text.to_owned())))
     }
 }
 
 impl NodeAdmin {
+    pub(super) fn id(&self) -> PrincipalId {
+        self.0.id
+    }
+
     /// Whether a connection has this admin's credentials. A token takes precedence over a certificate.
     pub(crate) fn is_caller(&self, transport: &Transport, token: &[u8]) -> bool {
         match &transport.certificate {
             Some(CertificateIdentity { role: CertificateRole::Proxy, .. }) => false,
             _ if !token.is_empty() => {
                 (transport.is_encrypted || !is_remote(transport))
-                    && self.0.credential == Credential::Token(TokenHash::of(token))
+                    && self.0.proof == Proof::Token(TokenHash::of(token))
             }
             Some(CertificateIdentity { name, .. }) => self.0.name.strip_prefix("cert:") == Some(name),
             None => false,
@@ -184,14 +181,14 @@ fn is_remote(transport: &Transport) -> bool {
     transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
 }
 
-impl Cell {
-    /// Checks the credentials of a client's Hello. Pass the result in [`crate::Input::Connected`].
-    ///
-    /// A token takes precedence over a certificate. A node's [`Delegation`] replaces its own credentials.
-    ///
-    /// # Errors
-    /// Fails with `UNAUTHENTICATED`, or with `NO_QUORUM` if this replica may lack the latest policy.
-    pub fn authenticate(&self, transport: &Transport, token: &[u8]) -> Result<Caller, HelloRejection> {
+impl<'a> Authorizer<'a> {
+    /// Checks a client's Hello. A token takes precedence over a certificate. A node's [`Delegation`] replaces its
+    /// own credentials.
+    pub(crate) fn authenticate(
+        &self,
+        transport: &Transport,
+        token: &[u8],
+    ) -> Result<Credentials, HelloRejection> {
         if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
             && let Some(Delegation { certificate, token }) = Delegation::decode(token)
         {
@@ -207,34 +204,35 @@ impl Cell {
                 return reject("a token was sent without TLS; replace the token and enable TLS");
             }
             _ if !token.is_empty() => {
-                Caller::new(Credential::Token(TokenHash::of(token)), ANONYMOUS.to_owned())
+                Credentials::new(Proof::Token(TokenHash::of(token)), ANONYMOUS.to_owned())
             }
             Some((CertificateRole::Node, name)) => {
-                Caller::new(Credential::Certificate, format!("{NODE_PREFIX}{name}"))
+                Credentials::new(Proof::Certificate, format!("{NODE_PREFIX}{name}"))
             }
             Some((CertificateRole::Client, name)) => {
-                Caller::new(Credential::Certificate, format!("cert:{name}"))
+                Credentials::new(Proof::Certificate, format!("cert:{name}"))
             }
-            None => Caller::new(Credential::None, ANONYMOUS.to_owned()),
+            None => Credentials::new(Proof::None, ANONYMOUS.to_owned()),
         };
         if caller.name.len() > PRINCIPAL_BYTES_MAX {
             return reject(NAME_TOO_LONG);
         }
         let (subject, name) = self.resolve(Some(&caller));
-        let reason = match (subject.authority, caller.credential) {
+        let reason = match (subject.authority, caller.proof) {
             // Otherwise anyone who reaches a new TLS cluster could apply its first policy.
             (Authority::Open, _) if transport.is_encrypted && transport.certificate.is_none() => {
                 "there is no policy yet, so a client certificate is required".to_owned()
             }
             (Authority::Open | Authority::NodeAdmin | Authority::Policy, _) => {
-                (caller.name, caller.id) = (name.to_owned(), subject.id);
+                caller.name = name.to_owned();
+                caller.id = subject.id;
                 return Ok(caller.with_transport(transport));
             }
             _ if self.table.policy().is_none() => {
                 "there is no policy yet, so only the node's `admins` may connect".to_owned()
             }
-            (_, Credential::None) => "a token or client certificate is required".to_owned(),
-            (_, Credential::Token(_)) => "the token is not in the policy".to_owned(),
+            (_, Proof::None) => "a token or client certificate is required".to_owned(),
+            (_, Proof::Token(_)) => "the token is not in the policy".to_owned(),
             (_, _) => format!("{name} is not in the policy"),
         };
         if self.is_policy_current() {
@@ -244,12 +242,8 @@ impl Cell {
         Err(HelloRejection { status: Status::NoQuorum, detail })
     }
 
-    /// Like [`Cell::authenticate`], for a Hello with the proxy role.
-    ///
-    /// # Errors
-    /// Fails over TLS without a proxy or node certificate, and in plaintext unless an anonymous client could
-    /// connect.
-    pub fn authenticate_proxy(&self, transport: &Transport) -> Result<Caller, HelloRejection> {
+    /// Checks a Hello with the proxy role.
+    pub(crate) fn authenticate_proxy(&self, transport: &Transport) -> Result<Credentials, HelloRejection> {
         let (trust, name) = match transport.certificate.as_ref().map(|it| (it.role, &*it.name)) {
             Some((CertificateRole::Proxy | CertificateRole::Node, name)) => (Trust::Certificate, name),
             _ if transport.is_encrypted => {
@@ -262,7 +256,7 @@ impl Cell {
                 (if is_remote(transport) { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
             }
         };
-        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_transport(transport))
+        Ok(Credentials::new(Proof::Proxy(trust), format!("proxy:{name}")).with_transport(transport))
     }
 
     /// Maps the caller of a relayed request to a principal. A node's `admins` do not apply.
@@ -273,12 +267,13 @@ impl Cell {
         connection: ConnectionId,
         caller: Identity<'_>,
     ) -> Result<Subject, &'static str> {
-        let Some(Caller { credential: Credential::Proxy(trust), .. }) = self.callers.get(&connection) else {
+        let Some(Credentials { proof: Proof::Proxy(trust), .. }) = self.access.connections.get(&connection)
+        else {
             return Err("the connection does not have the proxy role");
         };
         let (policy, key) = (self.table.policy(), caller.key());
         let (id, via, is_listed) = match (caller, trust) {
-            _ if self.deny_list.contains(key) => return Err(ON_DENY_LIST),
+            _ if self.access.is_denied(key) => return Err(ON_DENY_LIST),
             (Identity::Certificate(..), Trust::Loopback | Trust::Remote) => {
                 return Err("the proxy needs TLS to the cluster to relay a certificate name");
             }
@@ -313,6 +308,11 @@ impl Cell {
         Ok(Subject { id, authority: self.policy_authority(is_listed), via, key })
     }
 
+    /// Whether there is no access control at all.
+    fn is_open(&self) -> bool {
+        self.table.policy().is_none() && self.access.admins.is_empty() && !self.is_policy_pending()
+    }
+
     fn policy_authority(&self, is_listed: bool) -> Authority {
         match (is_listed, self.is_open()) {
             (true, _) => Authority::Policy,
@@ -321,15 +321,11 @@ impl Cell {
         }
     }
 
-    fn is_open(&self) -> bool {
-        self.table.policy().is_none() && self.config.admins.is_empty() && !self.is_policy_pending()
-    }
-
     /// Resolves the subject of an earlier request under the current policy and deny-list.
     pub(crate) fn reidentify(&self, connection: ConnectionId, subject: Subject) -> Subject {
         let is_listed = match subject.via {
             Via::Client | Via::Proxy => return self.identify(connection).0,
-            _ if self.deny_list.contains(subject.key) => {
+            _ if self.access.is_denied(subject.key) => {
                 return Subject { authority: Authority::None, ..subject };
             }
             Via::Relayed => self.table.policy().is_some_and(|it| it.principals.contains_key(&subject.id)),
@@ -344,10 +340,11 @@ impl Cell {
     }
 
     /// The name of a call's principal, for errors and the audit log.
-    pub(crate) fn name_of(&self, call: Call) -> &str {
-        match call.subject.is_relayed() {
-            true => self.principal(call.subject).map_or("an unknown caller", |it| &it.name),
-            false => self.identify(call.connection).1,
+    pub(crate) fn name_of(&self, call: Call) -> &'a str {
+        if call.subject.is_relayed() {
+            self.principal(call.subject).map_or("an unknown caller", |it| &it.name)
+        } else {
+            self.identify(call.connection).1
         }
     }
 
@@ -361,66 +358,44 @@ impl Cell {
         }
     }
 
-    pub(crate) fn on_connected(&mut self, connection: ConnectionId, caller: &Caller) {
-        self.sources.insert(connection, caller.source);
-        if caller.credential != Credential::None {
-            self.callers.insert(connection, caller.clone());
-        }
-    }
-
-    /// The number of connections that have the proxy role.
-    pub fn proxy_connections(&self) -> usize {
-        self.callers.values().filter(|caller| matches!(caller.credential, Credential::Proxy(_))).count()
-    }
-
-    pub(crate) fn source(&self, connection: ConnectionId) -> Source {
-        self.sources.get(&connection).copied().unwrap_or_default()
-    }
-
-    /// The source that a call's entry counts against. The callers of a proxy do not share one, unless anonymous.
-    pub(crate) fn writer(&self, Call { connection, subject, .. }: Call) -> Source {
-        match subject.is_relayed() && subject.id != PrincipalId::ANONYMOUS {
-            true => Source::Principal(subject.id),
-            false => self.source(connection),
-        }
-    }
-
     /// The message that asks the leader for a transfer on behalf of a call's connection.
-    pub(crate) fn transfer_request(&self, call: Call, to: NodeId) -> TransferRequest<'_> {
-        let caller = self.callers.get(&call.connection);
+    pub(crate) fn transfer_request(&self, call: Call, term: Term, to: NodeId) -> TransferRequest<'a> {
+        let caller = self.access.connections.get(&call.connection);
         TransferRequest {
             id: call.arrival,
-            term: self.raft.term(),
+            term,
             to,
             principal: caller.map_or(ANONYMOUS, |it| &it.name),
-            token: caller
-                .and_then(|it| if let Credential::Token(hash) = it.credential { Some(hash) } else { None }),
+            token: caller.and_then(|it| if let Proof::Token(hash) = it.proof { Some(hash) } else { None }),
             key: caller.map_or(KeyPrefix::NONE, |it| it.key),
         }
     }
 
     /// Resolves the caller of a relayed transfer as if it had connected to this node.
     pub(crate) fn identify_requester(&self, request: &TransferRequest<'_>) -> (Subject, String) {
-        let credential = request.token.map_or(Credential::Certificate, Credential::Token);
-        let caller = Caller::new(credential, request.principal.to_owned());
+        let proof = request.token.map_or(Proof::Certificate, Proof::Token);
+        let caller = Credentials::new(proof, request.principal.to_owned());
         let (subject, name) = self.resolve(Some(&caller));
         (subject, name.to_owned())
     }
 
     /// The current principal of a connection, and its name.
-    pub(crate) fn identify(&self, connection: ConnectionId) -> (Subject, &str) {
-        self.resolve(self.callers.get(&connection))
+    pub(crate) fn identify(&self, connection: ConnectionId) -> (Subject, &'a str) {
+        self.resolve(self.access.connections.get(&connection))
     }
 
-    fn resolve<'a>(&'a self, caller: Option<&'a Caller>) -> (Subject, &'a str) {
-        let anonymous = (Credential::None, PrincipalId::ANONYMOUS, ANONYMOUS);
-        let (credential, id, name) = caller.map_or(anonymous, |it| (it.credential, it.id, &*it.name));
-        let (id, name) = match credential {
-            Credential::None | Credential::Certificate => (id, name),
-            Credential::Proxy(_) => {
+    fn resolve<'c>(&self, caller: Option<&'c Credentials>) -> (Subject, &'c str)
+    where
+        'a: 'c,
+    {
+        let anonymous = (Proof::None, PrincipalId::ANONYMOUS, ANONYMOUS);
+        let (proof, id, name) = caller.map_or(anonymous, |it| (it.proof, it.id, &*it.name));
+        let (id, name) = match proof {
+            Proof::None | Proof::Certificate => (id, name),
+            Proof::Proxy(_) => {
                 return (Subject::new(id, Authority::None, Via::Proxy), name);
             }
-            Credential::Token(hash) => {
+            Proof::Token(hash) => {
                 let owner = self.token_owner(hash);
                 mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some((id, name)).filter(|_| id.0 != 0)));
                 let Some(owner) = owner else {
@@ -433,8 +408,8 @@ impl Cell {
     }
 
     /// The principal of a token on a client's own connection.
-    fn token_owner(&self, hash: TokenHash) -> Option<(PrincipalId, &str)> {
-        if let Some(admin) = self.config.admins.iter().find(|it| it.0.credential == Credential::Token(hash)) {
+    fn token_owner(&self, hash: TokenHash) -> Option<(PrincipalId, &'a str)> {
+        if let Some(admin) = self.access.admins.iter().find(|it| it.0.proof == Proof::Token(hash)) {
             return Some((admin.0.id, &admin.0.name));
         }
         let policy = self.table.policy()?;
@@ -445,7 +420,7 @@ impl Cell {
     /// The current standing of a principal, whether it sends a request or owns a hold or wait.
     pub(crate) fn subject(&self, id: PrincipalId, name: &str, via: Via) -> Subject {
         let is_node_admin = via == Via::Client
-            && (name.starts_with(NODE_PREFIX) || self.config.admins.iter().any(|admin| admin.0.name == name));
+            && (name.starts_with(NODE_PREFIX) || self.access.admins.iter().any(|admin| admin.0.name == name));
         let entry = self.table.policy().and_then(|policy| policy.principals.get(&id));
         let is_listed = entry.is_some_and(|it| it.name == name);
         let authority = if is_node_admin { Authority::NodeAdmin } else { self.policy_authority(is_listed) };
@@ -453,7 +428,7 @@ impl Cell {
     }
 
     /// The subject's entry in the policy, if its permissions come from there.
-    pub(crate) fn principal(&self, subject: Subject) -> Option<&Principal> {
+    pub(crate) fn principal(&self, subject: Subject) -> Option<&'a Principal> {
         self.table.policy().filter(|_| subject.authority == Authority::Policy)?.principals.get(&subject.id)
     }
 
@@ -466,18 +441,13 @@ impl Cell {
     }
 
     /// The caller's entry in the policy, if its permissions come from there.
-    pub fn policy_entry(&self, caller: &Caller) -> Option<&Principal> {
+    pub(crate) fn policy_entry(&self, caller: &Credentials) -> Option<&'a Principal> {
         self.principal(self.resolve(Some(caller).filter(|it| !it.is_plaintext_proxy())).0)
     }
 
     /// Whether a connection's credentials are no longer valid.
-    pub fn is_locked_out(&self, connection: ConnectionId) -> bool {
-        let caller = self.callers.get(&connection).filter(|it| !it.is_plaintext_proxy());
+    pub(crate) fn is_locked_out(&self, connection: ConnectionId) -> bool {
+        let caller = self.access.connections.get(&connection).filter(|it| !it.is_plaintext_proxy());
         self.resolve(caller).0.authority == Authority::None
-    }
-
-    /// Hashes the access settings that are configured per node. Their order does not matter.
-    pub(crate) fn access_checksum(&self) -> u64 {
-        self.config.admins.iter().fold(self.deny_list.checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
     }
 }

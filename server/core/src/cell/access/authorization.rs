@@ -6,21 +6,19 @@
 //! - No reply reveals whether a session is live, except to its owner and to those who may read all sessions.
 
 use lockstep_wire::diagnosis::Topic;
-use lockstep_wire::entry::Command;
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
-use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, Principal, PrincipalId, namespace_of};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
-use lockstep_wire::request::{Kind, Mutation, Request};
+use lockstep_wire::request::{Mutation, Request};
 use lockstep_wire::route::NamespaceRequest;
-use lockstep_wire::{SessionId, Status, mutant};
+use lockstep_wire::{RequestId, SessionId, Status, mutant};
 
-use super::authentication::{Authority, ON_DENY_LIST, Subject};
-use crate::cell::Cell;
+use super::authentication::{Authority, ON_DENY_LIST, Subject, Via};
+use super::state::Authorizer;
 use crate::cell::admin::members::describe_change;
 use crate::cell::admin::transfer::describe_target;
 use crate::cell::calls::Call;
-use crate::effect::{AuditOutcome, Effect, Effects, Report};
 use crate::table::{Response, SessionRef};
 
 pub(crate) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
@@ -62,9 +60,26 @@ impl<'a> Need<'a> {
     }
 }
 
-impl Cell {
+/// Whether a request may proceed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Decision<'a> {
+    Allow,
+    /// This replica must first apply a newer policy. The caller should retry.
+    Defer,
+    /// The caller lacks this under the applied policy.
+    Deny(Need<'a>),
+}
+
+/// The reply to a denied request.
+#[derive(Debug)]
+pub(crate) struct Denial {
+    pub(crate) status: Status,
+    pub(crate) detail: String,
+}
+
+impl<'a> Authorizer<'a> {
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn need<'a>(&'a self, subject: Subject, request: &Request<'a>) -> Need<'a> {
+    fn need(&self, subject: Subject, request: &Request<'a>) -> Need<'a> {
         match *request {
             Request::Release { .. }
             | Request::Cancel { .. }
@@ -123,7 +138,7 @@ impl Cell {
         &self,
         subject: Subject,
         id: SessionId,
-    ) -> Result<SessionRef<'_>, Response> {
+    ) -> Result<SessionRef<'a>, Response> {
         let session = self.table.session(id)?;
         let is_visible = session.principal() == subject.id
             || self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
@@ -144,31 +159,58 @@ impl Cell {
             })
     }
 
-    /// Returns whether the request may proceed, and rejects the call if not.
-    pub(crate) fn authorize(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
-        if matches!(call.subject.authority, Authority::Open) {
-            return true;
-        }
-        let need = self.need(call.subject, request);
-        let is_allowed = self.satisfies(call.subject, need) || self.is_replay(call, request);
-        let must_wait = if is_allowed {
-            self.is_policy_pending() && self.waits_for_policy(need, request)
-        } else {
-            // The watcher may have seen a newer policy.
-            matches!(request, Request::Watch(it) if it.at_least.max(it.since) > self.table.revision())
+    /// The authorized subject's entry in the policy, unless it may read everything.
+    pub(crate) fn restricted_reader(&self, subject: Subject) -> Option<&'a Principal> {
+        let reads_all = self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
+        self.principal(subject).filter(|_| !reads_all)
+    }
+
+    /// Whether the owner of a wait could no longer acquire its lock.
+    pub(crate) fn is_denied_wait(&self, session: SessionId, acquire_id: RequestId) -> bool {
+        let (Ok(owner), Some(wait)) =
+            (self.table.session(session), self.table.owned_claim(session, acquire_id))
+        else {
+            return false;
         };
-        if must_wait {
-            self.reject_overloaded(call, OUT_OF_DATE, fx);
-        } else if !is_allowed {
-            self.deny_or_defer(call, need, fx);
+        !self.may_lock(owner.principal_name(), session, wait.name)
+    }
+
+    /// Whether the principal of a session or lease could acquire `name` now.
+    pub(crate) fn may_lock(&self, principal: &str, session: SessionId, name: &str) -> bool {
+        let session = self.table.session(session).ok();
+        let id = session.map_or_else(|| PrincipalId::of(principal), |it| it.principal());
+        let via = if session.is_some_and(|it| it.is_proxied()) { Via::Relayed } else { Via::Client };
+        self.satisfies(self.subject(id, principal, via), Need::On(Permission::Lock, name))
+    }
+
+    /// Decides on a request. `is_replay` is asked only if the permission is missing.
+    pub(crate) fn decide(
+        &self,
+        subject: Subject,
+        request: &Request<'a>,
+        is_replay: impl FnOnce() -> bool,
+    ) -> Decision<'a> {
+        if subject.authority == Authority::Open {
+            return Decision::Allow;
         }
-        is_allowed && !must_wait
+        let need = self.need(subject, request);
+        if self.satisfies(subject, need) || is_replay() {
+            let must_wait = self.is_policy_pending() && self.waits_for_policy(need, request);
+            return if must_wait { Decision::Defer } else { Decision::Allow };
+        }
+        match request {
+            // The watcher may have seen a newer policy.
+            Request::Watch(watch) if watch.at_least.max(watch.since) > self.table.revision() => {
+                Decision::Defer
+            }
+            _ => Decision::Deny(need),
+        }
     }
 
     /// Whether a permitted request must wait until a policy in the log is applied.
     fn waits_for_policy(&self, need: Need<'_>, request: &Request<'_>) -> bool {
         mutant!(NewLeaderUsesOldPolicy, {
-            if !self.leader_state.is_serving() {
+            if !self.is_serving {
                 return false;
             }
         });
@@ -177,44 +219,22 @@ impl Cell {
             Need::Nothing | Need::On(Permission::Read, _) | Need::SessionSecret => false,
             // A previous leader may already have confirmed the policy. A serving leader has not.
             Need::ValidCredentials => {
-                matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_))
-                    && !self.leader_state.is_serving()
+                matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_)) && !self.is_serving
             }
             Need::LockAnywhere | Need::On(..) | Need::EndSession(_) | Need::ClusterAdmin => true,
         }
     }
 
-    /// Whether this retries an executed request. Denying it could hide a grant from its holder.
-    fn is_replay(&self, call: Call, request: &Request<'_>) -> bool {
-        let (session, command) = match *request {
-            Request::Acquire(acquire) => (acquire.mutation.session, Command::Acquire(acquire)),
-            Request::SetValue { mutation, acquire_id, value } => {
-                (mutation.session, Command::SetValue { mutation, acquire_id, value })
-            }
-            Request::Lease(lease) => return self.repeats_live_lease(call, &lease.hashed()),
-            _ => return false,
-        };
-        self.attached(session, call).is_some() && self.table.replay(&command).is_some()
-    }
-
-    /// Rejects a call, naming the missing permission. If a newer policy may grant it, asks for a retry.
-    pub(crate) fn deny_or_defer(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
-        if !self.is_policy_current() {
-            return self.reject_overloaded(call, OUT_OF_DATE, fx);
-        }
-        self.deny(call, need, fx);
-    }
-
-    pub(crate) fn deny(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
+    /// Explains which permission or credential a call lacks.
+    pub(crate) fn denial(&self, call: Call, need: Need<'_>) -> Denial {
         let name = self.name_of(call);
         if call.subject.authority == Authority::None && call.subject.is_relayed() {
-            let detail = if self.deny_list.contains(call.subject.key) {
+            let detail = if self.access.is_denied(call.subject.key) {
                 ON_DENY_LIST
             } else {
                 "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy"
             };
-            self.reject(call, Status::Unauthenticated, detail, fx);
-            return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+            return Denial { status: Status::Unauthenticated, detail: detail.to_owned() };
         }
         let need = if call.subject.authority == Authority::None { Need::ValidCredentials } else { need };
         let detail = match need {
@@ -233,16 +253,16 @@ impl Cell {
             Need::SessionSecret => "the session's secret is wrong, or another principal owns it".to_owned(),
             Need::ClusterAdmin => format!("{name} lacks the `cluster_admin` permission"),
         };
-        self.reject(call, Status::Denied, &detail, fx);
-        self.audit(call, AuditOutcome::Denied, detail, fx);
+        Denial { status: Status::Denied, detail }
     }
 
-    /// Records an authorized request if it is administrative. `is_logged` is whether it added a log entry.
-    pub(crate) fn audit_action(&self, call: Call, request: &Request<'_>, is_logged: bool, fx: &mut Effects) {
+    /// Describes an authorized request for the audit log, if it is administrative. `is_logged` is whether it added a
+    /// log entry.
+    pub(crate) fn audit_detail(&self, request: &Request<'_>, is_logged: bool) -> Option<String> {
         let detail = match request {
             Request::TransferLeader { to } => describe_target(*to),
             Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
-            _ if !is_logged => return,
+            _ if !is_logged => return None,
             Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
             Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
                 format!("{}, held by session {}", hold.name, hold.session)
@@ -256,22 +276,8 @@ impl Cell {
             Request::ChangeMembers(change) => describe_change(change),
             Request::RaiseLevel(level) => format!("from level {} to {level}", self.table.level()),
             Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),
-            _ => return,
+            _ => return None,
         };
-        self.audit(call, AuditOutcome::Accepted, detail, fx);
-    }
-
-    pub(crate) fn audit(&self, call: Call, outcome: AuditOutcome, detail: String, fx: &mut Effects) {
-        let Ok(action) = Kind::from_code(call.kind) else { return };
-        let (connection, principal) = (Some(call.connection), self.name_of(call).to_owned());
-        let event = crate::AuditEvent {
-            connection,
-            principal,
-            principal_id: call.subject.id,
-            action,
-            outcome,
-            detail,
-        };
-        fx.push(Effect::Report(Report::Audit(Box::new(event))));
+        Some(detail)
     }
 }

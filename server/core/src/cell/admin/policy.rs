@@ -1,21 +1,21 @@
 //! Serves policy requests, and ends the waits that a policy no longer permits.
 
-use lockstep_wire::entry::{Command, kind};
+use lockstep_wire::entry::Command;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
-use lockstep_wire::policy::{Permission, Policy, PolicyReply, PolicyRequest, Principal, PrincipalId};
+use lockstep_wire::policy::{Policy, PolicyReply, PolicyRequest, Principal};
 use lockstep_wire::reply::{Rejection, Reply};
-use lockstep_wire::{LogIndex, RecordKind, RequestId, Rows, SessionId, Status, mutant};
+use lockstep_wire::{LogIndex, Rows, Status, mutant};
 
 use crate::cell::Cell;
-use crate::cell::access::authentication::{Authority, Via};
+use crate::cell::access::authentication::Authority;
 use crate::cell::access::authorization::Need;
 use crate::cell::admission::quota::Meters;
 use crate::cell::admission::request::{Admission, BACKLOG_MAX};
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::list::{RECORDS_PER_PAGE, lock_row};
 use crate::cell::reads::query::Query;
-use crate::effect::{Effects, RecordHead};
+use crate::effect::Effects;
 use crate::time::{Span, Time};
 
 /// Number of wait slots checked per iteration.
@@ -27,24 +27,6 @@ const EXCERPT_ROWS_PER_MS: usize = 512;
 /// The typical size of a grant or a namespace in an encoded policy.
 const ROW_BYTES: usize = 16;
 
-/// The indexes of the unapplied entries that complete a policy.
-#[derive(Debug, Default)]
-pub(crate) struct LoggedPolicies(Vec<LogIndex>);
-
-impl LoggedPolicies {
-    /// Must see every record that the replica recovers or appends.
-    pub(crate) fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
-        if head.kind == RecordKind::Truncate {
-            self.0.retain(|index| *index < head.index);
-        } else if head.kind == RecordKind::Entry
-            && payload.get(2..4) == Some(&kind::POLICY.to_le_bytes())
-            && matches!(Command::decode(payload), Ok(Command::Policy(part)) if part.is_last)
-        {
-            self.0.push(head.index);
-        }
-    }
-}
-
 /// The leader's scan for waits without permission. It restarts with every policy and every term.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
@@ -54,16 +36,6 @@ pub(crate) struct Sweep {
 }
 
 impl Cell {
-    /// Whether the log contains a policy that is not applied yet.
-    pub(crate) fn is_policy_pending(&self) -> bool {
-        self.logged_policies.0.last().is_some_and(|index| *index > self.table.applied())
-    }
-
-    /// Whether this replica is sufficiently up to date for a denial to be final.
-    pub(crate) fn is_policy_current(&self) -> bool {
-        !self.is_policy_pending() && (self.leader_state.is_serving() || self.watches.is_fresh())
-    }
-
     pub(crate) fn on_policy_request(
         &mut self,
         call: Call,
@@ -89,10 +61,11 @@ impl Cell {
     /// Completes a `Policy` entry.
     pub(crate) fn on_policy_applied(&mut self, is_accepted: bool, is_last: bool, fx: &mut Effects) {
         let applied = self.table.applied();
-        self.logged_policies.0.retain(|index| *index > applied);
+        self.access.on_policy_applied(applied);
         if is_last {
             // No acquire is in flight, because none is admitted behind a policy.
-            (self.leader_state.sweep, self.leader_state.meters) = (Sweep::default(), Meters::default());
+            self.leader_state.sweep = Sweep::default();
+            self.leader_state.meters = Meters::default();
         }
         match self.calls.take_by_entry(applied) {
             Some(call) if is_accepted => self.reply(call, &Reply::Done, fx),
@@ -113,7 +86,7 @@ impl Cell {
 
     /// Checks the next waits, and proposes to end those without permission.
     pub(crate) fn sweep_waits(&mut self, now: Time, fx: &mut Effects) {
-        if !self.is_sweeping() || self.is_policy_pending() || self.backlog() >= 2 * BACKLOG_MAX {
+        if !self.is_sweeping() || self.authorizer().is_policy_pending() || self.backlog() >= 2 * BACKLOG_MAX {
             return;
         }
         for _ in 0..SWEEP_PER_ITERATION {
@@ -123,7 +96,9 @@ impl Cell {
                 self.leader_state.sweep.is_done = true;
                 return;
             };
-            if let Some((session, acquire_id)) = wait.filter(|wait| self.is_denied_wait(*wait)) {
+            if let Some((session, acquire_id)) = wait
+                && self.authorizer().is_denied_wait(session, acquire_id)
+            {
                 let Some(index) = self.propose(&Command::DenyWait { session, acquire_id }, now, fx) else {
                     return;
                 };
@@ -131,23 +106,6 @@ impl Cell {
             }
             self.leader_state.sweep.next_slot += 1;
         }
-    }
-
-    fn is_denied_wait(&self, (session, acquire_id): (SessionId, RequestId)) -> bool {
-        let (Ok(owner), Some(wait)) =
-            (self.table.session(session), self.table.owned_claim(session, acquire_id))
-        else {
-            return false;
-        };
-        !self.may_lock(owner.principal_name(), session, wait.name)
-    }
-
-    /// Whether the principal of a session or lease could acquire `name` now.
-    fn may_lock(&self, principal: &str, session: SessionId, name: &str) -> bool {
-        let session = self.table.session(session).ok();
-        let id = session.map_or_else(|| PrincipalId::of(principal), |it| it.principal());
-        let via = if session.is_some_and(|it| it.is_proxied()) { Via::Relayed } else { Via::Client };
-        self.satisfies(self.subject(id, principal, via), Need::On(Permission::Lock, name))
     }
 
     /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.
@@ -160,9 +118,11 @@ impl Cell {
         }
         let empty = Policy::default();
         let policy = self.table.policy().unwrap_or(&empty);
-        let unrestricted =
-            || Principal { is_cluster_admin: true, ..Principal::new(self.identify(call.connection).1) };
-        let encoded = match (is_excerpt, self.principal(call.subject)) {
+        let unrestricted = || Principal {
+            is_cluster_admin: true,
+            ..Principal::new(self.authorizer().identify(call.connection).1)
+        };
+        let encoded = match (is_excerpt, self.authorizer().principal(call.subject)) {
             (true, Some(principal)) => policy.encode_excerpt(principal),
             (true, None) => policy.encode_excerpt(&unrestricted()),
             (false, _) => policy.encode(),
@@ -176,8 +136,9 @@ impl Cell {
     /// Returns how long the caller must wait for a large excerpt. A reply is never split, and every cell of the
     /// shard could otherwise build one in each iteration. One principal gets at most half of the rate.
     fn pace_excerpt(&mut self, call: Call) -> Option<Span> {
-        let work = self.table.policy()?.excerpt_rows(self.principal(call.subject)?) / EXCERPT_ROWS_PER_MS;
-        if work == 0 || self.satisfies(call.subject, Need::ClusterAdmin) {
+        let work = self.table.policy()?.excerpt_rows(self.authorizer().principal(call.subject)?)
+            / EXCERPT_ROWS_PER_MS;
+        if work == 0 || self.authorizer().satisfies(call.subject, Need::ClusterAdmin) {
             return None;
         }
         let pause = Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
@@ -198,7 +159,8 @@ impl Cell {
         }
         let (mut rows, mut next, start) = (Vec::new(), "", self.table.scanned());
         for (name, lock) in self.table.locks_from(after).skip_while(|(name, _)| *name == after) {
-            let holder = lock.holders().find(|it| !self.may_lock(it.principal, it.session, name));
+            let holder =
+                lock.holders().find(|it| !self.authorizer().may_lock(it.principal, it.session, name));
             rows.extend(holder.map(|holder| lock_row(name, lock, Some(holder))));
             if rows.len() == VIEW_ROWS_MAX || self.table.scanned() - start > RECORDS_PER_PAGE / 4 {
                 next = name;

@@ -73,7 +73,7 @@ impl Cell {
             leader,
             Lane::Control,
             self.config.cell,
-            &PeerMessage::Transfer(self.transfer_request(call, to)),
+            &PeerMessage::Transfer(self.authorizer().transfer_request(call, self.raft.term(), to)),
         );
         self.audit(call, AuditOutcome::Relayed, describe_target(to), fx);
         // The leader replies within two election timeouts.
@@ -101,15 +101,17 @@ impl Cell {
                 fx,
             );
         }
-        let (subject, principal) = self.identify_requester(request);
-        let denial = if self.deny_list.contains(request.key) {
+        let (subject, principal) = self.authorizer().identify_requester(request);
+        let denial = if self.access.is_denied(request.key) {
             Some(ON_DENY_LIST.to_owned())
-        } else if !self.satisfies(subject, Need::ClusterAdmin) {
+        } else if !self.authorizer().satisfies(subject, Need::ClusterAdmin) {
             Some(format!("{principal} lacks the `cluster_admin` permission"))
         } else {
             None
         };
-        if self.is_policy_pending() || (denial.is_some() && !self.is_policy_current()) {
+        if self.authorizer().is_policy_pending()
+            || (denial.is_some() && !self.authorizer().is_policy_current())
+        {
             return self.reject_transfer(requester, Status::NoQuorum, OUT_OF_DATE, fx);
         }
         let (outcome, detail) = if let Some(detail) = denial {

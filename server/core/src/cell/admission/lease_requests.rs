@@ -78,7 +78,7 @@ impl Cell {
     }
 
     fn refusal(&self, call: Call, lease: &Lease<'_, KeyHash>) -> Option<Refusal> {
-        if !self.satisfies(call.subject, Need::On(Permission::Lock, lease.name)) {
+        if !self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, lease.name)) {
             return Some(Refusal::Permission { name: lease.name.to_owned() });
         }
         let detail = self.exceeds_max_lease(self.table.policy()?, &Command::Lease(*lease))?;

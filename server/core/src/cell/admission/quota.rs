@@ -197,7 +197,7 @@ impl Cell {
         let (quota, limit) = (excess.quota.name(), excess.limit);
         let detail = match excess.namespace {
             Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
-            None => format!("{} has reached {quota} = {limit}", self.name_of(call)),
+            None => format!("{} has reached {quota} = {limit}", self.authorizer().name_of(call)),
         };
         let rejection =
             Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::QuotaExceeded, &detail) };
@@ -218,7 +218,7 @@ impl Cell {
         let name = match *command {
             Command::OpenSession { nonce, .. } => {
                 let principal = call.subject.id;
-                let limit = self.principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
+                let limit = self.authorizer().principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
                 let used =
                     self.table.usage.sessions.get(principal.0) + meters.sessions.tally.get(principal.0);
                 if used >= limit && self.table.session_by_nonce(&nonce).is_none() {
@@ -240,7 +240,9 @@ impl Cell {
                 action: ClaimAction::SetValue { .. },
             }) => {
                 let name = self.table.owned_claim(session, acquire_id).map(|claim| claim.name);
-                name.filter(|name| self.satisfies(call.subject, Need::On(Permission::Lock, name)))
+                name.filter(|name| {
+                    self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, name))
+                })
             }
             Command::Release { mutation, acquire_id, .. } | Command::Cancel { mutation, acquire_id } => {
                 if let Some(exemption) = self.first_release(mutation.session, acquire_id) {
@@ -390,10 +392,11 @@ impl Cell {
 
     /// The highest rate among the namespaces in which the caller is granted `lock`.
     fn principal_rate(&self, call: Call) -> u32 {
-        if self.satisfies(call.subject, Need::ClusterAdmin) {
+        if self.authorizer().satisfies(call.subject, Need::ClusterAdmin) {
             return UNLIMITED;
         }
-        let summary = self.principal(call.subject).and_then(|_| self.table.grant_summary(call.subject.id));
+        let summary =
+            self.authorizer().principal(call.subject).and_then(|_| self.table.grant_summary(call.subject.id));
         summary.and_then(|it| it.write_rate).unwrap_or(0).max(PRINCIPAL_RATE_MIN)
     }
 }

@@ -140,7 +140,7 @@ impl Cell {
             Request::OpenSession { client_id, ttl_ms, nonce } => {
                 let (owner, is_proxied) = (call.subject.id, call.subject.is_relayed());
                 let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
-                let principal = &self.logged_name(call, relayed);
+                let principal = &self.authorizer().logged_name(call, relayed);
                 let command =
                     Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal, is_proxied };
                 if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
@@ -186,7 +186,7 @@ impl Cell {
                 self.admit_sessionless(call, Admission::Release, &Command::EndGracePeriod, now, fx);
             }
             Request::Lease(lease) => {
-                let principal = self.logged_name(call, relayed);
+                let principal = self.authorizer().logged_name(call, relayed);
                 self.on_lease(call, &lease.with_principal(&principal), now, fx);
             }
             Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
@@ -228,7 +228,7 @@ impl Cell {
         Call {
             connection,
             correlation,
-            subject: self.identify(connection).0,
+            subject: self.authorizer().identify(connection).0,
             kind,
             since,
             arrival: self.arrivals,
@@ -503,7 +503,7 @@ impl Cell {
     }
 
     fn on_close(&mut self, call: Call, session: SessionId, now: Time, fx: &mut Effects) {
-        if self.visible_session(call.subject, session).is_err() {
+        if self.authorizer().visible_session(call.subject, session).is_err() {
             return self.enqueue_query(call, Query::Gone(session), fx);
         }
         if self.attached(session, call).is_none() {
@@ -521,7 +521,8 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let Ok(slot) = self.visible_session(call.subject, session).map(|session| session.slot()) else {
+        let Ok(slot) = self.authorizer().visible_session(call.subject, session).map(|session| session.slot())
+        else {
             return self.enqueue_query(call, Query::Gone(session), fx);
         };
         if let Some(index) = self.calls.closing(session) {

@@ -168,7 +168,7 @@ impl Cell {
     fn send_view_now(&mut self, call: Call, query: &Query, fx: &mut Effects) -> usize {
         let (before, scanned) = (fx.bytes().len(), self.table.scanned());
         // The policy may have changed since the query arrived.
-        let call = Call { subject: self.reidentify(call.connection, call.subject), ..call };
+        let call = Call { subject: self.authorizer().reidentify(call.connection, call.subject), ..call };
         let mut is_filter = false;
         let need = match query {
             Query::Lock(name) | Query::Token { name, .. } => Need::On(Permission::Read, name),
@@ -189,7 +189,7 @@ impl Cell {
         mutant!(ReadIgnoresMove, foreign = None);
         let mut visited = 0;
         match query {
-            _ if !self.satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
+            _ if !self.authorizer().satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
             _ if foreign.is_some() => self.reject_foreign(call, foreign.unwrap_or_default(), fx),
             Query::Namespace(namespace) => visited = self.reply_namespace(call, namespace, fx),
             Query::Namespaces(after) => visited = self.reply_namespaces(call, after, fx),

@@ -58,7 +58,7 @@ impl Cell {
         after: &[u8],
         fx: &mut Effects,
     ) -> usize {
-        let filter = Filter { path: topic.path(), reader: self.restricted_reader(call.subject) };
+        let filter = Filter { path: topic.path(), reader: self.authorizer().restricted_reader(call.subject) };
         let Ok(cursor) = read_cursor(after, |reader| Ok((reader.u64("after")?, reader.u64("after")?))) else {
             self.reject_cursor(call, fx);
             return 0;
@@ -146,7 +146,7 @@ impl Cell {
 
     /// Returns the late sessions that are closest to expiry, and whether the budget ran out.
     fn late_sessions(&self, subject: Subject) -> (Vec<SessionRow<'_>>, bool) {
-        let reads_all = self.restricted_reader(subject).is_none();
+        let reads_all = self.authorizer().restricted_reader(subject).is_none();
         let mut silent = self.table.silent_sessions();
         let visible = silent.by_ref().take(SCANS_MAX).filter(|it| reads_all || it.principal() == subject.id);
         let mut rows: Vec<SessionRow<'_>> = visible.map(|session| self.session_row(session)).collect();

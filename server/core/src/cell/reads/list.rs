@@ -8,7 +8,6 @@ use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
-use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Principal};
 use lockstep_wire::reply::{HolderView, Reply};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status, routing_name};
@@ -68,7 +67,7 @@ impl Cell {
         match list.target {
             ListTarget::Locks { path } => {
                 let Ok(after) = std::str::from_utf8(list.after) else { return self.reject_cursor(call, fx) };
-                (locks, next) = match self.restricted_reader(call.subject) {
+                (locks, next) = match self.authorizer().restricted_reader(call.subject) {
                     Some(_) if path.is_empty() => {
                         let summary =
                             table.grant_summary(call.subject.id).expect("the reader is in the policy");
@@ -106,7 +105,7 @@ impl Cell {
                     return self.reject_cursor(call, fx);
                 };
                 let after = RequestId(after.unwrap_or_default());
-                let view = match self.visible_session(call.subject, session) {
+                let view = match self.authorizer().visible_session(call.subject, session) {
                     Ok(view) => view,
                     Err(response) => return self.reject(call, response.status(), "", fx),
                 };
@@ -124,14 +123,8 @@ impl Cell {
         self.reject(call, Status::Invalid, "after: not a cursor returned by this list", fx);
     }
 
-    /// The authorized subject's entry in the policy, unless it may read everything.
-    pub(crate) fn restricted_reader(&self, subject: Subject) -> Option<&Principal> {
-        let reads_all = self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
-        self.principal(subject).filter(|_| !reads_all)
-    }
-
     fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {
-        let reads_all = self.restricted_reader(subject).is_none();
+        let reads_all = self.authorizer().restricted_reader(subject).is_none();
         let (mut rows, mut last) = (Vec::new(), 0);
         for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
             if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {

@@ -52,7 +52,7 @@ pub(crate) fn token(
 
 /// Replies with a session's holds and waits.
 pub(crate) fn session(cell: &Cell, call: Call, session: SessionId, fx: &mut Effects) {
-    let view = match cell.visible_session(call.subject, session) {
+    let view = match cell.authorizer().visible_session(call.subject, session) {
         Ok(view) => view,
         Err(response) => return cell.reject(call, response.status(), "", fx),
     };
@@ -113,7 +113,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         wal_write_ms: u32::try_from(cell.wal_write.ms()).unwrap_or(u32::MAX),
         election_ms_max: u32::try_from(cell.config.election_max.ms()).unwrap_or(u32::MAX),
         policy: cell.table.policy_id(),
-        access_checksum: cell.access_checksum(),
+        access_checksum: cell.access.checksum(),
         members: Rows::Slice(&members),
     });
     cell.reply(call, &reply, fx);

@@ -170,7 +170,7 @@ fn restarted_replica_is_closed_until_it_applies_its_policy() {
     assert_eq!(harness.cell(node).table().policy(), None);
     assert_eq!(harness.hello(node, "anonymous"), Err(Status::NoQuorum));
     harness.heal();
-    harness.advance_until(5_000, |harness| harness.cell(node).is_policy_current());
+    harness.advance_until(5_000, |harness| harness.cell(node).authorizer().is_policy_current());
     assert_eq!(harness.hello(node, "anonymous"), Err(Status::Unauthenticated));
     assert!(harness.hello(node, "token:shop").is_ok());
 }
