@@ -34,7 +34,7 @@ use lockstep_wire::{
     BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SessionId, SnapshotId,
 };
 
-use crate::effect::{ConnectionId, DrainId, Effect, Effects, Halt, RecordHead};
+use crate::effect::{ConnectionId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
@@ -45,12 +45,13 @@ use crate::time::{Span, Time};
 
 use access::state::Access;
 use admin::transfer::Transfers;
-use calls::{Attachments, Calls};
+use calls::Calls;
 use digest::DigestTracker;
 use leader::LeaderState;
 use reads::backpressure::Backpressure;
 use reads::query::Queries;
-use sessions::timers::Leases;
+use sessions::attachments::Attachments;
+use sessions::timers::SessionTimers;
 use snapshots::Snapshots;
 use snapshots::backup::Saves;
 use snapshots::garbage::Garbage;
@@ -136,7 +137,7 @@ pub struct Cell {
     raft: Raft,
     table: Table,
     leader_state: LeaderState,
-    leases: Leases,
+    timers: SessionTimers,
     last_tick: LastTick,
     calls: Calls,
     attachments: Attachments,
@@ -171,7 +172,6 @@ pub struct Cell {
     garbage: Garbage,
     /// Reusable buffer for the rows of a keep-alive reply.
     kept_alive: Vec<KeptAlive>,
-    drains: u64,
     /// Number of requests received.
     arrivals: u64,
     counts: LeaderStats,
@@ -277,7 +277,7 @@ impl Cell {
             raft,
             table,
             leader_state: LeaderState::default(),
-            leases: Leases::default(),
+            timers: SessionTimers::default(),
             last_tick: LastTick::default(),
             calls: Calls::default(),
             attachments: Attachments::default(),
@@ -301,7 +301,6 @@ impl Cell {
             duplicate_node: NodeId(0),
             garbage: Garbage::default(),
             kept_alive: Vec::new(),
-            drains: 0,
             arrivals: 0,
             counts: LeaderStats::default(),
             is_stopping: false,
@@ -316,7 +315,7 @@ impl Cell {
         if self.is_halted {
             return;
         }
-        self.leases.on_step(now);
+        self.timers.on_step(now);
         let is_end_of_iteration = matches!(input, Input::EndOfIteration);
         let before = fx.list().len();
         match input {
@@ -328,7 +327,7 @@ impl Cell {
                 self.raft.detect_stalls(now, fx);
             }
             Input::Drained { drain, skipped } => self.on_drained(drain, skipped, now, fx),
-            Input::CaughtUp { connection } => self.on_caught_up(connection),
+            Input::CaughtUp { connection } => self.timers.on_caught_up(connection),
             Input::Durable(append) => self.raft.on_durable(append, now, fx),
             Input::LogRead(read) => self.raft.on_log_read(&read, now, fx),
             Input::SnapshotDue => self.take_snapshot(now, fx),
@@ -354,7 +353,7 @@ impl Cell {
                 self.access.on_disconnected(connection);
                 self.sources.remove(&connection);
                 self.attachments.on_disconnected(connection);
-                self.forget_laggard(connection);
+                self.timers.on_disconnected(connection);
                 self.saves.on_disconnected(connection);
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);
@@ -503,12 +502,6 @@ impl Cell {
             self.leader_state.last_end = index;
         }
         Some((index, bytes))
-    }
-
-    fn drain(&mut self, fx: &mut Effects) -> DrainId {
-        self.drains += 1;
-        fx.push(Effect::Drain(DrainId(self.drains)));
-        DrainId(self.drains)
     }
 
     fn halt(&mut self, fx: &mut Effects, reason: String) {

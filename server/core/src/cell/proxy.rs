@@ -141,7 +141,7 @@ impl Cell {
                 continue;
             }
             // A session's first pending keep-alive is always admitted.
-            if slot.is_some_and(|slot| self.leases.on_keep_alive(slot))
+            if slot.is_some_and(|slot| self.timers.on_keep_alive(slot))
                 || (self.queries.renewals_len() + pending.len() < UNATTACHED_KEEP_ALIVES_MAX
                     && self.queries.keep_alives_len() < QUERIES_MAX)
             {

@@ -33,7 +33,7 @@ pub(crate) struct LastTick {
 impl Cell {
     /// Starts counting cell time at this leader's election.
     pub(crate) fn start_ticks(&mut self) {
-        let until = self.leases.stall_corrected_now();
+        let until = self.timers.stall_corrected_now();
         mutant!(TickCountsTimeAsFollower, until = self.last_tick.until);
         self.last_tick = LastTick { until, ..LastTick::default() };
     }
@@ -51,7 +51,7 @@ impl Cell {
         if self.last_tick.index > self.table.applied() {
             return Time::NEVER;
         }
-        let now = self.leases.last_step();
+        let now = self.timers.last_step();
         let due_ms = self
             .table
             .next_deadline_ms()
@@ -69,14 +69,14 @@ impl Cell {
         let wall_ms = self.wall_ms(now);
         let index = self.raft.propose(now, fx, |out| Command::Tick { elapsed_ms, wall_ms }.encode(out))?;
         // The fraction of a millisecond carries over to the next tick.
-        let until = Time(self.leases.stall_corrected_now().0 - self.unlogged().0 % Span::from_ms(1).0);
+        let until = Time(self.timers.stall_corrected_now().0 - self.unlogged().0 % Span::from_ms(1).0);
         self.last_tick = LastTick { index, until, wall_ms };
         self.propose_test_marker(now, fx);
         Some(())
     }
 
     fn unlogged(&self) -> Span {
-        self.leases.stall_corrected_now().since(self.last_tick.until)
+        self.timers.stall_corrected_now().since(self.last_tick.until)
     }
 
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {

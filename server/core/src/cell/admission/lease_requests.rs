@@ -106,7 +106,7 @@ impl Cell {
         }
         if let Response::Queued { .. } = response {
             let previous = self.calls.take_queued_lease(key);
-            let now = self.leases.last_step();
+            let now = self.timers.last_step();
             let since = previous.map_or(RequestTime::QueuedSince(now), |previous| previous.since);
             self.calls.add_queued_lease(key, Call { since, ..call });
             if let Some(previous) = previous {

@@ -150,7 +150,7 @@ impl Cell {
                         && session.client_id() == *client_id
                     {
                         // Reopening counts as a keep-alive, so the session must not expire in the meantime.
-                        self.leases.on_attach(session.slot());
+                        self.timers.on_attach(session.slot());
                     }
                 }
             }
@@ -224,7 +224,7 @@ impl Cell {
 
     fn new_call(&mut self, connection: ConnectionId, correlation: Correlation, kind: u16) -> Call {
         self.arrivals += 1;
-        let since = RequestTime::At(self.leases.last_step());
+        let since = RequestTime::At(self.timers.last_step());
         Call {
             connection,
             correlation,
@@ -362,7 +362,7 @@ impl Cell {
             Admission::Open => {
                 self.backlog() >= exempt + BACKLOG_MAX / 2
                     || ((shares.is_used_by(call.connection) || shares.is_source_busy(source))
-                        && self.leases.is_behind())
+                        && self.timers.is_behind())
             }
         });
         if is_busy {
@@ -531,7 +531,7 @@ impl Cell {
         let sessions = [session];
         let command = Command::EndSessions { reason, sessions: Rows::Slice(&sessions) };
         if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
-            self.leases.mark_expiring(slot);
+            self.timers.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });
         }
     }
@@ -576,7 +576,7 @@ impl Cell {
         let mut count = 0;
         for session in sessions.iter() {
             let is_included = match self.attached(session, call) {
-                Some(slot) => self.leases.on_keep_alive(slot),
+                Some(slot) => self.timers.on_keep_alive(slot),
                 // Clients can send any number of unattached ids. Those over the limit get no row.
                 None => self.queries.keep_alive_sessions_len() < UNATTACHED_KEEP_ALIVES_MAX,
             };
@@ -611,18 +611,18 @@ impl Cell {
                 let (slot, silence_ms) = (session.slot(), session.silence_ms());
                 self.attach(proof.session, slot, call, fx);
                 attaching.push(slot);
-                if self.leases.is_silent(slot, silence_ms, self.table.applied()) {
+                if self.timers.is_silent(slot, silence_ms, self.table.applied()) {
                     silent.push(proof.session);
                 }
             }
         }
-        // Leases restart only when the no-op entry is applied. Extending one earlier would shorten it.
+        // Timers restart only when the no-op entry is applied. Extending one earlier would shorten it.
         if self.leader_state.is_serving() {
             self.log_return(&silent, now, fx);
         }
         // These sessions must not expire while the attach is pending, however slow the disks are.
         for slot in attaching {
-            self.leases.on_attach(slot);
+            self.timers.on_attach(slot);
         }
         // Wait for the return entry, and for in-flight mutations from the previous connection, which consume
         // request ids.
@@ -636,7 +636,7 @@ impl Cell {
         if !self.attachments.attach(session, slot, call) {
             return;
         }
-        self.leases.clear_pending_keep_alive(slot);
+        self.timers.clear_pending_keep_alive(slot);
         for previous in self.calls.take_session(session) {
             let detail = "the session moved to another connection; retry there with the same request id";
             self.reject(previous, Status::OutcomeUnknown, detail, fx);

@@ -147,7 +147,7 @@ impl Cell {
         SessionRow {
             session: view.id(),
             ttl_ms: view.ttl_ms(),
-            silence_ms: self.leases.silence_ms(view.slot(), view.silence_ms()),
+            silence_ms: self.timers.silence_ms(view.slot(), view.silence_ms()),
             holds: count(holds),
             waits: count(waits),
             client_id: view.client_id(),

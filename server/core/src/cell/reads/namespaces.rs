@@ -59,7 +59,7 @@ impl Cell {
 
     /// Estimates grants per second from the watch history, so that the commit path counts nothing.
     fn grant_rates(&self) -> BTreeMap<&str, u32> {
-        let now_ms = self.wall_ms(self.leases.last_step());
+        let now_ms = self.wall_ms(self.timers.last_step());
         let (mut counts, mut window_ms) = (BTreeMap::<&str, u64>::new(), 0);
         for (name, since_ms) in self.watches.recent_grants(RECORDS_PER_PAGE) {
             window_ms = now_ms.saturating_sub(since_ms).min(RATE_WINDOW_MS);

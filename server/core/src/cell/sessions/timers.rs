@@ -1,4 +1,4 @@
-//! The leader's in-memory timers of session leases, one slot per session (`docs/design/sessions.md`).
+//! The leader's in-memory session timers, one slot per session (`docs/design/sessions.md`).
 //!
 //! Invariants:
 //! - A session is due only after no leader has acknowledged it for a full TTL. Process stalls and unlogged
@@ -11,12 +11,15 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::LogIndex;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::PrincipalId;
 
+use super::expiry::Expiry;
+use super::laggards::Laggard;
+use crate::effect::ConnectionId;
 use crate::fair_queue::{FairQueue, plan_round};
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
@@ -45,19 +48,19 @@ const SILENCE_STEP_MAX: Span = Span::from_ms(2_000);
 
 /// An instant on a clock that pauses while this process is stalled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LeaseTime(u64);
+pub(super) struct TimerInstant(u64);
 
-/// The leader's lease state for one session.
+/// The leader's timer of one session.
 #[derive(Clone, Copy, Debug, Default)]
-struct Lease {
-    /// The other fields are valid only if this matches `Leases::generation`.
+struct Timer {
+    /// The other fields are valid only if this matches `SessionTimers::generation`.
     generation: u64,
     principal: PrincipalId,
-    deadline: LeaseTime,
+    deadline: TimerInstant,
     /// Start of the unlogged silence: the last contact, or the end of the logged silence.
-    counted_until: LeaseTime,
+    counted_until: TimerInstant,
     /// When to log the next silence entry.
-    silence_due: LeaseTime,
+    silence_due: TimerInstant,
     /// Index of the latest `SessionsSilent` entry for this session, or 0.
     silence_index: LogIndex,
     /// Index of the latest `SessionsReturned` entry for this session, or 0.
@@ -74,7 +77,7 @@ struct Lease {
 /// Whether a session may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// The lease was extended by a full TTL.
+    /// The timer was extended by a full TTL.
     Renewed,
     /// Never again: the session's end has been proposed.
     Expiring,
@@ -83,35 +86,39 @@ pub(crate) enum Renewal {
 }
 
 /// Interval between silence entries for a session that stays silent (see `docs/design/sessions.md`).
-pub(crate) fn silence_step(ttl: Span) -> Span {
+fn silence_step(ttl: Span) -> Span {
     Span(ttl.0 / 4).min(SILENCE_STEP_MAX)
 }
 
 /// When to log the first silence entry of a session renewed or armed at `last_contact`.
-fn silence_due(last_contact: LeaseTime, span: Span) -> LeaseTime {
-    mutant!(SilenceNeverLogged, { return LeaseTime(u64::MAX) });
-    LeaseTime(last_contact.0 + span.0)
+fn silence_due(last_contact: TimerInstant, span: Span) -> TimerInstant {
+    mutant!(SilenceNeverLogged, { return TimerInstant(u64::MAX) });
+    TimerInstant(last_contact.0 + span.0)
 }
 
-/// All of the leader's leases. Incrementing `generation` resets them without a scan.
+/// All of the leader's timers. Incrementing `generation` resets them without a scan.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
+pub(crate) struct SessionTimers {
     generation: u64,
-    slots: Vec<Lease>,
+    slots: Vec<Timer>,
     /// Timer wheel: slots by principal and the bucket of their next check.
     wheel: FairQueue<PrincipalId, u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
     /// When the candidates were last collected. The following drain covers the input up to this instant.
-    collected_at: LeaseTime,
-    /// Number of slots between [`Leases::park_candidates`] and [`Leases::unpark`].
+    collected_at: TimerInstant,
+    /// Number of slots between [`SessionTimers::park_candidates`] and [`SessionTimers::unpark`].
     parked_len: usize,
     stalled: Span,
     last_step: Time,
-    serving_since: LeaseTime,
+    serving_since: TimerInstant,
+    pub(super) expiry: Expiry,
+    pub(super) laggards: BTreeMap<ConnectionId, Laggard>,
+    /// Number of drains requested, in any term.
+    pub(super) drains: u64,
 }
 
-impl Leases {
+impl SessionTimers {
     /// Advances the clock. A stall since the last step postpones every deadline.
     pub(crate) fn on_step(&mut self, now: Time) {
         let gap = now.since(self.last_step);
@@ -121,7 +128,7 @@ impl Leases {
         self.last_step = self.last_step.max(now);
     }
 
-    /// Discards all lease state, including expiring flags, on losing leadership. Later updates belong to this
+    /// Discards all timer state, including expiring flags, on losing leadership. Later updates belong to this
     /// replica's next term as leader, starting at its election.
     pub(crate) fn reset(&mut self) {
         self.generation += 1;
@@ -129,11 +136,14 @@ impl Leases {
         self.due.clear();
         self.silent.clear();
         self.parked_len = 0;
+        self.expiry = Expiry::default();
+        self.laggards.clear();
     }
 
     /// Records when the leader started serving. The TTLs of inherited sessions run from this instant.
     pub(crate) fn start_serving(&mut self) {
-        self.serving_since = self.lease_now();
+        self.serving_since = self.now();
+        self.expiry = Expiry::arming();
     }
 
     pub(crate) fn last_step(&self) -> Time {
@@ -142,85 +152,85 @@ impl Leases {
 
     /// The time of the last step, less all stalls.
     pub(crate) fn stall_corrected_now(&self) -> Time {
-        Time(self.lease_now().0)
+        Time(self.now().0)
     }
 
-    fn lease_now(&self) -> LeaseTime {
-        LeaseTime(self.last_step.0 - self.stalled.0)
+    fn now(&self) -> TimerInstant {
+        TimerInstant(self.last_step.0 - self.stalled.0)
     }
 
-    fn lease(&mut self, slot: SessionSlot) -> &mut Lease {
+    fn timer(&mut self, slot: SessionSlot) -> &mut Timer {
         let at = slot.index();
         if at >= self.slots.len() {
-            self.slots.resize(at + 1, Lease::default());
+            self.slots.resize(at + 1, Timer::default());
         }
-        let lease = &mut self.slots[at];
-        if lease.generation != self.generation {
-            *lease = Lease { generation: self.generation, ..Lease::default() };
+        let timer = &mut self.slots[at];
+        if timer.generation != self.generation {
+            *timer = Timer { generation: self.generation, ..Timer::default() };
         }
-        lease
+        timer
     }
 
-    /// Starts the lease of a new session, discarding the slot's previous state.
+    /// Starts the timer of a new session, discarding the slot's previous state.
     pub(crate) fn open(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span) {
-        *self.lease(slot) = Lease { generation: self.generation, principal, ..Lease::default() };
+        *self.timer(slot) = Timer { generation: self.generation, principal, ..Timer::default() };
         self.extend(slot, ttl);
     }
 
-    /// Clears the lease of an ended session. The slot is not checked again until it is reused.
+    /// Clears the timer of an ended session. The slot is not checked again until it is reused.
     pub(crate) fn close(&mut self, slot: SessionSlot) {
-        *self.lease(slot) = Lease { generation: self.generation, ..Lease::default() };
+        *self.timer(slot) = Timer { generation: self.generation, ..Timer::default() };
     }
 
     /// Arms an inherited session to expire at `serving_since + ttl - silence`, unless it was already renewed.
-    pub(crate) fn arm(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span, silence: Span) {
+    pub(super) fn arm(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span, silence: Span) {
         let start = self.serving_since;
-        let lease = self.lease(slot);
-        lease.principal = principal;
-        if lease.bucket == 0 && !lease.is_expiring {
+        let timer = self.timer(slot);
+        timer.principal = principal;
+        if timer.bucket == 0 && !timer.is_expiring {
             mutant!(SuccessorIgnoresSilence, silence = Span(0));
-            lease.deadline = LeaseTime(start.0 + ttl.0.saturating_sub(silence.0));
-            mutant!(DeadlineDoubledAtFailover, { lease.deadline.0 += ttl.0 });
-            lease.counted_until = start;
-            lease.silence_due = silence_due(start, silence_step(ttl));
+            timer.deadline = TimerInstant(start.0 + ttl.0.saturating_sub(silence.0));
+            mutant!(DeadlineDoubledAtFailover, { timer.deadline.0 += ttl.0 });
+            timer.counted_until = start;
+            timer.silence_due = silence_due(start, silence_step(ttl));
             self.schedule(slot);
         }
     }
 
     /// Total silence of a session: `logged_ms` from the table plus the part not yet logged.
     pub(crate) fn silence_ms(&self, slot: SessionSlot, logged_ms: u32) -> u32 {
-        let lease = self
+        let timer = self
             .slots
             .get(slot.index())
-            .filter(|lease| lease.generation == self.generation && lease.bucket != 0);
-        let counted_until = lease.map_or(self.serving_since, |lease| lease.counted_until);
-        let unlogged = Span(self.lease_now().0.saturating_sub(counted_until.0)).ms();
+            .filter(|timer| timer.generation == self.generation && timer.bucket != 0);
+        let counted_until = timer.map_or(self.serving_since, |timer| timer.counted_until);
+        let unlogged = Span(self.now().0.saturating_sub(counted_until.0)).ms();
         logged_ms.saturating_add(u32::try_from(unlogged).unwrap_or(u32::MAX))
     }
 
-    /// Remaining lease time, or `None` if this leader has not armed the lease.
+    /// Time until the deadline, or `None` if this leader has not armed the timer.
     pub(crate) fn remaining(&self, slot: SessionSlot) -> Option<Span> {
-        let lease = self
+        let timer = self
             .slots
             .get(slot.index())
-            .filter(|lease| lease.generation == self.generation && lease.bucket != 0)?;
-        Some(Span(lease.deadline.0.saturating_sub(self.lease_now().0)))
+            .filter(|timer| timer.generation == self.generation && timer.bucket != 0)?;
+        Some(Span(timer.deadline.0.saturating_sub(self.now().0)))
     }
 
     /// Time since the session's deadline.
-    pub(crate) fn overdue(&self, slot: SessionSlot) -> Span {
-        let deadline = self.slots.get(slot.index()).map_or(self.lease_now(), |lease| lease.deadline);
-        Span(self.lease_now().0.saturating_sub(deadline.0))
+    pub(super) fn overdue(&self, slot: SessionSlot) -> Span {
+        let deadline = self.slots.get(slot.index()).map_or(self.now(), |timer| timer.deadline);
+        Span(self.now().0.saturating_sub(deadline.0))
     }
 
     /// Whether the session has logged silence, either in the table (`silence_ms`) or in an entry after
     /// `applied`.
     pub(crate) fn is_silent(&mut self, slot: SessionSlot, silence_ms: u32, applied: LogIndex) -> bool {
         mutant!(AcknowledgeSilent, { return false });
-        silence_ms > 0 || self.lease(slot).silence_index > applied
+        silence_ms > 0 || self.timer(slot).silence_index > applied
     }
 
-    /// Extends the lease by a full TTL if the session may be acknowledged. See [`Leases::is_silent`] for the
+    /// Extends the timer by a full TTL if the session may be acknowledged. See [`SessionTimers::is_silent`] for the
     /// arguments.
     pub(crate) fn renew(
         &mut self,
@@ -229,7 +239,7 @@ impl Leases {
         silence_ms: u32,
         applied: LogIndex,
     ) -> Renewal {
-        let is_expiring = self.lease(slot).is_expiring;
+        let is_expiring = self.timer(slot).is_expiring;
         mutant!(AcknowledgeExpiring, is_expiring = false);
         if is_expiring {
             self.clear_pending(slot);
@@ -244,70 +254,70 @@ impl Leases {
 
     /// Whether a `SessionsReturned` entry for the session is proposed but not yet applied.
     pub(crate) fn is_return_in_flight(&mut self, slot: SessionSlot, applied: LogIndex) -> bool {
-        self.lease(slot).return_index > applied
+        self.timer(slot).return_index > applied
     }
 
     pub(crate) fn on_return_proposed(&mut self, slot: SessionSlot, index: LogIndex) {
-        self.lease(slot).return_index = index;
+        self.timer(slot).return_index = index;
     }
 
     /// Sets the deadline to a full TTL from now. This does not permit an acknowledgement.
     pub(crate) fn extend(&mut self, slot: SessionSlot, ttl: Span) {
-        let now = self.lease_now();
-        let lease = self.lease(slot);
-        lease.has_pending_keep_alive = false;
-        lease.has_pending_attach = false;
-        lease.deadline = LeaseTime(now.0 + ttl.0);
-        lease.counted_until = now;
-        lease.silence_due = silence_due(now, Span(ttl.0 / 2));
-        if lease.bucket == 0 && !lease.is_expiring {
+        let now = self.now();
+        let timer = self.timer(slot);
+        timer.has_pending_keep_alive = false;
+        timer.has_pending_attach = false;
+        timer.deadline = TimerInstant(now.0 + ttl.0);
+        timer.counted_until = now;
+        timer.silence_due = silence_due(now, Span(ttl.0 / 2));
+        if timer.bucket == 0 && !timer.is_expiring {
             self.schedule(slot);
         }
     }
 
     /// Records a pending keep-alive. Returns `false` if one was already pending.
     pub(crate) fn on_keep_alive(&mut self, slot: SessionSlot) -> bool {
-        !std::mem::replace(&mut self.lease(slot).has_pending_keep_alive, true)
+        !std::mem::replace(&mut self.timer(slot).has_pending_keep_alive, true)
     }
 
     /// Records a pending attach or open, whose reply counts as a keep-alive acknowledgement.
     pub(crate) fn on_attach(&mut self, slot: SessionSlot) {
-        self.lease(slot).has_pending_attach = true;
+        self.timer(slot).has_pending_attach = true;
     }
 
     /// Drops the pending keep-alive of a session that moved to another connection.
     pub(crate) fn clear_pending_keep_alive(&mut self, slot: SessionSlot) {
-        self.lease(slot).has_pending_keep_alive = false;
+        self.timer(slot).has_pending_keep_alive = false;
     }
 
     /// Drops pending keep-alives and attaches that will not be acknowledged.
     fn clear_pending(&mut self, slot: SessionSlot) {
-        let lease = self.lease(slot);
-        lease.has_pending_keep_alive = false;
-        lease.has_pending_attach = false;
+        let timer = self.timer(slot);
+        timer.has_pending_keep_alive = false;
+        timer.has_pending_attach = false;
     }
 
     /// Marks a session whose end has been proposed.
     pub(crate) fn mark_expiring(&mut self, slot: SessionSlot) {
-        self.lease(slot).is_expiring = true;
+        self.timer(slot).is_expiring = true;
     }
 
     /// Whether the end of a session has been proposed.
-    pub(crate) fn is_expiring(&mut self, slot: SessionSlot) -> bool {
-        self.lease(slot).is_expiring
+    pub(super) fn is_expiring(&mut self, slot: SessionSlot) -> bool {
+        self.timer(slot).is_expiring
     }
 
     /// Schedules a check for the earliest time at which the session can be silent or due.
     fn schedule(&mut self, slot: SessionSlot) {
-        self.schedule_after(slot, LeaseTime(0));
+        self.schedule_after(slot, TimerInstant(0));
     }
 
-    /// Like [`Leases::schedule`], but no earlier than `from`.
-    fn schedule_after(&mut self, slot: SessionSlot, from: LeaseTime) {
-        let lease = self.lease(slot);
-        let bucket = lease.deadline.min(lease.silence_due).max(from).0 / BUCKET.0 + 1;
-        lease.bucket = bucket;
-        let principal = lease.principal;
+    /// Like [`SessionTimers::schedule`], but no earlier than `from`.
+    fn schedule_after(&mut self, slot: SessionSlot, from: TimerInstant) {
+        let timer = self.timer(slot);
+        let bucket = timer.deadline.min(timer.silence_due).max(from).0 / BUCKET.0 + 1;
+        timer.bucket = bucket;
+        let principal = timer.principal;
         self.enter(principal, bucket, &[slot]);
     }
 
@@ -322,8 +332,8 @@ impl Leases {
     /// principals with elapsed timers get equal shares.
     ///
     /// Returns whether there are candidates. The caller must drain pending input before acting on them.
-    pub(crate) fn collect_candidates(&mut self) -> bool {
-        let now = self.lease_now();
+    pub(super) fn collect_candidates(&mut self) -> bool {
+        let now = self.now();
         self.collected_at = now;
         if self.has_candidates() {
             return true;
@@ -343,7 +353,7 @@ impl Leases {
     }
 
     /// Takes a slot from a principal's first bucket, if that has elapsed.
-    fn pop_elapsed(&mut self, principal: PrincipalId, now: LeaseTime) -> Option<(u64, SessionSlot)> {
+    fn pop_elapsed(&mut self, principal: PrincipalId, now: TimerInstant) -> Option<(u64, SessionSlot)> {
         let (bucket, _) = self.wheel.first(principal).filter(|(bucket, _)| bucket * BUCKET.0 <= now.0)?;
         let slots = self.wheel.get_mut(principal, bucket)?;
         let slot = slots.pop().expect("empty buckets are removed");
@@ -354,16 +364,16 @@ impl Leases {
     }
 
     /// Queues or reschedules a slot that was found in an elapsed bucket.
-    fn check(&mut self, slot: SessionSlot, bucket: u64, now: LeaseTime) {
-        let lease = *self.lease(slot);
-        if lease.bucket != bucket {
+    fn check(&mut self, slot: SessionSlot, bucket: u64, now: TimerInstant) {
+        let timer = *self.timer(slot);
+        if timer.bucket != bucket {
             return;
         }
-        if lease.is_expiring {
-            self.lease(slot).bucket = 0;
-        } else if lease.deadline < now {
+        if timer.is_expiring {
+            self.timer(slot).bucket = 0;
+        } else if timer.deadline < now {
             self.enqueue_due(slot);
-        } else if lease.silence_due < now {
+        } else if timer.silence_due < now {
             self.enqueue_silent(slot);
         } else {
             self.schedule(slot);
@@ -372,19 +382,19 @@ impl Leases {
 
     /// Returns the next expired session. Call only after draining input. A session with a keep-alive or
     /// attach since it was collected is rescheduled instead.
-    pub(crate) fn poll_due(&mut self) -> Option<SessionSlot> {
-        let now = self.lease_now();
+    pub(super) fn poll_due(&mut self) -> Option<SessionSlot> {
+        let now = self.now();
         while let Some(slot) = self.due.pop_front() {
-            let lease = *self.lease(slot);
-            if lease.bucket != DUE {
+            let timer = *self.timer(slot);
+            if timer.bucket != DUE {
                 continue;
             }
-            if lease.has_pending_keep_alive || lease.has_pending_attach {
-                self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
-            } else if lease.deadline >= self.collected_at {
+            if timer.has_pending_keep_alive || timer.has_pending_attach {
+                self.schedule_after(slot, TimerInstant(now.0 + RECHECK_DELAY.0));
+            } else if timer.deadline >= self.collected_at {
                 self.schedule(slot);
             } else {
-                self.lease(slot).bucket = 0;
+                self.timer(slot).bucket = 0;
                 return Some(slot);
             }
         }
@@ -394,23 +404,23 @@ impl Leases {
     /// Returns the next session whose silence should be logged, and the unlogged milliseconds. Call only
     /// after draining input. A session with a keep-alive or attach since it was collected is rescheduled
     /// instead.
-    pub(crate) fn poll_silent(&mut self) -> Option<(SessionSlot, u32)> {
-        let now = self.lease_now();
+    pub(super) fn poll_silent(&mut self) -> Option<(SessionSlot, u32)> {
+        let now = self.now();
         while let Some(slot) = self.silent.pop_front() {
-            let lease = *self.lease(slot);
-            if lease.bucket != SILENT {
+            let timer = *self.timer(slot);
+            if timer.bucket != SILENT {
                 continue;
             }
-            if lease.deadline < now && !lease.is_expiring {
+            if timer.deadline < now && !timer.is_expiring {
                 self.enqueue_due(slot);
-            } else if lease.has_pending_keep_alive || lease.has_pending_attach {
-                self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
-            } else if lease.silence_due >= self.collected_at {
+            } else if timer.has_pending_keep_alive || timer.has_pending_attach {
+                self.schedule_after(slot, TimerInstant(now.0 + RECHECK_DELAY.0));
+            } else if timer.silence_due >= self.collected_at {
                 self.schedule(slot);
             } else {
-                self.lease(slot).bucket = 0;
-                if !lease.is_expiring {
-                    let ms = Span(now.0 - lease.counted_until.0).ms();
+                self.timer(slot).bucket = 0;
+                if !timer.is_expiring {
+                    let ms = Span(now.0 - timer.counted_until.0).ms();
                     return Some((slot, u32::try_from(ms).unwrap_or(u32::MAX)));
                 }
             }
@@ -419,45 +429,45 @@ impl Leases {
     }
 
     /// Records that the entry at `index` adds `ms` to the session's silence.
-    pub(crate) fn on_silence_proposed(&mut self, slot: SessionSlot, ms: u32, ttl: Span, index: LogIndex) {
-        let lease = self.lease(slot);
-        let counted_until = LeaseTime(lease.counted_until.0 + Span::from_ms(u64::from(ms)).0);
-        lease.silence_due = LeaseTime(counted_until.0 + silence_step(ttl).0);
-        mutant!(SilenceAddedTwice, counted_until = lease.counted_until);
-        lease.counted_until = counted_until;
-        lease.silence_index = index;
+    pub(super) fn on_silence_proposed(&mut self, slot: SessionSlot, ms: u32, ttl: Span, index: LogIndex) {
+        let timer = self.timer(slot);
+        let counted_until = TimerInstant(timer.counted_until.0 + Span::from_ms(u64::from(ms)).0);
+        timer.silence_due = TimerInstant(counted_until.0 + silence_step(ttl).0);
+        mutant!(SilenceAddedTwice, counted_until = timer.counted_until);
+        timer.counted_until = counted_until;
+        timer.silence_index = index;
         self.schedule(slot);
     }
 
     /// Queues a silent session, or requeues one whose silence could not be proposed.
-    pub(crate) fn enqueue_silent(&mut self, slot: SessionSlot) {
-        self.lease(slot).bucket = SILENT;
+    pub(super) fn enqueue_silent(&mut self, slot: SessionSlot) {
+        self.timer(slot).bucket = SILENT;
         self.silent.push_back(slot);
     }
 
     /// Queues a due session, or requeues one whose end could not be proposed.
-    pub(crate) fn enqueue_due(&mut self, slot: SessionSlot) {
-        self.lease(slot).bucket = DUE;
+    pub(super) fn enqueue_due(&mut self, slot: SessionSlot) {
+        self.timer(slot).bucket = DUE;
         self.due.push_back(slot);
     }
 
     /// The instant up to which the latest drain covers the input.
-    pub(crate) fn collected_at(&self) -> LeaseTime {
+    pub(super) fn collected_at(&self) -> TimerInstant {
         self.collected_at
     }
 
     /// Offers each candidate that is still overdue to `park`, with the instant at which it became so. If that
-    /// returns `true`, the slot is not checked again until the caller passes it to [`Leases::unpark`].
-    pub(crate) fn park_candidates(&mut self, mut park: impl FnMut(SessionSlot, LeaseTime) -> bool) {
+    /// returns `true`, the slot is not checked again until the caller passes it to [`SessionTimers::unpark`].
+    pub(super) fn park_candidates(&mut self, mut park: impl FnMut(SessionSlot, TimerInstant) -> bool) {
         for (queue, bucket) in [(&mut self.due, DUE), (&mut self.silent, SILENT)] {
             queue.retain(|slot| {
-                let lease = &mut self.slots[slot.index()];
-                let since = if bucket == DUE { lease.deadline } else { lease.silence_due };
-                let is_pending = lease.has_pending_keep_alive || lease.has_pending_attach;
-                let is_overdue = lease.bucket == bucket && since < self.collected_at && !is_pending;
+                let timer = &mut self.slots[slot.index()];
+                let since = if bucket == DUE { timer.deadline } else { timer.silence_due };
+                let is_pending = timer.has_pending_keep_alive || timer.has_pending_attach;
+                let is_overdue = timer.bucket == bucket && since < self.collected_at && !is_pending;
                 let is_parked = is_overdue && park(*slot, since);
                 if is_parked {
-                    lease.bucket = PARKED;
+                    timer.bucket = PARKED;
                     self.parked_len += 1;
                 }
                 !is_parked
@@ -466,7 +476,7 @@ impl Leases {
     }
 
     /// Returns the parked slots of one connection to the wheel, under the principal of the first.
-    pub(crate) fn unpark(&mut self, slots: &[SessionSlot]) {
+    pub(super) fn unpark(&mut self, slots: &[SessionSlot]) {
         let Some(first) = slots.first() else { return };
         self.parked_len -= slots.len();
         self.enter(self.slots[first.index()].principal, PARKED, slots);
@@ -474,7 +484,7 @@ impl Leases {
 
     /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a drain.
     pub(crate) fn is_behind(&self) -> bool {
-        let end = self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0;
+        let end = self.now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0;
         let principals = self.wheel.heads().take_while(|(bucket, _)| *bucket < end);
         let overdue =
             principals.flat_map(|(_, principal)| self.wheel.group(principal).take_while(|it| it.0 < end));
@@ -483,12 +493,12 @@ impl Leases {
     }
 
     /// Whether any due or silent sessions await processing.
-    pub(crate) fn has_candidates(&self) -> bool {
+    pub(super) fn has_candidates(&self) -> bool {
         !self.due.is_empty() || !self.silent.is_empty()
     }
 
     /// When the next check is due.
-    pub(crate) fn deadline(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         match self.wheel.heads().next() {
             Some((bucket, _)) => Time(bucket * BUCKET.0 + self.stalled.0),
             None => Time::NEVER,

@@ -181,7 +181,7 @@ fn mass_expiry_is_batched_and_spares_live_sessions() {
     let replies = harness.take_replies(b);
     assert_eq!(replies.len(), 8 * live.len(), "{replies:?}");
     assert!(replies.iter().all(|line| line.starts_with("alive: ") && line.ends_with(" OK")), "{replies:?}");
-    assert!(harness.cell(leader).drains < 40, "{} drains", harness.cell(leader).drains);
+    assert!(harness.drains() < 40, "{} drains", harness.drains());
     let log = harness.log(leader);
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("end")).collect();
     assert!(
