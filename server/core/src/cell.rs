@@ -52,17 +52,16 @@ use reads::backpressure::Backpressure;
 use reads::query::Queries;
 use sessions::attachments::Attachments;
 use sessions::timers::SessionTimers;
-use snapshots::Snapshots;
 use snapshots::backup::Saves;
-use snapshots::garbage::Garbage;
+use snapshots::progress::Snapshots;
 use ticks::LastTick;
 use watches::Watches;
 
 pub use access::authentication::{Credentials, NodeAdmin};
 pub use admission::quota::Quota;
 pub use memory::{CacheBytes, MemoryUse};
-pub use snapshots::SNAPSHOT_SLICE_BYTES;
 pub use snapshots::loading::LoadedSnapshot;
+pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;
 pub use watches::WatchLimits;
 
 /// Default size of the in-memory entry cache used for replication.
@@ -169,7 +168,6 @@ pub struct Cell {
     wal_write: Span,
     /// See [`Input::DuplicateNode`].
     duplicate_node: NodeId,
-    garbage: Garbage,
     /// Reusable buffer for the rows of a keep-alive reply.
     kept_alive: Vec<KeptAlive>,
     /// Number of requests received.
@@ -273,6 +271,8 @@ impl Cell {
         watches.on_state_replaced(table.revision());
         Cell {
             apply_budget: config.apply_per_iteration,
+            snapshots: Snapshots::new(&config),
+            saves: Saves::new(config.cell),
             config,
             raft,
             table,
@@ -290,8 +290,6 @@ impl Cell {
             replay_through,
             prefetched_through: LogIndex(0),
             ending: VecDeque::new(),
-            snapshots: Snapshots::default(),
-            saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
             wall_clock: None,
@@ -299,7 +297,6 @@ impl Cell {
             backup_warning: String::new(),
             wal_write: Span(0),
             duplicate_node: NodeId(0),
-            garbage: Garbage::default(),
             kept_alive: Vec::new(),
             arrivals: 0,
             counts: LeaderStats::default(),
@@ -320,7 +317,7 @@ impl Cell {
         let before = fx.list().len();
         match input {
             Input::Tick => self.on_tick(now, fx),
-            Input::SliceDue => self.write_slice(now, fx),
+            Input::SliceDue => self.snapshots.write_slice(&mut self.table, now, fx),
             Input::EndOfIteration => {
                 self.run_leader_duties(now, fx);
                 self.raft.on_end_of_iteration(now, fx);
@@ -332,10 +329,12 @@ impl Cell {
             Input::LogRead(read) => self.raft.on_log_read(&read, now, fx),
             Input::SnapshotDue => self.take_snapshot(now, fx),
             Input::LogBudgetUsed { millionths } => self.snapshots.on_log_budget_used(millionths),
-            Input::SnapshotStaged { snapshot, chunk } => self.on_snapshot_staged(snapshot, chunk, fx),
+            Input::SnapshotStaged { snapshot, chunk } => {
+                self.snapshots.on_staged(snapshot, chunk, &mut self.raft, fx)
+            }
             Input::SnapshotStored { snapshot } => self.on_snapshot_stored(snapshot, now, fx),
             Input::SnapshotDropped { snapshot } => self.on_snapshot_dropped(snapshot, now, fx),
-            Input::SnapshotRead(read) => self.on_snapshot_read(&read, now, fx),
+            Input::SnapshotRead(read) => self.saves.on_read(&read, &mut self.raft, now, fx),
             Input::LinkUp { peer, election_timeout } => self.raft.on_link_up(peer, election_timeout, now, fx),
             Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
             Input::Peer { from, message } => self.on_peer(from, &message, now, fx),
@@ -396,7 +395,8 @@ impl Cell {
             return Time(0);
         }
         let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfer_deadline());
-        core.min(self.garbage_deadline()).min(self.watches.deadline(self.table.revision()))
+        core.min(self.snapshots.garbage.deadline(&self.table))
+            .min(self.watches.deadline(self.table.revision()))
     }
 
     /// Whether entries recovered at startup are still being applied.
@@ -446,7 +446,7 @@ impl Cell {
     fn on_tick(&mut self, now: Time, fx: &mut Effects) {
         self.raft.on_tick(now, fx);
         self.run_leader_duties(now, fx);
-        self.free_garbage(now);
+        self.snapshots.garbage.free_slice(&mut self.table, now);
     }
 
     fn on_peer(&mut self, from: NodeId, message: &PeerMessage<'_>, now: Time, fx: &mut Effects) {
@@ -475,7 +475,9 @@ impl Cell {
             PeerMessage::Move(step) => self.on_peer_step(from, step, now, fx),
             PeerMessage::Transfer(request) => self.on_relayed_transfer(from, request, now, fx),
             PeerMessage::TransferReply(reply) => self.on_transfer_reply(from, reply, fx),
-            PeerMessage::SnapshotChunk(chunk) => self.on_snapshot_chunk(from, chunk, now, fx),
+            PeerMessage::SnapshotChunk(chunk) => {
+                self.snapshots.on_chunk(from, chunk, &mut self.table, &mut self.raft, now, fx)
+            }
         }
     }
 

@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::lease::KeyHash;
+use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
-use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
+use lockstep_wire::{CellId, Correlation, LogIndex, RequestId, SessionId};
 
 use super::access::authentication::Subject;
 use super::admission::lease_requests::Refusal;
-use crate::effect::{ConnectionId, RequestTime};
+use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::time::Time;
 
 /// A request awaiting its reply.
@@ -28,6 +29,12 @@ pub(crate) struct Call {
     pub(crate) since: RequestTime,
     /// Sequence number among the requests that this replica has received.
     pub(crate) arrival: u64,
+}
+
+impl Call {
+    pub(crate) fn reply(self, cell: CellId, reply: &Reply<'_>, fx: &mut Effects) {
+        fx.reply((self.connection, self.since), cell, self.kind, self.correlation, reply);
+    }
 }
 
 /// A call that waits for an entry to be applied.

@@ -55,7 +55,7 @@ impl Cell {
                 self.counts.elections += u64::from(!is_transfer);
                 self.leader_state = LeaderState::default();
                 self.start_ticks();
-                self.abort_snapshot(fx);
+                self.snapshots.abort(&mut self.table, fx);
             }
             RaftEvent::Serving { term } => {
                 fx.push(Effect::Report(Report::Leading { term }));
@@ -75,7 +75,7 @@ impl Cell {
             }
             RaftEvent::SnapshotNeeded => self.take_snapshot(now, fx),
             RaftEvent::SnapshotTaken(snapshot) => {
-                self.on_snapshot_recorded();
+                self.snapshots.on_recorded();
                 fx.push(Effect::Report(Report::SnapshotTaken { snapshot }));
                 self.advance_saves(now, fx);
             }

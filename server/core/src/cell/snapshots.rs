@@ -1,355 +1,70 @@
-//! Takes local snapshots and installs the leader's, chunk by chunk between other inputs
+//! Snapshots: taking them, installing the leader's, loading them at startup, and serving them to backup clients
 //! (`docs/design/snapshots.md`).
-//!
-//! Invariants:
-//! - At most one chunk is being written to disk. A chunk is built one slice per iteration, so other input
-//!   waits for at most one slice.
-//! - At most one snapshot is in progress, until its snapshot record is durable.
-//! - A snapshot takes effect only through that record, which is appended after all its data is durable.
-//! - An install replaces the local state atomically.
 
 pub(super) mod backup;
-pub(super) mod garbage;
-pub(super) mod last_state;
+mod garbage;
+mod last_state;
 pub(super) mod loading;
+pub(super) mod progress;
 
-use std::collections::VecDeque;
-
-use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::mutant;
-use lockstep_wire::{FeatureLevel, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome};
+use lockstep_wire::{SnapshotId, Status};
 
 use super::Cell;
-use crate::effect::{Effect, Effects, Report};
-use crate::table::{Limits, Table, TableLoader};
-use crate::time::{Span, Time};
-
-/// Default number of snapshot bytes serialized per iteration (about 0.4 ms). A few large slices hurt median
-/// latency less than many small ones, because each slice delays every request in its iteration.
-pub const SNAPSHOT_SLICE_BYTES: usize = 64 * 1024;
-/// Number of initial slices written without a pause. By default they make up one chunk, enough for a small
-/// state.
-const UNPACED_SLICES: usize = 2;
-/// Interval between later slices while the snapshot is on schedule.
-const SLICE_INTERVAL: Span = Span::from_ms(16);
-/// Interval between slices while the snapshot is behind. Leaves at least half of the time for commits.
-const SLICE_INTERVAL_BEHIND: Span = Span::from_ms(1);
-/// Share of the log budget within which the snapshot must be written, in parts per million. The rest covers
-/// the sync, the rename and the snapshot record.
-const WRITE_BUDGET_MILLIONTHS: u64 = 875_000;
-/// Delay before retrying a snapshot that ran out of disk space.
-const RETRY_DELAY: Span = Span::from_ms(1_000);
-/// Maximum number of received chunks waiting to be written. The leader's send window is smaller.
-const WAITING_MAX: usize = 16;
-
-/// Snapshots in progress.
-#[derive(Debug, Default)]
-pub(crate) struct Snapshots {
-    /// The local snapshot being taken.
-    taking: Option<SnapshotId>,
-    /// Number of the chunk being built.
-    building: Option<u32>,
-    /// When the last slice was written.
-    sliced_at: Time,
-    slices_written: usize,
-    /// Share of the log budget consumed during this snapshot, in parts per million.
-    log_budget_used_millionths: u64,
-    /// The snapshot record is appended but not yet durable.
-    is_recording: bool,
-    retry_at: Time,
-    receiving: Option<Receiving>,
-    /// A chunk write is in flight.
-    is_staging: bool,
-    /// Bytes of the chunk being built.
-    chunk: Vec<u8>,
-}
-
-/// A snapshot being received from the leader.
-#[derive(Debug)]
-struct Receiving {
-    snapshot: SnapshotId,
-    /// Next expected chunk.
-    next: u32,
-    /// Number of chunks written to disk.
-    staged: u32,
-    /// Partially loaded state, until the last chunk arrives.
-    loader: Option<TableLoader>,
-    /// Fully loaded state, after the last chunk.
-    table: Option<Table>,
-    /// Chunks waiting to be written to disk.
-    waiting: VecDeque<Vec<u8>>,
-}
-
-impl Snapshots {
-    pub(crate) fn on_log_budget_used(&mut self, millionths: u64) {
-        self.log_budget_used_millionths = millionths;
-    }
-}
+use super::calls::Call;
+use super::reads::query::Query;
+use crate::effect::Effects;
+use crate::time::Time;
 
 impl Cell {
-    /// Starts a snapshot, unless one is in progress or nothing has been applied since the last one.
-    pub(crate) fn take_snapshot(&mut self, now: Time, fx: &mut Effects) {
-        let applied = self.table.applied();
-        // The incoming snapshot is obsolete: a later leader replicated the entries instead.
-        if self.snapshots.receiving.as_ref().is_some_and(|receiving| receiving.snapshot.index <= applied) {
-            self.abort_snapshot(fx);
-        }
-        let snapshots = &self.snapshots;
-        if self.is_taking_snapshot()
-            // Replay would trigger copy-on-write for a snapshot that is immediately stale. The host requests
-            // it again later.
-            || self.is_replaying()
-            || snapshots.receiving.is_some()
-            || snapshots.is_staging
-            || now < snapshots.retry_at
-            || self.table.has_garbage()
-        {
-            return;
-        }
-        let Some(snapshot) = self.raft.next_snapshot() else { return };
-        assert!(snapshot.index == applied, "every entry polled from Raft has been applied");
-        mutant!(SnapshotIndexAhead, snapshot = SnapshotId { index: self.raft.last_index(), ..snapshot });
-        self.table.begin_snapshot();
-        self.snapshots.taking = Some(snapshot);
-        (self.snapshots.sliced_at, self.snapshots.slices_written) = (now, 0);
-        self.snapshots.log_budget_used_millionths = 0;
-        self.start_chunk(0);
-    }
-
-    /// Whether a local snapshot is being written or its record is not yet durable.
-    pub(crate) fn is_taking_snapshot(&self) -> bool {
-        self.snapshots.taking.is_some() || self.snapshots.is_recording
-    }
-
-    fn start_chunk(&mut self, chunk: u32) {
-        self.snapshots.building = Some(chunk);
-        self.snapshots.chunk.clear();
-    }
-
-    /// Serializes the next slice if it is due, and stages the chunk once it is complete.
-    pub(crate) fn write_slice(&mut self, now: Time, fx: &mut Effects) {
-        let is_due = now >= self.slice_deadline();
-        let Snapshots { taking: Some(snapshot), building: Some(chunk), .. } = self.snapshots else { return };
-        if !is_due {
-            return;
-        }
-        let bytes = &mut self.snapshots.chunk;
-        let capacity = SNAPSHOT_CHUNK_BYTES_MAX - bytes.len();
-        let is_last = self.table.write_snapshot(bytes, capacity.min(self.config.snapshot_slice_bytes));
-        if is_last || bytes.len() == SNAPSHOT_CHUNK_BYTES_MAX {
-            fx.stage(snapshot, chunk, is_last, bytes);
-            self.snapshots.building = None;
-            self.snapshots.is_staging = true;
-        }
-        self.snapshots.slices_written += 1;
-        self.snapshots.sliced_at = now;
-    }
-
-    /// Deadline for the next [`Input::SliceDue`](crate::Input::SliceDue). It is sooner if the snapshot lags
-    /// behind WAL growth.
+    /// Deadline for the next [`Input::SliceDue`](crate::Input::SliceDue).
     pub fn slice_deadline(&self) -> Time {
-        let Snapshots { building: Some(_), sliced_at, slices_written, .. } = self.snapshots else {
-            return Time::NEVER;
-        };
-        if self.is_halted {
-            return Time::NEVER;
-        }
-        match slices_written {
-            0..UNPACED_SLICES => sliced_at,
-            _ if self.is_snapshot_behind() => sliced_at + SLICE_INTERVAL_BEHIND,
-            _ => sliced_at + SLICE_INTERVAL,
-        }
+        if self.is_halted { Time::NEVER } else { self.snapshots.slice_deadline(&self.table) }
     }
 
-    /// Whether the fraction of records written is below the fraction of the write budget used. Records vary
-    /// in size, so once the budget is spent the snapshot counts as behind until it completes.
-    fn is_snapshot_behind(&self) -> bool {
-        let Some((written, records)) = self.table.snapshot_progress() else { return false };
-        let (written, records) = (written as u64, records as u64);
-        let used = self.snapshots.log_budget_used_millionths;
-        used >= WRITE_BUDGET_MILLIONTHS || written * WRITE_BUDGET_MILLIONTHS < records * used
+    pub(crate) fn take_snapshot(&mut self, now: Time, fx: &mut Effects) {
+        let is_replaying = self.is_replaying();
+        self.snapshots.start(&mut self.table, &mut self.raft, is_replaying, now, fx);
     }
 
-    /// Handles the local snapshot's record becoming durable.
-    pub(crate) fn on_snapshot_recorded(&mut self) {
-        self.snapshots.is_recording = false;
-    }
-
-    /// Handles a completed chunk write and starts the next one.
-    pub(crate) fn on_snapshot_staged(&mut self, snapshot: SnapshotId, chunk: u32, fx: &mut Effects) {
-        self.snapshots.is_staging = false;
-        if self.snapshots.taking == Some(snapshot) {
-            return self.start_chunk(chunk + 1);
-        }
-        let Some(receiving) = &mut self.snapshots.receiving else { return };
-        if receiving.snapshot == snapshot {
-            receiving.staged = chunk + 1;
-            if receiving.is_loading() {
-                self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::NeedChunk { chunk: chunk + 1 }, fx);
-            }
-        }
-        self.stage_received(fx);
-    }
-
-    fn stage_received(&mut self, fx: &mut Effects) {
-        let snapshots = &mut self.snapshots;
-        let Some(receiving) = snapshots.receiving.as_mut().filter(|_| !snapshots.is_staging) else {
-            return;
-        };
-        if let Some(bytes) = receiving.waiting.pop_front() {
-            let is_last = receiving.waiting.is_empty() && !receiving.is_loading();
-            fx.stage(receiving.snapshot, receiving.staged, is_last, &bytes);
-            snapshots.is_staging = true;
-        }
-    }
-
-    /// Appends the snapshot record once the snapshot is durable under its final name.
     pub(crate) fn on_snapshot_stored(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
-        self.snapshots.is_staging = false;
-        if self.snapshots.taking == Some(snapshot) {
-            self.snapshots.taking = None;
-            self.snapshots.is_recording = true;
-            self.raft.record_snapshot(snapshot, now, fx);
-        }
-        let is_received = |receiving: &mut Receiving| receiving.snapshot == snapshot;
-        if let Some(receiving) = self.snapshots.receiving.take_if(is_received)
-            && let Some(table) = receiving.table
-        {
-            if snapshot.index <= self.table.applied() {
-                // Obsolete: another leader replicated the entries in the meantime.
-                self.garbage.add(table);
-                return fx.push(Effect::DropSnapshot);
-            }
-            let members = table.members().cloned();
-            mutant!(InstallKeepsTable, { return self.raft.install(snapshot, members, now, fx) });
-            self.garbage.add(std::mem::replace(&mut self.table, table));
+        if self.snapshots.on_stored(snapshot, &mut self.table, &mut self.raft, now, fx) {
             self.watches.on_state_replaced(self.table.revision());
-            self.raft.set_level(self.table.level(), fx);
-            self.raft.install(snapshot, members, now, fx);
         }
     }
 
-    /// Handles a snapshot write that ran out of disk space.
     pub(crate) fn on_snapshot_dropped(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
-        self.snapshots.is_staging = false;
-        if self.snapshots.taking.take().is_some() {
-            self.snapshots.building = None;
-            self.table.abandon_snapshot();
-            self.snapshots.retry_at = now + RETRY_DELAY;
-            self.reject_saves_no_space(fx);
+        if self.snapshots.is_writing() {
+            self.saves.reject_waiting(Status::NoSpace, "the leader has no disk space for a snapshot", fx);
         }
-        if self.stop_receiving() {
-            self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::Rejected, fx);
-        }
+        self.snapshots.on_dropped(snapshot, &mut self.table, &mut self.raft, now, fx);
     }
 
-    /// Aborts the snapshot being taken or received. No further inputs arrive for it.
-    pub(crate) fn abort_snapshot(&mut self, fx: &mut Effects) {
-        let was_taking = self.snapshots.taking.take().is_some();
-        // Nothing is on disk until the first chunk is complete.
-        let is_on_disk = was_taking && self.snapshots.building.take() != Some(0);
-        if was_taking {
-            self.table.abandon_snapshot();
-        }
-        if self.stop_receiving() || is_on_disk {
-            self.snapshots.is_staging = false;
-            fx.push(Effect::DropSnapshot);
-        }
-    }
-
-    /// Discards the incoming snapshot and returns whether there was one.
-    fn stop_receiving(&mut self) -> bool {
-        let Some(Receiving { loader, table, .. }) = self.snapshots.receiving.take() else { return false };
-        table.into_iter().for_each(|table| self.garbage.add(table));
-        loader.into_iter().for_each(|loader| self.garbage.add_loader(loader));
-        true
-    }
-
-    /// Handles a snapshot chunk from a peer.
-    pub(crate) fn on_snapshot_chunk(
+    /// Handles a backup client's request for a chunk.
+    pub(crate) fn on_save(
         &mut self,
-        from: NodeId,
-        chunk: &SnapshotChunk<'_>,
+        call: Call,
+        snapshot: SnapshotId,
+        chunk: u32,
         now: Time,
         fx: &mut Effects,
     ) {
-        if !self.raft.accept_chunk(from, chunk, now, fx) {
-            return;
-        }
-        let snapshot = chunk.snapshot;
-        let level = FeatureLevel::of_snapshot(chunk.bytes).filter(|_| chunk.chunk == 0);
-        if level.is_some_and(|level| !self.raft.check_level(from, level, fx)) {
-            return self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::Rejected, fx);
-        }
-        match &self.snapshots.receiving {
-            // Another snapshot is about to be installed, which may make this one unnecessary.
-            Some(other) if other.snapshot != snapshot && !other.is_loading() => {
-                return self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::Rejected, fx);
-            }
-            Some(same) if same.snapshot == snapshot => {}
-            Some(_) | None if chunk.chunk > 0 => {
-                return self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::NeedChunk { chunk: 0 }, fx);
-            }
-            Some(_) | None => {
-                self.abort_snapshot(fx);
-                self.snapshots.receiving = Some(Receiving::begin(snapshot, self.config.limits));
-            }
-        }
-        let Some(receiving) = self.snapshots.receiving.as_mut().filter(|receiving| receiving.is_loading())
-        else {
-            return;
-        };
-        if chunk.chunk != receiving.next || receiving.waiting.len() >= WAITING_MAX {
-            // A retransmission, possibly from a new leader that does not know our progress.
-            let wanted = SnapshotOutcome::NeedChunk { chunk: receiving.staged };
-            return self.raft.send_snapshot_reply(snapshot, wanted, fx);
-        }
-        match receiving.push_chunk(chunk) {
-            Ok(()) => self.stage_received(fx),
-            Err(reason) => {
-                let cell = self.config.cell;
-                let reason =
-                    format!("cell {cell}: failed to load snapshot {snapshot} from node {from}: {reason}");
-                fx.push(Effect::Report(Report::Rejected { peer: from, reason }));
-                self.abort_snapshot(fx);
-                self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::Rejected, fx);
-            }
+        if self.saves.on_request(call, snapshot, chunk, now, fx)
+            && let Some(round) = self.admit_query(call, self.queries.reads_len(), fx)
+        {
+            self.queries.push(round, call, Query::Snapshot);
+            self.saves.begin(call.connection, now);
         }
     }
-}
 
-/// Returns the table from a loader that has received all bytes. On failure the partial state stays in the
-/// loader, to be freed incrementally.
-///
-/// # Errors
-/// Fails if the data is invalid or its applied index differs from `snapshot`.
-pub(crate) fn finish_loading(loader: &mut TableLoader, snapshot: SnapshotId) -> Result<Table, String> {
-    if let Some(applied) = loader.applied().filter(|applied| *applied != snapshot.index) {
-        return Err(format!("index mismatch: the snapshot contains the state at entry {applied}"));
-    }
-    loader.finish().map_err(|error| error.to_string())
-}
-
-impl Receiving {
-    fn begin(snapshot: SnapshotId, limits: Limits) -> Receiving {
-        let loader = Some(TableLoader::new(limits));
-        Receiving { snapshot, next: 0, staged: 0, loader, table: None, waiting: VecDeque::new() }
+    /// Continues a save after a ReadIndex round has confirmed leadership.
+    pub(crate) fn on_save_confirmed(&mut self, call: Call, now: Time, fx: &mut Effects) {
+        self.saves.on_confirmed(call, self.table.applied());
+        self.advance_saves(now, fx);
     }
 
-    /// Whether more chunks are expected.
-    fn is_loading(&self) -> bool {
-        self.loader.is_some()
-    }
-
-    fn push_chunk(&mut self, chunk: &SnapshotChunk<'_>) -> Result<(), String> {
-        let loader = self.loader.as_mut().expect("chunks are only pushed while loading");
-        loader.push(chunk.bytes).map_err(|error| error.to_string())?;
-        if chunk.is_last {
-            self.table = Some(finish_loading(loader, self.snapshot)?);
-            self.loader = None;
+    pub(crate) fn advance_saves(&mut self, now: Time, fx: &mut Effects) {
+        if self.saves.advance(&self.raft, self.snapshots.is_taking(), now, fx) {
+            self.take_snapshot(now, fx);
         }
-        self.next += 1;
-        self.waiting.push_back(chunk.bytes.to_vec());
-        Ok(())
     }
 }

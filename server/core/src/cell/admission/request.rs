@@ -280,7 +280,7 @@ impl Cell {
     }
 
     pub(crate) fn reply(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
-        fx.reply((call.connection, call.since), self.config.cell, call.kind, call.correlation, reply);
+        call.reply(self.config.cell, reply, fx);
     }
 
     pub(crate) fn reject(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {

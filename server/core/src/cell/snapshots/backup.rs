@@ -12,13 +12,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::reply::{Rejection, Reply};
-use lockstep_wire::{BackupChunk, LogIndex, SnapshotId, Status};
+use lockstep_wire::{BackupChunk, CellId, LogIndex, SnapshotId, Status};
 
-use crate::cell::Cell;
 use crate::cell::calls::Call;
-use crate::cell::reads::query::Query;
 use crate::effect::{ConnectionId, Effect, Effects};
 use crate::input::SnapshotRead;
+use crate::raft::Raft;
 use crate::time::{Span, Time};
 
 /// Maximum number of concurrent saves per cell.
@@ -33,6 +32,7 @@ const RETRY_AFTER_MS: u32 = 1_000;
 /// The leader's saves in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Saves {
+    cell: CellId,
     by_connection: BTreeMap<ConnectionId, Save>,
     /// Disk reads in flight, in request order. The requester may have disconnected.
     reads: VecDeque<ChunkRead>,
@@ -66,6 +66,10 @@ enum Phase {
 }
 
 impl Saves {
+    pub(crate) fn new(cell: CellId) -> Saves {
+        Saves { cell, ..Saves::default() }
+    }
+
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.by_connection.remove(&connection);
         self.pipelined.remove(&connection);
@@ -85,7 +89,7 @@ impl Saves {
     /// Returns whether another save may start, evicting a timed-out idle one if necessary.
     fn reserve(&mut self, now: Time) -> bool {
         if self.by_connection.len() >= SAVES_MAX {
-            let idle = self.by_connection.iter().filter(|(_, save)| save.resume_point().is_some());
+            let idle = self.by_connection.iter().filter(|(_, save)| matches!(save.phase, Phase::Idle { .. }));
             let oldest = idle.min_by_key(|(_, save)| save.last_request_at);
             let oldest = oldest.filter(|(_, save)| now.since(save.last_request_at) > IDLE_TIMEOUT);
             let Some(connection) = oldest.map(|(connection, _)| *connection) else { return false };
@@ -99,175 +103,141 @@ impl Saves {
         self.reads.remove(at)
     }
 
-    /// Drops the saves that are waiting for a snapshot and returns their calls.
-    fn take_waiting(&mut self) -> Vec<Call> {
-        let mut waiting = Vec::new();
-        self.by_connection.retain(|_, save| match save.phase {
-            Phase::Waiting { call, .. } => {
-                waiting.push(call);
-                false
-            }
-            Phase::Confirming | Phase::Reading { .. } | Phase::Idle { .. } => true,
-        });
-        waiting
-    }
-
     /// Whether a save that has not timed out is using `snapshot`.
     fn is_saving(&self, snapshot: SnapshotId, now: Time) -> bool {
         let is_read = self.reads.iter().any(|read| read.snapshot == snapshot);
         is_read
             || self.by_connection.values().any(|save| {
                 let is_fresh = now.since(save.last_request_at) <= IDLE_TIMEOUT;
-                is_fresh && save.resume_point().is_some_and(|(idle, _)| idle == snapshot)
+                is_fresh && matches!(save.phase, Phase::Idle { snapshot: idle, .. } if idle == snapshot)
             })
     }
 
-    /// Moves the saves that `newest` satisfies to `Reading`. Returns their calls, and whether any save is
-    /// still waiting.
-    fn take_ready(&mut self, newest: Option<SnapshotId>) -> (Vec<Call>, bool) {
-        let (mut ready, mut is_any_waiting) = (Vec::new(), false);
-        for save in self.by_connection.values_mut() {
-            if let Phase::Waiting { call, min_index } = save.phase {
-                if let Some(snapshot) = newest.filter(|newest| newest.index >= min_index) {
-                    save.phase = Phase::Reading { call, snapshot, chunk: 0 };
-                    ready.push(call);
-                } else {
-                    is_any_waiting = true;
-                }
-            }
-        }
-        (ready, is_any_waiting)
-    }
-}
-
-impl Save {
-    /// The snapshot and the next chunk, if the save is idle.
-    fn resume_point(&self) -> Option<(SnapshotId, u32)> {
-        match self.phase {
-            Phase::Idle { snapshot, next } => Some((snapshot, next)),
-            Phase::Confirming | Phase::Waiting { .. } | Phase::Reading { .. } => None,
-        }
-    }
-}
-
-impl Cell {
-    /// Handles a chunk request. Chunk 0 of the default snapshot id starts a new save.
-    pub(crate) fn on_save(
+    /// Handles a chunk request. Chunk 0 of the default snapshot id starts a new save. Returns whether to
+    /// [`Saves::begin`] one.
+    pub(super) fn on_request(
         &mut self,
         call: Call,
         snapshot: SnapshotId,
         chunk: u32,
         now: Time,
         fx: &mut Effects,
-    ) {
-        let save = self.saves.by_connection.get(&call.connection).copied();
-        if let Some(Save { phase: Phase::Reading { snapshot: current, chunk: read, .. }, .. }) = save
+    ) -> bool {
+        let phase = self.by_connection.get(&call.connection).map(|save| save.phase);
+        if let Some(Phase::Reading { snapshot: current, chunk: read, .. }) = phase
             && snapshot == current
         {
-            let pipelined = self.saves.pipelined.entry(call.connection).or_default();
+            let pipelined = self.pipelined.entry(call.connection).or_default();
             let next = u64::from(read) + 1 + pipelined.len() as u64;
             if u64::from(chunk) == next && pipelined.len() < PIPELINED_MAX {
                 pipelined.push_back(call);
-                return;
+                return false;
             }
         }
-        if save.is_some_and(|save| save.resume_point().is_none()) {
-            return self.reject_save(call, "a save is already in progress on this connection", fx);
+        match phase {
+            Some(Phase::Confirming | Phase::Waiting { .. } | Phase::Reading { .. }) => {
+                self.reject(call, Status::Overloaded, "a save is already in progress on this connection", fx);
+            }
+            _ if snapshot == SnapshotId::default() && chunk == 0 => {
+                self.by_connection.remove(&call.connection);
+                if self.reserve(now) {
+                    return true;
+                }
+                self.reject(call, Status::Overloaded, "too many saves in progress in this cell", fx);
+            }
+            Some(Phase::Idle { snapshot: saved, next }) if saved == snapshot => {
+                if chunk == next {
+                    self.read_chunk(call, snapshot, chunk, now, fx);
+                } else {
+                    let detail = format!("chunk: expected {next}");
+                    call.reply(self.cell, &Reply::Rejected(Rejection::new(Status::Invalid, &detail)), fx);
+                }
+            }
+            Some(Phase::Idle { .. }) | None => call.reply(self.cell, &Reply::SnapshotCompacted, fx),
         }
-        if snapshot == SnapshotId::default() && chunk == 0 {
-            self.saves.by_connection.remove(&call.connection);
-            return self.begin_save(call, now, fx);
-        }
-        let idle = save.and_then(|save| save.resume_point()).filter(|(saved, _)| *saved == snapshot);
-        let Some((_, next)) = idle else {
-            return self.reply(call, &Reply::SnapshotCompacted, fx);
-        };
-        if chunk != next {
-            return self.reject(call, Status::Invalid, &format!("chunk: expected {next}"), fx);
-        }
-        self.read_chunk(call, snapshot, chunk, now, fx);
+        false
     }
 
-    fn begin_save(&mut self, call: Call, now: Time, fx: &mut Effects) {
-        if !self.saves.reserve(now) {
-            return self.reject_save(call, "too many saves in progress in this cell", fx);
-        }
-        let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) else { return };
-        self.queries.push(round, call, Query::Snapshot);
-        self.saves
-            .by_connection
-            .insert(call.connection, Save { phase: Phase::Confirming, last_request_at: now });
+    fn reject(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        let rejection = Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(status, detail) };
+        call.reply(self.cell, &Reply::Rejected(rejection), fx);
     }
 
-    fn reject_save(&self, call: Call, detail: &str, fx: &mut Effects) {
-        let rejection =
-            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
-        self.reply(call, &Reply::Rejected(rejection), fx);
+    /// Records that a new save waits for its ReadIndex round.
+    pub(super) fn begin(&mut self, connection: ConnectionId, now: Time) {
+        self.by_connection.insert(connection, Save { phase: Phase::Confirming, last_request_at: now });
     }
 
-    /// Continues a save after a ReadIndex round has confirmed leadership.
-    pub(crate) fn on_save_confirmed(&mut self, call: Call, now: Time, fx: &mut Effects) {
-        let min_index = self.table.applied();
-        if let Some(save) = self.saves.by_connection.get_mut(&call.connection) {
+    /// Lets a save wait for a snapshot that covers `min_index`, now that leadership is confirmed.
+    pub(super) fn on_confirmed(&mut self, call: Call, min_index: LogIndex) {
+        if let Some(save) = self.by_connection.get_mut(&call.connection) {
             save.phase = Phase::Waiting { call, min_index };
-            self.advance_saves(now, fx);
         }
     }
 
-    /// Starts reading for saves whose snapshot is ready, and takes a snapshot for the rest.
-    pub(crate) fn advance_saves(&mut self, now: Time, fx: &mut Effects) {
-        if self.saves.by_connection.is_empty() {
-            return;
-        }
-        let newest = self.raft.newest_snapshot();
-        let (ready, is_any_waiting) = self.saves.take_ready(newest);
-        for call in ready {
-            let snapshot = newest.expect("a ready save has a snapshot");
-            self.read_chunk(call, snapshot, 0, now, fx);
+    /// Starts reading for the saves whose snapshot is ready. Returns whether the others need a new snapshot.
+    pub(super) fn advance(
+        &mut self,
+        raft: &Raft,
+        is_taking_snapshot: bool,
+        now: Time,
+        fx: &mut Effects,
+    ) -> bool {
+        let mut is_any_waiting = false;
+        for (call, min_index) in self.waiting() {
+            match raft.newest_snapshot().filter(|newest| newest.index >= min_index) {
+                Some(snapshot) => self.read_chunk(call, snapshot, 0, now, fx),
+                None => is_any_waiting = true,
+            }
         }
         if !is_any_waiting {
-            return;
+            return false;
         }
         // A snapshot that is already in progress evicts the older one regardless.
-        let older = self.raft.older_snapshot().filter(|_| !self.is_taking_snapshot());
-        if older.is_some_and(|(older, is_sent)| is_sent || self.saves.is_saving(older, now)) {
-            for call in self.saves.take_waiting() {
-                self.reject_save(call, "a new snapshot would evict one that is being saved or sent", fx);
-            }
-            return;
+        let older = raft.older_snapshot().filter(|_| !is_taking_snapshot);
+        if older.is_some_and(|(older, is_sent)| is_sent || self.is_saving(older, now)) {
+            let detail = "a new snapshot would evict one that is being saved or sent";
+            self.reject_waiting(Status::Overloaded, detail, fx);
+            return false;
         }
-        self.take_snapshot(now, fx);
+        true
     }
 
     fn read_chunk(&mut self, call: Call, snapshot: SnapshotId, chunk: u32, now: Time, fx: &mut Effects) {
         let save = Save { phase: Phase::Reading { call, snapshot, chunk }, last_request_at: now };
-        self.saves.by_connection.insert(call.connection, save);
-        self.saves.reads.push_back(ChunkRead { call, snapshot, chunk });
+        self.by_connection.insert(call.connection, save);
+        self.reads.push_back(ChunkRead { call, snapshot, chunk });
         fx.push(Effect::ReadSnapshot { snapshot, chunk });
     }
 
-    /// Rejects the saves waiting for a snapshot that did not fit on disk.
-    pub(crate) fn reject_saves_no_space(&mut self, fx: &mut Effects) {
-        for call in self.saves.take_waiting() {
-            let rejection = Rejection {
-                retry_after_ms: RETRY_AFTER_MS,
-                ..Rejection::new(Status::NoSpace, "the leader has no disk space for a snapshot")
-            };
-            self.reply(call, &Reply::Rejected(rejection), fx);
+    /// Rejects and drops the saves that are waiting for a snapshot.
+    pub(super) fn reject_waiting(&mut self, status: Status, detail: &str, fx: &mut Effects) {
+        for (call, _) in self.waiting() {
+            self.by_connection.remove(&call.connection);
+            self.reject(call, status, detail, fx);
         }
     }
 
+    /// The calls that wait for a snapshot, each with the index that it must cover.
+    fn waiting(&self) -> Vec<(Call, LogIndex)> {
+        let waiting = self.by_connection.values().filter_map(|save| match save.phase {
+            Phase::Waiting { call, min_index } => Some((call, min_index)),
+            Phase::Confirming | Phase::Reading { .. } | Phase::Idle { .. } => None,
+        });
+        waiting.collect()
+    }
+
     /// Handles a completed chunk read.
-    pub(crate) fn on_snapshot_read(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_read(&mut self, read: &SnapshotRead<'_>, raft: &mut Raft, now: Time, fx: &mut Effects) {
         let SnapshotRead { snapshot, chunk, found } = *read;
         if found.is_none() {
             // Forget the unreadable snapshot even if the requester is gone, so that a new one is taken.
-            self.raft.forget_snapshot(snapshot);
+            raft.forget_snapshot(snapshot);
         }
-        let Some(ChunkRead { call, .. }) = self.saves.take_read(snapshot, chunk) else {
-            return self.raft.on_snapshot_read(read, now, fx);
+        let Some(ChunkRead { call, .. }) = self.take_read(snapshot, chunk) else {
+            return raft.on_snapshot_read(read, now, fx);
         };
-        let save = self.saves.by_connection.get_mut(&call.connection);
+        let save = self.by_connection.get_mut(&call.connection);
         // The connection may have closed, or this replica may have stepped down.
         let Some(save) =
             save.filter(|save| matches!(save.phase, Phase::Reading { call: current, .. } if current == call))
@@ -277,25 +247,25 @@ impl Cell {
         match found {
             Some((_, false)) => save.phase = Phase::Idle { snapshot, next: chunk + 1 },
             Some((_, true)) | None => {
-                self.saves.by_connection.remove(&call.connection);
+                self.by_connection.remove(&call.connection);
             }
         }
         match found {
             Some((bytes, is_last)) => {
                 let chunk = BackupChunk { snapshot, chunk, is_last, bytes };
-                self.reply(call, &Reply::BackupChunk(chunk), fx);
+                call.reply(self.cell, &Reply::BackupChunk(chunk), fx);
             }
-            None => self.reply(call, &Reply::SnapshotCompacted, fx),
+            None => call.reply(self.cell, &Reply::SnapshotCompacted, fx),
         }
         // Serve the next pipelined request, or fail all of them if no chunks remain.
         let is_finished = !matches!(found, Some((_, false)));
-        let Some(pipelined) = self.saves.pipelined.get_mut(&call.connection) else { return };
+        let Some(pipelined) = self.pipelined.get_mut(&call.connection) else { return };
         match pipelined.pop_front() {
             Some(next) if !is_finished => self.read_chunk(next, snapshot, chunk + 1, now, fx),
             next => {
-                let rest = self.saves.pipelined.remove(&call.connection).unwrap_or_default();
+                let rest = self.pipelined.remove(&call.connection).unwrap_or_default();
                 for call in next.into_iter().chain(rest) {
-                    self.reply(call, &Reply::SnapshotCompacted, fx);
+                    call.reply(self.cell, &Reply::SnapshotCompacted, fx);
                 }
             }
         }

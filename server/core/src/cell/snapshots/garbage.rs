@@ -3,7 +3,6 @@
 //!
 //! Each tick frees a small part, and the ticks are spaced so that the event loop stays responsive.
 
-use crate::cell::Cell;
 use crate::table::{Table, TableLoader};
 use crate::time::{Span, Time};
 
@@ -30,18 +29,16 @@ impl Garbage {
     pub(crate) fn len(&self) -> usize {
         self.tables.len() + self.loaders.len()
     }
-}
 
-impl Cell {
-    /// Frees one part, if due.
-    pub(crate) fn free_garbage(&mut self, now: Time) {
-        if now < self.garbage_deadline() {
+    /// Frees one part, if due. The leftovers of the `live` table come first.
+    pub(crate) fn free_slice(&mut self, live: &mut Table, now: Time) {
+        if now < self.deadline(live) {
             return;
         }
-        self.garbage.freed_at = now;
-        let Garbage { tables, loaders, .. } = &mut self.garbage;
-        if self.table.has_garbage() {
-            self.table.free_garbage_slice();
+        self.freed_at = now;
+        let Garbage { tables, loaders, .. } = self;
+        if live.has_garbage() {
+            live.free_garbage_slice();
         } else if let Some(table) = tables.last_mut() {
             if !table.free_slice() {
                 tables.pop();
@@ -54,9 +51,9 @@ impl Cell {
     }
 
     /// When the next part is to be freed.
-    pub(crate) fn garbage_deadline(&self) -> Time {
-        let Garbage { tables, loaders, freed_at } = &self.garbage;
-        let has_garbage = self.table.has_garbage() || !tables.is_empty() || !loaders.is_empty();
+    pub(crate) fn deadline(&self, live: &Table) -> Time {
+        let Garbage { tables, loaders, freed_at } = self;
+        let has_garbage = live.has_garbage() || !tables.is_empty() || !loaders.is_empty();
         if has_garbage { *freed_at + FREE_INTERVAL } else { Time::NEVER }
     }
 }

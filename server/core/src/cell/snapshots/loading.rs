@@ -6,7 +6,7 @@
 
 use lockstep_wire::{LogIndex, SnapshotId};
 
-use super::finish_loading;
+use super::progress::finish_loading;
 use crate::cell::Restore;
 use crate::raft::Restored;
 use crate::table::{Limits, Table, TableLoader};

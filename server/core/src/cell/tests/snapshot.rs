@@ -10,7 +10,7 @@ use lockstep_wire::{
 
 use super::harness::Harness;
 use super::requests::{acquire, release, token};
-use crate::cell::snapshots::finish_loading;
+use crate::cell::snapshots::progress::finish_loading;
 use crate::table::{Limits, Table, TableLoader};
 use crate::{ConnectionId, Input, SnapshotRead, Span, Time};
 
@@ -179,7 +179,7 @@ fn snapshot_keeps_pace_with_wal_growth() {
     );
     slices(&mut harness);
     assert_eq!(harness.snapshots(1).len(), 1, "the snapshot is complete");
-    assert!(!harness.cell(1).is_taking_snapshot());
+    assert!(!harness.cell(1).snapshots.is_taking());
 }
 
 #[test]
@@ -253,10 +253,10 @@ fn replaced_table_is_freed_incrementally() {
     leave_behind(&mut fixture, 20);
     let Fixture { mut harness, leader, follower, client, session, .. } = fixture;
     harness.start(follower);
-    harness.advance_until(5_000, |harness| harness.cell(follower).garbage.len() > 0);
+    harness.advance_until(5_000, |harness| harness.cell(follower).snapshots.garbage.len() > 0);
     assert!(harness.cell(follower).deadline() < Time::NEVER);
     harness.submit(client, acquire(session, 2, "/ls/a/meanwhile", 0));
-    harness.advance_until(5_000, |harness| harness.cell(follower).garbage.len() == 0);
+    harness.advance_until(5_000, |harness| harness.cell(follower).snapshots.garbage.len() == 0);
     assert_eq!(harness.take_replies(client).len(), 1, "commits continue");
     harness.advance_until(5_000, |harness| digest(harness, follower) == digest(harness, leader));
 }
