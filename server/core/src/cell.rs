@@ -14,11 +14,11 @@ mod apply;
 mod calls;
 mod digest;
 mod leader;
-mod memory;
 mod proxy;
 mod reads;
 mod sessions;
 mod snapshots;
+mod status;
 mod ticks;
 mod watches;
 
@@ -54,14 +54,15 @@ use sessions::attachments::Attachments;
 use sessions::timers::SessionTimers;
 use snapshots::backup::Saves;
 use snapshots::progress::Snapshots;
+use status::NodeHealth;
 use ticks::LastTick;
 use watches::Watches;
 
 pub use access::authentication::{Credentials, NodeAdmin};
 pub use admission::quota::Quota;
-pub use memory::{CacheBytes, MemoryUse};
 pub use snapshots::loading::LoadedSnapshot;
 pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;
+pub use status::{CacheBytes, MemoryUse};
 pub use watches::WatchLimits;
 
 /// Default size of the in-memory entry cache used for replication.
@@ -160,14 +161,7 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
-    /// See [`Input::TlsWarning`].
-    tls_warning: String,
-    /// See [`Input::BackupWarning`].
-    backup_warning: String,
-    /// See [`Cell::on_wal_progress`].
-    wal_write: Span,
-    /// See [`Input::DuplicateNode`].
-    duplicate_node: NodeId,
+    health: NodeHealth,
     /// Reusable buffer for the rows of a keep-alive reply.
     kept_alive: Vec<KeptAlive>,
     /// Number of requests received.
@@ -293,10 +287,7 @@ impl Cell {
             backpressure: Backpressure::default(),
             watches,
             wall_clock: None,
-            tls_warning: String::new(),
-            backup_warning: String::new(),
-            wal_write: Span(0),
-            duplicate_node: NodeId(0),
+            health: NodeHealth::default(),
             kept_alive: Vec::new(),
             arrivals: 0,
             counts: LeaderStats::default(),
@@ -360,9 +351,9 @@ impl Cell {
             Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
             Input::DenyList(keys) => self.access.set_deny_list(keys),
             Input::Writable { connection } => self.on_writable(connection),
-            Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
-            Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
-            Input::DuplicateNode { node } => self.duplicate_node = node,
+            Input::TlsWarning(text) => text.clone_into(&mut self.health.tls_warning),
+            Input::BackupWarning(text) => text.clone_into(&mut self.health.backup_warning),
+            Input::DuplicateNode { node } => self.health.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
             Input::Stop => self.on_stop(now, fx),

@@ -15,7 +15,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
-use lockstep_wire::watch::{Change, Changes, Watch};
+use lockstep_wire::watch::{Changes, Watch};
 use lockstep_wire::{CellId, Correlation, Name, Revision, Rows, routing_name};
 
 use super::Cell;
@@ -104,17 +104,6 @@ impl Watches {
     /// Wakes the watchers of a namespace that was handed off, so that they are redirected.
     pub(crate) fn wake_namespace(&mut self, namespace: &str) {
         self.registry.wake_below(&format!("/ls/{namespace}"), self.history.end());
-    }
-
-    /// The lock name and time of each grant among the last `changes_max` changes, newest first.
-    pub(crate) fn recent_grants(&self, changes_max: usize) -> impl Iterator<Item = (&str, u64)> {
-        let records = (0..self.history.end()).rev().take(changes_max).map_while(|at| self.history.get(at));
-        records.filter_map(|record| match record.change() {
-            Change::Held { name, since_ms, token, .. } if token.0 == record.revision.0 => {
-                Some((name, since_ms))
-            }
-            Change::Held { .. } | Change::Ended { .. } => None,
-        })
     }
 
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {

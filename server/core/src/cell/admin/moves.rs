@@ -36,12 +36,6 @@ pub(crate) struct Steps {
 }
 
 impl Cell {
-    /// Returns the newest route of a namespace that this replica knows.
-    pub(crate) fn route(&self, namespace: &str) -> Route {
-        let initial = || Route::initial(namespace, self.config.cells, self.table.epoch());
-        self.table.route(namespace).map_or_else(initial, |row| row.route)
-    }
-
     /// Returns whether `name` is valid and this cell may own it, and rejects the call if not.
     ///
     /// With a route row, ownership is decided when the entry is applied or the read is answered. A retry of a
@@ -71,11 +65,11 @@ impl Cell {
     /// Whether this replica's state covers the namespace of a lock name or path.
     pub(crate) fn owns(&self, path: &str) -> bool {
         mutant!(GrantsForeignNames, { return true });
-        self.route(namespace_of(path)).cell == self.config.cell
+        self.table.newest_route(namespace_of(path), self.config.cells).cell == self.config.cell
     }
 
     pub(crate) fn reject_foreign(&self, call: Call, path: &str, fx: &mut Effects) {
-        let route = self.route(namespace_of(path));
+        let route = self.table.newest_route(namespace_of(path), self.config.cells);
         let detail = format!("{path} belongs to cell {}, not to cell {}", route.cell, self.config.cell);
         self.reply(call, &Reply::Rejected(Rejection::redirect(route, &detail)), fx);
     }

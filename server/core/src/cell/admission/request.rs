@@ -20,7 +20,6 @@ use crate::cell::admin::transfer::Requester;
 use crate::cell::apply::send_response;
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::query::Query;
-use crate::cell::reads::view;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
@@ -122,7 +121,7 @@ impl Cell {
         match request {
             Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
             Request::Namespace(request) => self.on_namespace_request(call, *request, now, fx),
-            Request::Status => view::status(self, call, now, fx),
+            Request::Status => self.reply_status(call, now, fx),
             Request::Members => self.reply_members(call, now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
@@ -407,7 +406,7 @@ impl Cell {
     /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
     /// no sign of a hung disk.
     pub fn on_wal_progress(&mut self, at: Time, duration: crate::Span) {
-        self.wal_write = duration;
+        self.health.wal_write = duration;
         self.raft.on_wal_progress(at);
     }
 

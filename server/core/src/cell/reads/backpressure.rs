@@ -13,8 +13,8 @@ use lockstep_wire::list::ListTarget;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::{Permission, PrincipalId};
 
+use super::list;
 use super::query::Query;
-use super::{list, view};
 use crate::cell::Cell;
 use crate::cell::access::authorization::Need;
 use crate::cell::calls::Call;
@@ -191,14 +191,16 @@ impl Cell {
         match query {
             _ if !self.authorizer().satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
             _ if foreign.is_some() => self.reject_foreign(call, foreign.unwrap_or_default(), fx),
-            Query::Namespace(namespace) => visited = self.reply_namespace(call, namespace, fx),
-            Query::Namespaces(after) => visited = self.reply_namespaces(call, after, fx),
+            Query::Namespace(namespace) => visited = self.views().reply_namespace(call, namespace, fx),
+            Query::Namespaces(after) => visited = self.views().reply_namespaces(call, after, fx),
             Query::Policy | Query::WhoAmI => visited = self.reply_policy(call, *query == Query::WhoAmI, fx),
             Query::SurvivingHolds(after) => self.reply_surviving_holds(call, after, fx),
-            Query::Lock(name) => view::lock(self, call, name, fx),
-            Query::Session(session) => view::session(self, call, *session, fx),
-            Query::List(encoded) => visited = self.reply_list(call, encoded, fx),
-            Query::Token { name, token, session } => view::token(self, call, name, *token, *session, fx),
+            Query::Lock(name) => self.views().reply_lock(call, name, fx),
+            Query::Session(session) => self.views().reply_session(call, *session, fx),
+            Query::List(encoded) => visited = self.views().reply_list(call, encoded, fx),
+            Query::Token { name, token, session } => {
+                self.views().reply_token(call, name, *token, *session, fx)
+            }
             other => unreachable!("{other:?} does not return a view"),
         }
         let used = fx.bytes().len() - before;

@@ -17,7 +17,7 @@ use lockstep_wire::reply::{Reply, WaiterView};
 use lockstep_wire::{LogIndex, Revision, Rows};
 
 use super::list::{lock_row, read_cursor};
-use crate::cell::Cell;
+use super::view::Views;
 use crate::cell::access::authentication::Subject;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
@@ -44,12 +44,7 @@ impl Filter<'_> {
     }
 }
 
-impl Cell {
-    /// Records one sample of the latency from append to commit.
-    pub fn on_commit_sampled(&mut self, latency: Span) {
-        self.counts.commits.observe(latency);
-    }
-
+impl Views<'_> {
     /// Replies to an authorized request. Returns the number of records visited outside the table.
     pub(crate) fn reply_diagnosis(
         &self,
@@ -58,7 +53,7 @@ impl Cell {
         after: &[u8],
         fx: &mut Effects,
     ) -> usize {
-        let filter = Filter { path: topic.path(), reader: self.authorizer().restricted_reader(call.subject) };
+        let filter = Filter { path: topic.path(), reader: self.authorizer.restricted_reader(call.subject) };
         let Ok(cursor) = read_cursor(after, |reader| Ok((reader.u64("after")?, reader.u64("after")?))) else {
             self.reject_cursor(call, fx);
             return 0;
@@ -67,7 +62,7 @@ impl Cell {
             Topic::Blocked { .. } => {
                 let after = LogIndex(cursor.map_or(0, |(index, _)| index));
                 let (rows, last) =
-                    oldest_waits(&self.table, |name| filter.matches(name), after, VIEW_ROWS_MAX);
+                    oldest_waits(self.table, |name| filter.matches(name), after, VIEW_ROWS_MAX);
                 self.reply_findings(
                     call,
                     Findings::Blocked(Rows::Slice(&rows)),
@@ -78,11 +73,11 @@ impl Cell {
             }
             Topic::History { name } => {
                 let before = cursor.map(|(revision, offset)| (Revision(revision), offset));
-                let mut page = self.watches.history().page_of(name, before, CHANGES_MAX);
+                let mut page = self.history.page_of(name, before, CHANGES_MAX);
                 for row in page.rows.iter_mut().filter(|row| row.end.is_some()) {
                     row.client_id = self.table.session(row.session).map_or("", |session| session.client_id());
                 }
-                let start_ms = self.watches.history().start_ms().unwrap_or(self.table.wall_ms());
+                let start_ms = self.history.start_ms().unwrap_or(self.table.wall_ms());
                 let next = page.next.map(|(revision, offset)| (revision.0, offset));
                 self.reply_findings(
                     call,
@@ -119,21 +114,21 @@ impl Cell {
         // One row per lock, so that a long queue cannot hide the others.
         let mut seen = BTreeSet::new();
         let is_first = |name| filter.matches(name) && seen.insert(name);
-        let (blocked, more) = oldest_waits(&self.table, is_first, LogIndex(0), RANKING_ROWS_MAX);
-        let (contended, has_unseen_queues) = longest_queues(&self.table, filter);
+        let (blocked, more) = oldest_waits(self.table, is_first, LogIndex(0), RANKING_ROWS_MAX);
+        let (contended, has_unseen_queues) = longest_queues(self.table, filter);
         let (late, has_unseen_sessions) = self.late_sessions(call.subject);
         let bucket = |(bound, count): (Option<Span>, u64)| BucketRow {
             bound_us: bound.and_then(|bound| u32::try_from(bound.0 / 1_000).ok()).unwrap_or(u32::MAX),
             count,
         };
         let commits: Vec<BucketRow> = self.counts.commits.buckets().map(bucket).collect();
-        let namespaces = namespaces(&self.table, filter);
+        let namespaces = namespaces(self.table, filter);
         // Unless `contended` is full, it has every lock that `blocked` missed.
         let has_unseen_waits =
             more.is_some() && blocked.len() < RANKING_ROWS_MAX && contended.len() == RANKING_ROWS_MAX;
         let overview = Overview {
-            term: self.raft.term().0,
-            requests: self.arrivals,
+            term: self.term.0,
+            requests: self.requests,
             commits: Rows::Slice(&commits),
             is_partial: has_unseen_waits || has_unseen_queues || has_unseen_sessions,
             contended: Rows::Slice(&contended),
@@ -146,7 +141,7 @@ impl Cell {
 
     /// Returns the late sessions that are closest to expiry, and whether the budget ran out.
     fn late_sessions(&self, subject: Subject) -> (Vec<SessionRow<'_>>, bool) {
-        let reads_all = self.authorizer().restricted_reader(subject).is_none();
+        let reads_all = self.authorizer.restricted_reader(subject).is_none();
         let mut silent = self.table.silent_sessions();
         let visible = silent.by_ref().take(SCANS_MAX).filter(|it| reads_all || it.principal() == subject.id);
         let mut rows: Vec<SessionRow<'_>> = visible.map(|session| self.session_row(session)).collect();

@@ -5,15 +5,13 @@
 //! including ended ones.
 
 use lockstep_wire::cursor::{Reader, Writer};
-use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use lockstep_wire::reply::{HolderView, Reply};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status, routing_name};
+use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status};
 
-use super::query::Query;
-use crate::cell::Cell;
+use super::view::Views;
 use crate::cell::access::authentication::Subject;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
@@ -31,26 +29,9 @@ const CURSOR_ROUNDING: u64 = 1_024;
 /// The rows of a page and the next cursor, which is empty on the last page.
 type PageRows<T> = (Vec<T>, Vec<u8>);
 
-impl Cell {
-    /// Handles a `List` request.
-    pub(crate) fn on_list(&mut self, call: Call, list: &List<'_>, fx: &mut Effects) {
-        let name = match list.target {
-            ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => None,
-            ListTarget::Locks { path } => Some(routing_name(path)),
-            ListTarget::Holders { name } | ListTarget::Waiters { name } => Some(name.to_owned()),
-            ListTarget::Diagnosis(Topic::History { name }) => Some(name.to_owned()),
-            ListTarget::Diagnosis(Topic::Blocked { .. } | Topic::Overview { .. }) => None,
-        };
-        if name.is_some_and(|name| !self.check_owns_name(call, &name, fx)) {
-            return;
-        }
-        let mut encoded = Vec::new();
-        list.put(&mut encoded);
-        self.enqueue_query(call, Query::List(encoded.into()), fx);
-    }
-
+impl Views<'_> {
     /// Replies to an encoded `List` request. Returns the number of records visited outside the table.
-    pub(crate) fn reply_list(&mut self, call: Call, encoded: &[u8], fx: &mut Effects) -> usize {
+    pub(crate) fn reply_list(&self, call: Call, encoded: &[u8], fx: &mut Effects) -> usize {
         let list = decode(encoded);
         if let ListTarget::Diagnosis(topic) = list.target {
             return self.reply_diagnosis(call, topic, list.after, fx);
@@ -60,14 +41,14 @@ impl Cell {
         searches * SEARCH_COST
     }
 
-    fn reply_page(&mut self, call: Call, list: List<'_>, searches: &mut usize, fx: &mut Effects) {
-        let table = &self.table;
+    fn reply_page(&self, call: Call, list: List<'_>, searches: &mut usize, fx: &mut Effects) {
+        let table = self.table;
         let (next, rows): (Vec<u8>, ListRows<'_>);
         let (locks, holders, waiters, sessions, claims);
         match list.target {
             ListTarget::Locks { path } => {
                 let Ok(after) = std::str::from_utf8(list.after) else { return self.reject_cursor(call, fx) };
-                (locks, next) = match self.authorizer().restricted_reader(call.subject) {
+                (locks, next) = match self.authorizer.restricted_reader(call.subject) {
                     Some(_) if path.is_empty() => {
                         let summary =
                             table.grant_summary(call.subject.id).expect("the reader is in the policy");
@@ -105,7 +86,7 @@ impl Cell {
                     return self.reject_cursor(call, fx);
                 };
                 let after = RequestId(after.unwrap_or_default());
-                let view = match self.authorizer().visible_session(call.subject, session) {
+                let view = match self.authorizer.visible_session(call.subject, session) {
                     Ok(view) => view,
                     Err(response) => return self.reject(call, response.status(), "", fx),
                 };
@@ -124,7 +105,7 @@ impl Cell {
     }
 
     fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {
-        let reads_all = self.authorizer().restricted_reader(subject).is_none();
+        let reads_all = self.authorizer.restricted_reader(subject).is_none();
         let (mut rows, mut last) = (Vec::new(), 0);
         for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
             if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {

@@ -9,14 +9,14 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::route::{NamespaceRow, RouteState};
 
 use super::list::RECORDS_PER_PAGE;
-use crate::cell::Cell;
+use super::view::Views;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
 
 /// The longest period over which grant rates are measured.
 const RATE_WINDOW_MS: u64 = 10_000;
 
-impl Cell {
+impl Views<'_> {
     /// Replies with one namespace's row. Returns the number of items visited.
     pub(crate) fn reply_namespace(&self, call: Call, namespace: &str, fx: &mut Effects) -> usize {
         // Operators poll this during a move, so it leaves out the costly rate.
@@ -46,7 +46,7 @@ impl Cell {
     }
 
     fn namespace_row<'a>(&self, namespace: &'a str, grants_per_second: u32) -> NamespaceRow<&'a str> {
-        let route = self.route(namespace);
+        let route = self.table.newest_route(namespace, self.config.cells);
         let initial = if route.cell == self.config.cell { RouteState::Owned } else { RouteState::Foreign };
         let state = self.table.route(namespace).map_or(initial, |row| row.state);
         let left_ms = match state {
@@ -59,10 +59,9 @@ impl Cell {
 
     /// Estimates grants per second from the watch history, so that the commit path counts nothing.
     fn grant_rates(&self) -> BTreeMap<&str, u32> {
-        let now_ms = self.wall_ms(self.timers.last_step());
         let (mut counts, mut window_ms) = (BTreeMap::<&str, u64>::new(), 0);
-        for (name, since_ms) in self.watches.recent_grants(RECORDS_PER_PAGE) {
-            window_ms = now_ms.saturating_sub(since_ms).min(RATE_WINDOW_MS);
+        for (name, since_ms) in self.history.recent_grants(RECORDS_PER_PAGE) {
+            window_ms = self.wall_ms.saturating_sub(since_ms).min(RATE_WINDOW_MS);
             if window_ms == RATE_WINDOW_MS {
                 break;
             }

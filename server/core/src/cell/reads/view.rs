@@ -1,120 +1,93 @@
-//! Builds the replies to lock, session and status reads. Rows are capped at `VIEW_ROWS_MAX`, and totals are
+//! Builds the replies to lock, token and session reads. Rows are capped at `VIEW_ROWS_MAX`, and totals are
 //! included.
 
 use lockstep_wire::limit::VIEW_ROWS_MAX;
-use lockstep_wire::reply::{
-    ClaimView, HolderView, LockView, MemberView, Reply, SessionView, StatusView, WaiterView,
-};
+use lockstep_wire::reply::{ClaimView, HolderView, LockView, Rejection, Reply, SessionView, WaiterView};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{FencingToken, Rows, SessionId};
+use lockstep_wire::{FencingToken, Rows, SessionId, Status, Term};
 
-use crate::cell::Cell;
+use crate::cell::CellConfig;
+use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
+use crate::cell::sessions::timers::SessionTimers;
+use crate::cell::watches::history::History;
 use crate::effect::Effects;
-use crate::raft::Stall;
-use crate::table::TokenCheck;
-use crate::time::Time;
+use crate::stats::LeaderStats;
+use crate::table::{Table, TokenCheck};
 
-/// Replies with a lock's holders and waiters.
-pub(crate) fn lock(cell: &Cell, call: Call, name: &str, fx: &mut Effects) {
-    let view = cell.table.lock(name);
-    let holders: Vec<HolderView<'_>> = view.holders().take(VIEW_ROWS_MAX).collect();
-    let waiters: Vec<WaiterView<'_>> = view.waiters().take(VIEW_ROWS_MAX).collect();
-    let delays: Vec<_> = view.delays().take(VIEW_ROWS_MAX).collect();
-    let reply = Reply::Lock(LockView {
-        revision: cell.table.revision(),
-        exists: view.exists(),
-        mode: view.mode().unwrap_or(Mode::Exclusive),
-        fence_floor: view.fence_floor(),
-        in_grace_period: cell.table.in_grace_period(),
-        holders_total: view.holders_total(),
-        waiters_total: view.waiters_total(),
-        holders: Rows::Slice(&holders),
-        waiters: Rows::Slice(&waiters),
-        delays_total: view.delays_total(),
-        delays: Rows::Slice(&delays),
-    });
-    cell.reply(call, &reply, fx);
+/// Answers confirmed and authorized reads, with read-only access to the state that they can show.
+pub(crate) struct Views<'a> {
+    pub(super) config: &'a CellConfig,
+    pub(super) table: &'a Table,
+    pub(super) authorizer: Authorizer<'a>,
+    pub(super) timers: &'a SessionTimers,
+    pub(super) history: &'a History,
+    pub(super) counts: &'a LeaderStats,
+    pub(super) term: Term,
+    /// Number of requests that this replica has received.
+    pub(super) requests: u64,
+    /// The current time in Unix milliseconds.
+    pub(super) wall_ms: u64,
 }
 
-/// Replies with whether a fencing token is current.
-pub(crate) fn token(
-    cell: &Cell,
-    call: Call,
-    name: &str,
-    token: FencingToken,
-    session: Option<SessionId>,
-    fx: &mut Effects,
-) {
-    let TokenCheck { is_current, latest_token, fence_floor } = cell.table.check(name, token, session);
-    cell.reply(call, &Reply::Checked { is_current, latest_token, fence_floor }, fx);
-}
+impl Views<'_> {
+    /// Replies with a lock's holders and waiters.
+    pub(crate) fn reply_lock(&self, call: Call, name: &str, fx: &mut Effects) {
+        let view = self.table.lock(name);
+        let holders: Vec<HolderView<'_>> = view.holders().take(VIEW_ROWS_MAX).collect();
+        let waiters: Vec<WaiterView<'_>> = view.waiters().take(VIEW_ROWS_MAX).collect();
+        let delays: Vec<_> = view.delays().take(VIEW_ROWS_MAX).collect();
+        let reply = Reply::Lock(LockView {
+            revision: self.table.revision(),
+            exists: view.exists(),
+            mode: view.mode().unwrap_or(Mode::Exclusive),
+            fence_floor: view.fence_floor(),
+            in_grace_period: self.table.in_grace_period(),
+            holders_total: view.holders_total(),
+            waiters_total: view.waiters_total(),
+            holders: Rows::Slice(&holders),
+            waiters: Rows::Slice(&waiters),
+            delays_total: view.delays_total(),
+            delays: Rows::Slice(&delays),
+        });
+        self.reply(call, &reply, fx);
+    }
 
-/// Replies with a session's holds and waits.
-pub(crate) fn session(cell: &Cell, call: Call, session: SessionId, fx: &mut Effects) {
-    let view = match cell.authorizer().visible_session(call.subject, session) {
-        Ok(view) => view,
-        Err(response) => return cell.reject(call, response.status(), "", fx),
-    };
-    let claims: Vec<ClaimView<'_>> = view.claims().take(VIEW_ROWS_MAX).collect();
-    let reply = Reply::Session(SessionView {
-        revision: cell.table.revision(),
-        ttl_ms: view.ttl_ms(),
-        client_id: view.client_id(),
-        claims_total: u32::try_from(view.claims_total()).unwrap_or(u32::MAX),
-        claims: Rows::Slice(&claims),
-    });
-    cell.reply(call, &reply, fx);
-}
+    /// Replies with whether a fencing token is current.
+    pub(crate) fn reply_token(
+        &self,
+        call: Call,
+        name: &str,
+        token: FencingToken,
+        session: Option<SessionId>,
+        fx: &mut Effects,
+    ) {
+        let TokenCheck { is_current, latest_token, fence_floor } = self.table.check(name, token, session);
+        self.reply(call, &Reply::Checked { is_current, latest_token, fence_floor }, fx);
+    }
 
-/// Replies with the local view of the cell's status, without a ReadIndex round.
-pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
-    let members: Vec<MemberView<'_>> = cell
-        .raft
-        .membership()
-        .members()
-        .iter()
-        .map(|member| {
-            let is_self = member.node == cell.config.node;
-            let progress = cell.raft.progress(member.node).unwrap_or_default();
-            MemberView {
-                node: member.node,
-                is_voter: member.is_voter,
-                is_reachable: cell.raft.is_reachable(member.node, now),
-                is_stalled: cell.raft.is_stalled(Stall::Member(member.node)),
-                matched: if is_self { cell.raft.durable() } else { progress },
-                address: cell.client_address(member.node),
-            }
-        })
-        .collect();
-    let (leader, leader_address) = cell.leader();
-    let reply = Reply::Status(StatusView {
-        node: cell.config.node,
-        role: cell.raft.role_name(),
-        io_backend: cell.config.io_backend,
-        tls_warning: &cell.tls_warning,
-        backup_warning: &cell.backup_warning,
-        lineage: cell.lineage(),
-        term: cell.raft.term(),
-        leader,
-        leader_address,
-        committed: cell.raft.committed(),
-        applied: cell.applied(),
-        durable: cell.raft.durable(),
-        sessions: cell.table.sessions_len() as u64,
-        locks: cell.table.locks_len() as u64,
-        digest: cell.table.digest(),
-        is_low_on_space: cell.raft.is_low_on_space(),
-        in_grace_period: cell.table.in_grace_period(),
-        grace_left_ms: cell.table.grace_left_ms(),
-        duplicate_node: cell.duplicate_node,
-        is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
-        is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
-        wal_write_ms: u32::try_from(cell.wal_write.ms()).unwrap_or(u32::MAX),
-        election_ms_max: u32::try_from(cell.config.election_max.ms()).unwrap_or(u32::MAX),
-        policy: cell.table.policy_id(),
-        access_checksum: cell.access.checksum(),
-        members: Rows::Slice(&members),
-    });
-    cell.reply(call, &reply, fx);
+    /// Replies with a session's holds and waits.
+    pub(crate) fn reply_session(&self, call: Call, session: SessionId, fx: &mut Effects) {
+        let view = match self.authorizer.visible_session(call.subject, session) {
+            Ok(view) => view,
+            Err(response) => return self.reject(call, response.status(), "", fx),
+        };
+        let claims: Vec<ClaimView<'_>> = view.claims().take(VIEW_ROWS_MAX).collect();
+        let reply = Reply::Session(SessionView {
+            revision: self.table.revision(),
+            ttl_ms: view.ttl_ms(),
+            client_id: view.client_id(),
+            claims_total: u32::try_from(view.claims_total()).unwrap_or(u32::MAX),
+            claims: Rows::Slice(&claims),
+        });
+        self.reply(call, &reply, fx);
+    }
+
+    pub(super) fn reply(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
+        call.reply(self.config.cell, reply, fx);
+    }
+
+    pub(super) fn reject(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        self.reply(call, &Reply::Rejected(Rejection::new(status, detail)), fx);
+    }
 }

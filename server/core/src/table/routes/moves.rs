@@ -45,6 +45,11 @@ pub enum MoveRefusal {
 }
 
 impl Table {
+    /// Returns the newest route of a namespace that this replica knows, in a cluster of `cells`.
+    pub(crate) fn newest_route(&self, namespace: &str, cells: u16) -> Route {
+        self.route(namespace).map_or_else(|| Route::initial(namespace, cells, self.epoch()), |row| row.route)
+    }
+
     /// Returns a namespace's route row, if it has one.
     pub fn route(&self, namespace: &str) -> Option<&RouteRow> {
         self.routes.rows.get(namespace)

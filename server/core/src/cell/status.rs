@@ -1,0 +1,122 @@
+//! What a replica reports about itself: its status to clients, and its memory use to its shard.
+
+use lockstep_wire::reply::{MemberView, Reply, StatusView};
+use lockstep_wire::{NodeId, Rows};
+
+use super::Cell;
+use super::calls::Call;
+use crate::effect::Effects;
+use crate::raft::Stall;
+use crate::time::{Span, Time};
+
+/// The state of the node, which the host reports for status replies only.
+#[derive(Debug, Default)]
+pub(crate) struct NodeHealth {
+    /// See [`crate::Input::TlsWarning`].
+    pub(crate) tls_warning: String,
+    /// See [`crate::Input::BackupWarning`].
+    pub(crate) backup_warning: String,
+    /// See [`crate::Input::DuplicateNode`].
+    pub(crate) duplicate_node: NodeId,
+    /// See [`Cell::on_wal_progress`].
+    pub(crate) wal_write: Span,
+}
+
+/// The sizes or limits of a replica's caches, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheBytes {
+    /// Log entries kept for followers.
+    pub log: usize,
+    /// Changes kept for watchers.
+    pub history: usize,
+}
+
+/// Estimated memory use, and the limit at which requests for more are rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// Bytes in use.
+    pub bytes: usize,
+    /// The limit.
+    pub bytes_max: usize,
+}
+
+impl Cell {
+    /// Replies with the local view of the cell's status, without a ReadIndex round.
+    pub(crate) fn reply_status(&self, call: Call, now: Time, fx: &mut Effects) {
+        let members: Vec<MemberView<'_>> = self
+            .raft
+            .membership()
+            .members()
+            .iter()
+            .map(|member| {
+                let is_self = member.node == self.config.node;
+                let progress = self.raft.progress(member.node).unwrap_or_default();
+                MemberView {
+                    node: member.node,
+                    is_voter: member.is_voter,
+                    is_reachable: self.raft.is_reachable(member.node, now),
+                    is_stalled: self.raft.is_stalled(Stall::Member(member.node)),
+                    matched: if is_self { self.raft.durable() } else { progress },
+                    address: self.client_address(member.node),
+                }
+            })
+            .collect();
+        let (leader, leader_address) = self.leader();
+        let reply = Reply::Status(StatusView {
+            node: self.config.node,
+            role: self.raft.role_name(),
+            io_backend: self.config.io_backend,
+            tls_warning: &self.health.tls_warning,
+            backup_warning: &self.health.backup_warning,
+            lineage: self.lineage(),
+            term: self.raft.term(),
+            leader,
+            leader_address,
+            committed: self.raft.committed(),
+            applied: self.applied(),
+            durable: self.raft.durable(),
+            sessions: self.table.sessions_len() as u64,
+            locks: self.table.locks_len() as u64,
+            digest: self.table.digest(),
+            is_low_on_space: self.raft.is_low_on_space(),
+            in_grace_period: self.table.in_grace_period(),
+            grace_left_ms: self.table.grace_left_ms(),
+            duplicate_node: self.health.duplicate_node,
+            is_commit_stalled: self.raft.is_stalled(Stall::Commit),
+            is_disk_stalled: self.raft.is_stalled(Stall::Disk),
+            wal_write_ms: u32::try_from(self.health.wal_write.ms()).unwrap_or(u32::MAX),
+            election_ms_max: u32::try_from(self.config.election_max.ms()).unwrap_or(u32::MAX),
+            policy: self.table.policy_id(),
+            access_checksum: self.access.checksum(),
+            members: Rows::Slice(&members),
+        });
+        self.reply(call, &reply, fx);
+    }
+
+    /// Records one sample of the latency from append to commit.
+    pub fn on_commit_sampled(&mut self, latency: Span) {
+        self.counts.commits.observe(latency);
+    }
+
+    /// The memory of the replicated state.
+    pub fn state_memory(&self) -> MemoryUse {
+        MemoryUse { bytes: self.table.memory_bytes(), bytes_max: self.config.state_bytes_max }
+    }
+
+    /// The memory of the registered watches.
+    pub fn watch_memory(&self) -> MemoryUse {
+        let bytes_max = self.config.watch_limits.node_bytes_max / usize::from(self.config.cells);
+        MemoryUse { bytes: self.watches.registered_bytes(), bytes_max }
+    }
+
+    /// The current sizes of the caches.
+    pub fn cache_bytes(&self) -> CacheBytes {
+        CacheBytes { log: self.raft.cached_bytes(), history: self.watches.history_bytes() }
+    }
+
+    /// Limits the caches to at most their configured sizes. The log cache shrinks at the end of the iteration.
+    pub fn limit_caches(&mut self, limits: CacheBytes) {
+        self.raft.limit_cache(limits.log.min(self.config.cache_bytes_max));
+        self.watches.limit_history(limits.history.min(self.config.watch_limits.history_bytes_max));
+    }
+}
