@@ -56,7 +56,7 @@ use snapshots::backup::Saves;
 use snapshots::progress::Snapshots;
 use status::NodeHealth;
 use ticks::LastTick;
-use watches::Watches;
+use watches::state::Watches;
 
 pub use access::authentication::{Credentials, NodeAdmin};
 pub use admission::quota::Quota;

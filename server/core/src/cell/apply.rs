@@ -109,7 +109,7 @@ impl Cell {
             fx.push(Effect::Report(Report::GracePeriodEnded));
         }
         let mut outcomes = std::mem::take(&mut self.outcomes);
-        self.record_changes(&outcomes);
+        self.watches.record_changes(&outcomes, &self.table);
         work += outcomes.len() + records.saturating_sub(unreported_records(&self.table));
         work += (self.table.scanned() - scanned) / SCANS_PER_UNIT;
         self.apply_budget = self.apply_budget.saturating_sub(work);

@@ -10,26 +10,24 @@ mod cursor;
 mod freshness;
 pub(crate) mod history;
 mod registry;
+pub(crate) mod state;
 
 use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
 use lockstep_wire::watch::{Changes, Watch};
-use lockstep_wire::{CellId, Correlation, Name, Revision, Rows, routing_name};
+use lockstep_wire::{Correlation, Name, Rows, routing_name};
 
 use super::Cell;
 use super::access::authorization::Need;
 use super::admission::quota::{Excess, Quota};
 use super::calls::Call;
 use crate::effect::{ConnectionId, Effects, RequestTime};
-use crate::table::Outcome;
 use crate::time::{Span, Time};
 
-use cursor::{Cursor, Selector, Source};
-use freshness::Freshness;
-use history::{History, Record};
-use registry::{Key, Registry};
+use registry::Key;
+use state::{SentSlice, Watches, send};
 
 /// Work after which a connection yields to the next one. Like the costs below, it is in the units of
 /// [`WatchLimits::work_per_iteration`].
@@ -47,8 +45,6 @@ const PAUSE: Span = Span::from_ms(1);
 /// Bytes after which a connection must flush before it gets more frames. Kept small because thousands of
 /// watchers may never read.
 const UNSENT_BYTES_MAX: usize = 16 * 1024;
-/// How far a replica may trail the leader and still serve watches, unless the election timeout is longer.
-const LAG_MAX: Span = Span::from_ms(2_000);
 
 /// Resource limits for watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,76 +60,6 @@ pub struct WatchLimits {
 impl Default for WatchLimits {
     fn default() -> WatchLimits {
         WatchLimits { node_bytes_max: 256 << 20, history_bytes_max: 8 << 20, work_per_iteration: 8_192 }
-    }
-}
-
-/// The last slice built in this iteration, reused for identical watchers.
-struct SentSlice {
-    selector: Selector,
-    from: Cursor,
-    to: Cursor,
-    /// Index of the frame in the effect list, if there was one.
-    reply: Option<usize>,
-}
-
-/// The change history and the registered watchers.
-#[derive(Debug, Default)]
-pub(crate) struct Watches {
-    history: History,
-    registry: Registry,
-    freshness: Freshness,
-    /// Whether the replica was fresh at the end of the last iteration.
-    is_fresh: bool,
-    /// Number of cells that share the work budget.
-    busy_cells: usize,
-    paused_until: Time,
-}
-
-impl Watches {
-    /// Whether the replica had recently applied everything that the leader committed.
-    pub(crate) fn is_fresh(&self) -> bool {
-        self.is_fresh
-    }
-
-    /// Discards the history after a snapshot has replaced the table. Watches in progress get `Compacted`.
-    pub(crate) fn on_state_replaced(&mut self, revision: Revision) {
-        self.history.restart(revision);
-        self.registry.wake_all();
-    }
-
-    /// Wakes the watchers of a namespace that was handed off, so that they are redirected.
-    pub(crate) fn wake_namespace(&mut self, namespace: &str) {
-        self.registry.wake_below(&format!("/ls/{namespace}"), self.history.end());
-    }
-
-    pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
-        self.registry.close(connection);
-    }
-
-    pub(crate) fn on_writable(&mut self, connection: ConnectionId) {
-        self.registry.schedule(connection);
-    }
-
-    pub(crate) fn registered_bytes(&self) -> usize {
-        self.registry.bytes()
-    }
-
-    pub(crate) fn history(&self) -> &History {
-        &self.history
-    }
-
-    pub(crate) fn history_bytes(&self) -> usize {
-        self.history.bytes()
-    }
-
-    pub(crate) fn limit_history(&mut self, bytes_max: usize) {
-        self.history.limit(bytes_max);
-    }
-
-    /// When work is next due, given the table's revision.
-    pub(crate) fn deadline(&self, revision: Revision) -> Time {
-        let can_send = self.is_fresh && self.registry.has_turns();
-        self.paused_until.max(if can_send { Time(0) } else { self.registry.upkeep_deadline(revision) })
     }
 }
 
@@ -178,30 +104,10 @@ impl Cell {
         self.reply(call, &Reply::Done, fx);
     }
 
-    /// Adds an entry's changes to the history. The cost does not depend on the number of watchers.
-    pub(crate) fn record_changes(&mut self, outcomes: &[Outcome]) {
-        let Watches { registry, history, .. } = &mut self.watches;
-        for outcome in outcomes {
-            mutant!(WatchForgetsEnds, {
-                if matches!(outcome, Outcome::HoldEnded { .. }) {
-                    continue;
-                }
-            });
-            if let Some(record) = Record::from_outcome(outcome, &self.table) {
-                let previous = registry.on_change(&record.name, history.end());
-                history.push(record, previous);
-            }
-        }
-    }
-
     /// Does one iteration's watch work.
     pub(crate) fn notify_watchers(&mut self, now: Time, fx: &mut Effects) {
         let watches = &mut self.watches;
-        let fresh_at = watches.freshness.update(self.raft.leader_commit(now), self.table.applied());
-        watches.is_fresh = fresh_at.is_some_and(|at| now.since(at) <= LAG_MAX.max(self.config.election_max));
-        mutant!(WatchIgnoresLag, {
-            watches.is_fresh = self.raft.leader().is_some();
-        });
+        watches.update_freshness(&self.raft, self.table.applied(), self.config.election_max, now);
         let revision = self.table.revision();
         if now < watches.deadline(revision) {
             return;
@@ -210,7 +116,7 @@ impl Cell {
         // Upkeep has a budget of its own, so that it and sending cannot starve each other.
         watches.registry.run_upkeep(budget.div_ceil(UPKEEP_COST), revision, now);
         let (mut work, mut sent) = (0, None);
-        while self.watches.is_fresh
+        while self.watches.is_fresh()
             && work < budget
             && let Some(connection) = self.watches.registry.next_turn()
         {
@@ -242,7 +148,7 @@ impl Cell {
             if let Some(key) = self.watches.registry.next_ready(connection) {
                 work += FRAME_COST;
                 if self.check_watch(key, fx) {
-                    work += self.send_slice(key, work_max, sent, fx);
+                    work += self.watches.send_slice(key, &self.table, self.config.cell, work_max, sent, fx);
                 }
             }
             if let Some(key) = self.watches.registry.next_for_progress(connection) {
@@ -295,43 +201,4 @@ impl Cell {
         self.watches.registry.remove(key);
         false
     }
-
-    /// Advances a watcher by at most one frame. Returns the work of building it.
-    fn send_slice(
-        &mut self,
-        key: Key,
-        work_max: usize,
-        sent: &mut Option<SentSlice>,
-        fx: &mut Effects,
-    ) -> usize {
-        let Watches { registry, history, .. } = &mut self.watches;
-        let (selector, from) = registry.get(key);
-        if let Some(same) = sent.as_ref().filter(|sent| sent.from == *from && sent.selector == *selector) {
-            if let Some(reply) = same.reply {
-                fx.repeat_reply(reply, key.0, key.1);
-            }
-            registry.advance(key, same.to.clone(), history.end());
-            return 0;
-        }
-        let unchanged_from = registry.unchanged_from(selector);
-        let source = Source { table: &self.table, history, selector, unchanged_from, work_max };
-        let Some((slice, to)) = source.read(from) else {
-            send(self.config.cell, key, &Reply::Compacted, fx);
-            registry.remove(key);
-            return UPKEEP_COST;
-        };
-        let reply = slice.frame().map(|changes| {
-            send(self.config.cell, key, &Reply::Changes(changes), fx);
-            fx.list().len() - 1
-        });
-        let work = slice.work;
-        *sent = Some(SentSlice { selector: selector.clone(), from: from.clone(), to: to.clone(), reply });
-        registry.advance(key, to, history.end());
-        work
-    }
-}
-
-/// Sends a watch reply. These are event-driven, so request latency metrics exclude them.
-fn send(cell: CellId, (connection, correlation): Key, reply: &Reply<'_>, fx: &mut Effects) {
-    fx.reply((connection, RequestTime::Unsolicited), cell, kind::WATCH, correlation, reply);
 }
