@@ -25,14 +25,12 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
-use lockstep_wire::{
-    BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SessionId, SnapshotId,
-};
+use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SnapshotId};
 
 use crate::effect::{ConnectionId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
@@ -40,11 +38,12 @@ use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
 use crate::round_robin::Source;
 use crate::stats::LeaderStats;
-use crate::table::{Limits, Outcomes, SessionSlot, Table};
+use crate::table::{Limits, Table};
 use crate::time::{Span, Time};
 
 use access::state::Access;
 use admin::transfer::Transfers;
+use apply::ApplyState;
 use calls::Calls;
 use digest::DigestTracker;
 use leader::LeaderState;
@@ -146,15 +145,7 @@ pub struct Cell {
     queries: Queries,
     digests: DigestTracker,
     transfers: Transfers,
-    outcomes: Outcomes,
-    /// Remaining apply budget in this iteration.
-    apply_budget: usize,
-    /// Last log index at startup.
-    replay_through: LogIndex,
-    /// Last entry whose table records have been prefetched.
-    prefetched_through: LogIndex,
-    /// Sessions ended by the entry being applied, in the entry's order.
-    ending: VecDeque<(SessionId, SessionSlot)>,
+    apply: ApplyState,
     snapshots: Snapshots,
     saves: Saves,
     backpressure: Backpressure,
@@ -256,7 +247,6 @@ impl Cell {
             restore.restored,
             now,
         );
-        let replay_through = raft.last_index();
         let table = restore.table.unwrap_or_else(|| Table::new(config.epoch, config.limits));
         let mut access = restore.access;
         access.set_admins(&config.admins);
@@ -264,7 +254,7 @@ impl Cell {
         watches.limit_history(config.watch_limits.history_bytes_max);
         watches.on_state_replaced(table.revision());
         Cell {
-            apply_budget: config.apply_per_iteration,
+            apply: ApplyState::new(config.apply_per_iteration, raft.last_index()),
             snapshots: Snapshots::new(&config),
             saves: Saves::new(config.cell),
             config,
@@ -280,10 +270,6 @@ impl Cell {
             queries: Queries::default(),
             digests: DigestTracker::default(),
             transfers: Transfers::default(),
-            outcomes: Outcomes::new(),
-            replay_through,
-            prefetched_through: LogIndex(0),
-            ending: VecDeque::new(),
             backpressure: Backpressure::default(),
             watches,
             wall_clock: None,
@@ -369,7 +355,7 @@ impl Cell {
             self.send_deferred_views(fx);
             self.queries.reset_budgets();
             self.notify_watchers(now, fx);
-            self.apply_budget = self.config.apply_per_iteration;
+            self.apply.budget = self.config.apply_per_iteration;
         }
         self.check_transfer(now, fx);
     }
@@ -392,7 +378,7 @@ impl Cell {
 
     /// Whether entries recovered at startup are still being applied.
     fn is_replaying(&self) -> bool {
-        self.table.applied() < self.replay_through && self.raft.has_more_to_apply()
+        self.table.applied() < self.apply.replay_through && self.raft.has_more_to_apply()
     }
 
     /// The known leader (0 if none) and its client address.

@@ -21,6 +21,7 @@ use super::reads::query::Query;
 use super::sessions::Opened;
 use super::sessions::timers::SessionTimers;
 use crate::effect::{ConnectionId, Effect, Effects, Report};
+use crate::raft::Raft;
 use crate::table::{Outcome, Outcomes, PREFETCH_ENTRIES, Response, SessionSlot, Table};
 use crate::time::{Span, Time};
 
@@ -31,6 +32,57 @@ const POLICY_BYTES_PER_UNIT: usize = 64;
 /// Retry hint for `Moving`.
 const MOVING_RETRY_AFTER_MS: u32 = 50;
 
+/// The progress of applying entries, and the buffers that it reuses.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyState {
+    /// Remaining budget in this iteration.
+    pub(crate) budget: usize,
+    /// Last log index at startup.
+    pub(crate) replay_through: LogIndex,
+    /// Last entry whose table records have been prefetched.
+    prefetched_through: LogIndex,
+    outcomes: Outcomes,
+    /// Sessions ended by the entry being applied, in the entry's order.
+    ending: VecDeque<(SessionId, SessionSlot)>,
+}
+
+impl ApplyState {
+    pub(crate) fn new(budget: usize, replay_through: LogIndex) -> ApplyState {
+        ApplyState { budget, replay_through, ..ApplyState::default() }
+    }
+
+    /// Prefetches table records for the next batch of entries, if the table is large.
+    fn prefetch(&mut self, table: &Table, raft: &Raft) {
+        if !table.should_prefetch() {
+            return;
+        }
+        let (applied, committed) = (table.applied(), raft.committed());
+        // Prefetching does not pay off for a single entry.
+        if applied >= self.prefetched_through && committed.0 > applied.0 + 1 {
+            table.prefetch(raft.upcoming());
+            self.prefetched_through = committed.min(LogIndex(applied.0 + PREFETCH_ENTRIES as u64));
+        }
+    }
+
+    /// Records the slots of the sessions that `command` ends, because applying it may reap their records.
+    fn record_ending_slots(&mut self, table: &Table, command: &Command<'_>) {
+        if let Command::EndSessions { sessions, .. } = command {
+            let live = sessions.iter().filter_map(|id| Some((id, table.session(id).ok()?.slot())));
+            self.ending.extend(live);
+        }
+    }
+
+    /// Returns the slot that an ended session had before the current entry.
+    pub(crate) fn take_ended_slot(&mut self, session: SessionId) -> SessionSlot {
+        loop {
+            let (ended, slot) = self.ending.pop_front().expect("an ended session was live before the entry");
+            if ended == session {
+                return slot;
+            }
+        }
+    }
+}
+
 impl Cell {
     /// Handles Raft events, applies committed entries within this iteration's budget, and executes ready
     /// queries.
@@ -38,7 +90,7 @@ impl Cell {
         while !self.is_halted {
             if let Some(event) = self.raft.poll_event() {
                 self.on_raft_event(event, now, fx);
-            } else if self.apply_budget == 0 || !self.apply_next(now, fx) {
+            } else if self.apply.budget == 0 || !self.apply_next(now, fx) {
                 break;
             }
         }
@@ -49,21 +101,8 @@ impl Cell {
         }
     }
 
-    /// Prefetches table records for the next batch of entries, if the table is large.
-    fn prefetch(&mut self) {
-        if !self.table.should_prefetch() {
-            return;
-        }
-        let (applied, committed) = (self.table.applied(), self.raft.committed());
-        // Prefetching does not pay off for a single entry.
-        if applied >= self.prefetched_through && committed.0 > applied.0 + 1 {
-            self.table.prefetch(self.raft.upcoming());
-            self.prefetched_through = committed.min(LogIndex(applied.0 + PREFETCH_ENTRIES as u64));
-        }
-    }
-
     fn apply_next(&mut self, now: Time, fx: &mut Effects) -> bool {
-        self.prefetch();
+        self.apply.prefetch(&self.table, &self.raft);
         let (was_in_grace_period, records) = (self.table.in_grace_period(), unreported_records(&self.table));
         let Some(committed) = self.raft.poll_committed() else { return false };
         let index = committed.index;
@@ -77,11 +116,11 @@ impl Cell {
             Ok(command) => {
                 has_new_members = matches!(command, Command::Members(_));
                 work += session_count(&command);
-                collect_ending_sessions(&self.table, &command, &mut self.ending);
+                self.apply.record_ending_slots(&self.table, &command);
                 if let Command::Move(step) = &command {
                     move_result = Some((super::admin::moves::encode(step), self.table.check_move(step)));
                 }
-                self.table.apply(index, &command, &mut self.outcomes);
+                self.table.apply(index, &command, &mut self.apply.outcomes);
                 if let Command::Policy(part) = &command {
                     policy_result = Some((self.table.has_policy_part(part), part.is_last));
                     work += (part.offset as usize + part.bytes.len()) / POLICY_BYTES_PER_UNIT;
@@ -108,11 +147,11 @@ impl Cell {
         if was_in_grace_period && !self.table.in_grace_period() && self.leader_state.is_serving() {
             fx.push(Effect::Report(Report::GracePeriodEnded));
         }
-        let mut outcomes = std::mem::take(&mut self.outcomes);
+        let mut outcomes = std::mem::take(&mut self.apply.outcomes);
         self.watches.record_changes(&outcomes, &self.table);
         work += outcomes.len() + records.saturating_sub(unreported_records(&self.table));
         work += (self.table.scanned() - scanned) / SCANS_PER_UNIT;
-        self.apply_budget = self.apply_budget.saturating_sub(work);
+        self.apply.budget = self.apply.budget.saturating_sub(work);
         if self.leader_state.is_serving() {
             for outcome in outcomes.drain(..) {
                 self.on_outcome(index, outcome, now, fx);
@@ -129,8 +168,8 @@ impl Cell {
             self.on_ends_before_serving(&outcomes, fx);
         }
         outcomes.clear();
-        self.outcomes = outcomes;
-        self.ending.clear();
+        self.apply.outcomes = outcomes;
+        self.apply.ending.clear();
         if DigestTracker::is_due(index) {
             self.compare_digests(index, fx);
         }
@@ -329,18 +368,6 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::Policy(_)
         | Command::DenyWait { .. }
         | Command::Members(_) => 0,
-    }
-}
-
-/// Records the slots of the sessions that `command` ends, because applying it may reap their records.
-fn collect_ending_sessions(
-    table: &Table,
-    command: &Command<'_>,
-    ending: &mut VecDeque<(SessionId, SessionSlot)>,
-) {
-    if let Command::EndSessions { sessions, .. } = command {
-        let live = sessions.iter().filter_map(|id| Some((id, table.session(id).ok()?.slot())));
-        ending.extend(live);
     }
 }
 

@@ -130,13 +130,7 @@ impl Cell {
                 }
             }
         }
-        // The record may have been reaped by the same entry.
-        let slot = loop {
-            let (ended, slot) = self.ending.pop_front().expect("an ended session was live before the entry");
-            if ended == session {
-                break slot;
-            }
-        };
+        let slot = self.apply.take_ended_slot(session);
         self.timers.close(slot);
         if let Some(connection) = self.attachments.connection(session, slot)
             && closing.is_none_or(|closing| closing.connection != connection)

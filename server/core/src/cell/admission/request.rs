@@ -307,7 +307,7 @@ impl Cell {
 
     /// The backlog without committed entries recovered at startup, which do not reflect current load.
     fn new_backlog(&self) -> u64 {
-        let recovered = self.replay_through.min(self.raft.committed());
+        let recovered = self.apply.replay_through.min(self.raft.committed());
         self.raft.last_index().0 - self.table.applied().max(recovered).0
     }
 
