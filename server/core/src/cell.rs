@@ -257,6 +257,7 @@ impl Cell {
             apply: ApplyState::new(config.apply_per_iteration, raft.last_index()),
             snapshots: Snapshots::new(&config),
             saves: Saves::new(config.cell),
+            transfers: Transfers::new(&config),
             config,
             raft,
             table,
@@ -269,7 +270,6 @@ impl Cell {
             sources: BTreeMap::new(),
             queries: Queries::default(),
             digests: DigestTracker::default(),
-            transfers: Transfers::default(),
             backpressure: Backpressure::default(),
             watches,
             wall_clock: None,
@@ -357,7 +357,7 @@ impl Cell {
             self.notify_watchers(now, fx);
             self.apply.budget = self.config.apply_per_iteration;
         }
-        self.check_transfer(now, fx);
+        self.transfers.check(&self.raft, now, fx);
     }
 
     /// Deadline for the next tick. It is in the past while committed entries remain to be applied.
@@ -371,7 +371,7 @@ impl Cell {
         {
             return Time(0);
         }
-        let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfer_deadline());
+        let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfers.deadline(&self.raft));
         core.min(self.snapshots.garbage.deadline(&self.table))
             .min(self.watches.deadline(self.table.revision()))
     }
@@ -451,7 +451,7 @@ impl Cell {
             | PeerMessage::SnapshotReply(_) => self.raft.on_message(from, message, now, fx),
             PeerMessage::Move(step) => self.on_peer_step(from, step, now, fx),
             PeerMessage::Transfer(request) => self.on_relayed_transfer(from, request, now, fx),
-            PeerMessage::TransferReply(reply) => self.on_transfer_reply(from, reply, fx),
+            PeerMessage::TransferReply(reply) => self.transfers.on_reply(from, reply, fx),
             PeerMessage::SnapshotChunk(chunk) => {
                 self.snapshots.on_chunk(from, chunk, &mut self.table, &mut self.raft, now, fx)
             }

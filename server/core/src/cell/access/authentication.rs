@@ -11,7 +11,7 @@ use lockstep_wire::proxy::Identity;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport, host_of};
 use lockstep_wire::{NodeId, Status, Term, mutant};
 
-use super::state::Authorizer;
+use super::state::{Access, Authorizer};
 use crate::cell::calls::Call;
 use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
@@ -179,6 +179,21 @@ impl Subject {
 
 fn is_remote(transport: &Transport) -> bool {
     transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
+}
+
+impl Access {
+    /// The message that asks the leader for a transfer on behalf of a call's connection.
+    pub(crate) fn transfer_request(&self, call: Call, term: Term, to: NodeId) -> TransferRequest<'_> {
+        let caller = self.connections.get(&call.connection);
+        TransferRequest {
+            id: call.arrival,
+            term,
+            to,
+            principal: caller.map_or(ANONYMOUS, |it| &it.name),
+            token: caller.and_then(|it| if let Proof::Token(hash) = it.proof { Some(hash) } else { None }),
+            key: caller.map_or(KeyPrefix::NONE, |it| it.key),
+        }
+    }
 }
 
 impl<'a> Authorizer<'a> {
@@ -355,19 +370,6 @@ impl<'a> Authorizer<'a> {
             Some(Identity::Certificate(name, _)) => format!("cert:{name}"),
             _ if call.subject.id == PrincipalId::ANONYMOUS => String::new(),
             _ => self.name_of(call).to_owned(),
-        }
-    }
-
-    /// The message that asks the leader for a transfer on behalf of a call's connection.
-    pub(crate) fn transfer_request(&self, call: Call, term: Term, to: NodeId) -> TransferRequest<'a> {
-        let caller = self.access.connections.get(&call.connection);
-        TransferRequest {
-            id: call.arrival,
-            term,
-            to,
-            principal: caller.map_or(ANONYMOUS, |it| &it.name),
-            token: caller.and_then(|it| if let Proof::Token(hash) = it.proof { Some(hash) } else { None }),
-            key: caller.map_or(KeyPrefix::NONE, |it| it.key),
         }
     }
 

@@ -11,21 +11,22 @@ use std::collections::BTreeMap;
 
 use lockstep_wire::peer::{PeerMessage, TransferOutcome, TransferReply, TransferRequest};
 use lockstep_wire::policy::PrincipalId;
-use lockstep_wire::reply::Reply;
-use lockstep_wire::request::Kind;
-use lockstep_wire::{NodeId, Status};
+use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::{CellId, NodeId, Status};
 
-use crate::cell::Cell;
-use crate::cell::access::authentication::ON_DENY_LIST;
-use crate::cell::access::authorization::{Need, OUT_OF_DATE};
+use crate::cell::CellConfig;
 use crate::cell::calls::Call;
-use crate::effect::{AuditEvent, AuditOutcome, Effect, Effects, Lane, Report};
+use crate::effect::{Effects, Lane};
 use crate::members::MembershipError;
-use crate::time::Time;
+use crate::raft::Raft;
+use crate::time::{Span, Time};
 
 /// The transfer requests that await a reply from this replica.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
+    cell: CellId,
+    node: NodeId,
+    election_max: Span,
     pending: Option<PendingTransfer>,
     /// One per principal, so that a tenant can neither flood the leader nor block an operator.
     relays: BTreeMap<PrincipalId, Relay>,
@@ -61,214 +62,169 @@ pub(crate) fn describe_target(to: NodeId) -> String {
     if to == NodeId(0) { "to any member".to_owned() } else { format!("to node {to}") }
 }
 
-impl Cell {
-    /// Passes a client's request to the leader.
-    pub(crate) fn relay_transfer(&mut self, call: Call, to: NodeId, now: Time, fx: &mut Effects) {
-        let leader = self.raft.leader().filter(|it| self.raft.is_reachable(*it, now) && !self.is_stopping);
-        let Some(leader) = leader else { return self.reject_not_leader(call, fx) };
-        if self.transfers.relays.contains_key(&call.subject.id) {
-            return self.reject(call, Status::NoQuorum, "leadership transfer in progress", fx);
+impl Transfers {
+    pub(crate) fn new(config: &CellConfig) -> Transfers {
+        Transfers {
+            cell: config.cell,
+            node: config.node,
+            election_max: config.election_max,
+            ..Transfers::default()
         }
-        fx.send(
-            leader,
-            Lane::Control,
-            self.config.cell,
-            &PeerMessage::Transfer(self.authorizer().transfer_request(call, self.raft.term(), to)),
-        );
-        self.audit(call, AuditOutcome::Relayed, describe_target(to), fx);
-        // The leader replies within two election timeouts.
-        let deadline = now + self.config.election_max + self.config.election_max + self.config.election_max;
-        self.transfers.relays.insert(call.subject.id, Relay { call, leader, deadline });
     }
 
-    /// Authorizes, audits and starts a transfer that a member has relayed.
-    pub(crate) fn on_relayed_transfer(
+    /// Passes a client's request to the leader. Returns `false` if it has rejected the call instead.
+    pub(super) fn relay(
         &mut self,
-        from: NodeId,
-        request: &TransferRequest<'_>,
+        call: Call,
+        leader: NodeId,
+        request: TransferRequest<'_>,
         now: Time,
         fx: &mut Effects,
-    ) {
-        if !self.raft.accepts(from) {
-            return;
+    ) -> bool {
+        if self.relays.contains_key(&call.subject.id) {
+            self.reject(Requester::Client(call), Status::NoQuorum, "leadership transfer in progress", fx);
+            return false;
         }
-        let requester = Requester::Member { node: from, id: request.id };
-        if !self.raft.is_leader() || request.term != self.raft.term() {
-            return self.reject_transfer(
-                requester,
-                Status::NoQuorum,
-                "the leader has changed; try again",
-                fx,
-            );
-        }
-        let (subject, principal) = self.authorizer().identify_requester(request);
-        let denial = if self.access.is_denied(request.key) {
-            Some(ON_DENY_LIST.to_owned())
-        } else if !self.authorizer().satisfies(subject, Need::ClusterAdmin) {
-            Some(format!("{principal} lacks the `cluster_admin` permission"))
-        } else {
-            None
-        };
-        if self.authorizer().is_policy_pending()
-            || (denial.is_some() && !self.authorizer().is_policy_current())
-        {
-            return self.reject_transfer(requester, Status::NoQuorum, OUT_OF_DATE, fx);
-        }
-        let (outcome, detail) = if let Some(detail) = denial {
-            self.reject_transfer(requester, Status::Denied, &detail, fx);
-            (AuditOutcome::Denied, detail)
-        } else {
-            self.on_transfer(requester, request.to, now, fx);
-            (AuditOutcome::Accepted, describe_target(request.to))
-        };
-        fx.push(Effect::Report(Report::Audit(Box::new(AuditEvent {
-            connection: None,
-            principal,
-            principal_id: subject.id,
-            action: Kind::TransferLeader,
-            outcome,
-            detail: format!("{detail} (relayed by node {from})"),
-        }))));
+        fx.send(leader, Lane::Control, self.cell, &PeerMessage::Transfer(request));
+        // The leader replies within two election timeouts.
+        let deadline = now + self.election_max + self.election_max + self.election_max;
+        self.relays.insert(call.subject.id, Relay { call, leader, deadline });
+        true
     }
 
-    pub(crate) fn on_transfer_reply(&mut self, from: NodeId, reply: &TransferReply<'_>, fx: &mut Effects) {
-        let mut relays = self.transfers.relays.values();
+    pub(crate) fn on_reply(&mut self, from: NodeId, reply: &TransferReply<'_>, fx: &mut Effects) {
+        let mut relays = self.relays.values();
         if let Some(&Relay { call, .. }) = relays.find(|it| it.leader == from && it.call.arrival == reply.id)
         {
-            self.transfers.relays.remove(&call.subject.id);
-            self.finish_transfer(Requester::Client(call), reply.outcome, fx);
+            self.relays.remove(&call.subject.id);
+            self.finish(Requester::Client(call), reply.outcome, fx);
         }
     }
 
     fn expire_relays(&mut self, now: Time, fx: &mut Effects) {
-        while let Some(&Relay { call, leader, .. }) =
-            self.transfers.relays.values().find(|it| it.deadline <= now)
-        {
-            self.transfers.relays.remove(&call.subject.id);
+        while let Some(&Relay { call, leader, .. }) = self.relays.values().find(|it| it.deadline <= now) {
+            self.relays.remove(&call.subject.id);
             let detail = format!("node {leader} did not answer the relayed request; check `lockstep status`");
-            self.reject(call, Status::OutcomeUnknown, &detail, fx);
+            self.reject(Requester::Client(call), Status::OutcomeUnknown, &detail, fx);
         }
     }
 
-    /// Starts a transfer to `to`, or to [`Raft::successor`](crate::raft::Raft::successor) if `to` is 0.
-    pub(crate) fn on_transfer(&mut self, requester: Requester, to: NodeId, now: Time, fx: &mut Effects) {
-        if self.is_stopping {
-            let detail = "this node is shutting down and transfers leadership automatically";
-            return self.reject_transfer(requester, Status::ShuttingDown, detail, fx);
+    /// Starts a transfer to `to`, or to [`Raft::successor`] if `to` is 0.
+    pub(super) fn start(
+        &mut self,
+        requester: Requester,
+        to: NodeId,
+        raft: &mut Raft,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        let to = match self.choose_target(to, raft, now) {
+            Ok(to) => to,
+            Err((status, detail)) => return self.reject(requester, status, &detail, fx),
+        };
+        if !raft.transfer(to, now, fx) {
+            let detail = format!("node {to} is unreachable from node {}; start it first", self.node);
+            return self.reject(requester, Status::NoQuorum, &detail, fx);
         }
-        if to == self.config.node {
-            return self.reject_transfer(
-                requester,
-                Status::Invalid,
-                &format!("node {to} is already the leader"),
-                fx,
-            );
+        let has_sent_timeout_now = raft.has_sent_timeout_now();
+        let deadline = now + self.election_max + self.election_max;
+        self.pending = Some(PendingTransfer { requester, to, has_sent_timeout_now, deadline });
+    }
+
+    /// Returns the member to transfer to, or the status and detail of a rejection.
+    fn choose_target(&self, to: NodeId, raft: &Raft, now: Time) -> Result<NodeId, (Status, String)> {
+        if to == self.node {
+            return Err((Status::Invalid, format!("node {to} is already the leader")));
         }
-        if to != NodeId(0) && !self.raft.membership().is_voter(to) {
-            let role = match self.raft.membership().get(to) {
+        if to != NodeId(0) && !raft.membership().is_voter(to) {
+            let role = match raft.membership().get(to) {
                 Some(_) => "a learner; promote it first",
                 None => "not a member of this cell",
             };
-            let detail = format!("node {to} is {role}");
-            return self.reject_transfer(requester, Status::Invalid, &detail, fx);
+            return Err((Status::Invalid, format!("node {to} is {role}")));
         }
-        if self.raft.is_transferring() {
-            return self.reject_transfer(requester, Status::NoQuorum, "leadership transfer in progress", fx);
+        if raft.is_transferring() {
+            return Err((Status::NoQuorum, "leadership transfer in progress".to_owned()));
         }
-        let to = if to == NodeId(0) { self.raft.successor(now) } else { Some(to) };
+        let to = if to == NodeId(0) { raft.successor(now) } else { Some(to) };
         let Some(to) = to else {
             let detail = "no other member is reachable and caught up with free disk space; specify a target to \
                  try anyway";
-            return self.reject_transfer(requester, Status::NoQuorum, detail, fx);
+            return Err((Status::NoQuorum, detail.to_owned()));
         };
-        if self.raft.is_peer_low_on_space(to) && !self.raft.is_low_on_space() {
+        if raft.is_peer_low_on_space(to) && !raft.is_low_on_space() {
             let detail = format!(
                 "the disk of node {to} is full, so it could not grant locks or remain leader; free up \
                  space first"
             );
-            return self.reject_transfer(requester, Status::NoQuorum, &detail, fx);
+            return Err((Status::NoQuorum, detail));
         }
-        if self.raft.is_member_stalled(to) && self.raft.is_reachable(to, now) {
-            return self.reject_transfer(
-                requester,
-                Status::NoQuorum,
-                &MembershipError::Stalled(to).to_string(),
-                fx,
-            );
+        if raft.is_member_stalled(to) && raft.is_reachable(to, now) {
+            return Err((Status::NoQuorum, MembershipError::Stalled(to).to_string()));
         }
-        if !self.raft.transfer(to, now, fx) {
-            let detail = format!("node {to} is unreachable from node {}; start it first", self.config.node);
-            return self.reject_transfer(requester, Status::NoQuorum, &detail, fx);
-        }
-        let deadline = now + self.config.election_max + self.config.election_max;
-        self.transfers.pending = Some(PendingTransfer {
-            requester,
-            to,
-            has_sent_timeout_now: self.raft.has_sent_timeout_now(),
-            deadline,
-        });
+        Ok(to)
     }
 
     /// Replies to the transfers that have completed or failed.
-    pub(crate) fn check_transfer(&mut self, now: Time, fx: &mut Effects) {
+    pub(crate) fn check(&mut self, raft: &Raft, now: Time, fx: &mut Effects) {
         self.expire_relays(now, fx);
-        let Some(transfer) = &mut self.transfers.pending else { return };
-        if self.raft.is_transferring() {
-            transfer.has_sent_timeout_now |= self.raft.has_sent_timeout_now();
+        let Some(transfer) = &mut self.pending else { return };
+        if raft.is_transferring() {
+            transfer.has_sent_timeout_now |= raft.has_sent_timeout_now();
             return;
         }
         let PendingTransfer { requester, to, has_sent_timeout_now, deadline } = *transfer;
-        let leader = self.raft.leader().filter(|_| !self.raft.is_leader());
-        if leader.is_none() && !self.raft.is_leader() && now < deadline {
+        let leader = raft.leader().filter(|_| !raft.is_leader());
+        if leader.is_none() && !raft.is_leader() && now < deadline {
             return;
         }
-        self.transfers.pending = None;
+        self.pending = None;
         match leader {
             Some(leader) => {
-                let outcome = TransferOutcome::Transferred { leader, term: self.raft.term() };
-                self.finish_transfer(requester, outcome, fx);
+                let outcome = TransferOutcome::Transferred { leader, term: raft.term() };
+                self.finish(requester, outcome, fx);
             }
             None if has_sent_timeout_now => {
                 let detail = format!("node {to} was sent TimeoutNow but is not yet known to be the leader");
-                self.reject_transfer(requester, Status::OutcomeUnknown, &detail, fx);
+                self.reject(requester, Status::OutcomeUnknown, &detail, fx);
             }
-            None if self.raft.is_leader() => {
+            None if raft.is_leader() => {
                 let detail = format!("node {to} did not catch up within an election timeout");
-                self.reject_transfer(requester, Status::NoQuorum, &detail, fx);
+                self.reject(requester, Status::NoQuorum, &detail, fx);
             }
             None => {
                 let detail = format!("this node lost leadership before sending TimeoutNow to node {to}");
-                self.reject_transfer(requester, Status::NoQuorum, &detail, fx);
+                self.reject(requester, Status::NoQuorum, &detail, fx);
             }
         }
     }
 
-    fn reject_transfer(&self, requester: Requester, status: Status, detail: &str, fx: &mut Effects) {
-        self.finish_transfer(requester, TransferOutcome::Rejected { status, detail }, fx);
+    pub(super) fn reject(&self, requester: Requester, status: Status, detail: &str, fx: &mut Effects) {
+        self.finish(requester, TransferOutcome::Rejected { status, detail }, fx);
     }
 
-    fn finish_transfer(&self, requester: Requester, outcome: TransferOutcome<'_>, fx: &mut Effects) {
+    fn finish(&self, requester: Requester, outcome: TransferOutcome<'_>, fx: &mut Effects) {
         match (requester, outcome) {
             (Requester::Member { node, id }, _) => {
                 fx.send(
                     node,
                     Lane::Control,
-                    self.config.cell,
+                    self.cell,
                     &PeerMessage::TransferReply(TransferReply { id, outcome }),
                 );
             }
             (Requester::Client(call), TransferOutcome::Transferred { leader, term }) => {
-                self.reply(call, &Reply::Transferred { leader, term }, fx);
+                call.reply(self.cell, &Reply::Transferred { leader, term }, fx);
             }
             (Requester::Client(call), TransferOutcome::Rejected { status, detail }) => {
-                self.reject(call, status, detail, fx)
+                call.reply(self.cell, &Reply::Rejected(Rejection::new(status, detail)), fx);
             }
         }
     }
 
     /// The earliest deadline for replying to a transfer request.
-    pub(crate) fn transfer_deadline(&self) -> Time {
-        let pending = self.transfers.pending.filter(|_| !self.raft.is_leader()).map(|it| it.deadline);
-        self.transfers.relays.values().map(|it| it.deadline).chain(pending).min().unwrap_or(Time::NEVER)
+    pub(crate) fn deadline(&self, raft: &Raft) -> Time {
+        let pending = self.pending.filter(|_| !raft.is_leader()).map(|it| it.deadline);
+        self.relays.values().map(|it| it.deadline).chain(pending).min().unwrap_or(Time::NEVER)
     }
 }
