@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use lockstep_net::throttle::Throttle;
 use lockstep_relay::Caller;
 use lockstep_wire::transport::host_of;
 
 use crate::problem::Problem;
-use crate::throttle::Throttle;
 
 /// Names the budget in messages.
 pub(crate) const MEMORY_SETTING: &str = "--memory-mib (`proxy.memory_mib` in a node)";

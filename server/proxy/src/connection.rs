@@ -13,6 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
+use lockstep_net::admission::{Entry, Registration, linger};
 use lockstep_relay::Caller;
 use lockstep_tls::{Certificate, ServerState};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
@@ -23,7 +24,6 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::admission::{Entry, Registration, linger};
 use crate::budget::{Account, CallerId, Permit};
 use crate::concurrency::{Concurrency, Observed};
 use crate::metrics::Closure;

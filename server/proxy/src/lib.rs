@@ -3,16 +3,12 @@
 //! This crate only translates requests and limits its callers. Routing, batching and retries are in
 //! [`lockstep_relay`], where the simulator runs them. The proto file is the one definition of the API:
 //! the JSON mapping and the OpenAPI document are derived from its descriptors.
-//!
-//! A node's own listeners share [`admission`] and [`guard`].
 
-pub mod admission;
 mod budget;
 mod codec;
 mod concurrency;
 mod connection;
 mod convert;
-pub mod guard;
 mod header_blocks;
 mod json;
 mod keep_alives;
@@ -23,7 +19,6 @@ mod router;
 mod scheduler;
 mod server;
 mod service;
-mod throttle;
 pub mod upstream;
 
 pub use budget::Memory;

@@ -16,6 +16,7 @@ use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Buf, Frame, Incoming, SizeHint};
 use lockstep_client::Status;
+use lockstep_net::guard;
 use lockstep_relay::Caller;
 use prometheus_client::metrics::histogram::Histogram;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
@@ -32,7 +33,7 @@ use crate::problem::Problem;
 use crate::server::Shared;
 use crate::service::Api;
 use crate::v1::lock_service_server::{LockServiceServer, SERVICE_NAME};
-use crate::{guard, json, openapi, v1};
+use crate::{json, openapi, v1};
 
 /// Limits a request body, or one message of a stream. Every valid request fits, even if fully escaped.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
+use lockstep_net::admission::Admission;
+use lockstep_net::guard::Guard;
+use lockstep_net::throttle::Throttle;
 use lockstep_relay::Caller;
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
@@ -19,14 +22,11 @@ use tokio::time::{sleep, timeout};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::admission::Admission;
 use crate::budget::{Budget, MEMORY_SETTING, Memory};
 use crate::connection;
-use crate::guard::Guard;
 use crate::metrics::{Metrics, State};
 use crate::router::Router;
 use crate::scheduler::Scheduler;
-use crate::throttle::Throttle;
 use crate::upstream::{Upstream, UpstreamConfig};
 use crate::v1::lock_service_server::SERVICE_NAME;
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
-use lockstep_proxy::admission::{Admission, Entry, Permits, Registration, linger};
+use lockstep_net::admission::{Admission, Entry, Permits, Registration, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
-use lockstep_proxy::guard::Guard;
+use lockstep_net::guard::Guard;
 use lockstep_proxy::upstream::UpstreamConfig;
 use lockstep_proxy::{Config, Memory, Proxy, TlsState};
 use lockstep_tls::{ClientTls, ServerTls};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
 use lockstep_core::provision::{Backups, Rejection, authorize, validate};
-use lockstep_proxy::admission::linger;
+use lockstep_net::admission::linger;
 use lockstep_tls::{Channel, ChannelError, Established, Inbound};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};

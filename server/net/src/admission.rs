@@ -148,12 +148,12 @@ impl Admission {
     }
 
     /// Whether the next connection will evict another.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
     }
 
     /// Evicts all but `count` connections. Returns when to try again, if some are still in their grace time.
-    pub(crate) fn trim(&self, count: usize) -> Option<Duration> {
+    pub fn trim(&self, count: usize) -> Option<Duration> {
         let (mut pending, now) = (lock(&self.pending), Instant::now());
         while pending.len > count {
             let len = pending.len;
@@ -166,7 +166,7 @@ impl Admission {
     }
 
     /// Makes a connection of a verified caller evictable.
-    pub(crate) fn register_caller(&self, id: u64) -> Registration {
+    pub fn register_caller(&self, id: u64) -> Registration {
         // No connection comes from a multicast address.
         self.register(Ipv6Addr::from_bits(u128::from(id | 0xff << 56) << 64).into())
     }

@@ -24,7 +24,12 @@ pub struct Guard {
 }
 
 impl Guard {
-    pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), String> {
+    /// Checks the `Host` and `Origin` of a request.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason to reject it.
+    pub fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), String> {
         // HTTP/2 has the host in the URI. Browsers always name one, but some load balancers' probes do not.
         let authority = uri.authority().map(|authority| authority.as_str().as_bytes());
         let mut hosts =
@@ -62,7 +67,7 @@ pub async fn filter(State(guard): State<Guard>, request: Request, next: Next) ->
 }
 
 /// Adds the headers that keep other pages from embedding a response.
-pub(crate) fn protect(headers: &mut HeaderMap) {
+pub fn protect(headers: &mut HeaderMap) {
     for (name, value) in [
         ("x-content-type-options", "nosniff"),
         ("cross-origin-resource-policy", "same-origin"),

@@ -1,0 +1,5 @@
+//! What every listening port of a node or proxy has in common.
+
+pub mod admission;
+pub mod guard;
+pub mod throttle;
