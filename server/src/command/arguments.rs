@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, FromArgMatches, Subcommand};
-use lockstep_cli::{Cluster, exit};
+use lockstep_cli::{ClusterArgs, exit};
 
 use super::Command;
 
@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 pub(crate) fn definition() -> clap::Command {
     // Clap passes these values to the subcommand's global options with the same ids. The environment and the
     // defaults apply only there.
-    let connection = Cluster::augment_args(clap::Command::new("connection"));
+    let connection = ClusterArgs::augment_args(clap::Command::new("connection"));
     let options =
         connection.get_arguments().map(|option| option.clone().global(false).env(None).default_value(None));
     let root = Command::augment_subcommands(clap::Command::new("lockstep"))
@@ -62,7 +62,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     while let Some(subcommand) = leaf.1.subcommand() {
         leaf = subcommand;
     }
-    let connection = Cluster::augment_args(clap::Command::new("connection"));
+    let connection = ClusterArgs::augment_args(clap::Command::new("connection"));
     for option in connection.get_arguments().map(|option| option.get_id().as_str()) {
         if matches.contains_id(option) && !leaf.1.ids().any(|id| id == option) {
             return Err(root.error(

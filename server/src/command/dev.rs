@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use lockstep_cli::pluralize;
+use lockstep_inspect::text::pluralize;
 use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
 use lockstep_server::http;

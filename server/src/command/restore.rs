@@ -11,8 +11,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use lockstep_cli::backup::BackupHeader;
-use lockstep_cli::{exit, pluralize, print, print_stderr};
+use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
+use lockstep_inspect::text::pluralize;
 use lockstep_server::backup::schedule::BackupConfig;
 use lockstep_server::config::{self, ServeConfig};
 use lockstep_server::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};

@@ -16,14 +16,16 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use lockstep_cli::backup::{BackupFile, BackupHeader};
-use lockstep_cli::{exit, pluralize, print, print_stderr};
+use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::Table;
+use lockstep_inspect::text::pluralize;
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::{SnapshotFileError, SnapshotInspection};
 use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
 use self::loading::LoadError;
+
 pub(super) use self::loading::{load, open_backup};
 #[cfg(target_os = "linux")]
 use super::wal::{OpenDirectory, open};

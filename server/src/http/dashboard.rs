@@ -13,9 +13,11 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use lockstep_cli::{blocked_json, health_json, history_json, lock_json, session_json};
 use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
 use lockstep_client::{Client, Error};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
+use lockstep_inspect::{health, history};
 use lockstep_wire::diagnosis::{Findings, Overview, Topic};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::transport::Transport;
@@ -146,10 +148,10 @@ impl Dashboard {
             let (dashboard, credentials) = (Arc::clone(self), caller.credentials.clone());
             tokio::spawn(async move {
                 let endpoints = vec![dashboard.callers.endpoint.clone()];
-                let result = health_json(endpoints, HEALTH_TIMEOUT, credentials).await;
+                let result = health::check(&Cluster::new(endpoints, HEALTH_TIMEOUT, credentials), None).await;
                 let mut health = lock(&dashboard.health);
                 health.is_running = false;
-                health.result = result.ok().map(|json| (Instant::now(), json)).or(health.result.take());
+                health.result = result.ok().map(|it| (Instant::now(), it.as_json())).or(health.result.take());
             });
         }
         health.result.clone().filter(|(at, _)| at.elapsed() < HEALTH_AGE_MAX).map(|(_, json)| json)
@@ -197,7 +199,8 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
 
 async fn lock_page(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
     let (caller, name) = dashboard.admit(request, "name").await?;
-    Ok(json_response(&history_json(&caller.client, &name, HISTORY_HOLDS).await?))
+    let (lock, past) = history::read(&caller.client, &name, HISTORY_HOLDS).await?;
+    Ok(json_response(&history::as_json(&name, &lock, &past)))
 }
 
 /// Lists the held locks at or below a path, oldest hold first.
@@ -216,7 +219,7 @@ async fn holds(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Res
     // Unlike grant times, tokens do not depend on the leaders' clocks.
     locks.sort_by_key(|lock| lock.token);
     Ok(json_response(&json!({
-        "locks": locks.iter().take(HELD_LOCKS).map(lock_json).collect::<Value>(),
+        "locks": locks.iter().take(HELD_LOCKS).map(lock_summary_json).collect::<Value>(),
         "locks_total": locks.len(),
         "partial": is_partial,
     })))

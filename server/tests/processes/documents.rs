@@ -28,9 +28,16 @@ fn sources(directory: &Path) -> String {
 fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let runbook = std::fs::read_to_string(root.join("docs/ops/runbook.md")).unwrap();
-    let source_text = ["client/cli/src", "server/src", "server/core/src", "server/shard/src", "wal/src"]
-        .map(|directory| sources(&root.join(directory)))
-        .concat();
+    let source_text = [
+        "client/cli/src",
+        "client/inspect/src",
+        "server/src",
+        "server/core/src",
+        "server/shard/src",
+        "wal/src",
+    ]
+    .map(|directory| sources(&root.join(directory)))
+    .concat();
     let mut quotes = 0;
     for row in runbook.lines().filter(|line| line.starts_with("| ")) {
         let message = row.split(" | ").next().unwrap();

@@ -9,12 +9,15 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::{EmptyNodeInfo, members_of, provision, status_of};
 use lockstep_core::provision::{InitStep, MemberState, init_step};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status;
 use lockstep_wire::provision::Assignment;
 use lockstep_wire::{CellId, ClusterId, Epoch, NodeId, Rows, Status};
 use tokio::task::JoinSet;
 
-use super::status;
-use crate::{Cluster, exit, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::{print, print_stderr};
 
 /// Timeout for one request to one node.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +39,7 @@ pub struct InitArgs {
     #[arg(long)]
     ignore_backups: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// The settings on which all initial members must agree.

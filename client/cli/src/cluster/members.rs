@@ -10,7 +10,6 @@ mod show;
 mod wait;
 
 use std::cmp::Reverse;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -18,11 +17,15 @@ use lockstep_client::admin::{change_members, members_of, status_of, transfer_lea
 use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
 use lockstep_client::{Error, is_endpoint};
 use lockstep_core::{MemberInfo, Membership, MembershipError};
+use lockstep_inspect::cluster::{Cluster, select_cells};
+use lockstep_inspect::status;
+use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::{CellId, ClusterId, NodeId, Status};
 use serde_json::json;
 
-use super::status;
-use crate::{Cluster, exit, group_by_message, pluralize, print, print_stderr, select_cells};
+use crate::connection::{ClusterArgs, parse_address, parse_endpoint};
+use crate::exit;
+use crate::output::{print, print_stderr};
 
 pub(crate) use self::name::NodeArg;
 
@@ -39,7 +42,7 @@ pub struct MembersArgs {
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
     #[command(subcommand)]
     action: Option<Action>,
 }
@@ -57,7 +60,7 @@ enum Change {
     /// Add a running node as a learner (non-voting member).
     Add {
         /// Client address of the new node, which must be running with `join = true` or an empty directory.
-        #[arg(value_name = "HOST:PORT", value_parser = crate::parse_endpoint)]
+        #[arg(value_name = "HOST:PORT", value_parser = parse_endpoint)]
         node: String,
     },
     /// Promote a learner to a voter.
@@ -99,24 +102,6 @@ impl Change {
             Change::Add { .. } | Change::Remove { .. } | Change::Move { .. } => Duration::ZERO,
         }
     }
-}
-
-/// Parses an advertised address without resolving it, since the name may only resolve on other hosts.
-///
-/// # Errors
-///
-/// Returns a usage message if the address is malformed or cannot be advertised.
-pub fn parse_address(text: &str) -> Result<String, String> {
-    let text = crate::parse_endpoint(text)?;
-    text.parse().map_or(Ok(()), validate_routable)?;
-    Ok(text)
-}
-
-fn validate_routable(address: SocketAddr) -> Result<(), String> {
-    if address.port() == 0 || address.ip().is_unspecified() {
-        return Err(format!("cannot advertise {address}: use a specific host and a nonzero port"));
-    }
-    Ok(())
 }
 
 pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {

@@ -8,16 +8,18 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use lockstep_client::admin::{AbortReason, Listing, NamespaceRow, PageRows, RouteState};
 use lockstep_client::{Client, Error};
+use lockstep_inspect::cluster::{Cluster, query_cells, select_cells};
+use lockstep_inspect::status::diagnose_cell;
+use lockstep_inspect::table::{align, indented};
+use lockstep_inspect::text::pluralize;
 use lockstep_wire::limit::DRAIN_MS_MAX;
 use lockstep_wire::{CellId, Status, cell_of, validate_namespace};
 use serde_json::{Value, json};
 
 use super::members::leader_membership;
-use crate::table::{align, indented};
-use crate::{
-    Cluster, GRACE_PERIOD_NOTICE, diagnose_cell, escape, exit, exit_code, format_claimant, format_label,
-    pluralize, print, print_stderr, query_cells, select_cells,
-};
+use crate::connection::ClusterArgs;
+use crate::exit::{self, exit_code};
+use crate::output::{GRACE_PERIOD_NOTICE, escape, format_claimant, format_label, print, print_stderr};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +37,7 @@ pub struct NamespaceArgs {
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]

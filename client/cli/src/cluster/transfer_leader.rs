@@ -8,12 +8,15 @@ use std::time::Instant;
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::transfer_leader;
+use lockstep_inspect::status;
+use lockstep_inspect::text::group_by_message;
 use lockstep_wire::{CellId, NodeId, Status, Term};
 use serde_json::json;
 
 use super::members::NodeArg;
-use super::status;
-use crate::{Cluster, exit, exit_code, group_by_message, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::exit::{self, exit_code};
+use crate::output::{print, print_stderr};
 
 /// Transfer cell leadership to another member.
 ///
@@ -31,7 +34,7 @@ pub struct TransferLeaderArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// The result for one cell.

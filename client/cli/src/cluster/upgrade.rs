@@ -8,11 +8,16 @@ use std::time::Instant;
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::text::group_by_message;
+use lockstep_inspect::{status, table};
 use lockstep_wire::{CellId, FeatureLevel, Levels, NodeId};
 use serde_json::{Value, json};
 
-use super::status;
-use crate::{Cluster, all_memberships, exit, exit_code, group_by_message, print, print_stderr, table};
+use crate::all_memberships;
+use crate::connection::ClusterArgs;
+use crate::exit::{self, exit_code};
+use crate::output::{print, print_stderr};
 
 /// Show or raise the cluster's feature level.
 ///
@@ -27,7 +32,7 @@ pub struct UpgradeArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// The levels according to the cells' leaders.

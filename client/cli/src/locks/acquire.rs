@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use lockstep_client::{Client, Error, Lock, LockInfo};
+use lockstep_inspect::timestamp::left;
 
-use crate::timestamp::left;
-use crate::{GRACE_PERIOD_NOTICE, format_label, print_stderr};
+use crate::output::{GRACE_PERIOD_NOTICE, format_label, print_stderr};
 
 /// Delay before reporting that an acquire is waiting, and before campaigning again.
 pub(crate) const NOTICE_DELAY: Duration = Duration::from_millis(700);

@@ -3,11 +3,17 @@
 use clap::Args;
 use lockstep_client::admin::Diagnosis;
 use lockstep_client::{CellId, Client, Error, RequestId, SessionName};
+use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::json::blocked_json;
+use lockstep_inspect::status::error_cause;
+use lockstep_inspect::table;
+use lockstep_inspect::text::group_by_message;
+use lockstep_inspect::timestamp::ago;
 use lockstep_wire::diagnosis::{BlockedRow, Findings, Topic};
-use serde_json::{Value, json};
 
-use crate::timestamp::{ago, rfc3339};
-use crate::{Cluster, exit_code, format_client, group_by_message, print, print_stderr, query_cells, table};
+use crate::connection::ClusterArgs;
+use crate::exit::exit_code;
+use crate::output::{format_client, print, print_stderr};
 
 /// Show who waits for whom, longest wait first.
 ///
@@ -23,7 +29,7 @@ pub struct BlockedArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: BlockedArgs) -> Result<u8, Error> {
@@ -56,7 +62,7 @@ pub(crate) async fn run(args: BlockedArgs) -> Result<u8, Error> {
     if is_truncated {
         print_stderr("shorter waits are not shown; raise --limit to see them");
     }
-    let causes = errors.iter().map(|(cell, error)| (*cell, crate::cluster::status::error_cause(error)));
+    let causes = errors.iter().map(|(cell, error)| (*cell, error_cause(error)));
     group_by_message(causes).iter().for_each(|line| print_stderr(&format!("cannot read {line}")));
     Ok(errors.first().map_or(0, |(_, error)| exit_code(error)))
 }
@@ -106,31 +112,4 @@ fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 7] {
         token,
         age(lock.since_ms),
     ]
-}
-
-/// Returns one line of `lockstep blocked --json`.
-pub fn blocked_json(cell: CellId, row: &BlockedRow<'_>) -> Value {
-    let (lock, time) = (&row.lock, |ms| (ms != 0).then(|| rfc3339(ms)));
-    json!({
-        "name": lock.name,
-        "waiter": {
-            "client_id": row.client_id,
-            "principal": row.principal,
-            "session": SessionName { cell, id: row.session }.to_string(),
-            "lease": row.acquire_id == RequestId::LEASE,
-            "mode": row.mode.name(),
-            "since": time(row.since_ms),
-        },
-        "holder": (lock.holders > 0).then(|| json!({
-            "client_id": lock.client_id,
-            "principal": lock.principal,
-            "session": SessionName { cell, id: lock.session }.to_string(),
-            "lease": lock.is_lease,
-            "token": lock.token.to_string(),
-            "since": time(lock.since_ms),
-        })),
-        "holders_total": lock.holders,
-        "waiters_total": lock.waiters,
-        "delays_total": lock.delays,
-    })
 }

@@ -4,10 +4,13 @@
 
 use clap::Args;
 use lockstep_client::Error;
+use lockstep_inspect::status::diagnose;
 use lockstep_wire::{FencingToken, SessionName};
 use serde_json::json;
 
-use crate::{Cluster, diagnose, exit, print};
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::print;
 
 /// Check whether a fencing token is current.
 ///
@@ -26,7 +29,7 @@ pub struct CheckArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: CheckArgs) -> Result<u8, Error> {

@@ -1,13 +1,15 @@
 //! `lockstep get`: prints a lock's holders and waiters, and the revision at which they were read.
 
 use clap::Args;
-use lockstep_client::core::{DelayInfo, HolderInfo, Listing, LockInfo, PageRows};
-use lockstep_client::{Error, RequestId};
+use lockstep_client::Error;
+use lockstep_client::core::{HolderInfo, Listing, LockInfo, PageRows};
+use lockstep_inspect::json::lock_json;
+use lockstep_inspect::status::diagnose;
+use lockstep_inspect::timestamp::{ago, left, rfc3339};
 use lockstep_wire::request::Mode;
-use serde_json::{Value, json};
 
-use crate::timestamp::{ago, left, rfc3339};
-use crate::{Cluster, GRACE_PERIOD_NOTICE, diagnose, format_claimant, format_client, print};
+use crate::connection::ClusterArgs;
+use crate::output::{GRACE_PERIOD_NOTICE, format_claimant, format_client, print};
 
 /// Show the holders, waiters and delays of a lock.
 #[derive(Args, Debug)]
@@ -21,7 +23,7 @@ pub struct GetArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: GetArgs) -> Result<u8, Error> {
@@ -33,7 +35,7 @@ pub(crate) async fn run(args: GetArgs) -> Result<u8, Error> {
     if args.all {
         fetch_remaining(&args, &mut lock).await?;
     }
-    print(&if args.json { as_json(&args.name, &lock).to_string() } else { describe(&args.name, &lock) });
+    print(&if args.json { lock_json(&args.name, &lock).to_string() } else { describe(&args.name, &lock) });
     Ok(0)
 }
 
@@ -145,77 +147,11 @@ fn omitted_line(total: u32, listed: usize) -> String {
     }
 }
 
-pub(crate) fn as_json(name: &str, lock: &LockInfo) -> Value {
-    let is_held = lock.holders_total > 0;
-    let holders: Vec<Value> = lock
-        .holders
-        .iter()
-        .map(|holder| {
-            json!({
-                "client_id": holder.client_id,
-                "principal": holder.principal,
-                "session": holder.session.to_string(),
-                "acquire_id": holder.acquire_id.to_string(),
-                "token": holder.token.to_string(),
-                "fence": holder.fence.to_string(),
-                "slot": holder.slot,
-                "lease": holder.acquire_id == RequestId::LEASE,
-                "left_ms": (holder.left_ms > 0).then_some(holder.left_ms),
-                "release_requested": holder.is_release_requested,
-                "since": (holder.since_ms != 0).then(|| rfc3339(holder.since_ms)),
-                "value": String::from_utf8_lossy(&holder.value),
-            })
-        })
-        .collect();
-    let waiters: Vec<Value> = lock
-        .waiters
-        .iter()
-        .map(|waiter| {
-            json!({
-                "client_id": waiter.client_id,
-                "principal": waiter.principal,
-                "session": waiter.session.to_string(),
-                "acquire_id": waiter.acquire_id.to_string(),
-                "mode": waiter.mode.name(),
-                "permits": waiter.mode.permits(),
-                "position": waiter.position,
-                "lease": waiter.acquire_id == RequestId::LEASE,
-                "since": (waiter.since_ms != 0).then(|| rfc3339(waiter.since_ms)),
-            })
-        })
-        .collect();
-    json!({
-        "name": name,
-        "revision": lock.revision.to_string(),
-        "held": is_held,
-        "mode": is_held.then(|| lock.mode.name()),
-        "permits": is_held.then(|| lock.mode.permits()),
-        "in_grace_period": lock.in_grace_period,
-        "fence_floor": (!is_held).then(|| lock.fence_floor.to_string()),
-        "holders_total": lock.holders_total,
-        "holders": holders,
-        "waiters_total": lock.waiters_total,
-        "waiters": waiters,
-        "delays_total": lock.delays_total,
-        "delays": lock.delays.iter().map(delay_json).collect::<Value>(),
-    })
-}
-
-fn delay_json(delay: &DelayInfo) -> Value {
-    json!({
-        "session": delay.session.to_string(),
-        "acquire_id": delay.acquire_id.to_string(),
-        "token": delay.token.to_string(),
-        "mode": delay.mode.name(),
-        "slot": delay.slot,
-        "left_ms": delay.left_ms,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use lockstep_client::core::WaiterInfo;
-    use lockstep_wire::{CellId, FencingToken, Revision, SessionId, SessionName};
+    use lockstep_wire::{CellId, FencingToken, RequestId, Revision, SessionId, SessionName};
+    use serde_json::Value;
 
     use super::*;
 
@@ -285,7 +221,7 @@ mod tests {
 
     #[test]
     fn json_encodes_u64_as_string() {
-        let json = as_json("/ls/a/b", &lock());
+        let json = lock_json("/ls/a/b", &lock());
         assert_eq!(json["holders"][0]["token"], "1152921504606846976");
         assert_eq!(json["waiters"][0]["position"], 1);
         assert_eq!(json["fence_floor"], Value::Null);

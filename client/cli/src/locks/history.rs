@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::admin::{LockHistory, PastHold};
-use lockstep_client::{Client, Error, LockInfo, RequestId};
-use serde_json::{Value, json};
+use lockstep_client::admin::LockHistory;
+use lockstep_client::{Error, LockInfo};
+use lockstep_inspect::history::{as_json, held_ms, read};
+use lockstep_inspect::status::diagnose;
+use lockstep_inspect::table;
+use lockstep_inspect::timestamp::{ago, format_duration, rfc3339};
 
-use super::get;
-use crate::timestamp::{ago, format_duration, rfc3339};
-use crate::{Cluster, diagnose, format_claimant, format_label, print, table};
+use crate::connection::ClusterArgs;
+use crate::output::{format_claimant, format_label, print};
 
 /// Show the recent holders of a lock, newest first.
 ///
@@ -26,7 +28,7 @@ pub struct HistoryArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: HistoryArgs) -> Result<u8, Error> {
@@ -40,34 +42,6 @@ pub(crate) async fn run(args: HistoryArgs) -> Result<u8, Error> {
         false => describe(&args.name, &lock, &history),
     });
     Ok(0)
-}
-
-/// Returns the output of `lockstep history --json`.
-///
-/// # Errors
-///
-/// Fails like [`Client::history`].
-pub async fn history_json(client: &Client, name: &str, limit: usize) -> Result<Value, Error> {
-    read(client, name, limit).await.map(|(lock, history)| as_json(name, &lock, &history))
-}
-
-async fn read(client: &Client, name: &str, limit: usize) -> Result<(LockInfo, LockHistory), Error> {
-    let mut lock = client.get(name).await?;
-    let history = client.history(name, limit).await?;
-    // A hold may have ended between the two reads.
-    let listed = lock.holders.len();
-    lock.holders.retain(|holder| {
-        history
-            .holds
-            .iter()
-            .all(|past| (past.session, past.acquire_id) != (holder.session, holder.acquire_id))
-    });
-    lock.holders_total -= u32::try_from(listed - lock.holders.len()).unwrap_or(0);
-    Ok((lock, history))
-}
-
-fn held_ms(hold: &PastHold) -> Option<u64> {
-    (hold.since_ms != 0 && hold.ended_ms != 0).then(|| hold.ended_ms.saturating_sub(hold.since_ms))
 }
 
 fn describe(name: &str, lock: &LockInfo, history: &LockHistory) -> String {
@@ -112,27 +86,4 @@ fn describe(name: &str, lock: &LockInfo, history: &LockHistory) -> String {
         None => format!("the history reaches back to {}", rfc3339(history.start_ms)),
     });
     lines.join("\n")
-}
-
-fn as_json(name: &str, lock: &LockInfo, history: &LockHistory) -> Value {
-    let time = |ms| (ms != 0).then(|| rfc3339(ms));
-    let holds = history.holds.iter().map(|hold| {
-        json!({
-            "client_id": (!hold.client_id.is_empty()).then_some(&hold.client_id),
-            "session": hold.session.to_string(),
-            "lease": hold.acquire_id == RequestId::LEASE,
-            "token": hold.token.to_string(),
-            "since": time(hold.since_ms),
-            "ended": time(hold.ended_ms),
-            "held_ms": held_ms(hold),
-            "reason": hold.reason.name(),
-        })
-    });
-    let mut json = get::as_json(name, lock);
-    json["history"] = json!({
-        "start": time(history.start_ms),
-        "truncated": history.is_truncated,
-        "holds": holds.collect::<Value>(),
-    });
-    json
 }

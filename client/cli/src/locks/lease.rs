@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use lockstep_client::core::Time;
 use lockstep_client::{Client, EndReason, Error, ErrorKind, FencingToken, Lease, LeaseKey, LeaseStatus};
+use lockstep_inspect::status::diagnose;
 use lockstep_wire::limit::{LEASE_MS_MAX, LEASE_MS_MIN};
 use rustix::process::Signal;
 use serde_json::json;
@@ -20,7 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::key_file::{KeyFile, Record};
 use super::acquire::{AcquireArgs, explain_conflict, report_wait};
 use super::outage;
-use crate::{Cluster, diagnose, escape, exit, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::{escape, print, print_stderr};
 
 /// How often `acquire` tries to create its key file while other processes compete for the path.
 const CREATE_ATTEMPTS_MAX: usize = 8;
@@ -42,7 +45,7 @@ pub struct LeaseArgs {
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]

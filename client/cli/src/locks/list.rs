@@ -8,13 +8,17 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::Pages;
 use lockstep_client::core::{Listing, LockSummary, PageRows};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::json::lock_summary_json;
+use lockstep_inspect::status::diagnose_cell;
+use lockstep_inspect::table::align;
+use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::{ago, rfc3339};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, routing_name};
-use serde_json::{Value, json};
 
-use crate::table::align;
-use crate::timestamp::{ago, rfc3339};
-use crate::{Cluster, diagnose_cell, escape, format_client, pluralize, print};
+use crate::connection::ClusterArgs;
+use crate::output::{escape, format_client, print};
 
 /// List locks that have holders, waiters or delays.
 #[derive(Args, Debug)]
@@ -26,7 +30,7 @@ pub struct ListArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// Maximum padded column width, so that one long value does not widen every row.
@@ -58,7 +62,7 @@ pub(crate) async fn run(args: ListArgs) -> Result<u8, Error> {
     while let Some(lock) = next(&args.cluster, &mut streams).await? {
         total += 1;
         if args.json {
-            print(&as_json(&lock).to_string());
+            print(&lock_summary_json(&lock).to_string());
             continue;
         }
         batch.push(columns(&lock));
@@ -136,28 +140,10 @@ fn table(rows: &[[String; 4]], widths: &mut [u16; 3]) -> String {
     runs.flat_map(|run| align(run, widths)).map(|line| line + "\n").collect()
 }
 
-/// Returns one line of `lockstep list --json`.
-pub fn as_json(lock: &LockSummary) -> Value {
-    let is_held = lock.holders > 0;
-    json!({
-        "name": lock.name,
-        "holders_total": lock.holders,
-        "waiters_total": lock.waiters,
-        "delays_total": lock.delays,
-        "lease": is_held.then_some(lock.is_lease),
-        "mode": is_held.then(|| lock.mode.name()),
-        "permits": is_held.then(|| lock.mode.permits()),
-        "client_id": is_held.then_some(&lock.client_id),
-        "principal": is_held.then_some(&lock.principal),
-        "session": is_held.then(|| lock.session.to_string()),
-        "token": is_held.then(|| lock.token.to_string()),
-        "since": (lock.since_ms != 0).then(|| rfc3339(lock.since_ms)),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use lockstep_wire::{FencingToken, SessionId, SessionName};
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -192,8 +178,8 @@ mod tests {
 
     #[test]
     fn unheld_lock_has_null_holder_in_json() {
-        let json = as_json(&lock("/ls/a/b", 0, 1));
+        let json = lock_summary_json(&lock("/ls/a/b", 0, 1));
         assert_eq!((&json["client_id"], &json["waiters_total"]), (&Value::Null, &json!(1)));
-        assert_eq!(as_json(&lock("/ls/a/b", 1, 1))["token"], "1152921504606846976");
+        assert_eq!(lock_summary_json(&lock("/ls/a/b", 1, 1))["token"], "1152921504606846976");
     }
 }

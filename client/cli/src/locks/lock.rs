@@ -13,15 +13,18 @@ use clap::{ArgAction, Args};
 use lockstep_client::core::{Condition, LossReason, Time};
 use lockstep_client::session::{Hold, Session};
 use lockstep_client::{Client, EndReason, Error, ErrorKind, clock};
+use lockstep_inspect::status::diagnose;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
 use super::acquire::{AcquireArgs, NOTICE_DELAY, explain_conflict, report_wait};
 use super::outage;
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::print_stderr;
 use crate::process::child::{self, ForwardedSignals, Lease, Task};
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
-use crate::{Cluster, diagnose, exit, print_stderr};
 
 /// Time allowed for a cancellation to reach the cell.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -68,7 +71,7 @@ pub struct LockArgs {
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     ttl: Duration,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
     /// Command to run, with its arguments.
     #[arg(required = true, last = true, index = 2, value_name = "COMMAND")]
     command: Vec<OsString>,

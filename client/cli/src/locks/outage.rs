@@ -10,7 +10,8 @@ use lockstep_client::core::Time;
 use lockstep_client::{Client, Error, LockInfo, clock};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{exit, print_stderr};
+use crate::exit;
+use crate::output::print_stderr;
 
 /// Time without contact after which the leader is probed. A watch receives a message every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(6);

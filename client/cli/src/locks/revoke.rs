@@ -4,10 +4,13 @@
 
 use clap::Args;
 use lockstep_client::{Error, FencingToken, HolderInfo, SessionName};
+use lockstep_inspect::status::diagnose;
+use lockstep_inspect::timestamp::ago;
 use serde_json::json;
 
-use crate::timestamp::ago;
-use crate::{Cluster, diagnose, exit, format_claimant, format_label, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::{format_claimant, format_label, print, print_stderr};
 
 /// Ask a holder to release its lock, or force it.
 ///
@@ -35,7 +38,7 @@ pub struct RevokeArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: RevokeArgs) -> Result<u8, Error> {

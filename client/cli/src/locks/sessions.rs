@@ -5,10 +5,15 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use lockstep_client::core::{ClaimInfo, Listing, PageRows, SessionSummary};
 use lockstep_client::{CellId, Client, Error, SessionName};
+use lockstep_inspect::json::session_json;
+use lockstep_inspect::status::diagnose_cell;
+use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::{ago, format_duration, rfc3339};
 use serde_json::{Value, json};
 
-use crate::timestamp::{ago, format_duration, rfc3339};
-use crate::{Cluster, diagnose_cell, exit, format_client, pluralize, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::exit;
+use crate::output::{format_client, print, print_stderr};
 
 /// List, inspect or end client sessions.
 #[derive(Args, Debug)]
@@ -17,7 +22,7 @@ pub struct SessionsArgs {
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
     #[command(subcommand)]
     action: Option<Action>,
 }
@@ -67,7 +72,7 @@ async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
             let PageRows::Sessions(rows) = page.rows else { continue };
             total += rows.len() as u64;
             for row in &rows {
-                print(&if is_json { as_json(row).to_string() } else { describe(row) });
+                print(&if is_json { session_json(row).to_string() } else { describe(row) });
             }
         }
     }
@@ -90,19 +95,6 @@ fn describe(row: &SessionSummary) -> String {
         format_client(client_id, principal),
         format_duration(ttl)
     )
-}
-
-/// Returns one line of `lockstep sessions --json`.
-pub fn as_json(row: &SessionSummary) -> Value {
-    json!({
-        "session": row.session.to_string(),
-        "client_id": row.client_id,
-        "principal": row.principal,
-        "ttl_ms": row.ttl_ms,
-        "silence_ms": row.silence_ms,
-        "holds": row.holds,
-        "waits": row.waits,
-    })
 }
 
 async fn show(client: &Client, session: SessionName, is_json: bool) -> Result<u8, Error> {

@@ -2,12 +2,14 @@
 
 use clap::Args;
 use lockstep_client::{Error, SessionName};
+use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::status::{diagnose, diagnose_cell};
+use lockstep_inspect::text::{format_cells, pluralize};
 use serde_json::json;
 
-use crate::{
-    Cluster, diagnose, diagnose_cell, exit, exit_code, format_cells, pluralize, print, print_stderr,
-    query_cells,
-};
+use crate::connection::ClusterArgs;
+use crate::exit::{self, exit_code};
+use crate::output::{print, print_stderr};
 
 /// End a lock-delay or min-hold early.
 ///
@@ -26,7 +28,7 @@ pub struct ClearDelayArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
@@ -69,7 +71,7 @@ pub struct EndGraceArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use lockstep_client::core::Time;
 use lockstep_client::{Change, Client, Error, HoldInfo, LockInfo, Observer, Watch};
+use lockstep_inspect::timestamp::left;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{RequestId, Revision};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use super::outage;
-use crate::timestamp::left;
-use crate::{Cluster, escape, format_claimant, format_label, print, print_stderr};
+use crate::connection::ClusterArgs;
+use crate::output::{escape, format_claimant, format_label, print, print_stderr};
 
 /// Interval between checks for a closed stdout.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,7 +38,7 @@ pub struct WatchArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// Follow the leader of an election.
@@ -52,7 +53,7 @@ pub struct ObserveArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn watch(args: WatchArgs) -> Result<u8, Error> {

@@ -26,7 +26,8 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 
 use super::process_tree::{become_subreaper, kill_all, own_group};
 use super::supervisor::{Report, Request};
-use crate::{exit, print_stderr};
+use crate::exit;
+use crate::output::print_stderr;
 
 /// Maximum interval between checks for a new lease deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,7 +12,8 @@ use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_pro
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::process_tree::own_group;
-use crate::{exit, print_stderr};
+use crate::exit;
+use crate::output::print_stderr;
 
 /// Run a command that is killed when its parent dies.
 #[derive(Args, Debug)]

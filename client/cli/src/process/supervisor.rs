@@ -34,7 +34,8 @@ use super::process_tree::{
     EXIT_POLL_INTERVAL, KILL_TIMEOUT, Process, ProcessStat, ProcessTree, become_subreaper, children, process,
     processes, send_signal,
 };
-use crate::{exit, print_stderr};
+use crate::exit;
+use crate::output::print_stderr;
 
 /// Interval between deadline checks. Polling is needed because timers pause during system suspend.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

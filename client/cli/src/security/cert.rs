@@ -8,7 +8,8 @@ use lockstep_tls::issue::{self, Paths, Subject};
 use lockstep_tls::{Certificate, format_time};
 use lockstep_wire::transport::CertificateRole;
 
-use crate::{escape, exit, print, print_stderr};
+use crate::exit;
+use crate::output::{escape, print, print_stderr};
 
 type Outcome = Result<String, Box<dyn std::error::Error>>;
 

@@ -7,13 +7,16 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use lockstep_client::{Client, Error};
+use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::table;
+use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::CellId;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Policy, PolicyId, Principal, PrincipalId, checksum};
 use serde_json::json;
 
-use crate::{
-    Cluster, escape, exit_code, group_by_message, pluralize, print, print_stderr, query_cells, table,
-};
+use crate::connection::ClusterArgs;
+use crate::exit::exit_code;
+use crate::output::{escape, format_client, print, print_stderr};
 
 /// Check, apply or show the access policy.
 #[derive(Args, Debug)]
@@ -42,7 +45,7 @@ enum Action {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        cluster: Cluster,
+        cluster: ClusterArgs,
     },
     /// Print the policy in effect as TOML.
     Show {
@@ -50,7 +53,7 @@ enum Action {
         #[arg(long, value_name = "ID", default_value_t = 0)]
         cell: u16,
         #[command(flatten)]
-        cluster: Cluster,
+        cluster: ClusterArgs,
     },
 }
 
@@ -64,7 +67,7 @@ pub struct WhoamiArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(args: PolicyArgs) -> Result<u8, Error> {
@@ -166,7 +169,7 @@ fn changes(old: &Policy, new: &Policy) -> Vec<String> {
     kinds.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect()
 }
 
-async fn apply(path: &Path, is_dry_run: bool, mut cluster: Cluster) -> Result<u8, Error> {
+async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Result<u8, Error> {
     let policy = load(path)?;
     let cells = cluster.discover_unique(None).await?;
     let client = cluster.connect().await?;
@@ -229,11 +232,7 @@ async fn print_surviving_holds(client: &Client, cells: &[CellId]) -> Result<(), 
     for cell in cells {
         let locks = client.surviving_holds(*cell).await?;
         rows.extend(locks.iter().map(|it| {
-            [
-                escape(&it.name),
-                format!("holder {}", it.session),
-                crate::format_client(&it.client_id, &it.principal),
-            ]
+            [escape(&it.name), format!("holder {}", it.session), format_client(&it.client_id, &it.principal)]
         }));
     }
     if !rows.is_empty() {

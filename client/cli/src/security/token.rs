@@ -9,7 +9,8 @@ use clap::{Args, Subcommand};
 use lockstep_client::TokenSource;
 use lockstep_wire::policy::BearerToken;
 
-use crate::{exit, print, print_stderr};
+use crate::exit;
+use crate::output::{print, print_stderr};
 
 /// Create bearer tokens for authentication.
 #[derive(Args, Debug)]

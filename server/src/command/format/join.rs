@@ -9,9 +9,10 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use lockstep_cli::{Cluster, all_memberships, exit, print, print_stderr};
+use lockstep_cli::{all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
+use lockstep_inspect::cluster::Cluster;
 use lockstep_server::node::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
@@ -73,9 +74,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
             Ok(security) => security,
             Err(error) => return fail(&format!("{error:#}")),
         };
-    let (endpoints, credentials) = (arguments.join.clone(), arguments.credentials.clone());
-    let mut cluster =
-        Cluster { endpoints, timeout: TIMEOUT, credentials, id: ClusterId::default(), cells: 0, shards: 0 };
+    let mut cluster = Cluster::new(arguments.join.clone(), TIMEOUT, arguments.credentials.clone());
     cluster.discover_unique(None).await?;
     let cells = all_memberships(&cluster).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockstep_cli::backup::{BackupFile, BackupHeader, ObjectUrl};
-use lockstep_cli::{exit, pluralize, print_stderr};
+use lockstep_cli::{exit, print_stderr};
+use lockstep_inspect::text::pluralize;
 use lockstep_wire::{CellId, ClusterId, Epoch, SnapshotId};
 
 use super::{Failure, fail};

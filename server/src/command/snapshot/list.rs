@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lockstep_cli::backup::{BackupError, BackupHeader, HEADER_BYTES, ObjectUrl, RECORD_BYTES, is_complete};
-use lockstep_cli::{align, block_on, exit, print, print_stderr, rfc3339};
+use lockstep_cli::{block_on, exit, print, print_stderr};
+use lockstep_inspect::table::align;
+use lockstep_inspect::timestamp::rfc3339;
 use object_store::ObjectMeta;
 use serde_json::json;
 

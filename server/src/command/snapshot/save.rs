@@ -15,10 +15,13 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use lockstep_cli::backup::{BackupHeader, ObjectUrl, is_stream};
-use lockstep_cli::{Cluster, block_on, exit, exit_code, find_leader, print, print_stderr, wait_for_leader};
+use lockstep_cli::exit::{self, exit_code};
+use lockstep_cli::{ClusterArgs, block_on, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, StatusInfo};
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status::{find_leader, wait_for_leader};
 use lockstep_wal::SnapshotInspection;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wire::{CellId, Lineage, SnapshotId, Term};
@@ -72,7 +75,7 @@ pub(super) struct SaveArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// An error message and exit code.

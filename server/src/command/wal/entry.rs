@@ -1,7 +1,7 @@
 //! Converts log entries to fields for text and JSON output. Session nonces are secrets and are never
 //! included.
 
-use lockstep_cli::rfc3339;
+use lockstep_inspect::timestamp::rfc3339;
 use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::lease::{KeyHash, Lease, LeaseAction};
 use lockstep_wire::proxy::ClaimAction;

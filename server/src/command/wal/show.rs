@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use lockstep_cli::pluralize;
+use lockstep_inspect::text::pluralize;
 use lockstep_wal::{RecoveryError, SegmentState, Superblock};
 use lockstep_wire::CellId;
 use serde_json::{Value, json};

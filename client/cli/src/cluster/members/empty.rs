@@ -7,14 +7,15 @@ use lockstep_client::Error;
 use lockstep_client::admin::{EmptyNodeInfo, provision};
 use lockstep_client::core::MembershipChange;
 use lockstep_core::MembershipError;
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::provision::{Assignment, Contact};
 use lockstep_wire::{Incarnation, NodeId, Rows, Status};
 
 use super::{CellView, id_gap_error, validate_change};
 use crate::cluster::init::ATTEMPT_TIMEOUT;
-use crate::cluster::status;
-use crate::{Cluster, print_stderr};
+use crate::output::print_stderr;
 
 /// If the node at `address` is empty, gives it the next node id and waits until it has started.
 ///

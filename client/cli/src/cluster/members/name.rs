@@ -7,10 +7,11 @@ use std::str::FromStr;
 use lockstep_client::Error;
 use lockstep_client::admin::cluster_at;
 use lockstep_client::core::MemberDetailInfo;
+use lockstep_inspect::cluster::Cluster;
 use lockstep_wire::{CellId, NodeId};
 
 use super::{CellView, query_leader};
-use crate::{Cluster, print_stderr};
+use crate::output::print_stderr;
 
 /// Returns `None` for a member that advertises an IP address.
 pub(super) fn name_of(member: &MemberDetailInfo) -> Option<&str> {

@@ -9,6 +9,8 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::core::MembershipChange;
 use lockstep_core::MembershipError;
+use lockstep_inspect::cluster::select_cells;
+use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::json;
 
@@ -17,7 +19,9 @@ use super::{
     CellView, Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty,
     id_gap_error, to_membership,
 };
-use crate::{exit, format_cells, print, print_stderr, select_cells};
+use crate::connection::parse_endpoint;
+use crate::exit;
+use crate::output::{print, print_stderr};
 
 /// Replace a member with a new node in all cells.
 ///
@@ -29,7 +33,7 @@ pub(super) struct ReplaceArgs {
     /// Id or name of the node to replace; it may be down.
     old: NodeArg,
     /// Client address of the new node.
-    #[arg(value_name = "HOST:PORT", value_parser = crate::parse_endpoint)]
+    #[arg(value_name = "HOST:PORT", value_parser = parse_endpoint)]
     new: String,
     /// Maximum time to wait for the new node to catch up.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]

@@ -2,12 +2,16 @@
 
 use lockstep_client::Error;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::table;
+use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
 use super::name::name_of;
 use super::{CellView, MembersArgs, query_cell};
-use crate::{exit, format_cells, print, query_cells, table};
+use crate::exit;
+use crate::output::print;
 
 /// Prints the selected cells. Returns `exit::NO_CLUSTER` if any has no leader.
 pub(super) async fn show(args: &MembersArgs, selected: &[CellId]) -> Result<u8, Error> {

@@ -10,12 +10,15 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::status_of;
 use lockstep_client::core::MembersInfo;
+use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT, query_cells};
+use lockstep_inspect::status;
+use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::json;
 
 use super::{CellView, MembersArgs, NodeArg, query_leader};
-use crate::cluster::status;
-use crate::{Cluster, exit, format_cells, group_by_message, print, print_stderr, query_cells};
+use crate::exit;
+use crate::output::{print, print_stderr};
 
 /// Wait up to --timeout for a node to be a voter and catch up.
 #[derive(Args, Debug)]
@@ -80,7 +83,7 @@ pub(super) async fn until_caught_up(
     loop {
         let query = |cell| {
             let timeout = deadline.saturating_duration_since(Instant::now()).max(status::RETRY_INTERVAL);
-            let cluster = Cluster { timeout, ..cluster.clone() };
+            let cluster = cluster.with_timeout(timeout);
             async move {
                 let reply = query_leader(&cluster, cell, false).await.ok();
                 let applied = match &reply {
@@ -129,14 +132,10 @@ pub(super) async fn until_caught_up(
 /// Queries a member's applied index with a short timeout.
 async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<LogIndex> {
     let member = view.members.members.iter().find(|member| member.node == node && member.is_reachable)?;
-    let status = status_of(
-        &member.client_address,
-        (cluster.id, view.cell),
-        status::SHORT_TIMEOUT,
-        &cluster.credentials,
-    )
-    .await
-    .ok()?;
+    let status =
+        status_of(&member.client_address, (cluster.id, view.cell), SHORT_TIMEOUT, &cluster.credentials)
+            .await
+            .ok()?;
     (status.node == node).then_some(status.applied)
 }
 

@@ -1,11 +1,12 @@
 //! Tests of the status output and of leader discovery.
 
 use lockstep_client::core::MemberInfo;
-use lockstep_wire::{NodeId, Term};
+use lockstep_wire::{LogIndex, Term};
 
+use super::report::{as_json, describe};
 use super::*;
 
-fn status(node: u16, role: &str) -> StatusInfo {
+pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
     StatusInfo {
         node: NodeId(node),
         role: role.to_owned(),

@@ -1,6 +1,6 @@
 //! Tests for health evaluation and output.
 
-use lockstep_wire::{LogIndex, Term};
+use lockstep_wire::LogIndex;
 
 use super::*;
 
@@ -17,32 +17,12 @@ fn member(node: u16) -> MemberInfo {
 
 fn status(node: u16, role: &str) -> StatusInfo {
     StatusInfo {
-        node: NodeId(node),
-        role: role.to_owned(),
-        io_backend: "uring".to_owned(),
-        tls_warning: String::new(),
-        backup_warning: String::new(),
-        lineage: lockstep_wire::Lineage::default(),
-        term: Term(4),
-        leader: NodeId(1),
-        leader_address: String::new(),
         committed: LogIndex(9_000),
         applied: LogIndex(9_000),
         durable: LogIndex(9_000),
-        sessions: 3,
-        locks: 2,
-        digest: 5,
         is_low_on_space: false,
-        in_grace_period: false,
-        grace_left_ms: 0,
-        duplicate_node: NodeId(0),
-        is_commit_stalled: false,
-        is_disk_stalled: false,
-        wal_write_ms: 2,
-        election_ms_max: 1_000,
-        policy: Default::default(),
-        access_checksum: 0,
         members: (1..=3).map(member).collect(),
+        ..status::tests::status(node, role)
     }
 }
 

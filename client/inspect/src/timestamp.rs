@@ -17,19 +17,19 @@ pub fn rfc3339(ms: u64) -> String {
 
 /// Formats the time since `ms` by the local clock, such as `3m 20s`. Returns `None` if `ms` is unknown or in
 /// the future.
-pub(super) fn ago(ms: u64) -> Option<String> {
+pub fn ago(ms: u64) -> Option<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
     let elapsed = now.checked_sub(Duration::from_millis(ms)).filter(|_| ms != 0)?;
     Some(format_duration(elapsed))
 }
 
 /// Formats a remaining time, such as `3m 20s left`.
-pub(super) fn left(ms: u32) -> String {
+pub fn left(ms: u32) -> String {
     format!("{} left", format_duration(Duration::from_secs(ms.div_ceil(1_000).into())))
 }
 
 /// Formats a duration, truncated to at most two units.
-pub(super) fn format_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
     const DAY: u64 = 24 * HOUR;

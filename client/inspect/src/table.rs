@@ -18,6 +18,6 @@ pub fn align(rows: impl IntoIterator<Item: Into<Row>>, widths_min: &[u16]) -> Ve
 }
 
 /// Renders an indented table below a heading.
-pub(crate) fn indented(rows: impl IntoIterator<Item: Into<Row>>) -> String {
+pub fn indented(rows: impl IntoIterator<Item: Into<Row>>) -> String {
     align(rows, &[]).iter().map(|line| format!("  {line}\n")).collect()
 }

@@ -1,0 +1,61 @@
+//! Prints results and diagnostics, and makes client-supplied text safe for a terminal.
+
+use std::io::Write;
+
+use lockstep_wire::{RequestId, SessionName};
+
+use crate::exit;
+
+/// Completes a sentence that starts with "cell".
+pub(crate) const GRACE_PERIOD_NOTICE: &str =
+    "is in its post-restore grace period (`lockstep status` shows the time left)";
+
+/// Formats a label that a client chose. One of several words is quoted, so that it cannot imitate a principal.
+pub(crate) fn format_label(client_id: &str) -> String {
+    let is_plain = client_id.bytes().all(|byte| byte.is_ascii() && byte != b' ');
+    if is_plain { escape(client_id) } else { format!("{client_id:?}") }
+}
+
+/// Formats a client id with its principal.
+pub(crate) fn format_client(client_id: &str, principal: &str) -> String {
+    format!("{} as {}", format_label(client_id), escape(principal))
+}
+
+/// Formats the id of a holder or waiter: `session 3:42` or `lease 3:42`.
+pub(crate) fn format_claimant(id: SessionName, acquire_id: RequestId) -> String {
+    format!("{} {id}", if acquire_id == RequestId::LEASE { "lease" } else { "session" })
+}
+
+/// Prints a diagnostic. Write errors are ignored so that they cannot interrupt cleanup.
+pub fn print_stderr(text: &str) {
+    let _ = writeln!(std::io::stderr(), "lockstep: {text}");
+}
+
+/// Escapes control characters in client-supplied text so that it is safe to print to a terminal.
+pub(crate) fn escape(text: &str) -> String {
+    text.escape_debug().to_string()
+}
+
+/// Prints to stdout. Ignores a broken pipe and exits on any other write error.
+pub fn print(text: &str) {
+    let mut stdout = std::io::stdout().lock();
+    let written = writeln!(stdout, "{}", text.trim_end()).and_then(|()| stdout.flush());
+    if let Err(error) = written
+        && error.kind() != std::io::ErrorKind::BrokenPipe
+    {
+        print_stderr(&format!("cannot write to standard output: {error}"));
+        std::process::exit(i32::from(exit::FAILED));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_cannot_imitate_a_principal() {
+        assert_eq!(format_client("db1/77", "cert:ops"), "db1/77 as cert:ops");
+        assert_eq!(format_label("db1/77 as cert:ops"), r#""db1/77 as cert:ops""#);
+        assert!(format_label("db1\u{a0}as\u{a0}cert:ops").starts_with('"'));
+    }
+}

@@ -1,0 +1,143 @@
+//! Discovers a cluster from its endpoints, and queries its cells.
+
+use std::time::Duration;
+
+use lockstep_client::admin::{cluster_at, members_of};
+use lockstep_client::{Client, Config, Credentials, Error};
+use lockstep_wire::{CellId, ClusterId};
+use tokio::task::JoinSet;
+
+use crate::text::pluralize;
+
+/// The shortest useful timeout.
+pub const TIMEOUT_MIN: Duration = Duration::from_millis(100);
+/// Timeout for follow-up queries, when the user has already waited.
+pub const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How to reach a cluster, and what discovery has learned about it.
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    /// Client addresses, as `host:port`. One reachable member is enough.
+    pub endpoints: Vec<String>,
+    /// Timeout for reaching the cluster.
+    pub timeout: Duration,
+    /// Encryption and authentication.
+    pub credentials: Credentials,
+    /// Cluster id, set by discovery. Later queries are restricted to this cluster.
+    pub id: ClusterId,
+    /// Number of cells, set by discovery.
+    pub cells: u16,
+    /// Number of shards, set by discovery.
+    pub shards: u16,
+}
+
+impl Cluster {
+    /// Returns a cluster that has not been discovered yet.
+    pub fn new(endpoints: Vec<String>, timeout: Duration, credentials: Credentials) -> Cluster {
+        Cluster { endpoints, timeout, credentials, ..Cluster::default() }
+    }
+
+    /// Returns a copy with another timeout.
+    pub fn with_timeout(&self, timeout: Duration) -> Cluster {
+        Cluster { timeout, ..self.clone() }
+    }
+
+    /// Discovers the cluster id and cell count, and returns the selected cells.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds, or cell `only` does not exist.
+    pub async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
+        let info = cluster_at(&self.endpoints, self.timeout, &self.credentials).await?;
+        self.id = info.cluster;
+        self.cells = info.cells;
+        self.shards = info.shards;
+        select_cells(self.cells, only)
+    }
+
+    /// Discovers the cluster and returns the selected cells. Queries every endpoint, because a stale one may
+    /// now belong to another cluster. Used before changes and backups.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds, the endpoints span several clusters, or cell `only` does not exist.
+    pub async fn discover_unique(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
+        let cells = self.discover(only).await?;
+        let mut queries = JoinSet::new();
+        for endpoint in self.endpoints.clone() {
+            let credentials = self.credentials.clone();
+            queries.spawn(async move {
+                let any = (ClusterId::default(), CellId(0));
+                (members_of(&endpoint, any, SHORT_TIMEOUT, &credentials).await, endpoint)
+            });
+        }
+        while let Some(reply) = queries.join_next().await {
+            if let Ok((Ok(other), endpoint)) = reply
+                && other.cluster != self.id
+            {
+                let operation = "the endpoints belong to more than one cluster".to_owned();
+                let detail = format!(
+                    "{endpoint} is in cluster {}, others are in {}; pass endpoints of a single cluster",
+                    other.cluster, self.id
+                );
+                return Err(Error::Invalid { operation, detail });
+            }
+        }
+        Ok(cells)
+    }
+
+    /// Connects a client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds.
+    pub async fn connect(&self) -> Result<Client, Error> {
+        let mut config = Config::new(self.endpoints.iter());
+        config.call_timeout = self.timeout;
+        config.credentials.clone_from(&self.credentials);
+        Client::connect(config).await
+    }
+}
+
+/// Maximum number of cells queried at once. Each member query uses a thread and a few file descriptors.
+pub(crate) const CONCURRENT_CELLS_MAX: usize = 8;
+
+/// Queries cells concurrently, so that a leaderless cell does not delay the others. Returns the replies in
+/// cell order.
+pub async fn query_cells<T, F>(cells: &[CellId], query: impl Fn(CellId) -> F) -> Vec<T>
+where
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let (mut replies, mut in_flight) = (Vec::new(), JoinSet::new());
+    for cell in cells.iter().copied() {
+        if in_flight.len() == CONCURRENT_CELLS_MAX {
+            replies.extend(in_flight.join_next().await);
+        }
+        let future = query(cell);
+        in_flight.spawn(async move { (cell, future.await) });
+    }
+    while let Some(reply) = in_flight.join_next().await {
+        replies.push(reply);
+    }
+    let replies = replies.into_iter().map(|it| it.expect("query task panicked or was cancelled"));
+    let mut replies: Vec<(CellId, T)> = replies.collect();
+    replies.sort_unstable_by_key(|(cell, _)| *cell);
+    replies.into_iter().map(|(_, reply)| reply).collect()
+}
+
+/// Returns the cell `only` if set, or else all cells.
+///
+/// # Errors
+///
+/// Fails if cell `only` does not exist.
+pub fn select_cells(cells: u16, only: Option<u16>) -> Result<Vec<CellId>, Error> {
+    match only {
+        Some(only) if only >= cells => Err(Error::Invalid {
+            operation: format!("cell {only} does not exist"),
+            detail: format!("the cluster has {}, numbered from 0", pluralize(cells, "cell")),
+        }),
+        Some(only) => Ok(vec![CellId(only)]),
+        None => Ok((0..cells).map(CellId).collect()),
+    }
+}

@@ -1,0 +1,480 @@
+//! Cluster health, for `lockstep health` and the dashboard.
+//!
+//! The findings are a pure function of the members' status replies. The most severe one determines the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lockstep_client::Error;
+use lockstep_client::core::{MemberInfo, StatusInfo};
+use lockstep_wire::provision::WAITING;
+use lockstep_wire::{CellId, NodeId};
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
+use crate::status::{self, StatusReplies};
+use crate::text::{format_cells, pluralize};
+
+const WAITING_FOR_INIT: &str = "waiting for init";
+
+/// Cluster health, in order of increasing severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HealthState {
+    /// All cells grant locks and there are no findings.
+    Healthy,
+    /// All cells grant locks, but a problem needs attention.
+    Degraded,
+    /// At least one cell cannot grant locks.
+    Unavailable,
+}
+
+impl HealthState {
+    /// Returns the exit code that monitoring systems expect for this state.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            HealthState::Healthy => 0,
+            HealthState::Degraded => 1,
+            HealthState::Unavailable => 2,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            HealthState::Healthy => "healthy",
+            HealthState::Degraded => "degraded",
+            HealthState::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// A problem that affects one or more cells.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Finding {
+    /// Severity.
+    state: HealthState,
+    /// A short, stable identifier that scripts can match on.
+    kind: &'static str,
+    /// The affected node, if any.
+    node: Option<NodeId>,
+    /// The affected cells in ascending order. Empty if the cluster was unreachable.
+    cells: Vec<CellId>,
+    /// Description and suggested fix.
+    text: String,
+}
+
+/// The result of a health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    /// Number of cells checked.
+    cells: usize,
+    /// Most severe first.
+    findings: Vec<Finding>,
+}
+
+impl Health {
+    /// Builds the result for a cluster in which no endpoint responded.
+    pub fn unreachable(endpoints: &[String], last_error: &str) -> Health {
+        let (kind, text) = match last_error.contains(WAITING) {
+            true => (
+                WAITING_FOR_INIT,
+                format!("{last_error}. If the cluster has granted locks before, restore it instead"),
+            ),
+            false => ("no response", format!("no response from {} ({last_error})", endpoints.join(", "))),
+        };
+        let finding = Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text };
+        Health { cells: 0, findings: vec![finding] }
+    }
+
+    /// Returns the state of the most severe finding.
+    pub fn state(&self) -> HealthState {
+        self.findings.iter().map(|finding| finding.state).max().unwrap_or(HealthState::Healthy)
+    }
+
+    /// Returns a one-line summary suitable for an alert.
+    fn summary(&self) -> String {
+        let mut kinds: Vec<&str> = Vec::new();
+        let mut unavailable: Vec<CellId> = Vec::new();
+        for finding in &self.findings {
+            if !kinds.contains(&finding.kind) {
+                kinds.push(finding.kind);
+            }
+            if finding.state == HealthState::Unavailable {
+                unavailable.extend(&finding.cells);
+            }
+        }
+        unavailable.sort_unstable();
+        unavailable.dedup();
+        let (state, kinds) = (self.state().name(), kinds.join(", "));
+        let all = if self.cells == 1 {
+            "1 cell available".to_owned()
+        } else {
+            format!("all {} cells available", self.cells)
+        };
+        match self.state() {
+            HealthState::Healthy => format!("{state}: {all}"),
+            HealthState::Degraded => format!("{state}: {all}; {kinds}"),
+            HealthState::Unavailable if unavailable.is_empty() => format!("{state}: {kinds}"),
+            HealthState::Unavailable => {
+                format!("{state}: {} of {}; {kinds}", unavailable.len(), pluralize(self.cells as u64, "cell"))
+            }
+        }
+    }
+
+    /// Returns the summary, then one line per finding.
+    pub fn describe(&self) -> String {
+        let mut text = self.summary();
+        for Finding { cells, text: message, .. } in &self.findings {
+            text += "\n";
+            if !cells.is_empty() {
+                text += &format!("{}: ", format_cells(cells));
+            }
+            text += message;
+        }
+        text
+    }
+
+    /// Returns the output of `lockstep health --json`.
+    pub fn as_json(&self) -> Value {
+        let findings = self.findings.iter().map(|finding| {
+            json!({
+                "state": finding.state.name(),
+                "kind": finding.kind,
+                "node": finding.node.map(|node| node.0),
+                "cells": finding.cells.iter().map(|cell| cell.0).collect::<Vec<_>>(),
+                "message": finding.text,
+            })
+        });
+        json!({
+            "state": self.state().name(),
+            "summary": self.summary(),
+            "findings": findings.collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Checks the cell `only`, or else all cells. Discovery may use half of the timeout, and the cells share the rest.
+///
+/// # Errors
+///
+/// Fails if no endpoint responds or accepts the credentials, or the cell does not exist.
+pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error> {
+    // Reserve 10% for process startup and exit.
+    let end = Instant::now() + cluster.timeout * 9 / 10;
+    let mut cluster = cluster.with_timeout(cluster.timeout / 2);
+    let cells = cluster.discover(only).await?;
+    let batches = u32::try_from(cells.len().div_ceil(CONCURRENT_CELLS_MAX)).unwrap_or(u32::MAX);
+    // Allow three rounds per batch: the endpoints, the members they list, and a retry if there is no leader.
+    cluster.timeout = (end - Instant::now()) / (3 * batches);
+    let query = |cell| {
+        let cluster = cluster.clone();
+        async move { (cell, timeout_at(end, status::query_with_retry(&cluster, cell)).await.unwrap_or_default()) }
+    };
+    Ok(evaluate(&query_cells(&cells, query).await))
+}
+
+/// Derives findings from the members' replies.
+fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
+    let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
+    let newest_policy = leaders.clone().map(|leader| leader.policy).max().unwrap_or_default();
+    let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
+    // Use the same value for all cells so that their findings merge.
+    let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
+    let mut findings: Vec<Finding> = Vec::new();
+    for (cell, members) in cells {
+        let mut cell_findings = CellFindings::default();
+        match status::leader(members) {
+            Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
+            None => cell_findings.check_leaderless(members),
+        }
+        cell_findings.check_certificates(members);
+        cell_findings.check_backups(members);
+        cell_findings.check_disks(members);
+        cell_findings.check_duplicates(members);
+        cell_findings.check_access_settings(members);
+        if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
+            let text = format!("{own}, but other cells have {newest_policy}; rerun `lockstep policy apply`");
+            cell_findings.degraded("policy differs", None, text);
+        }
+        for mut finding in cell_findings.0 {
+            let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
+            match findings.iter_mut().find(is_same) {
+                Some(other) => other.cells.push(*cell),
+                None => {
+                    finding.cells.push(*cell);
+                    findings.push(finding);
+                }
+            }
+        }
+    }
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
+    Health { cells: cells.len(), findings }
+}
+
+#[derive(Default)]
+struct CellFindings(Vec<Finding>);
+
+impl CellFindings {
+    fn unavailable(&mut self, kind: &'static str, text: impl Into<String>) {
+        self.0.push(Finding {
+            state: HealthState::Unavailable,
+            kind,
+            node: None,
+            cells: Vec::new(),
+            text: text.into(),
+        });
+    }
+
+    fn degraded(&mut self, kind: &'static str, node: Option<NodeId>, text: String) {
+        self.0.push(Finding { state: HealthState::Degraded, kind, node, cells: Vec::new(), text });
+    }
+
+    /// Reports why the cell has no leader and which members are unreachable.
+    fn check_leaderless(&mut self, members: &StatusReplies) {
+        if !members.values().any(Result::is_ok) {
+            return self.unavailable("no response", "no member responded in time");
+        }
+        if status::is_joining(members) {
+            return self.unavailable(
+                "waiting to join",
+                "only nodes waiting to join responded; include a member in --endpoints, or add the \
+                 node with `lockstep members add HOST:PORT`",
+            );
+        }
+        if status::is_none_bootstrapped(members) && members.values().any(is_empty_node) {
+            if members.values().flatten().any(|status| status.lineage.epoch.0 > 0) {
+                let advice = "some nodes have no data; run the same `lockstep restore` on each of them";
+                return self.unavailable("waiting for restore", advice);
+            }
+            return self.unavailable(WAITING_FOR_INIT, "some nodes have no data; rerun `lockstep init`");
+        }
+        let kind = if status::is_none_bootstrapped(members) {
+            "not bootstrapped"
+        } else if status::unreachable_leader(members).is_some() {
+            "leader unreachable"
+        } else {
+            "no leader"
+        };
+        self.unavailable(kind, status::leaderless_reason(members));
+        let slow = members.values().flatten().filter(|status| status::election::is_disk_slow(status));
+        for (node, ms) in slow.map(|it| (it.node, it.wal_write_ms)).collect::<BTreeMap<_, _>>() {
+            let text = format!("node {node} took {:.1} s for its last WAL write", f64::from(ms) / 1e3);
+            self.degraded("disk slow", Some(node), text);
+        }
+        // Use the membership of the most up-to-date node.
+        let replies = members.values().flatten().filter(|status| status.role != "joining");
+        let newest =
+            replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
+        for member in newest.iter().flat_map(|status| &status.members) {
+            if members.get(&member.address).is_some_and(is_empty_node) {
+                let text = format!(
+                    "node {} has an empty data directory; if a majority has lost its data, follow \"Recover \
+                     from quorum loss\" in the operations guide",
+                    member.node
+                );
+                self.degraded("member state lost", Some(member.node), text);
+            } else if !member.address.is_empty() && reply_from(members, member.node).is_none() {
+                let text = format!("node {} is not responding at {}", member.node, member.address);
+                self.degraded("member unreachable", Some(member.node), text);
+            }
+        }
+        self.check_joining(members);
+    }
+
+    /// Checks the quorum, the grace period and each member.
+    fn check_with_leader(&mut self, leader: &StatusInfo, members: &StatusReplies, grace_left: Duration) {
+        let voters = leader.members.iter().filter(|member| member.is_voter);
+        let reachable: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_reachable).collect();
+        let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
+        let (voters, usable) =
+            (voters.count(), reachable.iter().filter(|member| has_space(member.node)).count());
+        let is_healthy = |member: &MemberInfo| {
+            let is_disk_stalled =
+                reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
+            has_space(member.node) && !member.is_stalled && !is_disk_stalled
+        };
+        let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
+        let (reachable, majority) = (reachable.len(), voters / 2 + 1);
+        if reachable < majority {
+            let text = format!(
+                "the leader (node {}) reaches only {reachable} of {voters} voters, including itself; \
+                 start the other members to restore quorum",
+                leader.node
+            );
+            self.unavailable("no quorum", text);
+        } else if usable < majority {
+            let text = format!(
+                "only {usable} of {voters} voters are reachable and have disk space; new sessions and \
+                 acquires are rejected until space is freed"
+            );
+            self.unavailable("no quorum with disk space", text);
+        } else if leader.is_commit_stalled {
+            self.unavailable("commits stalled", status::COMMITS_STALLED);
+        } else if healthy <= majority && healthy < voters {
+            let text = format!("{healthy} of {voters} voters are healthy; one more failure loses quorum");
+            self.degraded("quorum at risk", None, text);
+        }
+        if leader.in_grace_period {
+            let text = format!(
+                "post-restore grace period: requests are queued for up to {} s",
+                grace_left.as_secs()
+            );
+            self.unavailable("grace period", text);
+        }
+        for member in &leader.members {
+            self.check_member(leader, member, members);
+        }
+        self.check_joining(members);
+    }
+
+    /// Checks one member against the leader's view and its own reply.
+    fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, members: &StatusReplies) {
+        let MemberInfo { node, address, is_reachable, is_stalled, .. } = member;
+        let (subject, reply) = (Some(*node), reply_from(members, *node));
+        if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
+            let text = format!(
+                "node {node} responds to heartbeats but acknowledges no entries; unless it is receiving a \
+                 snapshot, check its disk and the peer network"
+            );
+            self.degraded("member stalled", subject, text);
+        }
+        let Some(reply) = reply else {
+            match is_reachable {
+                _ if members.get(address).is_some_and(is_empty_node) => {
+                    let text = format!(
+                        "node {node} has an empty data directory; if its data is lost, run `lockstep members \
+                         replace {node} {address}`"
+                    );
+                    self.degraded("member state lost", subject, text);
+                }
+                false => {
+                    let text = format!(
+                        "node {node} is not responding at {address} and is unreachable from the leader"
+                    );
+                    self.degraded("member unreachable", subject, text);
+                }
+                // There is no known address to query.
+                true if address.is_empty() => {}
+                true => {
+                    let text = match members.get(address) {
+                        Some(Err(Error::Rejected { detail, .. })) => {
+                            format!("node {node} is running, but connecting to {address} fails: {detail}")
+                        }
+                        _ => format!(
+                            "node {node} is not responding at {address}, but the leader can reach it; \
+                             check client connectivity to that address"
+                        ),
+                    };
+                    self.degraded("member unreachable", subject, text);
+                }
+            }
+            return;
+        };
+        if reply.role == "bootstrapping" {
+            let text = format!(
+                "node {node} has no state for this cell; its data directory may have been reformatted, \
+                 check its logs"
+            );
+            return self.degraded("member state lost", subject, text);
+        }
+        if !is_reachable {
+            let text = format!(
+                "node {node} is responding, but the leader cannot reach it; check peer connectivity \
+                 and its logs"
+            );
+            self.degraded("member partitioned", subject, text);
+        }
+        if reply.is_low_on_space {
+            self.degraded("disk full", subject, format!("node {node} is out of disk space; free up space"));
+        }
+        if reply.applied.0 + status::LAG_MAX < leader.committed.0 {
+            let text = format!(
+                "node {node} is more than {} entries behind; see `lockstep members`",
+                status::LAG_MAX
+            );
+            self.degraded("member lagging", subject, text);
+        }
+    }
+
+    /// Reports expiring certificates and TLS files that cannot be reloaded.
+    fn check_certificates(&mut self, members: &StatusReplies) {
+        let affected = members.values().flatten().filter(|status| !status.tls_warning.is_empty());
+        for (node, warning) in affected.map(|it| (it.node, &it.tls_warning)).collect::<BTreeSet<_>>() {
+            self.degraded("certificate", Some(node), format!("node {node}: {warning}"));
+        }
+    }
+
+    /// Reports a scheduled backup that failed.
+    fn check_backups(&mut self, members: &StatusReplies) {
+        let affected = members.values().flatten().filter(|status| !status.backup_warning.is_empty());
+        for (node, warning) in affected.map(|it| (it.node, &it.backup_warning)).collect::<BTreeSet<_>>() {
+            self.degraded(
+                "backup failed",
+                Some(node),
+                format!("node {node} cannot save a backup: {warning}"),
+            );
+        }
+    }
+
+    /// Reports nodes whose WAL writes do not complete.
+    fn check_disks(&mut self, members: &StatusReplies) {
+        let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
+        for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
+            let text = format!("node {node} is not completing WAL writes; check its disk");
+            self.degraded("disk stalled", Some(node), text);
+        }
+    }
+
+    /// Reports nodes that disagree about `admins` or the deny-list.
+    fn check_access_settings(&mut self, members: &StatusReplies) {
+        let mut groups: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
+        for status in members.values().flatten() {
+            groups.entry(status.access_checksum).or_default().insert(status.node.0);
+        }
+        if groups.len() > 1 {
+            let groups: Vec<_> = groups.values().map(|nodes| format!("{nodes:?}")).collect();
+            let text = format!(
+                "`admins` or the deny-list differs between nodes {}; make them the same everywhere",
+                groups.join(" and ")
+            );
+            self.degraded("access settings differ", None, text);
+        }
+    }
+
+    /// Reports duplicate nodes detected by any member.
+    fn check_duplicates(&mut self, members: &StatusReplies) {
+        let duplicates: BTreeSet<NodeId> =
+            members.values().flatten().map(|status| status.duplicate_node).collect();
+        for node in duplicates.into_iter().filter(|node| *node != NodeId(0)) {
+            let text = format!(
+                "two processes are running as node {node}, one from a copied data directory, so locks \
+                 may be granted twice; stop the copy immediately (the other members log both addresses)"
+            );
+            self.degraded("duplicate node", Some(node), text);
+        }
+    }
+
+    /// Reports running nodes that have not been added yet.
+    fn check_joining(&mut self, members: &StatusReplies) {
+        let joining = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
+        for (address, status) in joining.filter(|(_, status)| status.role == "joining") {
+            let text = format!(
+                "node {} is waiting to join; run `lockstep members add {address}` or stop it",
+                status.node
+            );
+            self.degraded("waiting to join", Some(status.node), text);
+        }
+    }
+}
+
+fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {
+    reply.as_ref().is_err_and(|error| status::error_cause(error).contains(WAITING))
+}
+
+/// Finds a node's reply by id, regardless of the address queried.
+fn reply_from(members: &StatusReplies, node: NodeId) -> Option<&StatusInfo> {
+    members.values().flatten().find(|status| status.node == node)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,167 @@
+//! The text and JSON of `lockstep status`.
+
+use std::collections::BTreeMap;
+
+use lockstep_client::Error;
+use lockstep_client::core::StatusInfo;
+use lockstep_wire::{CellId, LogIndex, NodeId};
+use serde_json::{Value, json};
+
+use super::{
+    COMMITS_STALLED, LAG_MAX, StatusReplies, error_cause, has_seen_bootstrap, is_joining, leader,
+    leaderless_reason,
+};
+use crate::table;
+use crate::text::pluralize;
+
+/// Formats a cell's status. With `is_brief`, omits healthy members.
+pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
+    let mut text = match leader(members) {
+        Some(leader) => {
+            format!(
+                "cell {cell}: leader node {}, term {}; {}, {}, commit index {}\n",
+                leader.node,
+                leader.term,
+                pluralize(leader.sessions, "session"),
+                pluralize(leader.locks, "lock"),
+                leader.committed
+            ) + &grace_period_line(leader)
+        }
+        None if is_joining(members) => {
+            format!(
+                "cell {cell}: waiting to join; run `lockstep members add HOST:PORT` against the \
+                 cluster (initial members of a new cluster must not set `join = true`)\n"
+            )
+        }
+        None => format!("cell {cell}: {}\n", leaderless_reason(members)),
+    };
+    if leader(members).is_some_and(|leader| leader.is_commit_stalled) {
+        text += &format!("  {COMMITS_STALLED}\n");
+    }
+    let is_bootstrapped = members.values().flatten().any(has_seen_bootstrap);
+    let committed = leader(members).map_or(LogIndex(0), |leader| leader.committed);
+    let is_member = |address: &str| {
+        leader(members).is_none_or(|leader| leader.members.iter().any(|member| member.address == address))
+    };
+    let is_shown = |(address, reply): &(&String, &Result<StatusInfo, Error>)| {
+        let is_healthy = reply
+            .as_ref()
+            .is_ok_and(|status| is_caught_up(status, committed) && fault(status, members).is_none());
+        !is_brief || leader(members).is_none() || !is_healthy && (reply.is_ok() || is_member(address))
+    };
+    let shown: Vec<_> = members.iter().filter(is_shown).collect();
+    let has_no_state = |status: &StatusInfo| status.role == "bootstrapping" && is_bootstrapped;
+    // A message spans all columns after the address, so those columns are aligned separately.
+    let replies = shown.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let details =
+        replies.filter(|status| !has_no_state(status)).map(|status| member_columns(status, members));
+    let mut details = table::align(details, &[0, ROLE_WIDTH]).into_iter();
+    text += &table::indented(shown.iter().map(|(address, reply)| {
+        let detail = match reply {
+            Ok(status) if has_no_state(status) => {
+                format!("node {}  has no state for this cell (reformatted?); check its logs", status.node)
+            }
+            Ok(_) => details.next().unwrap_or_default(),
+            Err(_) if !is_member(address) => "not a member".to_owned(),
+            Err(error) => format!("no response: {}", error_cause(error)),
+        };
+        [address.to_string(), detail]
+    }));
+    text
+}
+
+/// Fits "candidate", so that columns do not shift during an election.
+const ROLE_WIDTH: u16 = 9;
+
+fn member_columns(status: &StatusInfo, members: &StatusReplies) -> [String; 6] {
+    [
+        format!("node {}", status.node),
+        status.role.clone(),
+        format!("term {}", status.term),
+        format!("applied {}", status.applied),
+        format!("durable {}", status.durable),
+        fault(status, members).unwrap_or_default().to_owned(),
+    ]
+}
+
+/// Returns why a member cannot store entries, if it cannot.
+fn fault(status: &StatusInfo, members: &StatusReplies) -> Option<&'static str> {
+    if status.is_low_on_space {
+        Some("disk full")
+    } else if status.is_disk_stalled {
+        Some("disk stalled")
+    } else {
+        is_replication_stalled(status.node, members).then_some("replication stalled")
+    }
+}
+
+fn is_replication_stalled(node: NodeId, members: &StatusReplies) -> bool {
+    leader(members).is_some_and(|leader| leader.members.iter().any(|it| it.node == node && it.is_stalled))
+}
+
+/// Returns whether a member is a leader or follower and is not lagging.
+fn is_caught_up(status: &StatusInfo, committed: LogIndex) -> bool {
+    ["leader", "follower"].contains(&status.role.as_str()) && status.applied.0 + LAG_MAX >= committed.0
+}
+
+/// Names the I/O backend of the responding nodes, per node if they differ.
+pub fn describe_backends<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> Option<String> {
+    let nodes: BTreeMap<NodeId, &str> = statuses.map(|status| (status.node, &*status.io_backend)).collect();
+    let first = nodes.values().next()?;
+    if nodes.values().all(|backend| backend == first) {
+        return Some(format!("I/O backend: {first}\n"));
+    }
+    let each: Vec<String> = nodes.iter().map(|(node, backend)| format!("node {node} {backend}")).collect();
+    Some(format!("I/O backend: {}\n", each.join(", ")))
+}
+
+fn grace_period_line(leader: &StatusInfo) -> String {
+    match leader.in_grace_period {
+        true => format!(
+            "  post-restore grace period: requests are queued for another {} s\n",
+            leader.grace_left_ms.div_ceil(1_000)
+        ),
+        false => String::new(),
+    }
+}
+
+/// Returns one cell of `lockstep status --json`.
+pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
+    let rows: Vec<Value> = members
+        .iter()
+        .map(|(address, reply)| match reply {
+            Ok(status) => json!({
+                "address": address,
+                "node": status.node.0,
+                "role": status.role,
+                "io_backend": status.io_backend,
+                "tls_warning": (!status.tls_warning.is_empty()).then_some(&status.tls_warning),
+                "epoch": status.lineage.epoch.0,
+                "bootstrap_id": status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),
+                "backup_warning": (!status.backup_warning.is_empty()).then_some(&status.backup_warning),
+                "term": status.term.to_string(),
+                "leader": status.leader.0,
+                "committed": status.committed.to_string(),
+                "applied": status.applied.to_string(),
+                "durable": status.durable.to_string(),
+                "sessions": status.sessions.to_string(),
+                "locks": status.locks.to_string(),
+                "low_on_space": status.is_low_on_space,
+                "commit_stalled": status.is_commit_stalled,
+                "disk_stalled": status.is_disk_stalled,
+                "wal_write_ms": status.wal_write_ms,
+                "replication_stalled": is_replication_stalled(status.node, members),
+                "in_grace_period": status.in_grace_period,
+                "grace_left_ms": status.grace_left_ms,
+                "duplicate_node": (status.duplicate_node != NodeId(0)).then_some(status.duplicate_node.0),
+                "digest": format!("{:016x}", status.digest),
+            }),
+            Err(error) => json!({ "address": address, "error": error.to_string() }),
+        })
+        .collect();
+    json!({
+        "cell": cell.0,
+        "leader": leader(members).map(|status| status.node.0),
+        "members": rows,
+    })
+}

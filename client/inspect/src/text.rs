@@ -1,0 +1,67 @@
+//! Phrases about counts and cells.
+
+use lockstep_wire::CellId;
+
+/// Formats a count with its noun: `1 cell`, `2 cells`.
+pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
+    let count = count.into();
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats ascending cell ids: `cell 3`, `cells 0 to 7`, `cells 0, 2 and 5 to 7`.
+pub fn format_cells(cells: &[CellId]) -> String {
+    let mut runs: Vec<(u16, u16)> = Vec::new();
+    for CellId(cell) in cells {
+        match runs.last_mut() {
+            Some((_, last)) if *last + 1 == *cell => *last = *cell,
+            Some(_) | None => runs.push((*cell, *cell)),
+        }
+    }
+    let parts = runs.iter().flat_map(|(first, last)| match last - first {
+        0 => vec![first.to_string()],
+        1 => vec![first.to_string(), last.to_string()],
+        _ => vec![format!("{first} to {last}")],
+    });
+    let mut parts: Vec<String> = parts.collect();
+    let last = parts.pop().unwrap_or_default();
+    let noun = if cells.len() == 1 { "cell" } else { "cells" };
+    if parts.is_empty() {
+        format!("{noun} {last}")
+    } else {
+        format!("{noun} {} and {last}", parts.join(", "))
+    }
+}
+
+/// Returns one line per distinct message, prefixed with the cells it applies to.
+pub fn group_by_message(messages: impl IntoIterator<Item = (CellId, String)>) -> Vec<String> {
+    let mut lines: Vec<(Vec<CellId>, String)> = Vec::new();
+    for (cell, text) in messages {
+        match lines.iter_mut().find(|(_, other)| *other == text) {
+            Some((cells, _)) => cells.push(cell),
+            None => lines.push((vec![cell], text)),
+        }
+    }
+    lines.iter().map(|(cells, text)| format!("{}: {text}", format_cells(cells))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pluralize_handles_singular() {
+        let all = [0_u32, 1, 2].map(|count| pluralize(count, "shard"));
+        assert_eq!(all, ["0 shards", "1 shard", "2 shards"]);
+    }
+
+    #[test]
+    fn identical_messages_are_grouped() {
+        let all = |cells: &[u16]| format_cells(&cells.iter().copied().map(CellId).collect::<Vec<_>>());
+        assert_eq!(all(&[3]), "cell 3");
+        assert_eq!(all(&[0, 1]), "cells 0 and 1");
+        assert_eq!(all(&[0, 1, 2, 3]), "cells 0 to 3");
+        assert_eq!(all(&[0, 2, 5, 6, 7]), "cells 0, 2 and 5 to 7");
+        let messages = [(0, "a"), (1, "b"), (2, "a")].map(|(cell, text)| (CellId(cell), text.to_owned()));
+        assert_eq!(group_by_message(messages), ["cells 0 and 2: a", "cell 1: b"]);
+    }
+}
