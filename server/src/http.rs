@@ -226,9 +226,10 @@ type Check = Result<String, String>;
 fn probe_response(checks: &[Check], query: Option<&str>) -> (StatusCode, String) {
     let mut parameters = query.unwrap_or_default().split('&');
     let is_verbose = parameters.any(|parameter| parameter.split('=').next() == Some("verbose"));
-    let (code, summary) = match checks.iter().all(Result::is_ok) {
-        true => (StatusCode::OK, "ok"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "not ok"),
+    let (code, summary) = if checks.iter().all(Result::is_ok) {
+        (StatusCode::OK, "ok")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "not ok")
     };
     let lines = checks.iter().filter_map(|check| match check {
         Ok(text) => is_verbose.then(|| format!("[+] {text}\n")),

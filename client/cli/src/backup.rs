@@ -109,9 +109,10 @@ impl Destination {
     }
 
     fn stream(path: &Path) -> io::Result<(File, Destination)> {
-        let stream = match is_stdout(path) {
-            true => io::stdout().as_fd().try_clone_to_owned()?.into(),
-            false => File::options().write(true).open(path)?,
+        let stream = if is_stdout(path) {
+            io::stdout().as_fd().try_clone_to_owned()?.into()
+        } else {
+            File::options().write(true).open(path)?
         };
         if stream.is_terminal() {
             return Err(io::Error::other("standard output is a terminal; redirect it or name a file"));
@@ -135,10 +136,8 @@ impl BackupWriter {
     /// Fails if the header cannot be written, or if `path` exists. With `is_forced`, `path` may be an
     /// existing regular file.
     pub fn create(path: &Path, header: &BackupHeader, is_forced: bool) -> io::Result<BackupWriter> {
-        let (file, destination) = match is_stream(path) {
-            true => Destination::stream(path)?,
-            false => Destination::file(path, is_forced)?,
-        };
+        let (file, destination) =
+            if is_stream(path) { Destination::stream(path)? } else { Destination::file(path, is_forced)? };
         Ok(BackupWriter { destination, encoder: BackupEncoder::new(file, header)? })
     }
 

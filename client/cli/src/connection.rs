@@ -132,9 +132,10 @@ impl Args for CredentialArgs {
 /// Returns a usage message if the address is malformed.
 pub fn parse_endpoint(text: &str) -> Result<String, String> {
     let text = text.trim();
-    match is_endpoint(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected host:port without a scheme, such as 127.0.0.1:7400".to_owned()),
+    if is_endpoint(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected host:port without a scheme, such as 127.0.0.1:7400".to_owned())
     }
 }
 

@@ -23,7 +23,7 @@ mod security;
 use clap::Subcommand;
 use lockstep_client::Error;
 
-pub use self::cluster::members::all_memberships;
+pub use self::cluster::members::view::all_memberships;
 use self::cluster::{health, init, members, namespace, status, transfer_leader, upgrade};
 pub use self::connection::{ClusterArgs, CredentialArgs, parse_address, parse_endpoint};
 use self::exit::exit_code;

@@ -75,12 +75,13 @@ pub struct Health {
 impl Health {
     /// Builds the result for a cluster in which no endpoint responded.
     pub fn unreachable(endpoints: &[String], last_error: &str) -> Health {
-        let (kind, text) = match last_error.contains(WAITING) {
-            true => (
+        let (kind, text) = if last_error.contains(WAITING) {
+            (
                 WAITING_FOR_INIT,
                 format!("{last_error}. If the cluster has granted locks before, restore it instead"),
-            ),
-            false => ("no response", format!("no response from {} ({last_error})", endpoints.join(", "))),
+            )
+        } else {
+            ("no response", format!("no response from {} ({last_error})", endpoints.join(", ")))
         };
         let finding = Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text };
         Health { cells: 0, findings: vec![finding] }
@@ -329,7 +330,7 @@ impl CellFindings {
 
     /// Checks one member against the leader's view and its own reply.
     fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, members: &StatusReplies) {
-        let MemberInfo { node, address, is_reachable, is_stalled, .. } = member;
+        let MemberInfo { node, is_reachable, is_stalled, .. } = member;
         let (subject, reply) = (Some(*node), reply_from(members, *node));
         if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
             let text = format!(
@@ -338,38 +339,7 @@ impl CellFindings {
             );
             self.degraded("member stalled", subject, text);
         }
-        let Some(reply) = reply else {
-            match is_reachable {
-                _ if members.get(address).is_some_and(is_empty_node) => {
-                    let text = format!(
-                        "node {node} has an empty data directory; if its data is lost, run `lockstep members \
-                         replace {node} {address}`"
-                    );
-                    self.degraded("member state lost", subject, text);
-                }
-                false => {
-                    let text = format!(
-                        "node {node} is not responding at {address} and is unreachable from the leader"
-                    );
-                    self.degraded("member unreachable", subject, text);
-                }
-                // There is no known address to query.
-                true if address.is_empty() => {}
-                true => {
-                    let text = match members.get(address) {
-                        Some(Err(Error::Rejected { detail, .. })) => {
-                            format!("node {node} is running, but connecting to {address} fails: {detail}")
-                        }
-                        _ => format!(
-                            "node {node} is not responding at {address}, but the leader can reach it; \
-                             check client connectivity to that address"
-                        ),
-                    };
-                    self.degraded("member unreachable", subject, text);
-                }
-            }
-            return;
-        };
+        let Some(reply) = reply else { return self.check_silent_member(member, members) };
         if reply.role == "bootstrapping" {
             let text = format!(
                 "node {node} has no state for this cell; its data directory may have been reformatted, \
@@ -394,6 +364,33 @@ impl CellFindings {
             );
             self.degraded("member lagging", subject, text);
         }
+    }
+
+    /// Explains why a member sent no status.
+    fn check_silent_member(&mut self, member: &MemberInfo, members: &StatusReplies) {
+        let MemberInfo { node, address, is_reachable, .. } = member;
+        let text = match members.get(address) {
+            Some(reply) if is_empty_node(reply) => {
+                let text = format!(
+                    "node {node} has an empty data directory; if its data is lost, run `lockstep members replace \
+                     {node} {address}`"
+                );
+                return self.degraded("member state lost", Some(*node), text);
+            }
+            _ if !is_reachable => {
+                format!("node {node} is not responding at {address} and is unreachable from the leader")
+            }
+            // There is no known address to query.
+            _ if address.is_empty() => return,
+            Some(Err(Error::Rejected { detail, .. })) => {
+                format!("node {node} is running, but connecting to {address} fails: {detail}")
+            }
+            _ => format!(
+                "node {node} is not responding at {address}, but the leader can reach it; check client \
+                 connectivity to that address"
+            ),
+        };
+        self.degraded("member unreachable", Some(*node), text);
     }
 
     /// Reports expiring certificates and TLS files that cannot be reloaded.

@@ -149,10 +149,7 @@ fn describe_replies(members: &StatusReplies) -> String {
         Ok(status) => format!("{address}: node {} is {}", status.node, status.role),
         Err(error) => {
             let reason = error_cause(error);
-            match reason.starts_with(address.as_str()) {
-                true => reason,
-                false => format!("{address}: {reason}"),
-            }
+            if reason.starts_with(address.as_str()) { reason } else { format!("{address}: {reason}") }
         }
     });
     format!("no leader found; {}", lines.collect::<Vec<_>>().join("; "))

@@ -195,9 +195,11 @@ impl Scheduler {
             Ok(None) => Duration::ZERO,
             Ok(Some(report)) => {
                 let number = |key: &str| report[key].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
-                (self.stats.newest_ms, self.stats.newest_bytes) = (number("started_ms"), number("bytes"));
+                self.stats.newest_ms = number("started_ms");
+                self.stats.newest_bytes = number("bytes");
                 if report["snapshots"][0].is_object() {
-                    (self.stats.saved, self.stats.duration) = (self.stats.saved + 1, started.elapsed());
+                    self.stats.saved += 1;
+                    self.stats.duration = started.elapsed();
                     let (url, deleted) =
                         (report["file"].as_str(), report["deleted"].as_array().map(Vec::len));
                     tracing::info!(url, bytes = self.stats.newest_bytes, deleted, "saved a backup");

@@ -58,16 +58,16 @@ fn help_template(root: &clap::Command) -> String {
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
     let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input)?;
-    let mut leaf = ("", &matches);
-    while let Some(subcommand) = leaf.1.subcommand() {
-        leaf = subcommand;
+    let (mut leaf_name, mut leaf) = ("", &matches);
+    while let Some(subcommand) = leaf.subcommand() {
+        (leaf_name, leaf) = subcommand;
     }
     let connection = ClusterArgs::augment_args(clap::Command::new("connection"));
     for option in connection.get_arguments().map(|option| option.get_id().as_str()) {
-        if matches.contains_id(option) && !leaf.1.ids().any(|id| id == option) {
+        if matches.contains_id(option) && !leaf.ids().any(|id| id == option) {
             return Err(root.error(
                 ErrorKind::ArgumentConflict,
-                format!("'--{option}' cannot be used with '{}'", leaf.0),
+                format!("'--{option}' cannot be used with '{leaf_name}'"),
             ));
         }
     }

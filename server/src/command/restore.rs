@@ -105,7 +105,7 @@ impl EpochArgs {
 }
 
 /// A cell's state as recorded in the backup.
-struct BackupStats {
+struct SavedCell {
     epoch: Epoch,
     sessions: usize,
     holds: usize,
@@ -117,7 +117,7 @@ struct Summary {
     /// The backups, with each prefix resolved.
     backups: Vec<PathBuf>,
     /// Each cell's snapshot id, and its statistics if it was in a backup.
-    cells: BTreeMap<CellId, (SnapshotId, Option<BackupStats>)>,
+    cells: BTreeMap<CellId, (SnapshotId, Option<SavedCell>)>,
     epoch: Epoch,
     grace_ms: u32,
     safe_grace_ms: u32,
@@ -168,7 +168,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
             Some((source, id)) => {
                 let old = load_table(source, cell, id)?;
                 let stats =
-                    BackupStats { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() };
+                    SavedCell { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() };
                 (id, old.restored(epoch, grace_ms), Some(stats))
             }
             None => {
@@ -369,8 +369,8 @@ impl Summary {
     fn describe(&self, args: &RestoreArgs) -> String {
         let Summary { format, cells, epoch, .. } = self;
         let verb = if self.was_already_restored { "was already restored to" } else { "restored to" };
-        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<BackupStats>))| match before {
-            Some(BackupStats { epoch, sessions, holds }) => format!(
+        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<SavedCell>))| match before {
+            Some(SavedCell { epoch, sessions, holds }) => format!(
                 "  cell {cell}: restored at index {} of epoch {epoch}; discarded {} and {}\n",
                 id.index,
                 pluralize(*sessions as u64, "session"),
@@ -401,7 +401,7 @@ impl Summary {
     }
 
     fn json(&self) -> serde_json::Value {
-        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<BackupStats>))| {
+        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<SavedCell>))| {
             json!({
                 "cell": cell.0,
                 "backup": before.is_some(),

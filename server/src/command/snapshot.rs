@@ -117,17 +117,11 @@ impl Selection {
     }
 
     fn error_message(&self, error: &LoadError, is_backup: bool) -> String {
-        match is_backup {
-            true => error.backup_message(&self.data),
-            false => format!("{}: {error}", self.data.display()),
-        }
+        if is_backup { error.backup_message(&self.data) } else { format!("{}: {error}", self.data.display()) }
     }
 
     fn error_json(&self, error: &LoadError, is_backup: bool) -> Value {
-        match is_backup {
-            true => error.backup_json(&self.data),
-            false => error.json(),
-        }
+        if is_backup { error.backup_json(&self.data) } else { error.json() }
     }
 
     /// Reads every selected snapshot.
@@ -284,7 +278,8 @@ fn run_inspect(selection: &Selection) -> u8 {
         Err(error) => {
             code = report_error(&error);
             let mut json = selection.error_json(&error, is_backup);
-            (json["cell"], json["index"]) = (json!(key.cell.0), json!(key.index.to_string()));
+            json["cell"] = json!(key.cell.0);
+            json["index"] = json!(key.index.to_string());
             rows.push(json);
         }
     });

@@ -285,9 +285,8 @@ pub(super) fn no_such_cell(data: &Path, cell: CellId, known: &BTreeSet<CellId>) 
 fn print_entries(cells: &BTreeMap<CellId, CellSummary>, as_json: bool) {
     let mut lines = Vec::new();
     for (cell, cell_summary) in cells {
-        lines.extend(cell_summary.listed.iter().map(|listed| match as_json {
-            true => show::entry_json(*cell, listed).to_string(),
-            false => show::entry(*cell, listed),
+        lines.extend(cell_summary.listed.iter().map(|listed| {
+            if as_json { show::entry_json(*cell, listed).to_string() } else { show::entry(*cell, listed) }
         }));
     }
     if !lines.is_empty() {

@@ -1,8 +1,8 @@
 //! The read-only dashboard: static files, and the JSON that they poll (`docs/ops/dashboard.md`).
 //!
-//! All data comes from ordinary client requests, made with the caller's credentials.
+//! All data comes from ordinary client requests, made with the viewer's credentials.
 
-mod callers;
+mod viewers;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ use lockstep_wire::{CellId, NodeId, Status, routing_name};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use self::callers::{Caller, Callers, hello_token, lock};
+use self::viewers::{Viewer, Viewers, hello_token, lock};
 use crate::node::status::StatusHandle;
 
 /// Allows only the dashboard's own files, and no DOM API that parses HTML.
@@ -59,13 +59,13 @@ const HEALTH_AGE_MAX: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 struct Dashboard {
     handle: StatusHandle,
-    callers: Callers,
-    health: Mutex<Health>,
+    viewers: Viewers,
+    health: Mutex<LatestHealth>,
 }
 
-/// The latest health check. Every principal may read the same status, so callers share it.
+/// The latest health check. Every principal may read the same status, so viewers share it.
 #[derive(Debug, Default)]
-struct Health {
+struct LatestHealth {
     result: Option<(Instant, Value)>,
     is_running: bool,
 }
@@ -104,7 +104,7 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<
     if client.ip().is_unspecified() {
         client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
-    let callers = Callers::new(client, handle.0.ingress.descriptors.dashboard_callers);
+    let viewers = Viewers::new(client, handle.0.ingress.descriptors.dashboard_viewers);
     let mut routes = Router::new()
         .route("/api/overview", get(overview))
         .route("/api/lock", get(lock_page))
@@ -113,7 +113,7 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<
         let headers = [(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "no-cache")];
         routes = routes.route(path, get(async move || (headers, text)));
     }
-    routes.with_state(Arc::new(Dashboard { handle, callers, health: Mutex::default() }))
+    routes.with_state(Arc::new(Dashboard { handle, viewers, health: Mutex::default() }))
 }
 
 /// Replaces the port's policy, which allows no scripts, for the dashboard's page.
@@ -127,27 +127,27 @@ pub(super) async fn allow_own_files(mut response: Response) -> Response {
 }
 
 impl Dashboard {
-    /// Returns the request's caller, and the value of one query parameter.
-    async fn admit(&self, request: Request, parameter: &str) -> Result<(Arc<Caller>, String), Problem> {
+    /// Returns the request's viewer, and the value of one query parameter.
+    async fn admit(&self, request: Request, parameter: &str) -> Result<(Arc<Viewer>, String), Problem> {
         let (request, _) = request.into_parts();
         let transport = request.extensions.get::<Transport>().expect("every connection has a transport");
         let tls = self.handle.0.ingress.tls.as_ref().map(|tls| tls.state());
         let token = hello_token(transport, &request.headers, tls.as_deref())?;
-        let caller = self.callers.connect(token, tls.as_deref()).await?;
+        let viewer = self.viewers.connect(token, tls.as_deref()).await?;
         let mut parameters = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
         let value = parameters.find(|(name, _)| name == parameter).map(|(_, value)| value.into_owned());
-        Ok((caller, value.unwrap_or_default()))
+        Ok((viewer, value.unwrap_or_default()))
     }
 
     /// Returns the latest health check, and starts another in the background if one is due.
-    fn health(self: &Arc<Self>, caller: &Caller) -> Option<Value> {
+    fn health(self: &Arc<Self>, viewer: &Viewer) -> Option<Value> {
         let mut health = lock(&self.health);
         if !health.is_running && health.result.as_ref().is_none_or(|(at, _)| at.elapsed() >= HEALTH_INTERVAL)
         {
             health.is_running = true;
-            let (dashboard, credentials) = (Arc::clone(self), caller.credentials.clone());
+            let (dashboard, credentials) = (Arc::clone(self), viewer.credentials.clone());
             tokio::spawn(async move {
-                let endpoints = vec![dashboard.callers.endpoint.clone()];
+                let endpoints = vec![dashboard.viewers.endpoint.clone()];
                 let result = health::check(&Cluster::new(endpoints, HEALTH_TIMEOUT, credentials), None).await;
                 let mut health = lock(&dashboard.health);
                 health.is_running = false;
@@ -159,18 +159,18 @@ impl Dashboard {
 }
 
 async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
-    let (caller, path) = dashboard.admit(request, "path").await?;
+    let (viewer, path) = dashboard.admit(request, "path").await?;
     let mut queries = JoinSet::new();
-    for cell in (0..caller.client.cells().await?).map(CellId) {
-        let (client, path) = (caller.client.clone(), path.clone());
+    for cell in (0..viewer.client.cells().await?).map(CellId) {
+        let (client, path) = (viewer.client.clone(), path.clone());
         queries.spawn(async move { (cell, read_cell(&client, cell, path).await) });
     }
-    let (identity, mut replies) = tokio::join!(caller.client.who_am_i(CellId(0)), queries.join_all());
+    let (identity, mut replies) = tokio::join!(viewer.client.who_am_i(CellId(0)), queries.join_all());
     replies.sort_unstable_by_key(|(cell, _)| *cell);
     let identity = match identity {
         // The policy no longer accepts these credentials.
         Err(Error::Rejected { status: Status::Denied | Status::Unauthenticated, detail, .. }) => {
-            dashboard.callers.forget(&caller);
+            dashboard.viewers.forget(&viewer);
             return Err(Problem(StatusCode::UNAUTHORIZED, detail));
         }
         other => other.ok(),
@@ -192,22 +192,22 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         "version": env!("CARGO_PKG_VERSION"),
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
         "principal": principal.map(|principal| &principal.name),
-        "health": dashboard.health(&caller),
+        "health": dashboard.health(&viewer),
         "cells": cells,
     })))
 }
 
 async fn lock_page(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
-    let (caller, name) = dashboard.admit(request, "name").await?;
-    let (lock, past) = history::read(&caller.client, &name, HISTORY_HOLDS).await?;
+    let (viewer, name) = dashboard.admit(request, "name").await?;
+    let (lock, past) = history::read(&viewer.client, &name, HISTORY_HOLDS).await?;
     Ok(json_response(&history::as_json(&name, &lock, &past)))
 }
 
 /// Lists the held locks at or below a path, oldest hold first.
 async fn holds(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
-    let (caller, path) = dashboard.admit(request, "path").await?;
-    let cell = caller.client.cell(&routing_name(&path)).await?;
-    let mut pages = caller.client.list(cell, Listing::Locks { path });
+    let (viewer, path) = dashboard.admit(request, "path").await?;
+    let cell = viewer.client.cell(&routing_name(&path)).await?;
+    let mut pages = viewer.client.list(cell, Listing::Locks { path });
     let (mut locks, mut is_partial) = (Vec::new(), false);
     for _ in 0..HELD_PAGES_MAX {
         let Some(page) = pages.next().await? else { break };

@@ -18,7 +18,7 @@ pub(crate) struct Descriptors {
     pub(crate) peer_handshakes: usize,
     pub(crate) http: usize,
     /// Number of dashboard users with connections to the cluster, one for each cell.
-    pub(crate) dashboard_callers: usize,
+    pub(crate) dashboard_viewers: usize,
 }
 
 impl Descriptors {
@@ -27,7 +27,7 @@ impl Descriptors {
         let internal = PER_NODE + PER_SHARD * usize::from(shards) + PER_CELL * usize::from(cells);
         // Half is for its users, and half for its health check.
         let dashboard = (open_files / 16).min(256);
-        let dashboard_callers = (dashboard / 2 / usize::from(cells)).clamp(2, 16);
+        let dashboard_viewers = (dashboard / 2 / usize::from(cells)).clamp(2, 16);
         let (left, clients_min) =
             (open_files.saturating_sub(internal + peer_handshakes + http + dashboard), open_files / 4);
         if left < clients_min {
@@ -37,6 +37,6 @@ impl Descriptors {
                 2 * internal
             );
         }
-        Descriptors { clients: left.max(clients_min), peer_handshakes, http, dashboard_callers }
+        Descriptors { clients: left.max(clients_min), peer_handshakes, http, dashboard_viewers }
     }
 }

@@ -76,7 +76,8 @@ impl Reporter {
         let suppressed = std::mem::take(&mut limit.suppressed);
         let is_burst_over = suppressed == 0 || now >= limit.last + 2 * INTERVAL_MAX;
         let interval = if is_burst_over { INTERVAL_MIN } else { (limit.interval * 2).min(INTERVAL_MAX) };
-        (limit.last, limit.interval) = (now, interval);
+        limit.last = now;
+        limit.interval = interval;
         Some(suppressed)
     }
 

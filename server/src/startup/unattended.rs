@@ -84,7 +84,8 @@ pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
                 });
                 config.nodes = check_nodes(&file.nodes)
                     .map_err(|(key, reason)| unusable(&path, format!("`{key}`: {reason}")))?;
-                (config.node, config.is_joining) = (NodeId(file.node), true);
+                config.node = NodeId(file.node);
+                config.is_joining = true;
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(NodeError::Data { path, reason: error.to_string() });

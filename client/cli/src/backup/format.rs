@@ -129,7 +129,8 @@ impl<W: Write> BackupEncoder<W> {
 
     /// Starts a cell's snapshot. An unfinished one stays in the output, but readers ignore it.
     pub fn begin(&mut self, cell: CellId) {
-        (self.cell, self.next_chunk) = (cell, 0);
+        self.cell = cell;
+        self.next_chunk = 0;
     }
 
     /// Appends a chunk. All but the last chunk of a snapshot must have the maximum size.

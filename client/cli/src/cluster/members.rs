@@ -7,30 +7,28 @@ mod empty;
 mod name;
 mod replace;
 mod show;
+mod validate;
+pub(crate) mod view;
 mod wait;
 
-use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use lockstep_client::Error;
 use lockstep_client::admin::{change_members, members_of, status_of, transfer_leader};
-use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
-use lockstep_client::{Error, is_endpoint};
-use lockstep_core::{MemberInfo, Membership, MembershipError};
-use lockstep_inspect::cluster::{Cluster, select_cells};
+use lockstep_client::core::{MembersInfo, MembershipChange};
 use lockstep_inspect::status;
-use lockstep_inspect::text::{group_by_message, pluralize};
+use lockstep_inspect::text::group_by_message;
 use lockstep_wire::{CellId, ClusterId, NodeId, Status};
 use serde_json::json;
 
+use self::validate::{id_gap_error, join_error, validate_change};
+use self::view::{CellView, all_cells, query_leader};
 use crate::connection::{ClusterArgs, parse_address, parse_endpoint};
 use crate::exit;
 use crate::output::{print, print_stderr};
 
 pub(crate) use self::name::NodeArg;
-
-/// Timeout for a query to a member that was just seen as leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List or change cluster members.
 #[derive(Args, Debug)]
@@ -119,13 +117,12 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
     match apply_change(&args, &change).await? {
         Err(reason) => Ok(abort(&reason)),
         Ok(AppliedChange { request, done, skipped }) => {
-            match args.json {
-                true => {
-                    let done: Vec<u16> = done.iter().map(|view| view.cell.0).collect();
-                    let skipped: Vec<u16> = skipped.iter().map(|cell| cell.0).collect();
-                    print(&json!({ "cells": done, "skipped": skipped }).to_string());
-                }
-                false => print(&describe_results(&request, &done, &skipped)),
+            if args.json {
+                let done: Vec<u16> = done.iter().map(|view| view.cell.0).collect();
+                let skipped: Vec<u16> = skipped.iter().map(|cell| cell.0).collect();
+                print(&json!({ "cells": done, "skipped": skipped }).to_string());
+            } else {
+                print(&describe_results(&request, &done, &skipped))
             }
             Ok(0)
         }
@@ -251,104 +248,6 @@ async fn build_request(
             MembershipChange::SetAddresses { node, peer_address, client_address }
         }
     }))
-}
-
-/// Returns why a node cannot join, if there is a reason. Adding an existing member again is allowed.
-fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<String> {
-    let node = new.node;
-    if new.cluster != members.cluster {
-        return Some(format!(
-            "node {node} is part of cluster {}, not {}; reformat it with the correct --cluster",
-            new.cluster, members.cluster
-        ));
-    }
-    if new.cells != members.cells {
-        return Some(format!(
-            "node {node} was formatted with {}, but the cluster has {}; reformat it with --cells {}",
-            pluralize(new.cells, "cell"),
-            pluralize(members.cells, "cell"),
-            members.cells
-        ));
-    }
-    if new.shards != members.shards {
-        return Some(format!(
-            "node {node} was formatted with {}, but the cluster has {}; reformat it with --shards {}",
-            pluralize(new.shards, "shard"),
-            pluralize(members.shards, "shard"),
-            members.shards
-        ));
-    }
-    if !new.levels.contains(members.level) {
-        return Some(
-            MembershipError::UnsupportedLevel { node, levels: new.levels, level: members.level }.to_string(),
-        );
-    }
-    let is_same = |it: &MemberDetailInfo| it.node == node && it.incarnation == new.incarnation;
-    if members.members.iter().any(is_same) {
-        return None;
-    }
-    if role == "bootstrapping" {
-        return Some(format!(
-            "node {node} is not waiting to join; set `join = true` in its configuration and restart it"
-        ));
-    }
-    let lacks_address = !is_endpoint(&new.peer_address);
-    lacks_address.then(|| format!("node {node} does not advertise a peer address"))
-}
-
-/// Predicts whether the leader would reject a request. This avoids partially applied changes and needless
-/// leadership transfers.
-fn validate_change(view: &CellView, request: &MembershipChange) -> Result<(), MembershipError> {
-    let next = to_membership(&view.members).with_change(&request.as_change(), &[])?;
-    // A stall is lasting, whereas a new leader may not have heard from every member yet.
-    if let MembershipChange::Remove { node } = *request
-        && (node == view.members.leader || (view.is_voter(node) && !view.stalled.is_empty()))
-    {
-        next.check_quorum(|node| view.is_healthy(node))?;
-    }
-    Ok(())
-}
-
-fn to_membership(members: &MembersInfo) -> Membership {
-    let listed = |member: &MemberDetailInfo| MemberInfo {
-        node: member.node,
-        incarnation: member.incarnation,
-        is_voter: member.is_voter,
-        replaces: member.replaces,
-        peer_address: member.peer_address.clone(),
-        client_address: member.client_address.clone(),
-    };
-    Membership::new(members.node_max, members.members.iter().map(listed).collect())
-}
-
-/// Checks an addition across cells, which no single leader can do. A cell can never use an id that it has
-/// skipped, so the addition must not skip an unused id or the id of another cell's member.
-fn id_gap_error(
-    cells: &[CellView],
-    is_selected: impl Fn(CellId) -> bool,
-    request: &MembershipChange,
-) -> Option<String> {
-    let MembershipChange::AddLearner { node, .. } = request else { return None };
-    let next = cells.iter().map(|view| u32::from(view.members.node_max.0) + 1).max()?;
-    if u32::from(node.0) > next {
-        return Some(MembershipError::IdTooFar { node: *node, next }.to_string());
-    }
-    for view in cells.iter().filter(|view| is_selected(view.cell)) {
-        let is_skipped =
-            |member: &&MemberDetailInfo| view.members.node_max < member.node && member.node < *node;
-        for other in cells {
-            if let Some(MemberDetailInfo { node: skipped, .. }) =
-                other.members.members.iter().find(is_skipped)
-            {
-                return Some(format!(
-                    "node {skipped} is a member of cell {} but not of cell {}, and could not join it \
-                     after node {node}; add node {skipped} to all cells or remove it first",
-                    other.cell, view.cell
-                ));
-            }
-        }
-    }
-    None
 }
 
 /// For a removal after a partial addition, drops the cells that never had the node from `cells` and returns
@@ -485,30 +384,6 @@ async fn try_once(
     Ok(Attempt::Done)
 }
 
-/// A cell's membership according to its leader. For display only, it may come from another member.
-struct CellView {
-    cell: CellId,
-    members: MembersInfo,
-    /// Role of the responding node.
-    role: String,
-    /// Members that store no entries, according to the leader.
-    stalled: Vec<NodeId>,
-}
-
-impl CellView {
-    fn member(&self, node: NodeId) -> Option<&MemberDetailInfo> {
-        self.members.members.iter().find(|member| member.node == node)
-    }
-
-    fn is_voter(&self, node: NodeId) -> bool {
-        self.member(node).is_some_and(|member| member.is_voter)
-    }
-
-    fn is_healthy(&self, node: NodeId) -> bool {
-        self.member(node).is_some_and(|member| member.is_reachable) && !self.stalled.contains(&node)
-    }
-}
-
 /// Queries the cells needed to validate a change. An addition needs all of them, because node ids are unique
 /// across the cluster.
 async fn affected_cells(args: &MembersArgs, change: &Change) -> Result<Vec<CellView>, Error> {
@@ -521,88 +396,6 @@ async fn affected_cells(args: &MembersArgs, change: &Change) -> Result<Vec<CellV
             Ok(vec![query_leader(&args.cluster, only, true).await?])
         }
         (_, None) => all_cells(&args.cluster).await,
-    }
-}
-
-/// Returns each cell's membership according to its leader.
-///
-/// # Errors
-///
-/// Fails if a cell has no reachable leader within the timeout.
-pub async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
-    Ok(all_cells(cluster).await?.into_iter().map(|view| view.members).collect())
-}
-
-/// Like [`all_memberships`], for one cell.
-pub(crate) async fn leader_membership(cluster: &Cluster, cell: CellId) -> Result<MembersInfo, Error> {
-    Ok(query_leader(cluster, cell, true).await?.members)
-}
-
-/// Queries every cell's leader, failing on the first error.
-async fn all_cells(cluster: &Cluster) -> Result<Vec<CellView>, Error> {
-    let mut cells = Vec::new();
-    for cell in select_cells(cluster.cells, None)? {
-        cells.push(query_leader(cluster, cell, true).await?);
-    }
-    Ok(cells)
-}
-
-/// Queries a cell's leader, falling back to the most up-to-date member.
-async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> {
-    let without_leader = match query_leader(cluster, cell, false).await {
-        Err(error) if !matches!(error, Error::Invalid { .. }) => error,
-        outcome => return outcome,
-    };
-    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
-    // Query concurrently so that timeouts do not add up during an outage.
-    let statuses = status::query(cluster, cell).await;
-    let replies = statuses.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
-    let mut replies: Vec<_> = replies.collect();
-    replies.sort_by_key(|(_, status)| Reverse(status.applied));
-    for (address, status) in replies {
-        if let Ok(members) = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await {
-            return Ok(CellView { cell, members, role: status.role.clone(), stalled: Vec::new() });
-        }
-    }
-    Err(without_leader)
-}
-
-/// Queries a cell's leader. With `is_change`, waits for one to be elected, since only a leader knows which
-/// changes are committed.
-async fn query_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Result<CellView, Error> {
-    let deadline = Instant::now() + cluster.timeout;
-    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
-    loop {
-        let (error, should_retry) = match status::find_leader(cluster, cell).await {
-            // Use a short timeout: if this leader just failed, another is elected soon.
-            Ok((address, leader)) => {
-                match members_of(&address, (cluster.id, cell), timeout, &cluster.credentials).await {
-                    Ok(members) if members.leader == members.node => {
-                        let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
-                        let stalled =
-                            followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
-                        return Ok(CellView { cell, members, role: leader.role, stalled });
-                    }
-                    Ok(_) => {
-                        let operation = format!("looking for the leader of cell {cell}");
-                        (
-                            Error::Unavailable {
-                                operation,
-                                last_error: format!("{address} is no longer the leader"),
-                            },
-                            true,
-                        )
-                    }
-                    Err(error) => (error, is_change),
-                }
-            }
-            Err(error @ Error::Invalid { .. }) => return Err(error),
-            Err(error) => (error, is_change),
-        };
-        if !should_retry || Instant::now() >= deadline {
-            return Err(error);
-        }
-        tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
 }
 

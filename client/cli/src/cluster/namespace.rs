@@ -16,7 +16,7 @@ use lockstep_wire::limit::DRAIN_MS_MAX;
 use lockstep_wire::{CellId, Status, cell_of, validate_namespace};
 use serde_json::{Value, json};
 
-use super::members::leader_membership;
+use super::members::view::leader_membership;
 use crate::connection::ClusterArgs;
 use crate::exit::{self, exit_code};
 use crate::output::{GRACE_PERIOD_NOTICE, escape, format_claimant, format_label, print, print_stderr};

@@ -116,9 +116,10 @@ async fn transfer_cell(
 
 fn describe(transfer: &Transfer) -> String {
     let Transfer { cell: _, from, leader, term } = transfer;
-    match leader == from {
-        true => format!("node {leader} is already the leader (term {term})"),
-        false => format!("leadership transferred from node {from} to node {leader} (term {term})"),
+    if leader == from {
+        format!("node {leader} is already the leader (term {term})")
+    } else {
+        format!("leadership transferred from node {from} to node {leader} (term {term})")
     }
 }
 

@@ -37,9 +37,10 @@ pub(crate) async fn run(args: HistoryArgs) -> Result<u8, Error> {
         Ok(found) => found,
         Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
     };
-    print(&match args.json {
-        true => as_json(&args.name, &lock, &history).to_string(),
-        false => describe(&args.name, &lock, &history),
+    print(&if args.json {
+        as_json(&args.name, &lock, &history).to_string()
+    } else {
+        describe(&args.name, &lock, &history)
     });
     Ok(0)
 }

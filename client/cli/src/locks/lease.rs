@@ -348,12 +348,13 @@ fn check_cluster(path: &Path, record: &Record, cluster: &str) -> Result<(), Erro
 }
 
 fn check_name(path: &Path, record: &Record, name: &str) -> Result<(), Error> {
-    match record.name == name {
-        true => Ok(()),
-        false => Err(file_error(
+    if record.name == name {
+        Ok(())
+    } else {
+        Err(file_error(
             path,
             &format!("it belongs to {}, not {}", escape(&record.name), lockstep_client::abbreviate(name)),
-        )),
+        ))
     }
 }
 
@@ -374,8 +375,8 @@ fn print_lease(lease: &Lease, is_json: bool) -> Result<u8, Error> {
     if is_requested {
         print_stderr(&format!("an operator has requested the release of {}", lease.name()));
     }
-    print(&match is_json {
-        true => json!({
+    print(&if is_json {
+        json!({
             "name": lease.name(),
             "token": token,
             "fence": fence,
@@ -383,13 +384,14 @@ fn print_lease(lease: &Lease, is_json: bool) -> Result<u8, Error> {
             "valid_ms": valid_ms,
             "release_requested": is_requested,
         })
-        .to_string(),
+        .to_string()
+    } else {
         // Only numbers, so that the output is safe to `eval`.
-        false => format!(
+        format!(
             "LOCKSTEP_TOKEN={token}\nLOCKSTEP_FENCE={fence}\nLOCKSTEP_SLOT={slot}\n\
              LOCKSTEP_VALID_MS={valid_ms}\nLOCKSTEP_RELEASE_REQUESTED={}",
             u8::from(is_requested)
-        ),
+        )
     });
     Ok(0)
 }

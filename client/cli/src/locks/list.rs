@@ -39,7 +39,7 @@ const WIDTH_MAX: u16 = 60;
 const BATCH_ROWS: usize = 256;
 
 /// One cell's listing and its buffered rows.
-struct Stream {
+struct Cursor {
     cell: CellId,
     pages: Pages,
     rows: VecDeque<LockSummary>,
@@ -56,10 +56,10 @@ pub(crate) async fn run(args: ListArgs) -> Result<u8, Error> {
         path => vec![client.cell(&routing_name(path)).await?],
     };
     let listing = Listing::Locks { path: path.to_owned() };
-    let stream = |cell| Stream { cell, pages: client.list(cell, listing.clone()), rows: VecDeque::new() };
-    let mut streams: Vec<Stream> = cells.into_iter().map(stream).collect();
+    let cursor = |cell| Cursor { cell, pages: client.list(cell, listing.clone()), rows: VecDeque::new() };
+    let mut cursors: Vec<Cursor> = cells.into_iter().map(cursor).collect();
     let (mut batch, mut widths, mut total) = (Vec::new(), [0; 3], 0);
-    while let Some(lock) = next(&args.cluster, &mut streams).await? {
+    while let Some(lock) = next(&args.cluster, &mut cursors).await? {
         total += 1;
         if args.json {
             print(&lock_summary_json(&lock).to_string());
@@ -81,29 +81,29 @@ pub(crate) async fn run(args: ListArgs) -> Result<u8, Error> {
 }
 
 /// Returns the next lock in name order across all cells.
-async fn next(cluster: &Cluster, streams: &mut Vec<Stream>) -> Result<Option<LockSummary>, Error> {
+async fn next(cluster: &Cluster, cursors: &mut Vec<Cursor>) -> Result<Option<LockSummary>, Error> {
     let mut index = 0;
-    while index < streams.len() {
-        let stream = &mut streams[index];
-        if !stream.rows.is_empty() {
+    while index < cursors.len() {
+        let cursor = &mut cursors[index];
+        if !cursor.rows.is_empty() {
             index += 1;
             continue;
         }
-        let page = match stream.pages.next().await {
+        let page = match cursor.pages.next().await {
             Ok(page) => page,
-            Err(error) => return Err(diagnose_cell(cluster, stream.cell, error).await),
+            Err(error) => return Err(diagnose_cell(cluster, cursor.cell, error).await),
         };
         match page {
             Some(page) => {
                 if let PageRows::Locks(rows) = page.rows {
-                    stream.rows.extend(rows);
+                    cursor.rows.extend(rows);
                 }
             }
-            None => drop(streams.swap_remove(index)),
+            None => drop(cursors.swap_remove(index)),
         }
     }
-    let lowest = streams.iter_mut().min_by(|one, other| one.rows[0].name.cmp(&other.rows[0].name));
-    Ok(lowest.and_then(|stream| stream.rows.pop_front()))
+    let lowest = cursors.iter_mut().min_by(|one, other| one.rows[0].name.cmp(&other.rows[0].name));
+    Ok(lowest.and_then(|cursor| cursor.rows.pop_front()))
 }
 
 /// Returns the name, holder, grant time and waiter columns.

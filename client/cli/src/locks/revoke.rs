@@ -67,11 +67,10 @@ pub(crate) async fn run(args: RevokeArgs) -> Result<u8, Error> {
             );
             let by_session = args.session.map_or(String::new(), |session| format!(" by session {session}"));
             let field = if args.force { "revoked" } else { "release_requested" };
-            print(&match args.json {
-                true => json!({ "name": name, "token": token.to_string(), field: false }).to_string(),
-                false => {
-                    format!("{name} is not held with token {token}{by_session}: {held}; nothing changed")
-                }
+            print(&if args.json {
+                json!({ "name": name, "token": token.to_string(), field: false }).to_string()
+            } else {
+                format!("{name} is not held with token {token}{by_session}: {held}; nothing changed")
             });
             return Ok(exit::STALE);
         }

@@ -128,16 +128,14 @@ async fn print_changes(mut watch: Watch, is_json: bool, seen: &Cell<u64>) -> Res
         seen.set(batch.revision.0);
         if batch.is_initial_state {
             let (count, revision) = (batch.changes.len(), batch.revision);
-            print(&match is_json {
-                true => json!({ "state": { "revision": revision.to_string(), "held": count } }).to_string(),
-                false => format!("revision {revision}: {count} held\n"),
+            print(&if is_json {
+                json!({ "state": { "revision": revision.to_string(), "held": count } }).to_string()
+            } else {
+                format!("revision {revision}: {count} held\n")
             });
         }
         for change in &batch.changes {
-            print(&match is_json {
-                true => format!("{}\n", as_json(change, batch.revision)),
-                false => describe(change),
-            });
+            print(&if is_json { format!("{}\n", as_json(change, batch.revision)) } else { describe(change) });
         }
     }
 }

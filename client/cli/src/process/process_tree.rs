@@ -29,7 +29,9 @@ impl ProcessTree {
         let own_pid = getpid().as_raw_nonzero().get();
         let mut children: BTreeMap<i32, Vec<&(Process, ProcessStat)>> = BTreeMap::new();
         if self.is_subreaper {
-            processes.iter().for_each(|process| children.entry(process.1.parent).or_default().push(process));
+            for process @ (_, stat) in processes {
+                children.entry(stat.parent).or_default().push(process);
+            }
         }
         let session =
             processes.iter().find(|(process, _)| process.pid == own_pid).map(|(_, stat)| stat.session);
@@ -179,7 +181,8 @@ mod tests {
     fn zombie_is_alive_while_it_has_other_threads() {
         let is_dead = |threads| {
             let mut stat = proc::Process::myself().unwrap().stat().unwrap();
-            (stat.state, stat.num_threads) = ('Z', threads);
+            stat.state = 'Z';
+            stat.num_threads = threads;
             from_stat(stat).1.is_dead
         };
         assert!(is_dead(1) && !is_dead(2));

@@ -228,10 +228,7 @@ pub(crate) async fn supervise(
         let wait = if is_finished { Duration::ZERO } else { group.enforce_deadline() };
         // Print only after signalling, so that output cannot delay enforcement.
         for message in group.messages.drain(..) {
-            match is_disconnected {
-                true => print_stderr(&message),
-                false => report(&reports, &Report::Message(message)),
-            }
+            if is_disconnected { print_stderr(&message) } else { report(&reports, &Report::Message(message)) }
         }
         if is_finished {
             break;

@@ -116,12 +116,13 @@ pub fn describe_backends<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> 
 }
 
 fn grace_period_line(leader: &StatusInfo) -> String {
-    match leader.in_grace_period {
-        true => format!(
+    if leader.in_grace_period {
+        format!(
             "  post-restore grace period: requests are queued for another {} s\n",
             leader.grace_left_ms.div_ceil(1_000)
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     }
 }
 

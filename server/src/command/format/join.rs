@@ -13,6 +13,7 @@ use lockstep_cli::{all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
+use lockstep_server::node::NodeAddress;
 use lockstep_server::node::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
@@ -38,9 +39,6 @@ struct Requested {
     cells: Option<u16>,
     shards: Option<u16>,
 }
-
-/// An existing member's id, client address and peer address.
-type Peer = (NodeId, String, String);
 
 pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Result<u8, Error> {
     let fail = |reason: &str| {
@@ -134,13 +132,17 @@ fn plan(
 
 /// Returns the peers to list in the configuration. A member whose address the new node reuses is assumed
 /// dead.
-fn others(cells: &[MembersInfo], new_node: &NewNode<'_>) -> Vec<Peer> {
+fn others(cells: &[MembersInfo], new_node: &NewNode<'_>) -> Vec<NodeAddress> {
     let own = [new_node.client.to_owned(), new_node.peer.to_owned()];
     let mut others = BTreeMap::new();
     for member in cells.iter().flat_map(|cell| &cell.members) {
         let addresses = [&member.client_address, &member.peer_address];
         if !addresses.iter().any(|address| address.is_empty() || own.contains(address)) {
-            let other = (member.node, member.client_address.clone(), member.peer_address.clone());
+            let other = NodeAddress {
+                node: member.node,
+                client: member.client_address.clone(),
+                peer: member.peer_address.clone(),
+            };
             others.insert(member.node, other);
         }
     }
@@ -153,13 +155,13 @@ fn configuration(
     data: &str,
     node: NodeId,
     new_node: &NewNode<'_>,
-    others: &[Peer],
+    others: &[NodeAddress],
     security: &str,
 ) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let mut text = format!("data = {}\nnode = {node}\njoin = true\n{security}", quoted(data));
-    let own = (node, new_node.client.to_owned(), new_node.peer.to_owned());
-    for (id, client, peer) in others.iter().chain([&own]) {
+    let own = NodeAddress { node, client: new_node.client.to_owned(), peer: new_node.peer.to_owned() };
+    for NodeAddress { node: id, client, peer } in others.iter().chain([&own]) {
         text += &format!("\n[[nodes]]\nid = {id}\nclient = {}\npeer = {}\n", quoted(client), quoted(peer));
     }
     text
@@ -274,7 +276,7 @@ mod tests {
     fn member_with_reused_address_is_omitted() {
         let (client, peer) = addresses(3);
         let new_node = NewNode { client: &client, peer: &peer, config: Path::new("node.toml") };
-        let ids: Vec<u16> = others(&[cell()], &new_node).iter().map(|(node, ..)| node.0).collect();
+        let ids: Vec<u16> = others(&[cell()], &new_node).iter().map(|other| other.node.0).collect();
         assert_eq!(ids, [1, 2]);
         let members = (1..=15).map(member).collect();
         let full = MembersInfo { members, ..cell() };

@@ -85,7 +85,8 @@ impl LoadError {
     /// The JSON form of [`LoadError::backup_message`].
     pub(super) fn backup_json(&self, path: &Path) -> Value {
         let mut json = self.json();
-        (json["error"], json["file"]) = (json!(self.backup_message(path)), json!(path.display().to_string()));
+        json["error"] = json!(self.backup_message(path));
+        json["file"] = json!(path.display().to_string());
         json
     }
 

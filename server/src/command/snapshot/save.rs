@@ -151,9 +151,11 @@ fn report(args: &SaveArgs, Saved { header, file, summaries, entry, deleted }: &S
     let text = if args.json {
         let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
         let mut json = header_json(header);
-        (json["file"], json["snapshots"]) = (json!(file), json!(snapshots));
+        json["file"] = json!(file);
+        json["snapshots"] = json!(snapshots);
         if let Some(Entry { started_ms, bytes, .. }) = entry {
-            (json["started_ms"], json["bytes"]) = (json!(started_ms.to_string()), json!(bytes.to_string()));
+            json["started_ms"] = json!(started_ms.to_string());
+            json["bytes"] = json!(bytes.to_string());
             json["deleted"] = json!(deleted);
         }
         json.to_string()

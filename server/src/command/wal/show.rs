@@ -9,7 +9,7 @@ use lockstep_wire::CellId;
 use serde_json::{Value, json};
 
 use super::entry;
-use super::summary::{CellSummary, ListedEntry, ShardSummary};
+use super::summary::{CellSummary, EntryRange, ListedEntry, ShardSummary};
 
 pub(super) fn superblock(superblock: &Superblock) -> String {
     format!(
@@ -68,7 +68,9 @@ fn describe_cell(id: CellId, cell: &CellSummary) -> String {
         None => "no term yet".to_owned(),
     };
     text += &match cell.range() {
-        Some((first, last, term)) => format!("; entries {first} to {last} (term {term})\n"),
+        Some(EntryRange { first, last, last_term: term }) => {
+            format!("; entries {first} to {last} (term {term})\n")
+        }
         None => "; no entries\n".to_owned(),
     };
     text += &format!("    records   {}\n", counts(&cell.records));
@@ -167,7 +169,8 @@ pub(super) fn corrupt_shard_json(
     cells: &BTreeMap<CellId, CellSummary>,
 ) -> Value {
     let mut json = error_json(error);
-    (json["shard"], json["cells"]) = (json!(number), cells_json(cells));
+    json["shard"] = json!(number);
+    json["cells"] = cells_json(cells);
     json
 }
 
@@ -181,9 +184,9 @@ fn cell_json(id: CellId, cell: &CellSummary) -> Value {
         "cell": id.0,
         "term": cell.hard_state.map(|(term, _)| term.to_string()),
         "vote": cell.hard_state.and_then(|(_, vote)| vote).map(|node| node.0),
-        "first_index": range.map(|(first, ..)| first.to_string()),
-        "last_index": range.map(|(_, last, _)| last.to_string()),
-        "last_term": range.map(|(.., term)| term.to_string()),
+        "first_index": range.map(|range| range.first.to_string()),
+        "last_index": range.map(|range| range.last.to_string()),
+        "last_term": range.map(|range| range.last_term.to_string()),
         "records": cell.records,
         "commands": cell.commands(),
         "unreadable": cell.unreadable.as_ref().map(|(index, reason)| json!({ "index": index.to_string(), "error": reason })),

@@ -61,11 +61,19 @@ pub(super) struct Selection {
     pub(super) from: LogIndex,
 }
 
+/// The live entries of a cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EntryRange {
+    pub(super) first: LogIndex,
+    pub(super) last: LogIndex,
+    pub(super) last_term: Term,
+}
+
 impl CellSummary {
-    /// Returns the first index, last index and last term of the live entries.
-    pub(super) fn range(&self) -> Option<(LogIndex, LogIndex, Term)> {
-        let (term, _) = *self.entries.last()?;
-        Some((self.first, LogIndex(self.first.0 + self.entries.len() as u64 - 1), term))
+    pub(super) fn range(&self) -> Option<EntryRange> {
+        let (last_term, _) = *self.entries.last()?;
+        let last = LogIndex(self.first.0 + self.entries.len() as u64 - 1);
+        Some(EntryRange { first: self.first, last, last_term })
     }
 
     /// Counts live entries by command kind.
@@ -182,7 +190,10 @@ mod tests {
             ],
             2,
         );
-        assert_eq!(cell.range(), Some((LogIndex(1), LogIndex(2), Term(2))));
+        assert_eq!(
+            cell.range(),
+            Some(EntryRange { first: LogIndex(1), last: LogIndex(2), last_term: Term(2) })
+        );
         assert_eq!(cell.hard_state, Some((Term(2), None)));
         assert_eq!(cell.commands(), BTreeMap::from([("noop", 2)]));
         assert_eq!(cell.records, BTreeMap::from([("entry", 4), ("hard-state", 2), ("truncate", 1)]));

@@ -278,7 +278,8 @@ impl SystemHost<'_> {
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {
             return Ok(());
         }
-        (*denied, *earliest_expiry) = (DenyList::clone(&state.denied), u64::MAX);
+        *denied = DenyList::clone(&state.denied);
+        *earliest_expiry = u64::MAX;
         let mut revoked = Vec::new();
         for (id, (_, stream)) in by_id {
             if stream.is_denied(denied) {

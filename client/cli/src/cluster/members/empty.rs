@@ -13,7 +13,8 @@ use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::provision::{Assignment, Contact};
 use lockstep_wire::{Incarnation, NodeId, Rows, Status};
 
-use super::{CellView, id_gap_error, validate_change};
+use super::validate::{id_gap_error, validate_change};
+use super::view::CellView;
 use crate::cluster::init::ATTEMPT_TIMEOUT;
 use crate::output::print_stderr;
 

@@ -10,7 +10,7 @@ use lockstep_client::core::MemberDetailInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_wire::{CellId, NodeId};
 
-use super::{CellView, query_leader};
+use super::view::{CellView, query_leader};
 use crate::output::print_stderr;
 
 /// Returns `None` for a member that advertises an IP address.

@@ -14,11 +14,10 @@ use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::json;
 
+use super::validate::{id_gap_error, to_membership};
+use super::view::CellView;
 use super::wait::{self, Goal};
-use super::{
-    CellView, Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty,
-    id_gap_error, to_membership,
-};
+use super::{Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty};
 use crate::connection::parse_endpoint;
 use crate::exit;
 use crate::output::{print, print_stderr};
@@ -104,27 +103,19 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         return Ok(exit::FAILED);
     }
     let is_changed = cells.iter().any(|view| steps.iter().any(|step| step.is_needed(view, old, new)));
-    match args.json {
-        true => {
-            let cells: Vec<u16> = all.iter().map(|cell| cell.0).collect();
-            print(
-                &json!({ "cells": cells, "node": new.0, "replaced": old.0, "changed": is_changed })
-                    .to_string(),
-            );
-        }
-        false if !is_changed => {
-            print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"))
-        }
-        false => {
-            // A new node at the same address may also use the same directory.
-            let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
-            let advice = if is_elsewhere {
-                format!("; delete the data directory of node {old}")
-            } else {
-                String::new()
-            };
-            print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
-        }
+    if args.json {
+        let cells: Vec<u16> = all.iter().map(|cell| cell.0).collect();
+        print(
+            &json!({ "cells": cells, "node": new.0, "replaced": old.0, "changed": is_changed }).to_string(),
+        );
+    } else if !is_changed {
+        print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"));
+    } else {
+        // A new node at the same address may also use the same directory.
+        let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
+        let advice =
+            if is_elsewhere { format!("; delete the data directory of node {old}") } else { String::new() };
+        print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
     }
     Ok(0)
 }
@@ -327,7 +318,8 @@ mod tests {
                         Step::Add => members.push(member(new, false, true, 90)),
                         Step::Promote => {
                             let new = members.last_mut().unwrap();
-                            (new.is_voter, new.replaces) = (true, old);
+                            new.is_voter = true;
+                            new.replaces = old;
                         }
                         Step::Remove => members.retain(|member| member.node != old),
                     }

@@ -8,8 +8,9 @@ use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
+use super::MembersArgs;
 use super::name::name_of;
-use super::{CellView, MembersArgs, query_cell};
+use super::view::{CellView, query_cell};
 use crate::exit;
 use crate::output::print;
 
@@ -76,9 +77,8 @@ fn describe_group(group: &[&CellView]) -> String {
             }
         }
         let is_same = states.len() == 1;
-        let states = states.into_iter().map(|(state, cells)| match is_same {
-            true => state,
-            false => format!("{state} in {}", format_cells(&cells)),
+        let states = states.into_iter().map(|(state, cells)| {
+            if is_same { state } else { format!("{state} in {}", format_cells(&cells)) }
         });
         let led = cells_where(&|view| view.members.leader == member.node);
         let led = (!led.is_empty()).then(|| format!("leader of {}", format_cells(&led)));

@@ -1,5 +1,7 @@
 //! Tests for the local validation and output of `lockstep members`.
 
+use lockstep_client::core::MemberDetailInfo;
+use lockstep_core::MembershipError;
 use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, LogIndex};
 
 use super::show::{as_json, describe, describe_all};

@@ -16,7 +16,8 @@ use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::json;
 
-use super::{CellView, MembersArgs, NodeArg, query_leader};
+use super::view::{CellView, query_leader};
+use super::{MembersArgs, NodeArg};
 use crate::exit;
 use crate::output::{print, print_stderr};
 
@@ -147,9 +148,10 @@ fn progress(
     applied: Option<LogIndex>,
 ) -> Progress {
     let Some(member) = members.members.iter().find(|member| member.node == node) else {
-        return match node <= members.node_max && !members.is_changing {
-            true => Progress::Impossible(format!("node {node} is not a member and its id is retired")),
-            false => Progress::Blocked(format!("node {node} is not a member yet")),
+        return if node <= members.node_max && !members.is_changing {
+            Progress::Impossible(format!("node {node} is not a member and its id is retired"))
+        } else {
+            Progress::Blocked(format!("node {node} is not a member yet"))
         };
     };
     // A new leader may lack uncommitted entries of the previous one.

@@ -30,9 +30,8 @@ pub(super) async fn from_directory(
     data: &Path,
 ) -> Result<(BackupHeader, Vec<SnapshotSummary>), SaveError> {
     let path = data.display();
-    let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
-        true => Path::new(".").canonicalize(),
-        false => parent.canonicalize(),
+    let parent_directory = args.file.parent().map(|parent| {
+        if parent.as_os_str().is_empty() { Path::new(".").canonicalize() } else { parent.canonicalize() }
     });
     if let (Some(Ok(parent)), Ok(data)) = (parent_directory, data.canonicalize())
         && parent.starts_with(data)

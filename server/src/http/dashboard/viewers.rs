@@ -1,7 +1,7 @@
-//! Connects to the cluster as the dashboard's callers, so that the cells enforce the policy.
+//! Connects to the cluster as the dashboard's viewers, so that the cells enforce the policy.
 //!
-//! Invariant: a connection that presents the node's certificate always names a caller in its Hello, and then
-//! has only that caller's permissions.
+//! Invariant: a connection that presents the node's certificate always names a viewer in its Hello, and then
+//! has only that viewer's permissions.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,9 +18,9 @@ use super::Problem;
 
 /// How long a call to a cell may take. A refresh shows the other cells if one is unavailable.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long a caller's connections are reused. New ones use the latest TLS files.
+/// How long a viewer's connections are reused. New ones use the latest TLS files.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// Maximum number of callers that are being authenticated, with one connection each.
+/// Maximum number of viewers that are being authenticated, with one connection each.
 const SIGN_INS_MAX: usize = 4;
 
 /// Returns the credentials for a Hello on behalf of a request. `tls` is set if the cluster uses TLS.
@@ -50,37 +50,37 @@ pub(super) fn hello_token(
     Ok(Some(Delegation { certificate, token }.encode()))
 }
 
-/// A connected caller.
+/// A connected viewer.
 #[derive(Debug)]
-pub(super) struct Caller {
+pub(super) struct Viewer {
     pub(super) credentials: Credentials,
     pub(super) client: Client,
 }
 
-/// The recent callers, least recently used first.
+/// The recent viewers, least recently used first.
 #[derive(Debug)]
-pub(super) struct Callers {
+pub(super) struct Viewers {
     /// This node's client address. The client learns the others from it.
     pub(super) endpoint: String,
-    connected: Arc<Mutex<Vec<Arc<Caller>>>>,
+    connected: Arc<Mutex<Vec<Arc<Viewer>>>>,
     connected_max: usize,
     sign_ins: Semaphore,
 }
 
-impl Callers {
-    pub(super) fn new(endpoint: SocketAddr, connected_max: usize) -> Callers {
+impl Viewers {
+    pub(super) fn new(endpoint: SocketAddr, connected_max: usize) -> Viewers {
         let (endpoint, sign_ins) = (endpoint.to_string(), Semaphore::new(SIGN_INS_MAX));
-        Callers { endpoint, connected: Arc::default(), connected_max, sign_ins }
+        Viewers { endpoint, connected: Arc::default(), connected_max, sign_ins }
     }
 
-    /// Returns a client that sends `token` in its Hellos. Rejected credentials displace no other caller.
+    /// Returns a client that sends `token` in its Hellos. Rejected credentials displace no other viewer.
     pub(super) async fn connect(
         &self,
         token: Option<BearerToken>,
         tls: Option<&ServerState>,
-    ) -> Result<Arc<Caller>, Problem> {
-        if let Some(caller) = self.find(token.as_ref()) {
-            return Ok(caller);
+    ) -> Result<Arc<Viewer>, Problem> {
+        if let Some(viewer) = self.find(token.as_ref()) {
+            return Ok(viewer);
         }
         let _permit = self.sign_ins.acquire().await;
         let tls = tls.map(|tls| Tls::fixed(Arc::clone(&tls.dialing)));
@@ -90,9 +90,9 @@ impl Callers {
             credentials: credentials.clone(),
             ..Config::from(&self.endpoint)
         };
-        let caller = Arc::new(Caller { client: Client::connect(config).await?, credentials });
-        if let Some(caller) = self.find(token.as_ref()) {
-            return Ok(caller);
+        let viewer = Arc::new(Viewer { client: Client::connect(config).await?, credentials });
+        if let Some(viewer) = self.find(token.as_ref()) {
+            return Ok(viewer);
         }
         let mut connected = lock(&self.connected);
         if connected.len() >= self.connected_max {
@@ -101,22 +101,22 @@ impl Callers {
             let idle = connected.iter().position(|other| Arc::strong_count(other) == 1).ok_or_else(busy)?;
             connected.remove(idle);
         }
-        connected.push(Arc::clone(&caller));
-        let (connected, expiring) = (Arc::clone(&self.connected), Arc::downgrade(&caller));
+        connected.push(Arc::clone(&viewer));
+        let (connected, expiring) = (Arc::clone(&self.connected), Arc::downgrade(&viewer));
         tokio::spawn(async move {
             tokio::time::sleep(CONNECTION_LIFETIME).await;
             lock(&connected).retain(|other| Arc::as_ptr(other) != expiring.as_ptr());
         });
-        Ok(caller)
+        Ok(viewer)
     }
 
-    /// Closes a caller's connections, so that its next request is authenticated again.
-    pub(super) fn forget(&self, caller: &Arc<Caller>) {
-        lock(&self.connected).retain(|other| !Arc::ptr_eq(other, caller));
+    /// Closes a viewer's connections, so that its next request is authenticated again.
+    pub(super) fn forget(&self, viewer: &Arc<Viewer>) {
+        lock(&self.connected).retain(|other| !Arc::ptr_eq(other, viewer));
     }
 
-    fn find(&self, token: Option<&BearerToken>) -> Option<Arc<Caller>> {
-        // Comparing hashes keeps the timing independent of other callers' secrets.
+    fn find(&self, token: Option<&BearerToken>) -> Option<Arc<Viewer>> {
+        // Comparing hashes keeps the timing independent of other viewers' secrets.
         let (mut connected, hash) = (lock(&self.connected), token.map(BearerToken::hash));
         let index = connected
             .iter()
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_cannot_supply_a_delegation() {
+    fn viewer_cannot_supply_a_delegation() {
         let forged = Delegation { certificate: Some("ops"), token: "" }.encode();
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, format!("Bearer {}", forged.expose()).parse().unwrap());
