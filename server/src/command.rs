@@ -1,10 +1,11 @@
 //! The subcommands that run a node or access its files. The others are in `lockstep_cli`.
 
-pub(crate) mod arguments;
+mod arguments;
 #[cfg(target_os = "linux")]
 mod check_host;
 #[cfg(target_os = "linux")]
 mod dev;
+mod failure;
 #[cfg(target_os = "linux")]
 mod format;
 #[cfg(target_os = "linux")]
@@ -21,13 +22,28 @@ mod snapshot;
 #[cfg(target_os = "linux")]
 mod wal;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use lockstep_cli::{exit, print, print_stderr};
+
 #[cfg(target_os = "linux")]
-use lockstep_server::{config::ConfigError, node::NodeError};
+use crate::{config::ConfigError, node::NodeError};
+
+/// Parses the command line and runs the subcommand.
+pub fn main() -> ExitCode {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    match arguments::parse(&words) {
+        Ok(command) => command.run(),
+        Err(error) => {
+            // Ignore a closed output stream.
+            let _ = error.print();
+            ExitCode::from(arguments::exit_code(&words, &error))
+        }
+    }
+}
 
 // Each subcommand's help text is the doc comment of its arguments struct.
 #[derive(Debug, Subcommand)]

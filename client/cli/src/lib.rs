@@ -6,7 +6,6 @@
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod backup;
 mod cluster;
 mod connection;
 pub mod exit;

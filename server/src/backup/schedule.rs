@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use lockstep_cli::backup::ObjectUrl;
 use lockstep_tls::ServerOptions;
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal, kill_process};
@@ -21,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use super::url::ObjectUrl;
 use crate::node::NodeError;
 use crate::node::report::BackupStats;
 use crate::node::shard::handoff::Handoff;
@@ -108,7 +108,7 @@ impl BackupConfig {
     }
 
     /// The prefix that the backups are saved to. It ends with a slash.
-    pub fn prefix(&self) -> &ObjectUrl {
+    pub(crate) fn prefix(&self) -> &ObjectUrl {
         &self.prefix
     }
 

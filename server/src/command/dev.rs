@@ -9,14 +9,14 @@ use clap::Args;
 use lockstep_inspect::text::pluralize;
 use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
-use lockstep_server::http;
-use lockstep_server::node::IoMode;
-use lockstep_server::node::dev::{DevCluster, Topology};
-use lockstep_server::node::format::DEFAULT_CELLS;
-use lockstep_server::startup::proxy;
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
+use crate::http;
+use crate::node::IoMode;
+use crate::node::dev::{DevCluster, Topology};
+use crate::node::format::DEFAULT_CELLS;
+use crate::startup::proxy;
 
 /// Run a local development cluster in a single process.
 #[derive(Debug, Args)]

@@ -10,20 +10,21 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use lockstep_cli::backup::BackupHeader;
 use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
-use lockstep_server::backup::schedule::BackupConfig;
-use lockstep_server::config::{self, ServeConfig};
-use lockstep_server::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
-use lockstep_server::node::restore::{InitialState, restore};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use self::source::{Source, Sources};
 use super::snapshot::load;
+use crate::backup::format::BackupHeader;
+use crate::backup::schedule::BackupConfig;
+use crate::command::failure::Failure;
+use crate::config::{self, ServeConfig};
+use crate::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
+use crate::node::restore::{InitialState, restore};
 
 /// Restore a backup into a node's empty data directory.
 ///
@@ -126,29 +127,25 @@ struct Summary {
     was_already_restored: bool,
 }
 
-/// An error message and exit code.
-type Failure = (String, u8);
-
 pub(super) fn run(args: &RestoreArgs) -> u8 {
     match restore_backups(args) {
         Ok(summary) => {
             print(&if args.json { summary.json().to_string() } else { summary.describe(args) });
             0
         }
-        Err((message, code)) => {
-            print_stderr(&message);
-            code
-        }
+        Err(failure) => failure.report(),
     }
 }
 
 fn fail<T>(message: String) -> Result<T, Failure> {
-    Err((message, exit::FAILED))
+    Err(Failure::new(message))
 }
 
 fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
-    let settings = config::load(&args.config, args.name.as_deref())
-        .map_err(|error| (format!("{:#}", anyhow::Error::from(error)), exit::PERMANENT))?;
+    let settings = config::load(&args.config, args.name.as_deref()).map_err(|error| Failure {
+        message: format!("{:#}", anyhow::Error::from(error)),
+        code: exit::PERMANENT,
+    })?;
     let mut sources = Sources::open(&args.backups, settings.backup.as_ref().map(BackupConfig::prefix))?;
     let format = format_options(args, &settings, sources.header())?;
     let backups: Vec<PathBuf> = sources.backups.iter().map(|source| source.path.clone()).collect();
@@ -159,7 +156,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         Some(Grace::Millis(ms)) => ms,
         None => {
             let advice = grace_advice(safe_grace_ms);
-            return Err((format!("nothing was changed: restore needs --grace.\n{advice}"), 2));
+            return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
         }
     };
     let (mut states, mut cells) = (Vec::new(), BTreeMap::new());
@@ -280,7 +277,7 @@ fn choose_epoch(
             epoch + 1,
             grace_advice(safe_grace_ms)
         );
-        return Err((message, 2));
+        return Err(Failure::usage(message));
     }
     match args.epoch_args.epoch() {
         None => fail(
@@ -356,7 +353,10 @@ fn load_table(source: &mut Source, cell: CellId, id: SnapshotId) -> Result<Table
         Ok((_, table)) => Ok(table),
         Err(error) => {
             let cause = error.backup_message(&source.path);
-            Err((format!("{cause}; nothing was changed; use another backup"), error.exit_code()))
+            Err(Failure {
+                message: format!("{cause}; nothing was changed; use another backup"),
+                code: error.exit_code(),
+            })
         }
     }
 }

@@ -8,19 +8,17 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_server::backup::schedule;
-use lockstep_server::config::{self, ServeConfig};
-use lockstep_server::http;
-use lockstep_server::node::format::is_empty;
-use lockstep_server::node::{
-    IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address,
-};
-use lockstep_server::startup::{origin, proxy, unattended};
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
 
 use super::logging::LogFormat;
 use super::{run_logged, shutdown};
+use crate::backup::schedule;
+use crate::config::{self, ServeConfig};
+use crate::http;
+use crate::node::format::is_empty;
+use crate::node::{IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address};
+use crate::startup::{origin, proxy, unattended};
 
 /// Run a cluster node.
 #[derive(Debug, Args)]

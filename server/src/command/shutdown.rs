@@ -2,9 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use lockstep_proxy::Proxy;
-use lockstep_server::node::{Node, NodeError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+
+use crate::node::{Node, NodeError};
 
 /// Signals that trigger a graceful shutdown.
 pub(crate) struct Signals {
@@ -54,7 +55,7 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
     }
     let stop = |proxy: &Option<Proxy>| match proxy {
         Some(proxy) => proxy.stop(),
-        None => handles.iter().for_each(lockstep_server::node::StopHandle::stop),
+        None => handles.iter().for_each(crate::node::StopHandle::stop),
     };
     while running > 0 || handles.is_empty() && proxy.is_some() {
         tokio::select! {

@@ -6,16 +6,13 @@
 
 #[cfg(target_os = "linux")]
 mod directory;
-pub(super) mod list;
+mod list;
 mod loading;
 mod save;
-pub(super) mod series;
-pub(super) mod store;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use lockstep_cli::backup::{BackupFile, BackupHeader};
 use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::Table;
 use lockstep_inspect::text::pluralize;
@@ -25,6 +22,9 @@ use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
 use self::loading::LoadError;
+use crate::backup::file::BackupFile;
+use crate::backup::format::BackupHeader;
+use crate::command::failure::Failure;
 
 pub(super) use self::loading::{load, open_backup};
 #[cfg(target_os = "linux")]
@@ -162,7 +162,7 @@ enum Source {
 }
 
 impl Source {
-    fn open(path: &Path) -> Result<Source, (String, u8)> {
+    fn open(path: &Path) -> Result<Source, Failure> {
         #[cfg(target_os = "linux")]
         if path != Path::new("-") && path.is_dir() {
             return open(path).map(Source::Directory);
@@ -248,10 +248,7 @@ fn check_cell_exists(selection: &Selection, source: &mut Source) -> Result<(), S
 fn run_inspect(selection: &Selection) -> u8 {
     let mut source = match Source::open(&selection.data) {
         Ok(source) => source,
-        Err((message, code)) => {
-            print_stderr(&message);
-            return code;
-        }
+        Err(failure) => return failure.report(),
     };
     let is_backup = source.is_backup();
     let report_error = |error: &LoadError| {
@@ -317,7 +314,7 @@ fn run_verify(selection: &Selection) -> u8 {
     };
     let mut source = match Source::open(&selection.data) {
         Ok(source) => source,
-        Err((message, code)) => return report_error(message, code),
+        Err(Failure { message, code }) => return report_error(message, code),
     };
     let is_backup = source.is_backup();
     let (mut snapshots, mut bytes, mut first_error) = (0_u64, 0, None);

@@ -24,6 +24,7 @@ use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
 use self::summary::{CellSummary, Selection, ShardSummary};
+use crate::command::failure::Failure;
 
 /// A running node may rotate its WAL during a scan, causing spurious errors. Scans are retried until the same
 /// error occurs twice in a row.
@@ -93,18 +94,18 @@ pub(super) struct OpenDirectory {
     corrupt_copy: Option<usize>,
 }
 
-/// Opens a formatted directory, or returns an error message and exit code. Warns if one superblock copy is
-/// corrupt.
-pub(super) fn open(data: &Path) -> Result<OpenDirectory, (String, u8)> {
+/// Opens a formatted directory. Warns if one superblock copy is corrupt.
+pub(super) fn open(data: &Path) -> Result<OpenDirectory, Failure> {
     let path = data.display();
     if data.is_file() {
         let message =
             format!("{path} is a file, not a data directory; use `lockstep snapshot inspect` for backups");
-        return Err((message, exit::FAILED));
+        return Err(Failure::new(message));
     }
     let mut directory =
-        ReadOnlyDirectory::open(data).map_err(|error| (format!("{path}: {error}"), exit::FAILED))?;
-    let fail = |error: RecoveryError| (format!("{path}: {error}"), exit_code(&error));
+        ReadOnlyDirectory::open(data).map_err(|error| Failure::new(format!("{path}: {error}")))?;
+    let fail =
+        |error: RecoveryError| Failure { message: format!("{path}: {error}"), code: exit_code(&error) };
     let superblock = Superblock::load(&mut directory).map_err(fail)?;
     let corrupt_copy = Superblock::damaged_copy(&mut directory).map_err(fail)?;
     if let Some(copy) = corrupt_copy {
@@ -226,10 +227,7 @@ impl OpenDirectory {
 fn run_inspect(args: &InspectArgs) -> u8 {
     let mut opened = match open(&args.data) {
         Ok(opened) => opened,
-        Err((message, code)) => {
-            print_stderr(&message);
-            return code;
-        }
+        Err(failure) => return failure.report(),
     };
     let selection =
         args.entries.then_some(Selection { cell: args.cell.map(CellId), from: LogIndex(args.from) });
@@ -305,7 +303,7 @@ fn run_verify(args: &VerifyArgs) -> u8 {
     };
     let mut opened = match open(&args.data) {
         Ok(opened) => opened,
-        Err((message, code)) => {
+        Err(Failure { message, code }) => {
             print_stderr(&message);
             if args.json {
                 print(&json!({ "ok": false, "error": message }).to_string());

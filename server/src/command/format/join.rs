@@ -13,12 +13,12 @@ use lockstep_cli::{all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
-use lockstep_server::node::NodeAddress;
-use lockstep_server::node::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 
 use super::{FormatArgs, prepare, security};
+use crate::node::NodeAddress;
+use crate::node::format::FormatOptions;
 
 /// Timeout for finding the cell leaders.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,8 +179,8 @@ fn next_steps(endpoints: &[String], new_node: &NewNode<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use crate::config;
     use lockstep_client::core::MemberDetailInfo;
-    use lockstep_server::config;
     use lockstep_wire::{FeatureLevel, Levels};
     use lockstep_wire::{Incarnation, LogIndex};
 

@@ -4,16 +4,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockstep_cli::backup::{BackupFile, BackupHeader, ObjectUrl};
-use lockstep_cli::{exit, print_stderr};
+use lockstep_cli::print_stderr;
 use lockstep_inspect::text::pluralize;
 use lockstep_wire::{CellId, ClusterId, Epoch, SnapshotId};
 
-use super::{Failure, fail};
-use crate::command::snapshot::list::{Backup, find};
+use super::fail;
+use crate::backup::file::BackupFile;
+use crate::backup::format::BackupHeader;
+use crate::backup::listing::{Backup, find};
+use crate::backup::open_store;
+use crate::backup::series::{highest_epoch, prefix_of};
+use crate::backup::url::ObjectUrl;
+use crate::command::failure::Failure;
 use crate::command::snapshot::open_backup;
-use crate::command::snapshot::series::{highest_epoch, prefix_of};
-use crate::command::snapshot::store::Store;
 
 /// Limits a listing that only guards against a reused epoch, so that a dead store cannot block a restore.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +51,7 @@ impl Sources {
         let mut prefixes = Vec::from_iter(configured.cloned());
         let mut backups = Vec::new();
         for path in paths {
-            let path = match ObjectUrl::from_path(path).map_err(|message| (message, 2))? {
+            let path = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
                 Some(url) => {
                     let url = runtime.block_on(resolve(url))?;
                     prefixes.extend(prefix_of(&url).filter(|prefix| !prefixes.contains(prefix)));
@@ -96,13 +99,13 @@ impl Sources {
 
 /// Replaces a prefix with the URL of the backup that it stands for.
 async fn resolve(url: ObjectUrl) -> Result<ObjectUrl, Failure> {
-    let store = Store::open(&url)?;
+    let store = open_store(&url)?;
     // `backup.url` names a prefix with or without the final slash.
     if !url.is_prefix() && store.exists(&url).await? {
         return Ok(url);
     }
-    let backups = find(&store, &url).await?;
-    choose(&url, &backups).map(|backup| backup.url.clone()).map_err(|message| (message, exit::FAILED))
+    let backups = find(&*store, &url).await?;
+    choose(&url, &backups).map(|backup| backup.url.clone()).map_err(Failure::new)
 }
 
 /// Returns the newest verified backup of the highest epoch. `backups` are ordered oldest first.
@@ -164,9 +167,9 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
 }
 
 async fn epoch_in(prefix: &ObjectUrl, cluster: Option<ClusterId>) -> Result<Epoch, String> {
-    let listing = async { highest_epoch(&Store::open(prefix)?, prefix, cluster).await };
+    let listing = async { highest_epoch(&*open_store(prefix)?, prefix, cluster).await };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
-        Ok(epoch) => epoch.map_err(|(message, _)| message),
+        Ok(epoch) => epoch.map_err(|error| error.message),
         Err(_) => Err(format!("{prefix}: no reply within {LIST_TIMEOUT:?}; check the AWS_* variables")),
     }
 }

@@ -5,7 +5,6 @@
 use std::fmt;
 use std::path::Path;
 
-use lockstep_cli::backup::{BackupError, BackupFile, ObjectUrl};
 use lockstep_cli::exit;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_wal::disk::{FileName, StorageRead};
@@ -14,7 +13,12 @@ use lockstep_wal::{SnapshotFileError, SnapshotInspection, inspect_snapshot};
 use lockstep_wire::{CellId, DecodeError, LogIndex};
 use serde_json::{Value, json};
 
-use super::store::Download;
+use crate::backup::file::BackupFile;
+use crate::backup::format::BackupError;
+use crate::backup::open_store;
+use crate::backup::transfer::Download;
+use crate::backup::url::ObjectUrl;
+use crate::command::failure::Failure;
 
 /// An error loading a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -142,10 +146,14 @@ fn cell_suffix(file: FileName) -> String {
     }
 }
 
-/// Opens a backup (a file, `-` for stdin, or an `s3://` URL), or returns an error message and exit code.
-pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
-    let opened = match ObjectUrl::from_path(path).map_err(|message| (message, 2))? {
-        Some(url) => BackupFile::from_reader(&mut Download::open(&url)?),
+/// Opens a backup (a file, `-` for stdin, or an `s3://` URL).
+pub(in crate::command) fn open_backup(path: &Path) -> Result<BackupFile, Failure> {
+    let opened = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
+        Some(url) if url.is_prefix() => {
+            let advice = format!("choose a backup from `lockstep snapshot list {url}`");
+            return Err(Failure::usage(format!("{url} is a prefix; {advice}")));
+        }
+        Some(url) => BackupFile::from_reader(&mut Download::open(open_store(&url)?, &url)?),
         None => BackupFile::open(path),
     };
     opened.map_err(|error| {
@@ -159,7 +167,7 @@ pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
             | BackupError::NotARegularFile
             | BackupError::UnsupportedVersion(_) => exit::FAILED,
         };
-        (format!("{}: {error}", path.display()), exit_code)
+        Failure { message: format!("{}: {error}", path.display()), code: exit_code }
     })
 }
 

@@ -10,13 +10,11 @@ mod output;
 use std::collections::VecDeque;
 use std::io::Write;
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use lockstep_cli::backup::{BackupHeader, ObjectUrl, is_stream};
-use lockstep_cli::exit::{self, exit_code};
-use lockstep_cli::{ClusterArgs, block_on, print, print_stderr};
+use lockstep_cli::{ClusterArgs, block_on, exit, print};
 use lockstep_client::Error;
 use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, StatusInfo};
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
@@ -29,9 +27,15 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::output::Output;
-use super::series::{Entry, Series, recent};
-use super::store::Store;
 use super::{SnapshotSummary, describe_header, header_json};
+use crate::backup::file::is_stream;
+use crate::backup::format::BackupHeader;
+use crate::backup::listing::Entry;
+use crate::backup::open_store;
+use crate::backup::series::{Series, recent};
+use crate::backup::store::StoreError;
+use crate::backup::url::ObjectUrl;
+use crate::command::failure::Failure;
 
 /// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -78,37 +82,6 @@ pub(super) struct SaveArgs {
     cluster: ClusterArgs,
 }
 
-/// An error message and exit code.
-struct SaveError(String, u8);
-
-impl SaveError {
-    fn write_error(file: &Path) -> impl Fn(std::io::Error) -> SaveError {
-        move |error| match error.kind() {
-            std::io::ErrorKind::AlreadyExists => {
-                let file = file.display();
-                SaveError(format!("{file} already exists; choose another name or pass --force"), exit::FAILED)
-            }
-            std::io::ErrorKind::NotFound => {
-                let file = file.display();
-                SaveError(format!("{file}: parent directory does not exist; nothing was saved"), exit::FAILED)
-            }
-            _ => SaveError(format!("{}: {error}; nothing was saved", file.display()), exit::FAILED),
-        }
-    }
-}
-
-impl From<Error> for SaveError {
-    fn from(error: Error) -> SaveError {
-        SaveError(error.to_string(), exit_code(&error))
-    }
-}
-
-impl From<(String, u8)> for SaveError {
-    fn from((message, code): (String, u8)) -> SaveError {
-        SaveError(message, code)
-    }
-}
-
 /// A completed command.
 struct Saved {
     header: BackupHeader,
@@ -127,16 +100,8 @@ pub(super) fn run(args: &SaveArgs) -> u8 {
         yield_to_node();
     }
     block_on(async {
-        Ok(match save(args).await {
-            Ok(saved) => {
-                report(args, &saved);
-                0
-            }
-            Err(SaveError(message, code)) => {
-                print_stderr(&message);
-                code
-            }
-        })
+        let saved = save(args).await.inspect(|saved| report(args, saved));
+        Ok(saved.map_or_else(Failure::report, |_| 0))
     })
 }
 
@@ -173,21 +138,20 @@ fn report(args: &SaveArgs, Saved { header, file, summaries, entry, deleted }: &S
     }
 }
 
-async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
-    let usage = |message: &str| SaveError(message.to_owned(), 2);
-    let url = ObjectUrl::from_path(&args.file).map_err(|message| usage(&message))?;
+async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
+    let url = ObjectUrl::from_path(&args.file).map_err(Failure::usage)?;
     if let Some(prefix) = url.as_ref().filter(|url| url.is_prefix()) {
         #[cfg(target_os = "linux")]
         let is_partial = args.cell.is_some() || args.data.is_some();
         #[cfg(not(target_os = "linux"))]
         let is_partial = args.cell.is_some();
         if is_partial {
-            return Err(usage("--cell and --data need a full object name, such as s3://BUCKET/KEY"));
+            return Err(Failure::usage("--cell and --data need a full object name, such as s3://BUCKET/KEY"));
         }
         return save_to_series(args, prefix).await;
     }
     if args.keep.is_some() {
-        return Err(usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
+        return Err(Failure::usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
     }
     let file = args.file.display().to_string();
     let saved = |(header, summaries)| Saved { header, file, summaries, entry: None, deleted: Vec::new() };
@@ -205,7 +169,7 @@ async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
 }
 
 /// Asks the leaders of `cells` for their lineages, and remembers the members' addresses.
-async fn read_header(cluster: &mut Cluster, cells: &[CellId]) -> Result<BackupHeader, SaveError> {
+async fn read_header(cluster: &mut Cluster, cells: &[CellId]) -> Result<BackupHeader, Failure> {
     let mut lineages = vec![Lineage::default(); cluster.cells.into()];
     for cell in cells {
         lineages[usize::from(cell.0)] = locate_leader(cluster, *cell).await?.1.lineage;
@@ -224,14 +188,14 @@ async fn locate_leader(cluster: &mut Cluster, cell: CellId) -> Result<(String, S
 }
 
 /// Adds a backup to the cluster's series, and then applies the retention.
-async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, SaveError> {
-    let store = Store::open(prefix)?;
+async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Failure> {
+    let store = open_store(prefix)?;
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(None).await?;
     let header = read_header(&mut cluster, &cells).await?;
     if header.lineages.iter().any(|lineage| lineage.epoch != header.epoch()) {
         let message = "the cells are in different epochs; save to a full object name instead";
-        return Err(SaveError(message.to_owned(), exit::FAILED));
+        return Err(Failure::new(message));
     }
     let series = Series::new(store, prefix.clone(), header.clone());
     let entries = series.entries().await?;
@@ -250,8 +214,9 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Sa
         };
     let file = series.url(entry).to_string();
     let deleted = match args.keep {
-        Some(keep) => series.prune(entry, keep).await.map_err(|(message, code)| {
-            SaveError(format!("cannot delete old backups: {message}; the newest is {file}"), code)
+        Some(keep) => series.prune(entry, keep).await.map_err(|error| {
+            let message = format!("cannot delete old backups: {}; the newest is {file}", error.message);
+            StoreError { message, ..error }
         })?,
         None => Vec::new(),
     };
@@ -262,14 +227,14 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Sa
 /// an uploaded object.
 async fn write_backup(
     mut output: Output,
-    write: impl AsyncFnOnce(&mut Output) -> Result<Vec<SnapshotSummary>, SaveError>,
-) -> Result<(Vec<SnapshotSummary>, u64), SaveError> {
+    write: impl AsyncFnOnce(&mut Output) -> Result<Vec<SnapshotSummary>, Failure>,
+) -> Result<(Vec<SnapshotSummary>, u64), Failure> {
     // A write to a pipe blocks this thread, so only an upload can handle signals.
     let is_upload = output.is_upload();
     let saved = tokio::select! {
         saved = async { Ok((write(&mut output).await?, output.finish().await?)) } => saved,
         Ok(()) = interrupted(), if is_upload => {
-            Err(SaveError("interrupted; nothing was saved".to_owned(), exit::FAILED))
+            Err(Failure::new("interrupted; nothing was saved"))
         }
     };
     if saved.is_err() {
@@ -291,7 +256,7 @@ async fn save_cells(
     header: &BackupHeader,
     cells: &[CellId],
     output: &mut Output,
-) -> Result<Vec<SnapshotSummary>, SaveError> {
+) -> Result<Vec<SnapshotSummary>, Failure> {
     let mut summaries = Vec::new();
     for cell in cells {
         let lineage = header.lineages[usize::from(cell.0)];
@@ -305,14 +270,14 @@ async fn save_cell(
     cell: CellId,
     lineage: Lineage,
     file: &mut Output,
-) -> Result<SnapshotSummary, SaveError> {
+) -> Result<SnapshotSummary, Failure> {
     for _ in 0..ATTEMPTS_MAX {
         file.begin(cell);
         let (address, leader) = locate_leader(&mut cluster, cell).await?;
         if leader.lineage != lineage {
             let message =
                 format!("cell {cell} was restored or reformatted during the backup; nothing was saved");
-            return Err(SaveError(message, exit::FAILED));
+            return Err(Failure::new(message));
         }
         let others = cluster.endpoints.iter().filter(|other| **other != address).cloned();
         let endpoints = std::iter::once(address.clone()).chain(others).collect();
@@ -330,7 +295,7 @@ async fn save_cell(
         "cell {cell}: download interrupted {ATTEMPTS_MAX} times by a newer snapshot or a leader \
          change; nothing was saved. Retry, if possible from a host closer to the leader"
     );
-    Err(SaveError(message, exit::FAILED))
+    Err(Failure::new(message))
 }
 
 /// Resolves when a leader with a higher term exists. A stalled former leader might never reply.
@@ -350,16 +315,14 @@ async fn save_once(
     cell: CellId,
     save: &SnapshotDownload,
     file: &mut Output,
-) -> Result<Option<SnapshotSummary>, SaveError> {
+) -> Result<Option<SnapshotSummary>, Failure> {
     let mut loader = TableLoader::new(Limits::default());
     let Some(mut chunk) = save.begin().await? else { return Ok(None) };
     let (id, mut chunks) = (chunk.snapshot, 1);
     let (mut in_flight, mut next_chunk) = (VecDeque::new(), 1);
-    let corrupt = |error: SnapshotError| {
-        SaveError(
-            format!("cell {cell}: the leader sent an invalid snapshot: {error}; nothing was saved"),
-            exit::CORRUPT,
-        )
+    let corrupt = |error: SnapshotError| Failure {
+        message: format!("cell {cell}: the leader sent an invalid snapshot: {error}; nothing was saved"),
+        code: exit::CORRUPT,
     };
     loop {
         loader.push(&chunk.bytes).map_err(corrupt)?;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use lockstep_cli::backup::{BackupHeader, ObjectUrl, is_stream};
 use lockstep_cli::{exit, print_stderr};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table};
@@ -13,7 +12,11 @@ use lockstep_wal::{Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, Lineage, SnapshotId};
 
-use super::{Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
+use super::{Output, SaveArgs, SnapshotSummary, summarize, write_backup};
+use crate::backup::file::is_stream;
+use crate::backup::format::BackupHeader;
+use crate::backup::url::ObjectUrl;
+use crate::command::failure::Failure;
 use crate::command::wal::{OpenDirectory, exit_code, open};
 
 /// A cell's state at the end of its log.
@@ -28,7 +31,7 @@ pub(super) async fn from_directory(
     args: &SaveArgs,
     url: Option<ObjectUrl>,
     data: &Path,
-) -> Result<(BackupHeader, Vec<SnapshotSummary>), SaveError> {
+) -> Result<(BackupHeader, Vec<SnapshotSummary>), Failure> {
     let path = data.display();
     let parent_directory = args.file.parent().map(|parent| {
         if parent.as_os_str().is_empty() { Path::new(".").canonicalize() } else { parent.canonicalize() }
@@ -38,11 +41,11 @@ pub(super) async fn from_directory(
         && !is_stream(&args.file)
     {
         let message = format!("{path}: cannot save a backup inside the data directory; choose another path");
-        return Err(SaveError(message, exit::FAILED));
+        return Err(Failure::new(message));
     }
-    let mut opened = open(data).map_err(|(message, code)| SaveError(message, code))?;
+    let mut opened = open(data)?;
     let Superblock { cluster, cells, shards, .. } = opened.superblock;
-    let disk = |error: DiskError| SaveError(format!("{path}: {error}"), exit::FAILED);
+    let disk = |error: DiskError| Failure::new(format!("{path}: {error}"));
     opened.directory.lock().map_err(disk)?;
     let only = args.cell.map(CellId);
     let (mut states, mut missing) = (Vec::new(), Vec::new());
@@ -55,7 +58,7 @@ pub(super) async fn from_directory(
     }
     if states.is_empty() {
         let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
-        return Err(SaveError(format!("{path}: no data for {what}"), exit::FAILED));
+        return Err(Failure::new(format!("{path}: no data for {what}")));
     }
     for cell in missing {
         print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
@@ -70,7 +73,7 @@ pub(super) async fn from_directory(
     Ok((header, summaries))
 }
 
-async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<SnapshotSummary>, SaveError> {
+async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<SnapshotSummary>, Failure> {
     let mut summaries = Vec::new();
     for LastState { cell, id, mut table, .. } in states {
         file.begin(cell);
@@ -98,9 +101,9 @@ fn last_states(
     selected: &[CellId],
     states: &mut Vec<LastState>,
     missing: &mut Vec<CellId>,
-) -> Result<(), SaveError> {
+) -> Result<(), Failure> {
     let (path, directory) = (data.display(), &mut opened.directory);
-    directory.freeze(shard).map_err(|error| SaveError(format!("{path}: {error}"), exit::FAILED))?;
+    directory.freeze(shard).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     let mut restores: BTreeMap<CellId, Restore> = BTreeMap::new();
     let inspected = inspect(directory, &opened.superblock, shard, &mut |_, record| {
         if selected.contains(&record.cell) {
@@ -108,7 +111,8 @@ fn last_states(
             restores.entry(record.cell).or_default().on_record(head, record.payload);
         }
     });
-    let inspection = inspected.map_err(|error| SaveError(format!("{path}: {error}"), exit_code(&error)))?;
+    let inspection = inspected
+        .map_err(|error| Failure { message: format!("{path}: {error}"), code: exit_code(&error) })?;
     if inspection.is_torn {
         print_stderr(&format!(
             "{path}: ignoring a torn batch at the end of the WAL; it was never acknowledged"
@@ -124,8 +128,9 @@ fn last_states(
             print_stderr(&format!("{path}: cell {cell}: {warning}; skipped"));
         }
         let bootstrap_id = restore.bootstrap_id().unwrap_or_default();
-        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| {
-            SaveError(format!("{path}: cell {cell}: {message}; nothing was saved"), exit::CORRUPT)
+        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| Failure {
+            message: format!("{path}: cell {cell}: {message}; nothing was saved"),
+            code: exit::CORRUPT,
         })?;
         states.push(LastState { cell, id, lineage: Lineage { epoch: table.epoch(), bootstrap_id }, table });
     }

@@ -1,12 +1,17 @@
 //! The destination of a backup: a file, a stream or an object.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use lockstep_cli::backup::{BackupEncoder, BackupHeader, BackupWriter, ObjectUrl};
 use lockstep_wire::{CellId, SnapshotId};
 
-use super::{SaveArgs, SaveError};
-use crate::command::snapshot::store::{Store, Upload};
+use super::SaveArgs;
+use crate::backup::file::BackupWriter;
+use crate::backup::format::{BackupEncoder, BackupHeader};
+use crate::backup::open_store;
+use crate::backup::transfer::Upload;
+use crate::backup::url::ObjectUrl;
+use crate::command::failure::Failure;
 
 const IN_MEMORY: &str = "writing to a Vec cannot fail";
 const FINISHED: &str = "the output is already finished";
@@ -23,15 +28,12 @@ impl Output {
         args: &SaveArgs,
         url: Option<ObjectUrl>,
         header: &BackupHeader,
-    ) -> Result<Output, SaveError> {
+    ) -> Result<Output, Failure> {
         let Some(url) = url else {
             let writer = BackupWriter::create(&args.file, header, args.force);
-            return Ok(Output::Local(
-                Some(writer.map_err(SaveError::write_error(&args.file))?),
-                args.file.clone(),
-            ));
+            return Ok(Output::Local(Some(writer.map_err(write_error(&args.file))?), args.file.clone()));
         };
-        let upload = Upload::start(Store::open(&url)?, url, args.force).await?;
+        let upload = Upload::start(open_store(&url)?, url, args.force).await?;
         let encoder = BackupEncoder::new(Vec::new(), header).expect(IN_MEMORY);
         Ok(Output::Object(Some(encoder), Box::new(upload)))
     }
@@ -49,18 +51,11 @@ impl Output {
     }
 
     /// See [`BackupEncoder::write`]. The chunk is appended even if the future is cancelled.
-    pub(super) async fn write(
-        &mut self,
-        id: SnapshotId,
-        is_last: bool,
-        bytes: &[u8],
-    ) -> Result<(), SaveError> {
+    pub(super) async fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> Result<(), Failure> {
         match self {
-            Output::Local(writer, path) => writer
-                .as_mut()
-                .expect(FINISHED)
-                .write(id, is_last, bytes)
-                .map_err(SaveError::write_error(path)),
+            Output::Local(writer, path) => {
+                writer.as_mut().expect(FINISHED).write(id, is_last, bytes).map_err(write_error(path))
+            }
             Output::Object(encoder, upload) => {
                 let encoder = encoder.as_mut().expect(FINISHED);
                 encoder.write(id, is_last, bytes).expect(IN_MEMORY);
@@ -70,10 +65,10 @@ impl Output {
     }
 
     /// Makes the backup durable and visible. Returns the size of an object in bytes, and otherwise 0.
-    pub(super) async fn finish(&mut self) -> Result<u64, SaveError> {
+    pub(super) async fn finish(&mut self) -> Result<u64, Failure> {
         match self {
             Output::Local(writer, path) => {
-                writer.take().expect(FINISHED).finish().map(|()| 0).map_err(SaveError::write_error(path))
+                writer.take().expect(FINISHED).finish().map(|()| 0).map_err(write_error(path))
             }
             Output::Object(encoder, upload) => {
                 Ok(upload.finish(encoder.take().expect(FINISHED).finish().expect(IN_MEMORY)).await?)
@@ -86,5 +81,18 @@ impl Output {
         if let Output::Object(_, upload) = self {
             upload.discard().await;
         }
+    }
+}
+
+fn write_error(file: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let file = file.display();
+        Failure::new(match error.kind() {
+            io::ErrorKind::AlreadyExists => {
+                format!("{file} already exists; choose another name or pass --force")
+            }
+            io::ErrorKind::NotFound => format!("{file}: parent directory does not exist; nothing was saved"),
+            _ => format!("{file}: {error}; nothing was saved"),
+        })
     }
 }

@@ -8,32 +8,30 @@ use std::str::FromStr;
 ///
 /// Parse errors omit the text, in case it contains credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObjectUrl {
+pub(crate) struct ObjectUrl {
     /// The bucket name.
-    pub bucket: String,
+    pub(crate) bucket: String,
     /// The key, without a leading slash.
-    pub key: String,
+    pub(crate) key: String,
 }
 
 impl ObjectUrl {
     /// Parses a command-line argument. Returns `None` for a local path.
     ///
-    /// # Errors
-    ///
     /// Fails if the argument is a URL, but not a valid `s3://` one.
-    pub fn from_path(path: &Path) -> Result<Option<ObjectUrl>, String> {
+    pub(crate) fn from_path(path: &Path) -> Result<Option<ObjectUrl>, String> {
         let text = path.to_string_lossy();
         let is_url = text.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('/'));
         is_url.then(|| text.parse()).transpose()
     }
 
     /// Whether the URL names a bucket or ends with a slash.
-    pub fn is_prefix(&self) -> bool {
+    pub(crate) fn is_prefix(&self) -> bool {
         self.key.is_empty() || self.key.ends_with('/')
     }
 
     /// Treats the URL as a directory, and returns the URL of `name` in it.
-    pub fn join(&self, name: &str) -> ObjectUrl {
+    pub(crate) fn join(&self, name: &str) -> ObjectUrl {
         let separator = if self.is_prefix() { "" } else { "/" };
         ObjectUrl { bucket: self.bucket.clone(), key: format!("{}{separator}{name}", self.key) }
     }

@@ -5,9 +5,6 @@
 //!
 //! An input stream is copied to an unnamed temporary file, because readers need random access.
 
-mod format;
-mod url;
-
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
@@ -18,54 +15,10 @@ use lockstep_wal::disk::{DiskError, FileName, StorageRead};
 use lockstep_wire::{CellId, SnapshotId};
 use tempfile::TempPath;
 
-pub use self::format::{BackupEncoder, BackupHeader, HEADER_BYTES, RECORD_BYTES, is_complete};
-use self::format::{Index, Section, VERSION};
-pub use self::url::ObjectUrl;
-
-/// An error opening a backup file.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupError {
-    /// An I/O error occurred.
-    #[error(transparent)]
-    Unreadable(#[from] io::Error),
-    /// The file does not start with a backup header.
-    #[error("not a backup file; if it is compressed, decompress it first")]
-    NotABackup,
-    /// The path is a directory, terminal or other device.
-    #[error("not a regular file or a pipe")]
-    NotARegularFile,
-    /// The final record is missing.
-    #[error(
-        "backup is incomplete: saving or copying it was interrupted; copy it again or use another backup"
-    )]
-    Truncated,
-    /// Data follows the final record.
-    #[error(
-        "unexpected data after the end of the backup at offset {offset}; copy it again or use another backup"
-    )]
-    TrailingData {
-        /// Length of the backup in bytes.
-        offset: u64,
-    },
-    /// A record failed validation.
-    #[error("backup is corrupt at offset {offset}; use another backup")]
-    CorruptRecord {
-        /// The record's position in bytes.
-        offset: u64,
-    },
-    /// The header failed validation.
-    #[error("backup header (first 4096 bytes) is corrupt; use another backup")]
-    CorruptHeader,
-    /// The file has a different format version.
-    #[error(
-        "unsupported backup format version {0} (expected {VERSION}); use the lockstep version that \
-         wrote it"
-    )]
-    UnsupportedVersion(u32),
-}
+use super::format::{BackupEncoder, BackupError, BackupHeader, Index, Section};
 
 /// Returns whether `path` names a standard stream (`-`) or a pipe.
-pub fn is_stream(path: &Path) -> bool {
+pub(crate) fn is_stream(path: &Path) -> bool {
     is_stdout(path) || path.metadata().is_ok_and(|found| found.file_type().is_fifo())
 }
 
@@ -123,7 +76,7 @@ impl Destination {
 
 /// Writes a backup. Dropping the writer before [`BackupWriter::finish`] removes the partial file.
 #[derive(Debug)]
-pub struct BackupWriter {
+pub(crate) struct BackupWriter {
     destination: Destination,
     encoder: BackupEncoder<File>,
 }
@@ -131,36 +84,30 @@ pub struct BackupWriter {
 impl BackupWriter {
     /// Starts a backup to a file or a [stream](is_stream).
     ///
-    /// # Errors
-    ///
     /// Fails if the header cannot be written, or if `path` exists. With `is_forced`, `path` may be an
     /// existing regular file.
-    pub fn create(path: &Path, header: &BackupHeader, is_forced: bool) -> io::Result<BackupWriter> {
+    pub(crate) fn create(path: &Path, header: &BackupHeader, is_forced: bool) -> io::Result<BackupWriter> {
         let (file, destination) =
             if is_stream(path) { Destination::stream(path)? } else { Destination::file(path, is_forced)? };
         Ok(BackupWriter { destination, encoder: BackupEncoder::new(file, header)? })
     }
 
     /// See [`BackupEncoder::begin`].
-    pub fn begin(&mut self, cell: CellId) {
+    pub(crate) fn begin(&mut self, cell: CellId) {
         self.encoder.begin(cell);
     }
 
     /// See [`BackupEncoder::write`].
     ///
-    /// # Errors
-    ///
     /// Fails if the write fails.
-    pub fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
         self.encoder.write(id, is_last, bytes)
     }
 
     /// Completes the backup. A file is synced and renamed into place.
     ///
-    /// # Errors
-    ///
     /// Fails on an I/O error, or if the destination now exists and overwriting was not forced.
-    pub fn finish(self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
         let file = self.encoder.finish()?;
         // Stdout may be redirected to a file.
         if file.metadata()?.is_file() {
@@ -176,7 +123,7 @@ impl BackupWriter {
 
 /// An open backup, which exposes its snapshots through [`StorageRead`] like a data directory.
 #[derive(Debug)]
-pub struct BackupFile {
+pub(crate) struct BackupFile {
     file: File,
     index: Index,
 }
@@ -186,7 +133,7 @@ impl BackupFile {
     ///
     /// # Errors
     /// Fails if the file is unreadable or is not a valid backup.
-    pub fn open(path: &Path) -> Result<BackupFile, BackupError> {
+    pub(crate) fn open(path: &Path) -> Result<BackupFile, BackupError> {
         let is_stdin = path == Path::new("-");
         let file =
             if is_stdin { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
@@ -201,7 +148,7 @@ impl BackupFile {
     ///
     /// # Errors
     /// Fails if reading or copying fails, or if the input is not a valid backup.
-    pub fn from_reader(reader: &mut dyn Read) -> Result<BackupFile, BackupError> {
+    pub(crate) fn from_reader(reader: &mut dyn Read) -> Result<BackupFile, BackupError> {
         BackupFile::scan(tempfile::tempfile().map_err(spool_error)?, Some(reader))
     }
 
@@ -219,12 +166,12 @@ impl BackupFile {
     }
 
     /// Describes the cluster that was backed up.
-    pub fn header(&self) -> &BackupHeader {
+    pub(crate) fn header(&self) -> &BackupHeader {
         &self.index.header
     }
 
     /// Returns the cells in the file with their snapshot ids.
-    pub fn snapshots(&self) -> impl Iterator<Item = (CellId, SnapshotId)> {
+    pub(crate) fn snapshots(&self) -> impl Iterator<Item = (CellId, SnapshotId)> {
         self.index.sections.iter().map(|(cell, section)| (*cell, section.id))
     }
 }
@@ -264,6 +211,7 @@ mod tests {
     use lockstep_wire::{BootstrapId, ClusterId, Epoch, Lineage, LogIndex, Term};
 
     use super::*;
+    use crate::backup::format::{HEADER_BYTES, RECORD_BYTES, is_complete};
 
     fn header() -> BackupHeader {
         let lineages = (1..=8).map(|id| Lineage { epoch: Epoch(3), bootstrap_id: BootstrapId([id; 16]) });

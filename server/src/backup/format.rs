@@ -19,44 +19,84 @@ use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Lineage, LogIndex, SnapshotId, Term};
 
-use super::BackupError;
-
 const MAGIC: &[u8; 8] = b"LSBACKUP";
-pub(super) const VERSION: u32 = 3;
+const VERSION: u32 = 3;
 /// Length of the header.
-pub const HEADER_BYTES: usize = 4_096;
+pub(crate) const HEADER_BYTES: usize = 4_096;
 /// Length of a record.
-pub const RECORD_BYTES: usize = 32;
+pub(crate) const RECORD_BYTES: usize = 32;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
 const LINEAGES_OFFSET: usize = 36;
 const LINEAGE_BYTES: usize = 18;
 const _: () = assert!(LINEAGES_OFFSET + CELLS_MAX * LINEAGE_BYTES <= HEADER_BYTES);
 
+/// An error opening a backup file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    /// An I/O error occurred.
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    /// The file does not start with a backup header.
+    #[error("not a backup file; if it is compressed, decompress it first")]
+    NotABackup,
+    /// The path is a directory, terminal or other device.
+    #[error("not a regular file or a pipe")]
+    NotARegularFile,
+    /// The final record is missing.
+    #[error(
+        "backup is incomplete: saving or copying it was interrupted; copy it again or use another backup"
+    )]
+    Truncated,
+    /// Data follows the final record.
+    #[error(
+        "unexpected data after the end of the backup at offset {offset}; copy it again or use another backup"
+    )]
+    TrailingData {
+        /// Length of the backup in bytes.
+        offset: u64,
+    },
+    /// A record failed validation.
+    #[error("backup is corrupt at offset {offset}; use another backup")]
+    CorruptRecord {
+        /// The record's position in bytes.
+        offset: u64,
+    },
+    /// The header failed validation.
+    #[error("backup header (first 4096 bytes) is corrupt; use another backup")]
+    CorruptHeader,
+    /// The file has a different format version.
+    #[error(
+        "unsupported backup format version {0} (expected {VERSION}); use the lockstep version that \
+         wrote it"
+    )]
+    UnsupportedVersion(u32),
+}
+
 /// Describes the cluster that a backup is from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackupHeader {
+pub(crate) struct BackupHeader {
     /// The cluster id.
-    pub cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// The shard count.
-    pub shards: u16,
+    pub(crate) shards: u16,
     /// The lineage of each cell of the cluster, by id. It is zero for a cell that was not saved.
-    pub lineages: Vec<Lineage>,
+    pub(crate) lineages: Vec<Lineage>,
 }
 
 impl BackupHeader {
     /// Returns the cluster's cell count. The backup may contain fewer cells.
-    pub fn cells(&self) -> u16 {
+    pub(crate) fn cells(&self) -> u16 {
         u16::try_from(self.lineages.len()).expect("a cluster has at most CELLS_MAX cells")
     }
 
     /// Returns the highest epoch of the saved cells.
-    pub fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> Epoch {
         self.lineages.iter().map(|lineage| lineage.epoch).max().unwrap_or_default()
     }
 
     /// Returns whether both backups have a cell with the same epoch but another bootstrap id, so that their
     /// tokens overlap.
-    pub fn conflicts_with(&self, other: &BackupHeader) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &BackupHeader) -> bool {
         let mut pairs = self.lineages.iter().zip(&other.lineages);
         pairs.any(|(ours, theirs)| !ours.continues(*theirs) && !theirs.continues(*ours))
     }
@@ -65,7 +105,7 @@ impl BackupHeader {
     ///
     /// # Errors
     /// Fails if the bytes are not a valid header of this format version.
-    pub fn decode(header: &[u8]) -> Result<BackupHeader, BackupError> {
+    pub(crate) fn decode(header: &[u8]) -> Result<BackupHeader, BackupError> {
         if header.len() != HEADER_BYTES || !header.starts_with(MAGIC) {
             return Err(BackupError::NotABackup);
         }
@@ -108,7 +148,7 @@ impl BackupHeader {
 
 /// Encodes a backup without seeking, and buffers at most one chunk.
 #[derive(Debug)]
-pub struct BackupEncoder<W> {
+pub(crate) struct BackupEncoder<W> {
     out: W,
     offset: u64,
     cell: CellId,
@@ -121,14 +161,14 @@ impl<W: Write> BackupEncoder<W> {
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub fn new(mut out: W, header: &BackupHeader) -> io::Result<Self> {
+    pub(crate) fn new(mut out: W, header: &BackupHeader) -> io::Result<Self> {
         let buffer = header.encode();
         out.write_all(&buffer)?;
         Ok(BackupEncoder { out, offset: HEADER_BYTES as u64, cell: CellId(0), next_chunk: 0, buffer })
     }
 
     /// Starts a cell's snapshot. An unfinished one stays in the output, but readers ignore it.
-    pub fn begin(&mut self, cell: CellId) {
+    pub(crate) fn begin(&mut self, cell: CellId) {
         self.cell = cell;
         self.next_chunk = 0;
     }
@@ -137,7 +177,7 @@ impl<W: Write> BackupEncoder<W> {
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
         self.buffer.clear();
         encode_snapshot_chunk(self.cell, id, self.next_chunk, is_last, bytes, &mut self.buffer);
         let length = u32::try_from(self.buffer.len()).expect("a chunk is smaller than 4 GiB");
@@ -156,7 +196,7 @@ impl<W: Write> BackupEncoder<W> {
     }
 
     /// Returns the output, for example to drain a buffer.
-    pub fn get_mut(&mut self) -> &mut W {
+    pub(crate) fn get_mut(&mut self) -> &mut W {
         &mut self.out
     }
 
@@ -164,7 +204,7 @@ impl<W: Write> BackupEncoder<W> {
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub fn finish(mut self) -> io::Result<W> {
+    pub(crate) fn finish(mut self) -> io::Result<W> {
         self.out.write_all(&encode_record(self.offset, &[0; RECORD_BYTES - 4]))?;
         self.out.flush()?;
         Ok(self.out)
@@ -173,7 +213,7 @@ impl<W: Write> BackupEncoder<W> {
 
 /// Returns whether `last_record` is the final record of a backup of `bytes` bytes. The chunks before it may
 /// still be corrupt.
-pub fn is_complete(last_record: &[u8], bytes: u64) -> bool {
+pub(crate) fn is_complete(last_record: &[u8], bytes: u64) -> bool {
     let offset = bytes.checked_sub(RECORD_BYTES as u64);
     offset.is_some_and(|offset| last_record == encode_record(offset, &[0; RECORD_BYTES - 4]))
 }

@@ -11,45 +11,14 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use lockstep_cli::backup::{BackupHeader, ObjectUrl};
-use lockstep_cli::exit;
 use lockstep_wire::{ClusterId, Epoch};
 
-use super::list::identify;
+use super::format::BackupHeader;
+use super::listing::{Entry, VERIFIED, identify};
 use super::store::{Store, StoreError};
-
-/// The suffix of a verified backup's marker.
-pub(super) const VERIFIED: &str = ".verified";
-
-/// A backup in a series.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
-    /// Unix time at which the backup started.
-    pub(super) started_ms: u64,
-    pub(super) bytes: u64,
-    pub(super) is_verified: bool,
-}
-
-impl Entry {
-    pub(super) fn starting_at(time: SystemTime) -> Entry {
-        let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Entry { started_ms: u64::try_from(since.as_millis()).unwrap_or(0), bytes: 0, is_verified: false }
-    }
-
-    /// Parses a name such as `2026-11-30T08-00-00.000Z.backup`.
-    pub(super) fn parse(name: &str) -> Option<Entry> {
-        let (date, time) = name.strip_suffix(".backup")?.split_once('T')?;
-        let time = humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()?;
-        Some(Entry::starting_at(time)).filter(|entry| entry.name() == name)
-    }
-
-    fn name(self) -> String {
-        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.started_ms));
-        format!("{time}.backup").replace(':', "-")
-    }
-}
+use super::url::ObjectUrl;
 
 /// A key of the form `PREFIX/CLUSTER/epoch-N/TIME.backup`.
 struct SeriesKey<'a> {
@@ -76,18 +45,18 @@ pub(crate) fn prefix_of(backup: &ObjectUrl) -> Option<ObjectUrl> {
 
 /// Returns the highest epoch of the series in `prefix`, or 0. `cluster` restricts that to one cluster's series.
 pub(crate) async fn highest_epoch(
-    store: &Store,
+    store: &dyn Store,
     prefix: &ObjectUrl,
     cluster: Option<ClusterId>,
 ) -> Result<Epoch, StoreError> {
     let directory = cluster.map_or_else(String::new, |cluster| format!("{cluster}/"));
     let objects = store.list(&prefix.join(&directory)).await?;
-    let keys = objects.iter().filter_map(|object| SeriesKey::parse(object.location.as_ref()));
+    let keys = objects.iter().filter_map(|object| SeriesKey::parse(&object.url.key));
     Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
 }
 
-pub(super) struct Series {
-    store: Store,
+pub(crate) struct Series {
+    store: Box<dyn Store>,
     prefix: ObjectUrl,
     directory: ObjectUrl,
     /// The header of the backups that this cluster saves.
@@ -95,12 +64,12 @@ pub(super) struct Series {
 }
 
 impl Series {
-    pub(super) fn new(store: Store, prefix: ObjectUrl, header: BackupHeader) -> Series {
+    pub(crate) fn new(store: Box<dyn Store>, prefix: ObjectUrl, header: BackupHeader) -> Series {
         let directory = prefix.join(&format!("{}/epoch-{}/", header.cluster, header.epoch()));
         Series { store, prefix, directory, header }
     }
 
-    pub(super) fn url(&self, entry: Entry) -> ObjectUrl {
+    pub(crate) fn url(&self, entry: Entry) -> ObjectUrl {
         self.directory.join(&entry.name())
     }
 
@@ -108,14 +77,14 @@ impl Series {
         self.directory.join(&(entry.name() + VERIFIED))
     }
 
-    pub(super) async fn mark_verified(&self, entry: Entry) -> Result<(), StoreError> {
+    pub(crate) async fn mark_verified(&self, entry: Entry) -> Result<(), StoreError> {
         self.store.put_empty(&self.marker(entry)).await
     }
 
     /// Returns the backups, oldest first. Fails if the prefix shows that this cluster's tokens went back.
-    pub(super) async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
+    pub(crate) async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
         let epoch = self.header.epoch();
-        let highest = highest_epoch(&self.store, &self.prefix, Some(self.header.cluster)).await?;
+        let highest = highest_epoch(&*self.store, &self.prefix, Some(self.header.cluster)).await?;
         let refuse = |found: String| {
             let message = format!(
                 "no backup was added or deleted: this cluster is in epoch {epoch}, but {} has its backups {found}. \
@@ -123,26 +92,26 @@ impl Series {
                  old epoch, and its fences went back: restore it with an epoch above {highest}",
                 self.prefix
             );
-            Err((message, exit::FAILED))
+            Err(StoreError::other(message))
         };
         if highest > epoch {
             return refuse(format!("of epoch {highest}"));
         }
         let objects = self.store.list(&self.directory).await?;
-        let backups = identify(&self.store, &self.directory, &objects).await?;
+        let backups = identify(&*self.store, &objects).await?;
         if backups.iter().any(|backup| backup.header.conflicts_with(&self.header)) {
             return refuse("of that epoch with other bootstrap ids".to_owned());
         }
-        let keys: BTreeSet<&str> = objects.iter().map(|object| object.location.as_ref()).collect();
+        let keys: BTreeSet<&str> = objects.iter().map(|object| object.url.key.as_str()).collect();
         let entries = objects.iter().filter_map(|object| {
-            let entry = Entry::parse(object.location.as_ref().strip_prefix(&self.directory.key)?)?;
-            Some(Entry { bytes: object.size, is_verified: keys.contains(&*self.marker(entry).key), ..entry })
+            let entry = Entry::parse(object.url.key.strip_prefix(&self.directory.key)?)?;
+            Some(Entry { bytes: object.bytes, is_verified: keys.contains(&*self.marker(entry).key), ..entry })
         });
         Ok(entries.collect())
     }
 
     /// Keeps the verified backup `newest` and `keep - 1` before it. Returns the URLs of the deleted ones.
-    pub(super) async fn prune(&self, newest: Entry, keep: NonZeroUsize) -> Result<Vec<String>, StoreError> {
+    pub(crate) async fn prune(&self, newest: Entry, keep: NonZeroUsize) -> Result<Vec<String>, StoreError> {
         let mut deleted = Vec::new();
         for entry in expired(&self.entries().await?, newest, keep) {
             // An interruption leaves an unverified backup, which the next run deletes.
@@ -156,7 +125,7 @@ impl Series {
 
 /// Returns the newest verified backup that started within `interval` before `now_ms`. Ignores future times, so
 /// that a node with a fast clock cannot suspend the schedule.
-pub(super) fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
+pub(crate) fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
     let newest = entries.iter().rfind(|entry| entry.is_verified && entry.started_ms <= now_ms)?;
     (Duration::from_millis(now_ms - newest.started_ms) < interval).then_some(*newest)
 }
