@@ -18,6 +18,7 @@ pub mod link;
 mod outcome;
 mod policy;
 mod query;
+pub mod retry;
 mod routes;
 mod session;
 mod time;

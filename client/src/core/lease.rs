@@ -14,7 +14,7 @@ use lockstep_wire::lease::{self, AcquireLease, Lease, LeaseAction};
 use lockstep_wire::limit::{LEASE_MS_MIN, QUEUED_LEASE_MS};
 use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::Request;
-use lockstep_wire::{Correlation, FencingToken, Retry, Status, mutant};
+use lockstep_wire::{Correlation, FencingToken, mutant};
 
 pub use self::call::{LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions};
 pub use self::key::LeaseKey;
@@ -22,18 +22,13 @@ use crate::core::ClientConfig;
 use crate::core::collections::{IdMap, SortedSet};
 use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use crate::core::outcome::{Action, CallId, ConnectionId, Event, Failure, Outcome};
-use crate::core::session::reply::{
-    MOVING_MS_MAX, NO_SPACE_MS_MAX, OVER_QUOTA_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS,
-};
+use crate::core::retry::{self, Attempts, Decision, Effect, Sender};
 use crate::core::time::{LazyTimers, Time};
 
 /// Number of pending lease calls at which new ones are rejected.
 pub const LEASE_CALLS_MAX: usize = 65_536;
 /// Distinct from the numbers of the session link and the watch links.
 const LINK_NUMBER: u16 = u16::MAX;
-const RETRY_DOUBLINGS_MAX: u32 = 5;
-/// The attempt timeout doubles, so that a call can complete on a cell with slow disks.
-pub(super) const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -53,21 +48,14 @@ struct Pending {
     deadline: Time,
     in_flight: Option<Correlation>,
     sent_at: Time,
-    /// An attempt without a final reply may have executed.
-    is_in_doubt: bool,
+    attempts: Attempts,
     /// The outcome is not reported.
     is_background: bool,
-    retries: u32,
-    timeouts: u32,
-    no_space_since: Option<Time>,
-    moving_since: Option<Time>,
-    over_quota_since: Option<Time>,
-    last_rejection: Option<String>,
 }
 
 impl Pending {
     fn may_have_executed(&self) -> bool {
-        self.is_in_doubt || self.in_flight.is_some() || self.phase != Phase::Requesting
+        self.attempts.may_have_executed(self.in_flight.is_some())
     }
 
     fn request(&self, now: Time) -> Request<'_> {
@@ -201,7 +189,7 @@ impl Leases {
                 continue;
             }
             if let Some(pending) = self.link.tag_mut(correlation).and_then(|id| self.calls.get_mut(id)) {
-                pending.timeouts += 1;
+                pending.attempts.on_attempt_timeout();
             }
             self.link.fail_over_unresponsive("request timed out", now);
         }
@@ -224,8 +212,7 @@ impl Leases {
             && let Some(id) = self.unsent.pop_first()
         {
             let Some(pending) = self.calls.get_mut(&id) else { continue };
-            let factor = 1 << pending.timeouts.min(TIMEOUT_DOUBLINGS_MAX);
-            let timeout_at = now.plus_ms(self.link.attempt_timeout_ms.saturating_mul(factor));
+            let timeout_at = now.plus_ms(pending.attempts.attempt_timeout_ms(self.link.attempt_timeout_ms));
             pending.in_flight = Some(self.link.send(&pending.request(now), id, timeout_at));
             pending.sent_at = now;
         }
@@ -264,6 +251,7 @@ impl Leases {
 
     fn insert(&mut self, id: CallId, call: LeaseCall, is_background: bool, now: Time) {
         let wait_until = now.plus_ms(call.options().map_or(0, |options| options.wait_ms.into()));
+        let effect = if call.options().is_some() { Effect::Acquire } else { Effect::Write };
         let pending = Pending {
             call,
             phase: Phase::Requesting,
@@ -271,14 +259,8 @@ impl Leases {
             deadline: wait_until.plus_ms(self.call_timeout_ms),
             in_flight: None,
             sent_at: now,
-            is_in_doubt: false,
+            attempts: Attempts::new(Sender::Lease, effect),
             is_background,
-            retries: 0,
-            timeouts: 0,
-            no_space_since: None,
-            moving_since: None,
-            over_quota_since: None,
-            last_rejection: None,
         };
         self.calls.insert(id, pending);
         self.resend(id);
@@ -288,7 +270,7 @@ impl Leases {
     fn resend(&mut self, id: CallId) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         if let Some(correlation) = pending.in_flight.take() {
-            pending.is_in_doubt = true;
+            pending.attempts.mark_in_doubt();
             self.link.finish(correlation);
         }
         self.timers.set(id, pending.deadline);
@@ -296,10 +278,9 @@ impl Leases {
     }
 
     /// Schedules a new attempt with exponential backoff and jitter.
-    fn back_off(&mut self, id: CallId, ms_min: u64, now: Time) {
+    fn back_off(&mut self, id: CallId, retry_after_ms: u32, now: Time) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
-        let ms = ms_min.clamp(RETRY_MS << pending.retries.min(RETRY_DOUBLINGS_MAX), RETRY_AFTER_MS_MAX);
-        pending.retries += 1;
+        let ms = pending.attempts.next_delay_ms(retry_after_ms, now);
         self.timers.set(id, now.plus_ms(ms + self.link.rng.below(ms / 2)).min(pending.deadline));
     }
 
@@ -307,11 +288,12 @@ impl Leases {
         let Some(&mut id) = self.link.tag_mut(correlation) else { return };
         let Some(pending) = self.calls.get_mut(&id) else { return };
         if !matches!(reply, Reply::Rejected(_)) {
-            (pending.no_space_since, pending.over_quota_since, pending.last_rejection) = (None, None, None);
+            pending.attempts.on_accepted();
             self.progress_at = now;
             self.link.on_progress();
         }
         if let (Reply::Queued { position }, Some(options)) = (reply, pending.call.options()) {
+            pending.attempts.mark_in_doubt();
             // A refresh also detects a failed leader. A grant from the queue lasts at most one TTL, so short
             // leases refresh more often.
             let interval_ms = (options.ttl_ms / 3).clamp(LEASE_MS_MIN, QUEUED_LEASE_MS / 3);
@@ -336,7 +318,7 @@ impl Leases {
             (Reply::StaleToken, _) => Outcome::StaleToken,
             (Reply::Done, _) => Outcome::Released,
             (_, _) => {
-                pending.is_in_doubt = true;
+                pending.attempts.mark_in_doubt();
                 self.link.fail_over("unexpected reply", "", now);
                 return self.resend(id);
             }
@@ -359,7 +341,8 @@ impl Leases {
             return;
         }
         // The grant came from the queue, or its reply took longer than its validity.
-        pending.last_rejection = Some("the lease was granted, but not confirmed within its TTL".to_owned());
+        pending.attempts.mark_in_doubt();
+        pending.attempts.record_error("the lease was granted, but not confirmed within its TTL".to_owned());
         match std::mem::replace(&mut pending.phase, Phase::Confirming(token)) {
             Phase::Confirming(_) => self.back_off(id, 0, now),
             Phase::Requesting | Phase::Queued => self.resend(id),
@@ -368,63 +351,29 @@ impl Leases {
 
     fn on_rejected(&mut self, id: CallId, rejection: &Rejection<'_>, now: Time) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
-        let Rejection { status, detail, .. } = *rejection;
-        let description = describe_rejection(status, detail);
-        let rejected = || Failure::from_rejection(rejection);
-        match (status.retry(), status) {
-            (Retry::SameRequestId, _) => {
-                if !rejection.leader_address.is_empty() {
-                    self.link.fail_over(&description, rejection.leader_address, now);
-                }
-                (pending.is_in_doubt, pending.last_rejection) = (true, Some(description));
-                self.back_off(id, 0, now);
-            }
-            (
-                Retry::Anywhere,
-                Status::Overloaded | Status::NoSpace | Status::QuotaExceeded | Status::Moving,
-            ) => {
-                self.refusals += 1;
-                pending.last_rejection = Some(description);
-                let elapsed_ms = |since: &mut Option<Time>| now.ms_since(*since.get_or_insert(now));
-                // Other calls continue until their deadline, because a lease may depend on them.
-                let is_new = pending.call.options().is_some() && !pending.may_have_executed();
-                if (status == Status::NoSpace && elapsed_ms(&mut pending.no_space_since) >= NO_SPACE_MS_MAX)
-                    || (status == Status::Moving && elapsed_ms(&mut pending.moving_since) >= MOVING_MS_MAX)
-                {
-                    self.time_out(id, now);
-                } else if status == Status::QuotaExceeded
-                    && is_new
-                    && elapsed_ms(&mut pending.over_quota_since) >= OVER_QUOTA_MS_MAX
-                {
-                    self.fail(id, rejected(), now);
-                } else {
-                    self.back_off(id, rejection.retry_after_ms.into(), now);
-                }
-            }
-            (Retry::Anywhere, _) => {
-                self.link.fail_over(&description, rejection.leader_address, now);
+        let Rejection { status, detail, retry_after_ms, leader_address, .. } = *rejection;
+        self.refusals += u64::from(retry::is_refusal(status));
+        match pending.attempts.on_rejected(rejection, now) {
+            Decision::BackOff => self.back_off(id, retry_after_ms, now),
+            Decision::FailOver | Decision::Reattach => {
+                self.link.fail_over(&describe_rejection(status, detail), leader_address, now);
                 self.resend(id);
             }
-            (_, Status::WrongCell) => self.fail(id, rejected(), now),
-            // The rejection says nothing about an earlier attempt, which may hold or await the lock.
-            (Retry::Done | Retry::Never, _)
-                if pending.call.options().is_some() && pending.may_have_executed() =>
-            {
-                self.fail(id, Failure::OutcomeUnknown { last_error: description }, now);
+            Decision::TimeOut => self.time_out(id, now),
+            Decision::NotExecuted => self.fail(id, Failure::from_rejection(rejection), now),
+            Decision::OutcomeUnknown => {
+                self.fail(
+                    id,
+                    Failure::OutcomeUnknown { last_error: describe_rejection(status, detail) },
+                    now,
+                );
             }
-            (Retry::Done | Retry::Never, _) => self.fail(id, rejected(), now),
         }
     }
 
     fn time_out(&mut self, id: CallId, now: Time) {
         let Some(pending) = self.calls.get(&id) else { return };
-        let rejection = pending.last_rejection.clone().filter(|_| self.link.is_ready());
-        let last_error = rejection.unwrap_or_else(|| self.link.last_error());
-        let failure = match (pending.may_have_executed(), pending.no_space_since) {
-            (true, _) => Failure::OutcomeUnknown { last_error },
-            (false, Some(_)) => Failure::NoSpace,
-            (false, None) => Failure::NotExecuted { last_error },
-        };
+        let failure = pending.attempts.timeout_failure(pending.in_flight.is_some(), &self.link);
         self.fail(id, failure, now);
     }
 
@@ -436,11 +385,8 @@ impl Leases {
     /// Ends all calls after a permanent failure of the link.
     fn fail_all(&mut self, failure: &Failure) {
         for id in self.calls.sorted_keys() {
-            // A rejected handshake says nothing about an earlier attempt.
-            let is_unknown = !matches!(failure, Failure::ClusterChanged { .. })
-                && self.calls.get(&id).is_some_and(Pending::may_have_executed);
-            let unknown = is_unknown.then(|| Failure::OutcomeUnknown { last_error: self.link.last_error() });
-            self.report(id, Outcome::Failed(unknown.unwrap_or_else(|| failure.clone())));
+            let Some(pending) = self.calls.get(&id) else { continue };
+            self.report(id, Outcome::Failed(pending.attempts.link_failure(failure, &self.link)));
             self.remove(id);
         }
     }

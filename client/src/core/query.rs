@@ -12,6 +12,7 @@ use lockstep_wire::{
 
 use crate::core::outcome::Outcome;
 use crate::core::policy::{self, PolicyQuery};
+use crate::core::retry::Effect;
 use crate::core::view::{Listing, LockInfo, MembersInfo, PageInfo};
 
 /// A request that needs no session.
@@ -124,36 +125,30 @@ impl Query {
         }
     }
 
-    /// Whether the query changes nothing.
-    pub(super) fn is_read(&self) -> bool {
+    pub(super) fn effect(&self) -> Effect {
         match self {
-            Query::Lock { .. }
-            | Query::Token { .. }
-            | Query::Session { .. }
-            | Query::List { .. }
-            | Query::Status
-            | Query::Members
-            | Query::Chunk { .. } => true,
-            Query::Namespace(request) => !matches!(
-                request,
-                NamespaceRequest::Move { is_dry_run: false, .. } | NamespaceRequest::Abort { .. }
-            ),
-            Query::Policy(query) => !matches!(query, PolicyQuery::Apply { .. }),
+            // A repeated transfer could move leadership twice, and a repeated address change could undo a later one.
+            Query::ChangeMembers(_) | Query::TransferLeader { .. } => Effect::WriteOnce,
             Query::Revoke { .. }
             | Query::RequestRelease { .. }
             | Query::ClearDelay { .. }
             | Query::EndGracePeriod
             | Query::RaiseLevel(_)
             | Query::EndSession { .. }
-            | Query::ChangeMembers(_)
-            | Query::TransferLeader { .. } => false,
+            | Query::Namespace(
+                NamespaceRequest::Move { is_dry_run: false, .. } | NamespaceRequest::Abort { .. },
+            )
+            | Query::Policy(PolicyQuery::Apply { .. }) => Effect::Write,
+            Query::Lock { .. }
+            | Query::Token { .. }
+            | Query::Session { .. }
+            | Query::List { .. }
+            | Query::Status
+            | Query::Members
+            | Query::Chunk { .. }
+            | Query::Namespace(_)
+            | Query::Policy(_) => Effect::Read,
         }
-    }
-
-    /// Whether retries are left to the caller. A repeated transfer could move leadership twice, and a
-    /// repeated address change could undo a later one.
-    pub(super) fn is_single_attempt(&self) -> bool {
-        matches!(self, Query::ChangeMembers(_) | Query::TransferLeader { .. })
     }
 
     pub(super) fn request(&self) -> Request<'_> {

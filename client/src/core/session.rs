@@ -5,7 +5,7 @@ mod command;
 mod hold_options;
 mod keep_alive;
 mod lifecycle;
-pub(super) mod reply;
+mod reply;
 mod send;
 mod state;
 #[cfg(test)]
@@ -340,7 +340,7 @@ impl ClientCore {
                 && let Some(state) = self.calls.get_mut(&call)
             {
                 state.in_flight = None;
-                state.is_in_doubt = true;
+                state.attempts.mark_in_doubt();
                 if matches!(state.body, Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_)) {
                     // The next attach reconciles again.
                     self.remove_call(call);

@@ -19,6 +19,7 @@ mod watch;
 use std::collections::VecDeque;
 
 use lockstep_client::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client::core::retry::{Attempts, Sender};
 use lockstep_client::core::{
     Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
     WatchId, Watches,
@@ -121,11 +122,9 @@ struct Call {
     deadline: Time,
     /// Set while an acquire is known to be queued.
     position: Option<u32>,
-    /// Whether an earlier attempt may have executed.
-    is_in_doubt: bool,
+    attempts: Attempts,
     /// See [`Call::must_locate`].
     is_located: bool,
-    retries: u32,
     /// For a session with many claims: those read so far, and the next cursor.
     claims: Option<Box<(SessionInfo, Vec<u8>)>>,
 }
@@ -194,6 +193,7 @@ impl Relay {
         };
         *self.gauge(&operation).0 += 1;
         let call = Call {
+            attempts: Attempts::new(Sender::Relay, operation.effect()),
             caller,
             operation,
             cell: CellId(0),
@@ -202,9 +202,7 @@ impl Relay {
             sent_at: now,
             deadline: now.plus_ms(timeout_ms),
             position: None,
-            is_in_doubt: false,
             is_located: false,
-            retries: 0,
             claims: None,
         };
         self.calls.insert(id, call);
@@ -408,7 +406,7 @@ impl Relay {
         }
         let result = match call.position {
             Some(position) => Ok(Response::Acquired(Acquired::Queued { position })),
-            None if call.is_in_doubt || (call.state == State::Sent && call.operation.is_write()) => {
+            None if call.attempts.may_have_executed(call.state == State::Sent) => {
                 Err(Error::new(Status::OutcomeUnknown, "the cell did not confirm the request; repeat it"))
             }
             None => Err(Error::new(
@@ -495,7 +493,7 @@ impl Relay {
                         self.stats.connections_lost += u64::from(self.links(cell).lanes[lane].on_lost());
                         for id in sent.into_iter().flat_map(|sent| sent.calls) {
                             if let Some(call) = self.calls.get_mut(&id) {
-                                call.is_in_doubt = call.operation.is_write();
+                                call.attempts.mark_in_doubt();
                                 self.enqueue(id);
                             }
                         }

@@ -3,6 +3,7 @@
 //! A valid operation always encodes to a well-formed frame, so no input can close a shared connection.
 
 use lockstep_client::core::LeaseKey;
+use lockstep_client::core::retry::Effect;
 use lockstep_wire::lease::{self, AcquireLease, HoldOptions, Lease, LeaseAction};
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
@@ -89,17 +90,17 @@ impl Operation {
         }
     }
 
-    /// Whether it adds a log entry.
-    pub(crate) fn is_write(&self) -> bool {
-        !matches!(
-            self,
+    pub(crate) fn effect(&self) -> Effect {
+        match self {
+            Operation::Acquire { .. } | Operation::AcquireLease { .. } => Effect::Acquire,
             Operation::KeepAlive(_)
-                | Operation::GetSession(_)
-                | Operation::CheckToken { .. }
-                | Operation::GetLock { .. }
-                | Operation::ListLocks { .. }
-                | Operation::Watch { .. }
-        )
+            | Operation::GetSession(_)
+            | Operation::CheckToken { .. }
+            | Operation::GetLock { .. }
+            | Operation::ListLocks { .. }
+            | Operation::Watch { .. } => Effect::Read,
+            _ => Effect::Write,
+        }
     }
 
     /// Checks names and sizes. The cell checks the rest.

@@ -1,22 +1,16 @@
 //! Turns a leader's replies into results, further requests or retries.
 
 use lockstep_client::core::link::describe_rejection;
+use lockstep_client::core::retry::Decision;
 use lockstep_client::core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, WatchId};
 use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::SessionProof;
-use lockstep_wire::{CellId, Correlation, FencingToken, Retry, Revision, Rows, SessionName, Status, mutant};
+use lockstep_wire::{CellId, Correlation, FencingToken, Revision, Rows, SessionName, Status, mutant};
 
 use crate::{
     Acquired, CALL_MS_MAX, Call, Checked, Closed, Cursor, Error, KEEP_ALIVES, LeaseRelease, LeaseRenewal,
     LockPage, Opened, Operation, PageToken, Relay, Response, SessionHandle, State,
 };
-
-/// Delay before a retry on the same connection. It doubles up to five times.
-const RETRY_MS_MIN: u64 = 20;
-/// Retries after which `OVERLOADED` is returned. It is brief after an election or a policy change.
-const OVERLOAD_RETRIES_MAX: u32 = 3;
-/// Retries after which `MOVING` is returned. They take over 1 s, which covers a move with short holds.
-const MOVING_RETRIES_MAX: u32 = 6;
 
 impl Relay {
     pub(crate) fn on_reply(
@@ -65,7 +59,7 @@ impl Relay {
             (Reply::Granted(grant), _) if call.needs_confirmation(grant) => {
                 let deadline = now.plus_ms(self.config.call_timeout_ms);
                 call.deadline = deadline.min(call.arrived_at.plus_ms(CALL_MS_MAX));
-                call.is_in_doubt = true;
+                call.attempts.mark_in_doubt();
                 // Otherwise the lease is about to end, or was granted before this call began.
                 if call.position.take().is_some() { self.enqueue(id) } else { self.delay(id, 0, now) }
             }
@@ -95,53 +89,28 @@ impl Relay {
             return self.on_moved(id, route, now);
         }
         let Some(call) = self.calls.get_mut(&id) else { return };
-        match (rejection.status, call.position) {
-            // A repeat may have superseded this poll. Resending could take the reply away from it.
-            (Status::OutcomeUnknown, Some(position)) => {
-                self.finish(id, Ok(Response::Acquired(Acquired::Queued { position })));
-            }
-            (Status::OutcomeUnknown, None) => {
-                call.is_in_doubt = true;
-                self.delay(id, 0, now);
-            }
-            (Status::NoQuorum | Status::NotAttached, _) => self.delay(id, 0, now),
-            (Status::Moving, _) if call.retries < MOVING_RETRIES_MAX => {
-                self.delay(id, rejection.retry_after_ms, now)
-            }
-            (Status::Overloaded, _) if call.retries < OVERLOAD_RETRIES_MAX => {
-                self.delay(id, rejection.retry_after_ms, now);
-            }
-            (status, _) => {
-                let mut error = Error::rejected(rejection);
-                if call.is_in_doubt && call.is_hidden_by(status) {
-                    error.status = Status::OutcomeUnknown;
-                }
-                self.finish(id, Err(error));
+        // A repeat may have superseded this poll. Resending could take the reply away from it.
+        if let (Status::OutcomeUnknown, Some(position)) = (rejection.status, call.position) {
+            return self.finish(id, Ok(Response::Acquired(Acquired::Queued { position })));
+        }
+        match call.attempts.on_rejected(rejection, now) {
+            Decision::BackOff => self.delay(id, rejection.retry_after_ms, now),
+            Decision::FailOver | Decision::Reattach => self.enqueue(id),
+            Decision::NotExecuted => self.finish(id, Err(Error::rejected(rejection))),
+            Decision::OutcomeUnknown | Decision::TimeOut => {
+                self.finish(id, Err(Error { status: Status::OutcomeUnknown, ..Error::rejected(rejection) }));
             }
         }
     }
 
-    pub(crate) fn delay(&mut self, id: CallId, ms_min: u32, now: Time) {
+    pub(crate) fn delay(&mut self, id: CallId, retry_after_ms: u32, now: Time) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        call.state = State::Delayed(now.plus_ms((RETRY_MS_MIN << call.retries.min(5)).max(ms_min.into())));
-        call.retries += 1;
+        call.state = State::Delayed(now.plus_ms(call.attempts.next_delay_ms(retry_after_ms, now)));
         self.schedule(id);
     }
 }
 
 impl Call {
-    /// Whether this rejection would conceal the effect of an earlier attempt.
-    fn is_hidden_by(&self, status: Status) -> bool {
-        match status {
-            // The cell refuses an acquire only if it neither holds nor waits.
-            Status::Denied | Status::Limit => {
-                !matches!(self.operation, Operation::Acquire { .. } | Operation::AcquireLease { .. })
-            }
-            Status::Unauthenticated => true,
-            _ => status.retry() == Retry::Anywhere,
-        }
-    }
-
     /// Whether the grant's validity is missing or counts from before the wait. A repeat states it afresh.
     fn needs_confirmation(&self, grant: &Grant) -> bool {
         mutant!(ProxySkipsConfirmation, { return false });
@@ -178,7 +147,9 @@ impl Call {
             }
             (Operation::ReleaseLease { .. }, reply) => Response::LeaseRelease(match reply {
                 Reply::Done => LeaseRelease::Released,
-                Reply::Lost { reason: EndReason::Released, .. } if self.is_in_doubt => LeaseRelease::Released,
+                Reply::Lost { reason: EndReason::Released, .. } if self.attempts.is_in_doubt() => {
+                    LeaseRelease::Released
+                }
                 Reply::Lost { token, reason } => LeaseRelease::Lost { token, reason },
                 _ => LeaseRelease::Unknown,
             }),
@@ -190,7 +161,9 @@ impl Call {
                 Response::Acquired(Acquired::Granted { grant, validity })
             }
             // An earlier attempt of this call ended the key.
-            (_, Reply::Lost { token: FencingToken(0), reason: EndReason::Expired }) if self.is_in_doubt => {
+            (_, Reply::Lost { token: FencingToken(0), reason: EndReason::Expired })
+                if self.attempts.is_in_doubt() =>
+            {
                 Response::Acquired(Acquired::TimedOut)
             }
             (_, Reply::Lost { token, reason }) => Response::Acquired(Acquired::Lost { token, reason }),

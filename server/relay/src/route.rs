@@ -2,6 +2,7 @@
 //!
 //! A session stays in its cell, which its handle names. Other calls go to the newest known route.
 
+use lockstep_client::core::retry::{Attempts, Effect, Sender};
 use lockstep_client::core::{CallId, Time};
 use lockstep_wire::route::Route;
 use lockstep_wire::{CellId, Status};
@@ -28,7 +29,8 @@ impl Relay {
         }
         let is_adoption_pending = self.routes.cell_of_namespace(namespace) == call.cell;
         if let (Operation::Watch { cursor, .. }, State::Watching) = (&mut call.operation, call.state) {
-            (*cursor, call.retries) = (None, 0);
+            *cursor = None;
+            call.attempts = Attempts::new(Sender::Relay, Effect::Read);
             call.deadline = now.plus_ms(self.config.call_timeout_ms);
         }
         call.position = None;

@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 
 use crate::core::outcome::{CallId, SessionKey};
 use crate::core::query::Query;
+use crate::core::retry::{Attempts, Effect, Sender};
 use crate::core::time::Time;
 
 /// Request ids whose outcomes a mutation acknowledges.
@@ -80,27 +81,18 @@ impl Body {
         }
     }
 
-    /// Whether the call is sent at most once.
-    pub(super) fn is_single_attempt(&self) -> bool {
-        matches!(self, Body::Query(query) if query.is_single_attempt())
-    }
-
     /// Whether the reply waits for a log entry, and thus for disk writes.
     pub(super) fn is_logged(&self) -> bool {
         self.is_mutation() || matches!(self, Body::Open | Body::Close)
     }
 
-    /// Whether the call changes nothing, so that a lost reply leaves no doubt.
-    pub(super) fn is_read(&self) -> bool {
+    pub(super) fn effect(&self) -> Effect {
         match self {
-            Body::Query(query) => query.is_read(),
-            Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_) => true,
-            Body::Open
-            | Body::Close
-            | Body::Acquire { .. }
-            | Body::Cancel { .. }
-            | Body::Release { .. }
-            | Body::SetValue { .. } => false,
+            Body::Query(query) => query.effect(),
+            Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_) => Effect::Read,
+            Body::Acquire { .. } => Effect::Acquire,
+            Body::Cancel { .. } | Body::Release { .. } => Effect::Release,
+            Body::Open | Body::Close | Body::SetValue { .. } => Effect::Write,
         }
     }
 }
@@ -115,11 +107,7 @@ pub(super) struct Call {
     pub(super) seen: Seen,
     /// Correlation id, while in flight on the current connection.
     pub(super) in_flight: Option<Correlation>,
-    /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
-    /// outcome.
-    pub(super) is_in_doubt: bool,
-    /// Attempts that timed out.
-    pub(super) timeouts: u32,
+    pub(super) attempts: Attempts,
     /// The latest attempt of this acquire was queued.
     pub(super) was_queued: bool,
     /// The outcome is not reported to the user.
@@ -130,35 +118,22 @@ pub(super) struct Call {
     pub(super) deadline: Time,
     /// Earliest time for a retry, or 0 once the call has been requeued.
     pub(super) not_before: Time,
-    /// Time of the first `NoSpace` rejection.
-    pub(super) no_space_since: Option<Time>,
-    /// Time of the first `Moving` rejection.
-    pub(super) moving_since: Option<Time>,
-    /// When a quota first rejected the call.
-    pub(super) over_quota_since: Option<Time>,
-    /// The latest rejection that was retried on the same connection.
-    pub(super) last_rejection: Option<String>,
 }
 
 impl Call {
     pub(super) fn new(session: Option<SessionKey>, body: Body, deadline: Time) -> Call {
         Call {
             session,
+            attempts: Attempts::new(Sender::Session, body.effect()),
             body,
             request_id: None,
             seen: Seen::new(),
             in_flight: None,
-            is_in_doubt: false,
-            timeouts: 0,
             was_queued: false,
             is_background: false,
             is_cancelled: false,
             deadline,
             not_before: Time(0),
-            no_space_since: None,
-            moving_since: None,
-            over_quota_since: None,
-            last_rejection: None,
         }
     }
 }

@@ -12,6 +12,7 @@ use super::call::{AcquireOptions, Body, Call};
 use super::state::{BACKLOG_MAX, Session};
 use crate::core::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use crate::core::query::Query;
+use crate::core::retry::Effect;
 use crate::core::time::Time;
 use crate::core::validation::{validate_acquire, validate_value};
 use crate::core::{ClientCore, LeaseCall, READS_MAX, SESSIONS_MAX, WatchId};
@@ -48,7 +49,8 @@ impl ClientCore {
             return self.reject(Failure::NotExecuted { last_error });
         }
         let opening = session.opening.and_then(|call| self.calls.get(&call));
-        let is_unsent = opening.is_some_and(|call| call.in_flight.is_none() && !call.is_in_doubt);
+        let is_unsent =
+            opening.is_some_and(|call| !call.attempts.may_have_executed(call.in_flight.is_some()));
         self.invalidate_session(key, LossReason::Ended(EndReason::Closed));
         if is_unsent {
             self.remove_session(key);
@@ -260,7 +262,7 @@ impl ClientCore {
                 self.move_to_background(cancel);
                 self.requeue(cancel);
             }
-            (body, _) if body.is_read() => self.remove_call(call),
+            (body, _) if body.effect() == Effect::Read => self.remove_call(call),
             // `close_session` undoes an open. Other calls continue in the background.
             (_, _) => state.is_background = true,
         }

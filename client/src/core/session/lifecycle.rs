@@ -9,6 +9,7 @@ use super::ClientCore;
 use super::call::Body;
 use super::state::{Hold, lease_ns};
 use crate::core::outcome::{CallId, Condition, Event, Failure, LossReason, Outcome, SessionKey};
+use crate::core::retry::Effect;
 use crate::core::time::Time;
 
 impl ClientCore {
@@ -219,17 +220,9 @@ impl ClientCore {
     /// Fails a call as either not executed or of unknown outcome.
     pub(super) fn time_out(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
-        let rejection = state.last_rejection.clone().filter(|_| self.link.is_ready());
-        let last_error = rejection.unwrap_or_else(|| self.link.last_error());
+        let failure = state.attempts.timeout_failure(state.in_flight.is_some(), &self.link);
         // The user cannot retry a release or cancel, so the core retries for as long as the session lives.
-        let keeps_retrying = matches!(state.body, Body::Release { .. } | Body::Cancel { .. });
-        let is_sent = state.in_flight.is_some() || state.is_in_doubt;
-        let is_unknown = keeps_retrying || (!state.body.is_read() && is_sent);
-        let failure = match (is_unknown, state.no_space_since) {
-            (true, _) => Failure::OutcomeUnknown { last_error },
-            (false, Some(_)) => Failure::NoSpace,
-            (false, None) => Failure::NotExecuted { last_error },
-        };
+        let keeps_retrying = state.body.effect() == Effect::Release;
         let (key, has_request_id) = (state.session, state.request_id.is_some());
         match (&state.body, key) {
             (Body::Open, Some(key)) => {
@@ -255,11 +248,7 @@ impl ClientCore {
         self.watches.fail_all(failure);
         for call in self.calls.sorted_keys() {
             let Some(state) = self.calls.get(&call) else { continue };
-            // A rejected handshake says nothing about an earlier attempt.
-            let failure = match !is_replaced && state.is_in_doubt && !state.body.is_read() {
-                true => Failure::OutcomeUnknown { last_error: self.link.last_error() },
-                false => failure.clone(),
-            };
+            let failure = state.attempts.link_failure(failure, &self.link);
             self.finish(call, Outcome::Failed(failure));
         }
         let loss = if is_replaced { LossReason::ClusterChanged } else { LossReason::Unconfirmed };

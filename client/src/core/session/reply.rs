@@ -3,27 +3,17 @@
 use std::sync::Arc;
 
 use lockstep_wire::reply::{EndReason, Event as ServerEvent, Grant, Rejection, Reply};
-use lockstep_wire::{Correlation, Retry, Status, mutant};
+use lockstep_wire::{Correlation, Status, mutant};
 
 use super::ClientCore;
 use super::call::{Body, InFlight, Purpose};
 use super::state::Hold;
 use crate::core::link::describe_rejection;
 use crate::core::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
+use crate::core::retry::{self, Decision, Effect};
 use crate::core::time::Time;
 use crate::core::view::{ClaimInfo, SessionInfo};
 
-/// Minimum retry delay, also used when the server gives none.
-pub(in crate::core) const RETRY_MS: u64 = 20;
-/// Upper bound on a server-requested retry delay.
-pub(in crate::core) const RETRY_AFTER_MS_MAX: u64 = 5_000;
-/// How long to retry on `NoSpace`. Recycling a segment takes about 1 s; a longer shortage needs an operator,
-/// so it is reported to the caller.
-pub(in crate::core) const NO_SPACE_MS_MAX: u64 = 3_000;
-/// How long a try-lock waits for its namespace to move. This covers a move with short holds.
-pub(in crate::core) const MOVING_MS_MAX: u64 = 1_000;
-/// How long to retry on `QuotaExceeded`. This absorbs a burst, but reports sustained overuse.
-pub(in crate::core) const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// Delay before retrying a keep-alive that the policy denied.
 const DENIED_RETRY_MS: u64 = 500;
 
@@ -101,10 +91,8 @@ impl ClientCore {
     fn on_queued(&mut self, call: CallId, position: u32) {
         self.mark_processed(call);
         let Some(state) = self.calls.get_mut(&call) else { return };
-        state.no_space_since = None;
-        state.over_quota_since = None;
+        state.attempts.on_accepted();
         state.was_queued = true;
-        state.last_rejection = None;
         if !state.is_background {
             self.events.push_back(Event::Queued { call, position });
         }
@@ -171,7 +159,7 @@ impl ClientCore {
             (_, _) => {
                 // Treat it like a lost reply.
                 if let Some(state) = self.calls.get_mut(&call) {
-                    state.is_in_doubt = true;
+                    state.attempts.mark_in_doubt();
                 }
                 self.fail_over("unexpected reply", "");
                 self.requeue(call);
@@ -290,7 +278,7 @@ impl ClientCore {
                 self.retry_keep_alives(keys, DENIED_RETRY_MS);
             }
             Status::Overloaded | Status::NoSpace | Status::OutcomeUnknown | Status::NotAttached => {
-                let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
+                let ms = retry::requested_delay_ms(rejection.retry_after_ms);
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, ms);
             }
@@ -301,94 +289,49 @@ impl ClientCore {
 
     fn on_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let Some(state) = self.calls.get_mut(&call) else { return };
-        let (session, status) = (state.session, rejection.status);
-        if state.body.is_single_attempt() {
-            return self.on_single_attempt_rejected(call, rejection);
-        }
-        match (status.retry(), status) {
-            (Retry::Anywhere, Status::Overloaded | Status::NoSpace | Status::Moving) => {
-                let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
-                state.last_rejection = Some(describe_rejection(status, rejection.detail));
-                self.refusals += 1;
-                let elapsed_ms = |since: &mut Option<Time>| self.now.ms_since(*since.get_or_insert(self.now));
-                if (status == Status::NoSpace && elapsed_ms(&mut state.no_space_since) >= NO_SPACE_MS_MAX)
-                    || (status == Status::Moving && elapsed_ms(&mut state.moving_since) >= MOVING_MS_MAX)
-                {
-                    self.time_out(call);
-                }
-                // A timed-out acquire is cancelled. Other mutations retry in the background, so that their
-                // request ids do not remain gaps.
-                if self.calls.get(&call).is_some_and(|state| !state.is_cancelled) {
-                    self.delay(call, ms);
-                }
+        let Rejection { status, detail, retry_after_ms, leader_address, .. } = *rejection;
+        self.refusals += u64::from(retry::is_refusal(status));
+        match state.attempts.on_rejected(rejection, self.now) {
+            Decision::BackOff => self.back_off(call, retry_after_ms),
+            Decision::FailOver => {
+                self.fail_over(&describe_rejection(status, detail), leader_address);
+                self.requeue(call);
             }
-            (Retry::Anywhere, Status::QuotaExceeded) => self.on_over_quota(call, rejection),
-            (Retry::Anywhere, Status::NotAttached) => {
-                if let Some(key) = session {
+            Decision::Reattach => {
+                if let Some(key) = state.session {
                     self.detach(key);
                 }
                 self.requeue(call);
             }
-            (Retry::Anywhere, _) => {
-                self.fail_over(&describe_rejection(status, rejection.detail), rejection.leader_address);
-                self.requeue(call);
+            Decision::TimeOut => {
+                self.time_out(call);
+                // Mutations other than acquires continue in the background, so that their request ids leave no gaps.
+                self.back_off(call, retry_after_ms);
             }
-            (Retry::SameRequestId, _) if !rejection.leader_address.is_empty() => {
-                state.is_in_doubt = true;
-                self.fail_over(&describe_rejection(status, rejection.detail), rejection.leader_address);
-                self.requeue(call);
+            // A timeout also cancels the acquire.
+            Decision::OutcomeUnknown if state.body.effect() == Effect::Acquire => self.time_out(call),
+            Decision::OutcomeUnknown => {
+                self.fail(call, Failure::OutcomeUnknown { last_error: describe_rejection(status, detail) });
             }
-            (Retry::SameRequestId, _) => {
-                state.is_in_doubt = true;
-                state.last_rejection = Some(describe_rejection(status, rejection.detail));
-                self.delay(call, RETRY_MS);
-            }
-            (Retry::Done | Retry::Never, Status::SessionExpired | Status::SessionUnknown) => {
+            Decision::NotExecuted if matches!(status, Status::SessionExpired | Status::SessionUnknown) => {
                 // A call that was pending when the session ended gets the reason as its detail.
-                let reason = EndReason::ALL.into_iter().find(|reason| reason.name() == rejection.detail);
+                let reason = EndReason::ALL.into_iter().find(|reason| reason.name() == detail);
                 let loss = match status {
                     Status::SessionExpired => LossReason::Ended(reason.unwrap_or(EndReason::Expired)),
                     _ => LossReason::Unknown,
                 };
-                match session {
+                match state.session {
                     Some(key) => self.end_session(key, loss),
                     None => self.finish(call, Outcome::Failed(Failure::SessionEnded(loss))),
                 }
             }
-            (Retry::Done | Retry::Never, _) => self.on_permanently_rejected(call, rejection),
+            Decision::NotExecuted => self.fail(call, Failure::from_rejection(rejection)),
         }
     }
 
-    /// Retries with exponential backoff, and then reports the quota.
-    fn on_over_quota(&mut self, call: CallId, rejection: &Rejection<'_>) {
-        self.refusals += 1;
-        let Some(state) = self.calls.get_mut(&call) else { return };
-        state.last_rejection = Some(describe_rejection(rejection.status, rejection.detail));
-        let elapsed_ms = self.now.ms_since(*state.over_quota_since.get_or_insert(self.now));
-        // A release, or a call that may have executed, continues until it has a definite result.
-        let must_finish =
-            state.is_in_doubt || matches!(state.body, Body::Release { .. } | Body::Cancel { .. });
-        if elapsed_ms >= OVER_QUOTA_MS_MAX && !must_finish {
-            self.on_permanently_rejected(call, rejection);
-        } else if !state.is_cancelled {
-            let ms = elapsed_ms.min(OVER_QUOTA_MS_MAX / 3).max(rejection.retry_after_ms.into());
-            self.delay(call, ms.clamp(RETRY_MS, RETRY_AFTER_MS_MAX));
-        }
-    }
-
-    /// Leaves the retry to the caller, because the leader may have changed.
-    fn on_single_attempt_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
-        let failure = if rejection.status.retry() == Retry::SameRequestId {
-            Failure::OutcomeUnknown { last_error: describe_rejection(rejection.status, rejection.detail) }
-        } else {
-            Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() }
-        };
-        self.finish(call, Outcome::Failed(failure));
-    }
-
-    fn on_permanently_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
+    /// Ends a call after a final rejection.
+    fn fail(&mut self, call: CallId, failure: Failure) {
         let Some(state) = self.calls.get(&call) else { return };
-        let failure = Failure::from_rejection(rejection);
         match (&state.body, state.session) {
             (Body::Open, Some(key)) => {
                 self.finish(call, Outcome::Failed(failure));
@@ -400,8 +343,7 @@ impl ClientCore {
             }
             (Body::Cancel { .. }, _) => self.on_cancelled(call),
             // A cell that once owned the namespace retains the redirect like any other outcome.
-            (Body::Acquire { .. }, _)
-                if rejection.route().is_some_and(|route| route.generation.moves() > 0) =>
+            (Body::Acquire { .. }, _) if matches!(failure, Failure::Moved(route) if route.generation.moves() > 0) =>
             {
                 self.mark_processed(call);
                 self.finish_mutation(call, Outcome::Failed(failure), true);

@@ -9,8 +9,8 @@ use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
 use super::ClientCore;
 use super::call::{Body, Call, InFlight, Purpose, Seen};
 use crate::core::collections::SortedSet;
-use crate::core::lease::TIMEOUT_DOUBLINGS_MAX;
 use crate::core::outcome::{CallId, SessionKey};
+use crate::core::retry::Effect;
 use crate::core::time::Time;
 
 impl ClientCore {
@@ -23,7 +23,7 @@ impl ClientCore {
         if state.is_cancelled || state.in_flight.is_some() {
             return;
         }
-        if state.is_in_doubt && state.body.is_single_attempt() {
+        if state.attempts.is_in_doubt() && state.body.effect() == Effect::WriteOnce {
             return self.time_out(call);
         }
         let key = state.session.filter(|_| !matches!(state.body, Body::Open));
@@ -46,13 +46,11 @@ impl ClientCore {
         self.dirty.insert(key);
     }
 
-    /// Delays a call's retry by `ms` plus jitter.
-    pub(super) fn delay(&mut self, call: CallId, ms: u64) {
-        let ms = ms + self.link.rng.below(ms / 2 + 1);
-        let until = self.now.plus_ms(ms);
-        if let Some(state) = self.calls.get_mut(&call) {
-            state.not_before = until;
-        }
+    /// Schedules a call's retry, with jitter. A cancelled acquire is not retried.
+    pub(super) fn back_off(&mut self, call: CallId, retry_after_ms: u32) {
+        let Some(state) = self.calls.get_mut(&call).filter(|state| !state.is_cancelled) else { return };
+        let ms = state.attempts.next_delay_ms(retry_after_ms, self.now);
+        state.not_before = self.now.plus_ms(ms + self.link.rng.below(ms / 2 + 1));
         self.arm_call_timer(call);
     }
 
@@ -142,8 +140,8 @@ impl ClientCore {
         };
         let timeout_ms = match state.body {
             // There may be no session whose keep-alive could tell slow disks from a dead leader.
-            Body::Open if state.timeouts > 0 => {
-                self.link.attempt_timeout_ms.saturating_mul(1 << state.timeouts.min(TIMEOUT_DOUBLINGS_MAX))
+            Body::Open if state.attempts.has_timed_out() => {
+                state.attempts.attempt_timeout_ms(self.link.attempt_timeout_ms)
             }
             _ if state.body.is_logged() => self.link.attempt_timeout_ms / 2,
             _ => self.link.attempt_timeout_ms,
@@ -178,7 +176,7 @@ impl ClientCore {
             if let Purpose::Call(call) = request.purpose
                 && let Some(state) = self.calls.get_mut(&call)
             {
-                state.timeouts += 1;
+                state.attempts.on_attempt_timeout();
             }
             self.link.fail_over_unresponsive("request timed out", self.now);
         }

@@ -40,7 +40,10 @@ fn successor_hint_is_followed_without_delay() {
         let mut bytes = Vec::new();
         Reply::Rejected(rejection).encode(kind::ACQUIRE, CELL, correlation, &mut bytes);
         harness.core.on_bytes(harness.connection.unwrap(), &bytes, harness.now);
-        assert_eq!(harness.core.calls.get(&call).unwrap().is_in_doubt, status == Status::OutcomeUnknown);
+        assert_eq!(
+            harness.core.calls.get(&call).unwrap().attempts.is_in_doubt(),
+            status == Status::OutcomeUnknown
+        );
         harness.settle();
         assert_eq!(harness.tried[1..], ["next:1"]);
         assert!(harness.is_held(call));

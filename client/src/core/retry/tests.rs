@@ -1,0 +1,91 @@
+//! The retry policy as tables.
+
+use std::fmt::Write;
+
+use expect_test::expect;
+
+use super::*;
+
+const CALLS: [(Sender, Effect); 10] = [
+    (Sender::Session, Effect::Read),
+    (Sender::Session, Effect::Acquire),
+    (Sender::Session, Effect::Release),
+    (Sender::Session, Effect::Write),
+    (Sender::Session, Effect::WriteOnce),
+    (Sender::Lease, Effect::Acquire),
+    (Sender::Lease, Effect::Write),
+    (Sender::Relay, Effect::Read),
+    (Sender::Relay, Effect::Acquire),
+    (Sender::Relay, Effect::Write),
+];
+
+/// Rejects every attempt for 10 s. Returns the first decision other than to back off, and its time in seconds.
+fn reject(mut attempts: Attempts, status: Status) -> String {
+    let mut now = Time(0);
+    while now < Time(0).plus_ms(10_000) {
+        let decision = match attempts.on_rejected(&Rejection::new(status, ""), now) {
+            Decision::BackOff => {
+                now = now.plus_ms(attempts.next_delay_ms(0, now));
+                continue;
+            }
+            Decision::FailOver => "other",
+            Decision::Reattach => "attach",
+            Decision::TimeOut if attempts.may_have_executed(false) => "MAYBE",
+            Decision::TimeOut | Decision::NotExecuted => "no",
+            Decision::OutcomeUnknown => "MAYBE",
+        };
+        return match now.ms_since(Time(0)) {
+            0 => decision.to_owned(),
+            ms => format!("{decision}@{}", ms / 1_000),
+        };
+    }
+    "retry".to_owned()
+}
+
+/// Has a column per call, and a row per rejection. `no` and `MAYBE` answer whether the call executed, and `other`
+/// means that it goes to another member.
+fn table(prepare: fn(&mut Attempts)) -> String {
+    let mut text = String::new();
+    let mut row = |title: &str, cells: [String; CALLS.len()]| {
+        let cells = cells.map(|cell| format!("{cell:10}")).concat();
+        writeln!(text, "{title:16}{}", cells.trim_end()).unwrap();
+    };
+    row("", CALLS.map(|(sender, _)| format!("{sender:?}")));
+    row("", CALLS.map(|(_, effect)| format!("{effect:?}")));
+    for status in Status::ALL.iter().filter(|status| status.retry() != Retry::Done) {
+        let cells = CALLS.map(|(sender, effect)| {
+            let mut attempts = Attempts::new(sender, effect);
+            prepare(&mut attempts);
+            reject(attempts, *status)
+        });
+        row(status.name(), cells);
+    }
+    text
+}
+
+#[test]
+fn rejection_of_a_first_attempt() {
+    expect![[r#""#]].assert_eq(&table(|_| {}));
+}
+
+#[test]
+fn rejection_after_a_lost_reply() {
+    expect![[r#""#]].assert_eq(&table(Attempts::mark_in_doubt));
+}
+
+#[test]
+fn timeout_is_unknown_once_a_write_was_sent() {
+    for (effect, unsent, in_flight, after_loss) in [
+        (Effect::Read, false, false, false),
+        (Effect::Acquire, false, true, true),
+        (Effect::Write, false, true, true),
+        (Effect::WriteOnce, false, true, true),
+        (Effect::Release, true, true, true),
+    ] {
+        let mut attempts = Attempts::new(Sender::Session, effect);
+        assert_eq!(attempts.may_have_executed(false), unsent, "{effect:?}");
+        assert_eq!(attempts.may_have_executed(true), in_flight, "{effect:?}");
+        attempts.mark_in_doubt();
+        assert_eq!(attempts.may_have_executed(false), after_loss, "{effect:?}");
+    }
+}
