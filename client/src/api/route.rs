@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow, Route};
-use lockstep_wire::{CellId, FencingToken, SessionId, routing_name};
+use lockstep_wire::{CellId, routing_name};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::api::client::Client;
@@ -117,7 +117,8 @@ impl Client {
         if self.cells().await? == 1 {
             return self.cell(name).await;
         }
-        let query = Query::Token { name: name.to_owned(), token: FencingToken(0), session: SessionId(0) };
+        // Only the owner answers a read. Any other cell redirects it.
+        let query = Query::Lock { name: name.to_owned() };
         Ok(self.query(name, query, operation).await?.0)
     }
 

@@ -28,7 +28,7 @@ use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::proxy::Proxied;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId, Status};
+use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
 use smallvec::smallvec;
 
 pub use self::identity::{Caller, Cursor, PageToken, SessionHandle};
@@ -526,8 +526,8 @@ impl Relay {
                     }));
                 }
                 _ if call.must_locate(self.stats.cells) => {
-                    let name = &format!("/ls/{}/x", call.operation.namespace());
-                    send(&Request::CheckToken { name, token: FencingToken(0), session: SessionId(0) });
+                    let name = &routing_name(&format!("/ls/{}", call.operation.namespace()));
+                    send(&Request::GetLock { name });
                 }
                 _ => call.operation.with_request(send),
             }

@@ -49,7 +49,7 @@ impl Relay {
                 self.schedule(id);
             }
             // A denial is left to the acquire, as in a cluster with one cell.
-            (Reply::Checked { .. } | Reply::Rejected(Rejection { status: Status::Denied, .. }), _)
+            (Reply::Lock(_) | Reply::Rejected(Rejection { status: Status::Denied, .. }), _)
                 if call.must_locate(self.stats.cells) =>
             {
                 call.is_located = true;
