@@ -1,9 +1,11 @@
-//! Cluster administration: lists, status, membership and backups. Applications rarely need this module.
+//! Cluster administration: lists, status, membership and backups. Requires the `admin` feature.
 
 mod diagnosis;
+mod namespaces;
 mod policy;
-pub(crate) mod probe;
+mod probe;
 mod provision;
+mod revoke;
 
 use std::collections::BTreeSet;
 
@@ -75,6 +77,19 @@ impl Pages {
 }
 
 impl Client {
+    /// Returns a cell's status, as reported by its leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cell does not exist or is unavailable.
+    pub async fn status(&self, cell: CellId) -> Result<StatusInfo, Error> {
+        let operation = format!("querying the status of cell {cell}");
+        match self.query_cell(cell, Query::Status, &operation).await? {
+            Outcome::Status(status) => Ok(*status),
+            other => Err(unexpected_outcome(&operation, &other)),
+        }
+    }
+
     /// Starts a paginated list. Use [`Client::cell`] to find the cell that owns a lock. A list of one
     /// namespace starts over in its new cell if it was moved.
     pub fn list(&self, cell: CellId, listing: Listing) -> Pages {

@@ -3,6 +3,7 @@
 pub mod blocking;
 pub(crate) mod claim;
 pub(crate) mod client;
+pub(crate) mod discovery;
 pub(crate) mod driver;
 pub(crate) mod election;
 pub(crate) mod exit;

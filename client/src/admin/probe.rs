@@ -3,23 +3,18 @@
 //! Requests go only to the given endpoints, except for snapshot downloads, which follow leader hints. A
 //! member of another cluster rejects the request, unless the given cluster id is zero.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
 
-use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Status, Term};
+use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
-use crate::api::client::{call_timeout_ms, random_seed};
+use crate::api::client::call_timeout_ms;
+use crate::api::discovery::{discover, pinned_config, start_probes};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
 use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::system;
-
-/// Exists in every cluster.
-const FIRST_CELL: CellId = CellId(0);
 
 /// Returns one member's view of a cell's status.
 ///
@@ -96,75 +91,6 @@ pub async fn cluster_at(
     credentials: &Credentials,
 ) -> Result<MembersInfo, Error> {
     discover(endpoints, &start_probes(endpoints, timeout, credentials)?).await.map(|(_, members)| members)
-}
-
-/// Starts one driver per endpoint, for [`discover`].
-pub(crate) fn start_probes(
-    endpoints: &[String],
-    timeout: Duration,
-    credentials: &Credentials,
-) -> Result<Vec<Handle>, Error> {
-    let configs =
-        endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, None, credentials))
-}
-
-/// Like [`cluster_at`], but also returns the index of the responding endpoint.
-pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<(usize, MembersInfo), Error> {
-    let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
-    if endpoints.is_empty() {
-        return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
-    }
-    let requests = probes.iter().map(|probe| probe.query(Query::Members, &operation));
-    let result = first_success(requests.map(Box::pin).collect()).await;
-    match result.map_err(|errors| all_unavailable(&operation, endpoints, errors))? {
-        (index, Outcome::Members(members)) => Ok((index, members)),
-        (_, other) => Err(unexpected_outcome(&operation, &other)),
-    }
-}
-
-/// Combines the errors of all endpoints.
-fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
-    let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
-        error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
-        Error::Rejected { operation, detail, .. } if lockstep_tls::blames_local_credentials(&detail) => {
-            Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
-        }
-        Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
-        Error::Unavailable { last_error, .. } => Ok(last_error),
-        other => Err(other),
-    });
-    match causes.collect::<Result<Vec<_>, _>>() {
-        Ok(causes) => Error::Unavailable { operation: operation.to_owned(), last_error: causes.join("; ") },
-        Err(error) => error,
-    }
-}
-
-/// Returns the index and output of the first future to succeed, or all errors in order.
-async fn first_success<T, F>(mut requests: Vec<Pin<Box<F>>>) -> Result<(usize, T), Vec<Error>>
-where
-    F: Future<Output = Result<T, Error>>,
-{
-    let mut errors = vec![None; requests.len()];
-    poll_fn(|cx| {
-        for index in 0..requests.len() {
-            if errors[index].is_some() {
-                continue;
-            }
-            match requests[index].as_mut().poll(cx) {
-                Poll::Pending => {}
-                Poll::Ready(Ok(reply)) => return Poll::Ready(Ok((index, reply))),
-                Poll::Ready(Err(error)) => {
-                    errors[index] = Some(error);
-                    if !errors.contains(&None) {
-                        return Poll::Ready(Err(errors.drain(..).flatten().collect()));
-                    }
-                }
-            }
-        }
-        Poll::Pending
-    })
-    .await
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.
@@ -282,19 +208,6 @@ impl SnapshotDownload {
             }
         }
     }
-}
-
-fn pinned_config(
-    endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
-    timeout: Duration,
-) -> Result<ClientConfig, Error> {
-    Ok(ClientConfig {
-        cluster,
-        is_pinned: true,
-        call_timeout_ms: call_timeout_ms(timeout),
-        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "probe", random_seed()?)
-    })
 }
 
 async fn query_once(

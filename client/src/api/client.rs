@@ -10,15 +10,15 @@ use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
 use tokio::sync::{Mutex, watch};
 
-use crate::admin::probe::{discover, start_probes};
 use crate::api::claim::Owners;
+use crate::api::discovery::{discover, start_probes};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::election::{Shutdown, unless};
 use crate::api::lock::{BACKOFF_MAX, Lock};
 use crate::api::route::{Router, SharedRoutes};
 use crate::api::session::{Session, unexpected_outcome};
 use crate::api::watch::{Observer, Watch};
-use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, Time, truncate_utf8};
+use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time, truncate_utf8};
 use crate::error::{Error, ErrorKind};
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{self, Host};
@@ -437,19 +437,6 @@ impl Client {
         match self.query(name, query, &format!("reading {name}")).await?.1 {
             Outcome::Lock(lock) => Ok(lock),
             other => Err(unexpected_outcome("reading a lock", &other)),
-        }
-    }
-
-    /// Returns a cell's status, as reported by its leader.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the cell does not exist or is unavailable.
-    pub async fn status(&self, cell: CellId) -> Result<StatusInfo, Error> {
-        let operation = format!("querying the status of cell {cell}");
-        match self.query_cell(cell, Query::Status, &operation).await? {
-            Outcome::Status(status) => Ok(*status),
-            other => Err(unexpected_outcome(&operation, &other)),
         }
     }
 

@@ -1,0 +1,56 @@
+//! Ends the holds of other clients, or asks for their release.
+
+use lockstep_wire::{FencingToken, RequestId, SessionName};
+
+use crate::api::client::Client;
+use crate::api::session::unexpected_outcome;
+use crate::core::{Outcome, Query};
+use crate::error::Error;
+
+impl Client {
+    /// Forcibly ends every hold that `session` has on the lock with `token`, and returns whether there was
+    /// one. The holder may keep working until it is notified, so only resources that check fences are
+    /// protected.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
+    pub async fn revoke(&self, name: &str, token: FencingToken, session: SessionName) -> Result<bool, Error> {
+        let query = |acquire_id| Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    /// Like [`Client::revoke`], but only [asks the holder](crate::LockHandle::release_requested) to release.
+    ///
+    /// # Errors
+    /// See [`Client::revoke`].
+    pub async fn request_release(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+    ) -> Result<bool, Error> {
+        let query =
+            |acquire_id| Query::RequestRelease { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    async fn revoke_with(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+        query: impl Fn(RequestId) -> Query,
+    ) -> Result<bool, Error> {
+        let operation = format!("revoking a hold of {name}");
+        let mut holders = self.holders(name).await?;
+        holders.retain(|holder| (holder.token, holder.session) == (token, session));
+        let mut is_revoked = false;
+        for holder in holders {
+            match self.query_cell(session.cell, query(holder.acquire_id), &operation).await? {
+                Outcome::Revoked { was_held } => is_revoked |= was_held,
+                other => return Err(unexpected_outcome(&operation, &other)),
+            }
+        }
+        Ok(is_revoked)
+    }
+}
