@@ -22,9 +22,19 @@
 //! - [`Lock::lease`] holds a lock for a TTL, without a running process.
 //! - [`Client::observe`] follows the current leader.
 //!
-//! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
-//! in-memory cell for application tests, and [`admin`] manages a cluster. [`session`] and the sans-io [`core`]
+//! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] and the sans-io [`core`]
 //! are the lower layers, and [`runtime`] has the I/O for driving the core.
+//!
+//! # Features
+//!
+//! | Feature | Default | Adds |
+//! |---|---|---|
+//! | `tls` | yes | TLS, with rustls |
+//! | `admin` | no | The `admin` module, and the methods of [`Client`] that list, revoke and manage |
+//! | `testing` | no | The `testing` module: an in-memory cell for application tests |
+//!
+//! Without `tls`, code that configures TLS does not compile, and [`Credentials::from_env`] fails if the
+//! environment asks for it.
 //!
 //! # Fencing
 //!
@@ -35,6 +45,7 @@
 //! A cloned VM is similar: both copies consider the session theirs until one sends a keep-alive, and
 //! only the fence stops the other.
 
+#[cfg(feature = "admin")]
 pub mod admin;
 mod api;
 pub mod core;
@@ -66,7 +77,6 @@ pub use api::{blocking, session};
 #[doc(hidden)]
 pub use error::abbreviate;
 pub use error::{Error, ErrorKind};
-pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
 pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
@@ -75,3 +85,6 @@ pub use lockstep_wire::{
 };
 pub use runtime::clock;
 pub use runtime::credentials::Credentials;
+pub use runtime::tls::Tls;
+#[cfg(feature = "tls")]
+pub use runtime::tls::TlsOptions;

@@ -7,6 +7,8 @@ pub(crate) mod credentials;
 pub(crate) mod host;
 pub(crate) mod process;
 pub(crate) mod socket;
+#[cfg_attr(not(feature = "tls"), path = "runtime/no_tls.rs")]
+pub(crate) mod tls;
 mod token_file;
 
 pub use host::{Connecting, Host, Stream, current_host};

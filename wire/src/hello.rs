@@ -13,6 +13,9 @@ use crate::{ClusterId, Incarnation, Lineage, NodeId, Status};
 pub const PROTOCOL: (u16, u16) = (1, 1);
 /// The longest delay of a reply to a Hello that [awaits a leader](Hello::awaits_leader).
 pub const LEADER_WAIT_MS_MAX: u64 = 100;
+/// The detail with which a TLS port rejects a plaintext Hello.
+pub const TLS_REQUIRED: &str =
+    "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
 
 /// The role of the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{self, Stream};
+use crate::runtime::tls;
 use crate::{BearerToken, TokenSource};
 
 /// The configuration of a node whose data directory is empty.
@@ -52,13 +53,12 @@ pub async fn provision(
     let (status, detail) = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(Ok(node)) => return Ok(node),
         Ok(Err(rejection)) => rejection,
-        Err(error) => match lockstep_tls::describe_io(&error) {
+        Err(error) => match tls::describe_io(&error) {
             Some(detail) => (Status::Unsupported, detail),
             None => return Err(Error::Unavailable { operation, last_error: error.to_string() }),
         },
     };
-    let status =
-        if lockstep_tls::blames_local_credentials(&detail) { Status::Unauthenticated } else { status };
+    let status = if tls::blames_local_credentials(&detail) { Status::Unauthenticated } else { status };
     Err(Error::Rejected { operation, status, detail })
 }
 

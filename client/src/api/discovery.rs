@@ -14,6 +14,7 @@ use crate::core::{ClientConfig, MembersInfo, Outcome, Query};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::system;
+use crate::runtime::tls;
 
 /// Exists in every cluster.
 const FIRST_CELL: CellId = CellId(0);
@@ -47,7 +48,7 @@ pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<
 fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
     let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
         error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
-        Error::Rejected { operation, detail, .. } if lockstep_tls::blames_local_credentials(&detail) => {
+        Error::Rejected { operation, detail, .. } if tls::blames_local_credentials(&detail) => {
             Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
         }
         Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),

@@ -5,13 +5,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tokio_rustls::TlsConnector;
 
+use crate::core::TokenSource;
 use crate::error::Error;
-use crate::runtime::host::Stream;
-use crate::{Tls, TlsOptions, TokenSource};
+use crate::runtime::tls::{self, Tls};
 
 /// How long a connection waits for a credential file to be read again before it uses the previous contents.
 pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
@@ -26,38 +24,14 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Loads TLS files.
-    ///
-    /// ```no_run
-    /// # use lockstep_client::{Config, Credentials, TlsOptions};
-    /// let credentials = Credentials::with_tls(TlsOptions {
-    ///     ca: Some("ca.crt".into()),
-    ///     cert: Some("shop.crt".into()),
-    ///     key: Some("shop.key".into()),
-    ///     ..TlsOptions::default()
-    /// })?;
-    /// let config = Config { credentials, ..Config::from("db1:7400") };
-    /// # Ok::<(), lockstep_client::Error>(())
-    /// ```
+    /// Reads the `LOCKSTEP_TLS_*` variables, and those listed at [`Credentials::load_token`].
     ///
     /// # Errors
     ///
-    /// Fails if the options are incomplete, or a file is unreadable or invalid.
-    pub fn with_tls(options: TlsOptions) -> Result<Credentials, Error> {
-        let tls = options.load().map_err(|error| Error::Invalid {
-            operation: "loading the TLS files".to_owned(),
-            detail: error.to_string(),
-        })?;
-        Ok(Credentials { tls, token: None })
-    }
-
-    /// Reads the variables listed at [`TlsOptions::from_env`] and [`Credentials::load_token`].
-    ///
-    /// # Errors
-    ///
-    /// See [`Credentials::with_tls`].
+    /// Fails if the settings are incomplete or a file is invalid. Without the `tls` feature, fails if any
+    /// `LOCKSTEP_TLS_*` variable is set.
     pub fn from_env() -> Result<Credentials, Error> {
-        let mut credentials = Credentials::with_tls(TlsOptions::from_env())?;
+        let mut credentials = Credentials { tls: tls::from_env()?, token: None };
         credentials.load_token(None)?;
         Ok(credentials)
     }
@@ -106,18 +80,6 @@ impl Credentials {
         }
         Ok(())
     }
-}
-
-/// Performs the TLS handshake with the latest files.
-pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
-    let reloading = tls.clone();
-    // A stalled file system must not block the thread that sends keep-alives.
-    let reload = tokio::task::spawn_blocking(move || reloading.reload());
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(RELOAD_TIMEOUT, reload).await {
-        tracing::warn!(%error, "cannot reload the TLS files; using the previous ones");
-    }
-    let name = tls.server_name(endpoint).map_err(io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(tls.config()).connect(name, stream).await?))
 }
 
 #[cfg(test)]

@@ -19,8 +19,9 @@ use tokio::time::Sleep;
 use crate::core::Time;
 use crate::error::Error;
 use crate::runtime::clock;
-use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT, handshake};
+use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};
 use crate::runtime::process::Process;
+use crate::runtime::tls::handshake;
 
 /// A connection to a member.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::core::ConnectionId;
 use crate::runtime::host::{Connecting, Stream};
+use crate::runtime::tls;
 
 /// What happened on a connection.
 #[derive(Debug)]
@@ -71,7 +72,7 @@ impl Sockets {
                 if let Poll::Ready(result) = self.0[0].poll(cx, buffer) {
                     let event = result.unwrap_or_else(|error| {
                         self.disconnect(connection);
-                        match lockstep_tls::describe_io(&error) {
+                        match tls::describe_io(&error) {
                             Some(reason) => SocketEvent::TlsFailed(reason),
                             None if error.kind() == io::ErrorKind::UnexpectedEof => {
                                 SocketEvent::Closed("the member closed the connection".to_owned())

@@ -4,14 +4,13 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
+use lockstep_wire::hello::TLS_REQUIRED;
 use rustls::{AlertDescription, CertificateError, InvalidMessage, PeerIncompatible};
 use x509_parser::asn1_rs::{FromDer, Oid};
 use x509_parser::objects::{oid_registry, oid2sn};
 
 use crate::format_time;
 
-pub(crate) const TLS_REQUIRED: &str =
-    "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
 const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate; set a TLS certificate and key";
 const CERTIFICATE_REJECTED: &str = "the remote end rejected the local certificate";
 pub(crate) const OTHER_CLUSTER: &str = "but the local certificate or TLS cluster name is for";

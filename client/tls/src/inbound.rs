@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use lockstep_wire::frame::{self, Assembler, Header};
+use lockstep_wire::hello::TLS_REQUIRED;
 use lockstep_wire::hello::{HelloReply, PROTOCOL, Timing};
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
@@ -13,7 +14,6 @@ use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Rows, Status};
 use rustls::ServerConnection;
 
-use crate::error::TLS_REQUIRED;
 use crate::{Certificate, Channel, ChannelError, ServerState, describe};
 
 /// Input allowed before the first frame is complete: a certificate chain plus one full record.

@@ -1,0 +1,36 @@
+//! Replaces `tls.rs` without the `tls` feature. A request for TLS fails, and never falls back to plaintext.
+
+use std::io;
+
+use tokio::net::TcpStream;
+
+use crate::error::Error;
+use crate::runtime::host::Stream;
+
+/// TLS settings. This type has no values, because the `tls` feature is disabled.
+#[derive(Clone, Debug)]
+pub enum Tls {}
+
+pub(crate) fn from_env() -> Result<Option<Tls>, Error> {
+    let mut names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    let Some(name) = names.find(|name| name.starts_with("LOCKSTEP_TLS_")) else { return Ok(None) };
+    Err(Error::Invalid {
+        operation: "loading the TLS files".to_owned(),
+        detail: format!(
+            "{name} is set, but this build has no TLS; enable the `tls` feature of lockstep-client"
+        ),
+    })
+}
+
+pub(crate) async fn handshake(tls: Tls, _endpoint: &str, _stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+    match tls {}
+}
+
+pub(crate) fn describe_io(_error: &io::Error) -> Option<String> {
+    None
+}
+
+/// A plaintext client fails only one check of a TLS port.
+pub(crate) fn blames_local_credentials(description: &str) -> bool {
+    description.contains(lockstep_wire::hello::TLS_REQUIRED)
+}
