@@ -51,8 +51,6 @@ mod api;
 pub mod core;
 mod error;
 #[cfg(test)]
-mod fake;
-#[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../loadgen/local/src/latency.rs"]
 mod latency;

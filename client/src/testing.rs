@@ -38,6 +38,8 @@
 //! # }
 //! ```
 
+#[cfg(test)]
+pub(crate) mod faulty;
 mod network;
 mod replica;
 

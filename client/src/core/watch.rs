@@ -4,6 +4,8 @@
 //! its last complete batch. One watch never blocks another.
 
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use lockstep_core::hello::{self, Identity};
-use lockstep_core::table::Limits;
+use lockstep_core::table::{Limits, Table};
 use lockstep_core::{
     APPLY_PER_ITERATION, Cell, CellConfig, ConnectionId, Effect, Effects, Input, Member, Restore,
     SNAPSHOT_SLICE_BYTES, Span, Time,
@@ -25,7 +25,7 @@ use lockstep_wire::{
 };
 use tokio::sync::mpsc;
 
-pub(super) const CLUSTER: ClusterId = ClusterId([1; 16]);
+pub(crate) const CLUSTER: ClusterId = ClusterId([1; 16]);
 pub(super) const ENDPOINT: &str = "memory:7400";
 
 const IDENTITY: Identity = Identity {
@@ -178,27 +178,31 @@ impl Replica {
         self.partitioned.remove(client_id);
     }
 
+    pub(super) fn table(&self) -> &Table {
+        self.cell.table()
+    }
+
     pub(super) fn is_held(&self, name: &str) -> bool {
-        self.cell.table().lock(name).holders_total() > 0
+        self.table().lock(name).holders_total() > 0
     }
 
     /// Revokes all current holds of a lock.
     pub(super) fn revoke(&mut self, name: &str) {
-        let holds = self.cell.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
+        let holds = self.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
         for (session, acquire_id) in holds.collect::<Vec<_>>() {
             self.submit(Request::Revoke { name, session, acquire_id });
         }
     }
 
     pub(super) fn request_release(&mut self, name: &str) {
-        let holds = self.cell.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
+        let holds = self.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
         for (session, acquire_id) in holds.collect::<Vec<_>>() {
             self.submit(Request::RequestRelease(HoldId { name, session, acquire_id }));
         }
     }
 
     fn clear_delays(&mut self, name: &str) {
-        let delays = self.cell.table().lock(name).delays().map(|delay| (delay.session, delay.acquire_id));
+        let delays = self.table().lock(name).delays().map(|delay| (delay.session, delay.acquire_id));
         for (session, acquire_id) in delays.collect::<Vec<_>>() {
             self.submit(Request::ClearDelay(HoldId { name, session, acquire_id }));
         }
@@ -218,7 +222,7 @@ impl Replica {
         let mutation = Mutation { session, request_id: RequestId(1), seen: Rows::Slice(&[]) };
         self.submit(Request::Acquire(Acquire { wait_ms: WAIT_MS_MAX, ..Acquire::exclusive(mutation, name) }));
         self.clear_delays(name);
-        while self.is_held(name) && self.cell.table().held(session, mutation.request_id).is_none() {
+        while self.is_held(name) && self.table().held(session, mutation.request_id).is_none() {
             self.revoke(name);
             self.clear_delays(name);
         }

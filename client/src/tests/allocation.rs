@@ -1,10 +1,14 @@
 //! Allocation counts of an uncontended acquire and release, from the public API to the socket.
 
+use std::sync::Arc;
+
 use tokio::runtime::{Builder, Handle};
 
-use super::*;
+use super::NAME;
+use super::tcp::Server;
 use crate::core::Time;
 use crate::runtime::host::{self, Connecting, Host};
+use crate::{Client, Config};
 
 const PAIRS: u64 = 200;
 
@@ -41,9 +45,10 @@ fn acquire_and_release_allocate_a_fixed_number_of_times() {
         let run = || {
             runtime.block_on(async {
                 for _ in 0..PAIRS {
-                    match has_guard {
-                        true => lock.acquire().await.unwrap().release().await.unwrap(),
-                        false => session.acquire(NAME).await.unwrap().release().await.unwrap(),
+                    if has_guard {
+                        lock.acquire().await.unwrap().release().await.unwrap();
+                    } else {
+                        session.acquire(NAME).await.unwrap().release().await.unwrap();
                     }
                 }
             });

@@ -1,19 +1,14 @@
-//! Tests of the `Lock` API, against an in-memory cell with paused time and against a fake cell over TCP.
+//! Tests of the `Lock` API.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lockstep_wire::reply::EndReason;
 use tokio::time::{sleep, timeout};
 
-use super::{NAME, Server};
-use crate::latency::latency_limit;
+use super::{NAME, OTHER, TTL};
 use crate::testing::Cell;
-use crate::{Client, Config, Error, ErrorKind, blocking};
-
-const TTL: Duration = Duration::from_secs(10);
-const OTHER: &str = "/ls/demo/other";
+use crate::{Error, ErrorKind, blocking};
 
 async fn forever() -> Result<(), Error> {
     std::future::pending().await
@@ -336,35 +331,10 @@ fn timeouts_work_on_an_executor_without_timers() {
     assert_eq!(bare.block_on(builder.acquire()).unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
-#[tokio::test]
-async fn wait_times_out_when_members_are_unresponsive() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    let _opens_a_session = client.lock(OTHER).acquire().await.unwrap();
-    server.with(|cell| cell.is_slow = true);
-    let started = Instant::now();
-    let error = client.lock(NAME).wait(Duration::from_millis(300)).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
-    assert!(started.elapsed() < latency_limit(Duration::from_millis(900)), "{:?}", started.elapsed());
-}
-
-#[tokio::test]
-async fn ended_session_is_replaced_transparently() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    let guard = client.lock(NAME).acquire().await.unwrap();
-    let session = server.with(|cell| cell.session_ids()[0]);
-    server.with(|cell| cell.end_session(session, EndReason::Expired, true));
-    timeout(latency_limit(Duration::from_secs(2)), guard.lost()).await.unwrap();
-    assert!(guard.fence().is_err());
-    assert!(client.lock(NAME).acquire().await.unwrap().is_held());
-}
-
 /// Uses more tasks than one session's limit on pending acquires.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_waiters_do_not_block_other_locks() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let client = Cell::new().client();
     let first = client.lock(NAME).acquire().await.unwrap();
     let waiters: Vec<_> = (0..100)
         .map(|_| {
@@ -372,28 +342,12 @@ async fn many_waiters_do_not_block_other_locks() {
             tokio::spawn(async move { client.lock(NAME).run(async |handle| handle.fence()).await })
         })
         .collect();
-    server.wait_until("all tasks are queued", |cell| cell.locks[NAME].len() == 101).await;
-    let other = client.lock(OTHER).wait(latency_limit(Duration::from_secs(5))).acquire().await.unwrap();
+    sleep(TTL).await;
+    assert_eq!(client.get(NAME).await.unwrap().waiters_total, 100);
+    let other = client.lock(OTHER).wait(TTL).acquire().await.unwrap();
     drop((first, other));
     for task in waiters {
         task.await.unwrap().unwrap();
-    }
-}
-
-/// The process may exit right after dropping the last handle.
-#[test]
-fn dropping_the_last_handle_flushes_releases() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let server = runtime.block_on(Server::start());
-    for _ in 0..20 {
-        let client = blocking::Client::connect(&*server.address).unwrap();
-        let guard = client.lock(NAME).acquire().unwrap();
-        assert!(guard.fence().is_ok());
-        drop((guard, client));
-        // The release is already in the socket buffer, so it no longer depends on the client thread.
-        let started = Instant::now();
-        runtime.block_on(server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()));
-        assert!(started.elapsed() < latency_limit(Duration::from_millis(500)));
     }
 }
 
@@ -469,51 +423,6 @@ async fn exclusive_token_is_stale_if_a_reader_takes_over_during_the_check() {
     writer.release().await.unwrap();
     let _reader = client.lock(NAME).shared().acquire().await.unwrap();
     assert!(!check.await.unwrap().is_current);
-}
-
-#[tokio::test]
-async fn lazy_client_reports_an_outage_and_can_be_closed() {
-    assert!(Client::connect_lazy("no port").is_err());
-    let config = Config { call_timeout: Duration::from_millis(50), ..Config::from("127.0.0.1:1") };
-    let client = Client::connect_lazy(config).unwrap();
-    assert_eq!(client.get(NAME).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    let (lock, mut watch) = (client.lock(NAME), client.watch(NAME));
-    let all = async { tokio::join!(lock.acquire(), watch.next(), client.close()) };
-    let closed = timeout(TTL, all).await.unwrap();
-    assert!(matches!(closed, (Err(Error::Closed { .. }), Err(Error::Closed { .. }), ())), "{closed:?}");
-}
-
-#[tokio::test]
-async fn lazy_client_reports_the_cause_when_the_wait_expires() {
-    let lock = Client::connect_lazy("127.0.0.1:1").unwrap().lock(NAME).wait(Duration::from_millis(100));
-    for _ in 0..50 {
-        if lock.acquire().await.unwrap_err().to_string().contains("Connection refused") {
-            return;
-        }
-    }
-    panic!("the cause was never reported");
-}
-
-#[tokio::test]
-async fn run_reports_a_session_end_that_only_the_release_reveals() {
-    let server = Server::start().await;
-    let run = server.client().await.lock(NAME).run(async |handle| {
-        let session = handle.session()?.id;
-        server.with(|cell| cell.end_session(session, EndReason::Revoked, false));
-        Ok::<_, Error>(())
-    });
-    assert_eq!(run.await.unwrap_err().kind(), ErrorKind::Lost);
-}
-
-#[tokio::test]
-async fn unconfirmed_session_makes_an_acquire_unavailable() {
-    let server = Server::start().await;
-    let config = Config { call_timeout: Duration::from_millis(300), ..Config::from(&server.address) };
-    let client = Client::connect_lazy(config).unwrap();
-    timeout(TTL, async { while client.get(NAME).await.is_err() {} }).await.unwrap();
-    server.with(|cell| cell.is_slow = true);
-    let error = client.lock(NAME).try_acquire().await.unwrap_err();
-    assert!(error.to_string().starts_with(&format!("acquiring {NAME}: cell unavailable")), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, LEASE_MS_MAX};
 use lockstep_wire::request::{Mode, kind};
 
 use super::*;
-use crate::fake::{CELL, FakeCell};
+use crate::testing::faulty::{CELL, Faults};
 
 const TOKEN: FencingToken = FencingToken(7);
 
@@ -45,9 +45,8 @@ impl Script {
                     let header =
                         assembler.next(&mut &*bytes, CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header;
                     if header.kind == kind::HELLO {
-                        let mut cell = FakeCell::default();
-                        cell.receive(0, &bytes);
-                        self.leases.on_bytes(connection, &cell.sent[0].1, self.now);
+                        let reply = Faults::default().hello_reply(header, Status::Ok);
+                        self.leases.on_bytes(connection, &reply, self.now);
                     } else {
                         self.sent.push((connection, header));
                     }

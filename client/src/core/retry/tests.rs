@@ -43,7 +43,7 @@ fn reject(mut attempts: Attempts, status: Status) -> String {
 }
 
 /// Has a column per call, and a row per rejection. `no` and `MAYBE` answer whether the call executed, and `other`
-/// means that it goes to another member.
+/// means that it goes to another member. `@n` means that it was first retried for at least `n` seconds.
 fn table(prepare: fn(&mut Attempts)) -> String {
     let mut text = String::new();
     let mut row = |title: &str, cells: [String; CALLS.len()]| {
@@ -65,12 +65,58 @@ fn table(prepare: fn(&mut Attempts)) -> String {
 
 #[test]
 fn rejection_of_a_first_attempt() {
-    expect![[r#""#]].assert_eq(&table(|_| {}));
+    expect![[r#"
+                        Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay
+                        Read      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write
+        CONFLICT        no        no        no        no        no        no        no        no        no        no
+        STALE_REQUEST   no        no        no        no        no        no        no        no        no        no
+        SESSION_EXPIRED no        no        no        no        no        no        no        no        no        no
+        SESSION_UNKNOWN no        no        no        no        no        no        no        no        no        no
+        NOT_ATTACHED    attach    attach    attach    attach    no        retry     retry     retry     retry     retry
+        NOT_LEADER      other     other     other     other     no        other     other     other     other     other
+        WRONG_CELL      no        no        no        no        no        no        no        no        no        no
+        NO_QUORUM       other     other     other     other     no        other     other     retry     retry     retry
+        OUTCOME_UNKNOWN retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
+        OVERLOADED      retry     retry     retry     retry     no        retry     retry     no@0      no@0      no@0
+        LIMIT           no        no        no        no        no        no        no        no        no        no
+        INVALID         no        no        no        no        no        no        no        no        no        no
+        DENIED          no        no        no        no        no        no        no        no        no        no
+        NO_SPACE        no@3      no@3      MAYBE@3   no@3      no        no@3      no@3      no        no        no
+        SHUTTING_DOWN   other     other     other     other     no        other     other     other     other     other
+        UNSUPPORTED     no        no        no        no        no        no        no        no        no        no
+        QUOTA_EXCEEDED  no@3      no@3      retry     no@3      no        no@3      retry     no        no        no
+        UNAUTHENTICATED no        no        no        no        no        no        no        no        no        no
+        MOVING          no@1      no@1      MAYBE@1   no@1      no        no@1      no@1      no@1      no@1      no@1
+        SESSION_MOVED   no        no        no        no        no        no        no        no        no        no
+    "#]].assert_eq(&table(|_| {}));
 }
 
 #[test]
 fn rejection_after_a_lost_reply() {
-    expect![[r#""#]].assert_eq(&table(Attempts::mark_in_doubt));
+    expect![[r#"
+                        Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay
+                        Read      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write
+        CONFLICT        no        no        no        no        no        MAYBE     no        no        no        no
+        STALE_REQUEST   no        no        no        no        no        MAYBE     no        no        no        no
+        SESSION_EXPIRED no        no        no        no        no        MAYBE     no        no        no        no
+        SESSION_UNKNOWN no        no        no        no        no        MAYBE     no        no        no        no
+        NOT_ATTACHED    attach    attach    attach    attach    MAYBE     retry     retry     retry     retry     retry
+        NOT_LEADER      other     other     other     other     MAYBE     other     other     other     other     other
+        WRONG_CELL      no        no        no        no        no        no        no        no        no        no
+        NO_QUORUM       other     other     other     other     MAYBE     other     other     retry     retry     retry
+        OUTCOME_UNKNOWN retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
+        OVERLOADED      retry     retry     retry     retry     MAYBE     retry     retry     no@0      MAYBE@0   MAYBE@0
+        LIMIT           no        no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
+        INVALID         no        no        no        no        no        MAYBE     no        no        no        no
+        DENIED          no        no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
+        NO_SPACE        no@3      MAYBE@3   MAYBE@3   MAYBE@3   MAYBE     MAYBE@3   MAYBE@3   no        MAYBE     MAYBE
+        SHUTTING_DOWN   other     other     other     other     MAYBE     other     other     other     other     other
+        UNSUPPORTED     no        no        no        no        no        MAYBE     no        no        no        no
+        QUOTA_EXCEEDED  no@3      retry     retry     retry     MAYBE     retry     retry     no        MAYBE     MAYBE
+        UNAUTHENTICATED no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
+        MOVING          no@1      MAYBE@1   MAYBE@1   MAYBE@1   MAYBE     MAYBE@1   MAYBE@1   no@1      MAYBE@1   MAYBE@1
+        SESSION_MOVED   no        no        no        no        no        MAYBE     no        no        no        no
+    "#]].assert_eq(&table(Attempts::mark_in_doubt));
 }
 
 #[test]

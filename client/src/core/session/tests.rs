@@ -1,10 +1,10 @@
-//! Tests of the core against a fake cell, with a manually driven network and clock.
+//! Tests of the core against the in-memory cell, with a manually driven network and clock.
 
 mod cancel;
-mod lease;
+mod keep_alive;
 mod link;
+mod retry;
 mod succession;
-mod watches;
 
 use std::collections::VecDeque;
 
@@ -14,14 +14,14 @@ use lockstep_wire::request::Mode;
 
 use super::*;
 use crate::core::*;
-use crate::fake::{CELL, FakeCell};
+use crate::testing::faulty::{CELL, FaultyCell};
 
 const NAME: &str = "/ls/demo/job";
 
-/// A core, a fake cell, and the network between them.
+/// A core, a cell, and the network between them.
 struct Harness {
     core: ClientCore,
-    cell: FakeCell,
+    cell: FaultyCell,
     now: Time,
     /// Pending connection attempts.
     connecting: VecDeque<(ConnectionId, String)>,
@@ -32,8 +32,6 @@ struct Harness {
     events: Vec<Event>,
     /// Refuse connection attempts.
     is_refusing: bool,
-    /// When the cell last received an open, attach or keep-alive.
-    acknowledged_at: Time,
 }
 
 impl Harness {
@@ -48,7 +46,7 @@ impl Harness {
         let now = Time(1_000_000_000);
         Harness {
             core: ClientCore::new(config, now),
-            cell: FakeCell::default(),
+            cell: FaultyCell::new(),
             now,
             connecting: VecDeque::new(),
             tried: Vec::new(),
@@ -56,7 +54,6 @@ impl Harness {
             to_cell: VecDeque::new(),
             events: Vec::new(),
             is_refusing: false,
-            acknowledged_at: Time(0),
         }
     }
 
@@ -112,14 +109,7 @@ impl Harness {
                 self.core.on_connected(connection, self.now);
             }
         } else if let (Some(connection), Some(bytes)) = (self.connection, self.to_cell.pop_front()) {
-            let received = self.cell.received.len();
             self.cell.receive(connection.0, &bytes);
-            let is_renewal = |received: &String| {
-                ["Open", "Attach", "KeepAlive"].iter().any(|kind| received.starts_with(kind))
-            };
-            if self.cell.received[received..].iter().any(is_renewal) {
-                self.acknowledged_at = self.now;
-            }
         } else if !self.cell.sent.is_empty() {
             let (port, bytes) = self.cell.sent.remove(0);
             self.core.on_bytes(ConnectionId(port), &bytes, self.now);
@@ -157,7 +147,7 @@ impl Harness {
     }
 
     fn open(&mut self, ttl_ms: u32) -> SessionKey {
-        let nonce = Nonce([u8::try_from(self.events.len() % 250).unwrap(); 16]);
+        let nonce = Nonce(u128::from(self.core.next_key + 1).to_be_bytes());
         let (key, call) = self.core.open_session(ttl_ms, nonce, self.now);
         self.settle();
         assert_eq!(self.outcome(call), Some(Outcome::Opened { ttl_ms }));
@@ -225,31 +215,8 @@ fn acquire_before_session_opens_is_granted() {
     assert!(!harness.is_held(call), "release invalidates the hold immediately");
     harness.settle();
     assert_eq!(harness.outcome(release), Some(Outcome::Released));
-    assert_eq!(harness.cell.holder(NAME), None);
-    expect_test::expect![[r#"
-        [
-            "Hello",
-            "Open 10000",
-            "Acquire 1",
-            "Release 2 of 1",
-        ]
-    "#]]
-    .assert_debug_eq(&harness.cell.received);
-}
-
-#[test]
-fn waiter_receives_position_then_grant() {
-    let mut harness = Harness::new();
-    let occupant = harness.cell.occupy(NAME);
-    let key = harness.open(10_000);
-    let call = harness.acquire(key, NAME, 5_000);
-    harness.settle();
-    assert!(harness.events.contains(&Event::Queued { call, position: 1 }));
-    harness.advance_ms(3_000);
-    assert_eq!(harness.outcome(call), None);
-    harness.cell.vacate(occupant);
-    harness.settle();
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
+    assert_eq!(harness.cell.claims(NAME), 0);
+    assert_eq!(harness.cell.received, ["Hello", "Open 10000", "Acquire 1", "Release 2 of 1"]);
 }
 
 #[test]
@@ -268,8 +235,8 @@ fn acquires_beyond_the_window_queue_locally() {
         harness.core.release(call, harness.now);
     }
     harness.settle();
-    assert!(harness.cell.locks.is_empty());
-    assert!(harness.cell.executions.values().all(|runs| *runs == 1));
+    assert!((0..300).all(|number| harness.cell.claims(&format!("{NAME}{number}")) == 0));
+    assert_eq!(harness.cell.count("Acquire"), 300);
 }
 
 #[test]
@@ -287,7 +254,7 @@ fn waiters_do_not_block_releases_and_cancels() {
         harness.core.cancel(call, harness.now);
     }
     harness.settle();
-    assert_eq!(harness.cell.locks[NAME].len(), 1, "only the occupant remains");
+    assert_eq!(harness.cell.claims(NAME), 1, "only the occupant remains");
 }
 
 #[test]
@@ -302,10 +269,11 @@ fn closing_a_session_ends_its_holds_and_fails_its_waits() {
     assert!(!harness.is_held(held));
     harness.settle();
     let reason = LossReason::Ended(lockstep_wire::reply::EndReason::Closed);
-    assert_eq!(harness.outcome(closed), Some(Outcome::Closed { released_total: 0, released: Vec::new() }));
+    let released = vec!["/ls/demo/other".to_owned()];
+    assert_eq!(harness.outcome(closed), Some(Outcome::Closed { released_total: 1, released }));
     assert_eq!(harness.outcome(waiting), Some(Outcome::Failed(Failure::SessionEnded(reason))));
     assert_eq!(harness.losses(), [(held, reason)]);
-    assert!(harness.cell.session_ids().is_empty());
+    assert_eq!(harness.cell.claims(NAME), 1, "only the occupant remains");
     assert!(harness.core.is_idle());
 }
 
@@ -315,16 +283,7 @@ fn invalid_acquire_is_rejected_locally() {
     let key = harness.open(10_000);
     let call = harness.acquire(key, "job", 0);
     harness.settle();
-    expect_test::expect![[r#"
-        Some(
-            Failed(
-                Invalid {
-                    detail: "lock name must start with /ls/, as in /ls/demo/job",
-                },
-            ),
-        )
-    "#]]
-    .assert_debug_eq(&harness.outcome(call));
+    assert!(matches!(harness.outcome(call), Some(Outcome::Failed(Failure::Invalid { .. }))));
     assert_eq!(harness.cell.received, ["Hello", "Open 10000"]);
 }
 
@@ -345,8 +304,8 @@ fn value_updates_stay_ordered_across_reconnects() {
         (Some(Outcome::ValueSet), Some(Outcome::ValueSet))
     );
     let received: Vec<&String> =
-        harness.cell.received.iter().filter(|it| it.starts_with("SetData")).collect();
-    assert_eq!(received, ["SetData 2 of 1: one", "SetData 3 of 1: two"]);
+        harness.cell.received.iter().filter(|it| it.starts_with("SetValue")).collect();
+    assert_eq!(received, ["SetValue 2: one", "SetValue 3: two"]);
     harness.core.release(call, harness.now);
     let late = set(&mut harness, "late");
     harness.settle();

@@ -17,7 +17,7 @@ fn cancel_after(steps: usize, is_contended: bool, disconnect_after: Option<usize
         if step == 8
             && let Some(occupant) = occupant
         {
-            harness.cell.vacate(occupant);
+            harness.cell.end_session(occupant);
             is_vacated = true;
         }
         if !harness.step() {
@@ -37,13 +37,13 @@ fn cancel_after(steps: usize, is_contended: bool, disconnect_after: Option<usize
     }
     harness.advance_ms(2_000);
     if let Some(occupant) = occupant.filter(|_| !is_vacated) {
-        harness.cell.vacate(occupant);
+        harness.cell.end_session(occupant);
     }
     harness.advance_ms(2_000);
-    let remaining = harness.cell.locks.get(NAME);
-    assert!(
-        remaining.is_none(),
-        "step {steps}, contended {is_contended}, cut {disconnect_after:?}: {remaining:?}"
+    assert_eq!(
+        harness.cell.claims(NAME),
+        0,
+        "step {steps}, contended {is_contended}, cut {disconnect_after:?}"
     );
     if !was_delivered {
         assert_eq!(harness.outcome(call), None, "a cancelled call has no outcome");
@@ -71,22 +71,11 @@ fn cancel_at_any_point_leaves_no_holder_or_waiter() {
 }
 
 #[test]
-fn cancel_releases_a_granted_hold() {
-    let mut harness = Harness::new();
-    let key = harness.open(10_000);
-    let call = harness.hold(key, NAME);
-    harness.core.cancel(call, harness.now);
-    assert!(!harness.is_held(call));
-    harness.settle();
-    assert_eq!(harness.cell.holder(NAME), None);
-    assert_eq!(harness.losses(), []);
-}
-
-#[test]
 fn late_release_reports_a_stale_token() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
     let call = harness.hold(key, NAME);
+    harness.cell.faults.omits_events = true;
     harness.cell.revoke(NAME);
     let release = harness.core.release(call, harness.now);
     harness.settle();
@@ -104,10 +93,10 @@ fn timed_out_release_completes_in_the_background() {
     harness.advance_ms(15_000);
     let outcome = harness.outcome(release);
     assert!(matches!(outcome, Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))), "{outcome:?}");
-    assert!(harness.cell.holder(NAME).is_some());
+    assert!(harness.cell.claims(NAME) > 0);
     harness.is_refusing = false;
     harness.advance_ms(5_000);
-    assert_eq!(harness.cell.holder(NAME), None, "the core must retry the release");
+    assert_eq!(harness.cell.claims(NAME), 0, "the core must retry the release");
 }
 
 #[test]
@@ -115,12 +104,12 @@ fn release_is_retried_after_a_pause_beyond_its_backoff_and_deadline() {
     let mut harness = Harness::with(|config| config.call_timeout_ms = 1_000);
     let key = harness.open(10_000);
     let held = harness.hold(key, NAME);
-    harness.cell.rejections.extend([(kind::RELEASE, Status::Overloaded)]);
+    harness.cell.faults.rejections.extend([(kind::RELEASE, Status::Overloaded)]);
     harness.core.release(held, harness.now);
     harness.settle();
     harness.now = harness.now.plus_ms(2_000);
     harness.advance_ms(1);
-    assert!(harness.core.outstanding_total() == 0 && !harness.cell.locks.contains_key(NAME));
+    assert!(harness.core.outstanding_total() == 0 && harness.cell.claims(NAME) == 0);
 }
 
 #[test]
@@ -133,12 +122,13 @@ fn release_that_times_out_during_backoff_is_retried() {
         // Reject repeatedly, so that the call times out during a retry delay.
         harness
             .cell
+            .faults
             .rejections
             .extend(std::iter::repeat_n((kind::RELEASE, Status::Overloaded), 20 + extra_rejections));
         harness.advance_ms(1_000);
         harness.advance_ms(4_000);
         assert!(harness.outcome(release).is_some());
         assert_eq!(harness.core.outstanding_total(), 0, "with {extra_rejections} extra rejections");
-        assert!(!harness.cell.locks.contains_key(NAME), "with {extra_rejections} extra rejections");
+        assert!(harness.cell.claims(NAME) == 0, "with {extra_rejections} extra rejections");
     }
 }

@@ -1,6 +1,6 @@
-//! Tests of failover and retries.
+//! Tests of leader discovery and failover.
 
-use lockstep_wire::hello::{Endpoint, Timing};
+use lockstep_wire::hello::Endpoint;
 use lockstep_wire::reply::Event as ServerEvent;
 use lockstep_wire::request::kind;
 use lockstep_wire::{BootstrapId, Epoch, Lineage, Rows, Status};
@@ -18,9 +18,9 @@ fn sessions_survive_a_three_second_election() {
     harness.disconnect();
     harness.advance_ms(1_500);
     harness.is_refusing = false;
-    harness.cell.leader_hint = Some(String::new());
+    harness.cell.faults.leader_hint = Some(String::new());
     harness.advance_ms(1_500);
-    harness.cell.leader_hint = None;
+    harness.cell.faults.leader_hint = None;
     harness.advance_ms(30_000);
     assert!(calls.iter().all(|call| harness.is_held(*call)));
     assert_eq!(harness.losses(), []);
@@ -31,7 +31,7 @@ fn sessions_survive_a_three_second_election() {
 fn rejected_hello_is_final_only_when_pinned() {
     for (is_pinned, expected) in [(true, Some(Status::WrongCell)), (false, None)] {
         let mut harness = Harness::with(|config| config.is_pinned = is_pinned);
-        harness.cell.rejections.push_back((kind::HELLO, Status::WrongCell));
+        harness.cell.faults.rejections.push_back((kind::HELLO, Status::WrongCell));
         let call = harness.core.query(Query::Status, harness.now);
         harness.advance_ms(100);
         match harness.outcome(call) {
@@ -48,13 +48,13 @@ fn keep_alive_timeout_triggers_failover() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
     let first = harness.tried.last().cloned();
-    harness.cell.ignores_keep_alives = true;
+    harness.cell.faults.ignores_keep_alives = true;
     harness.advance_ms(3_334);
     assert_eq!(harness.tried.len(), 1);
     harness.advance_ms(1_000);
     assert!(harness.tried.len() >= 2, "the keep-alive timed out");
     assert_ne!(harness.tried.get(1), first.as_ref());
-    harness.cell.ignores_keep_alives = false;
+    harness.cell.faults.ignores_keep_alives = false;
     harness.advance_ms(20_000);
     assert_eq!(harness.conditions(key), [Condition::Safe]);
 }
@@ -65,7 +65,7 @@ fn slow_disks_do_not_trigger_failover() {
     let mut harness = Harness::new();
     let key = harness.open(3_000);
     let held = harness.hold(key, NAME);
-    harness.cell.is_slow = true;
+    harness.cell.faults.is_slow = true;
     let release = harness.core.release(held, harness.now);
     harness.advance_ms(8_000);
     assert_eq!(harness.tried.len(), 1);
@@ -79,14 +79,14 @@ fn slow_disks_do_not_trigger_failover() {
 fn unconfirmed_keep_alives_back_off_without_failover() {
     let mut harness = Harness::new();
     let key = harness.open(3_000);
-    harness.cell.is_slow = true;
-    harness.cell.omits_confirmations = true;
+    harness.cell.faults.is_slow = true;
+    harness.cell.faults.omits_confirmations = true;
     harness.acquire(key, NAME, 0);
     harness.advance_ms(2_500);
     assert_eq!(harness.tried.len(), 1);
-    let keep_alives = harness.cell.received.iter().filter(|request| request.starts_with("KeepAlive")).count();
+    let keep_alives = harness.cell.count("KeepAlive");
     assert!((4..=9).contains(&keep_alives), "{keep_alives} keep-alives");
-    harness.cell.omits_confirmations = false;
+    harness.cell.faults.omits_confirmations = false;
     harness.advance_ms(450);
     assert_eq!(harness.conditions(key), [Condition::Safe]);
 }
@@ -95,8 +95,8 @@ fn unconfirmed_keep_alives_back_off_without_failover() {
 fn unresponsive_leader_triggers_failover_within_one_timeout() {
     let mut harness = Harness::new();
     let key = harness.open(3_000);
-    harness.cell.is_slow = true;
-    harness.cell.ignores_keep_alives = true;
+    harness.cell.faults.is_slow = true;
+    harness.cell.faults.ignores_keep_alives = true;
     harness.acquire(key, NAME, 0);
     harness.advance_ms(749);
     assert_eq!(harness.tried.len(), 1);
@@ -108,7 +108,7 @@ fn unresponsive_leader_triggers_failover_within_one_timeout() {
 fn not_leader_triggers_immediate_failover() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
-    harness.cell.rejections.push_back((kind::KEEP_ALIVE, Status::NotLeader));
+    harness.cell.faults.rejections.push_back((kind::KEEP_ALIVE, Status::NotLeader));
     harness.advance_ms(3_400);
     assert_eq!(harness.tried.len(), 2);
     assert_eq!(harness.conditions(key), [Condition::Safe]);
@@ -117,20 +117,20 @@ fn not_leader_triggers_immediate_failover() {
 #[test]
 fn leader_hints_are_followed_up_to_a_limit() {
     let mut harness = Harness::new();
-    harness.cell.leader_hint = Some("leader:1".to_owned());
+    harness.cell.faults.leader_hint = Some("leader:1".to_owned());
     harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
     let steps = (0..40).take_while(|_| harness.step()).count();
     assert!(steps < 40, "a redirect loop ends in backoff");
     assert_eq!(harness.tried[1], "leader:1");
-    harness.cell.leader_hint = None;
+    harness.cell.faults.leader_hint = None;
     harness.advance_ms(100);
-    assert_eq!(harness.cell.session_ids().len(), 1);
+    assert_eq!(harness.cell.count("Open"), 1);
 }
 
 #[test]
 fn discovered_members_are_tried_first() {
     let mut harness = Harness::with(|config| config.first_endpoint = Some(0));
-    harness.cell.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
+    harness.cell.faults.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
     harness.open(60_000);
     harness.is_refusing = true;
     let before = harness.tried.len();
@@ -182,7 +182,7 @@ fn failed_connects_back_off() {
 #[test]
 fn leaderless_members_do_not_reset_backoff() {
     let mut harness = Harness::new();
-    harness.cell.leader_hint = Some(String::new());
+    harness.cell.faults.leader_hint = Some(String::new());
     harness.core.open_session(60_000, Nonce([1; 16]), harness.now);
     harness.advance_ms(9_000);
     assert!(harness.tried.len() < 60, "{} attempts", harness.tried.len());
@@ -202,139 +202,6 @@ fn shutdown_event_triggers_immediate_failover() {
 }
 
 #[test]
-fn lost_reply_is_retried_with_the_same_request_id() {
-    let mut harness = Harness::new();
-    let key = harness.open(10_000);
-    let call = harness.acquire(key, NAME, 1_000);
-    while harness.cell.holder(NAME).is_none() {
-        assert!(harness.step());
-    }
-    // The acquire has executed, but its reply is lost.
-    harness.disconnect();
-    harness.settle();
-    let Some(Outcome::Granted(grant)) = harness.outcome(call) else { panic!("{:?}", harness.outcome(call)) };
-    assert_eq!(Some(grant.token), harness.cell.holder(NAME).map(|claim| claim.token));
-    let release = harness.core.release(call, harness.now);
-    while harness.cell.holder(NAME).is_some() {
-        assert!(harness.step());
-    }
-    harness.disconnect();
-    harness.settle();
-    assert_eq!(harness.outcome(release), Some(Outcome::Released));
-    assert!(harness.cell.executions.values().all(|runs| *runs == 1), "{:?}", harness.cell.executions);
-}
-
-#[test]
-fn unknown_outcome_is_retried_with_the_same_request_id() {
-    let mut harness = Harness::new();
-    let key = harness.open(10_000);
-    for status in [Status::OutcomeUnknown, Status::Overloaded, Status::NotLeader, Status::NotAttached] {
-        harness.cell.rejections.push_back((kind::ACQUIRE, status));
-    }
-    let call = harness.acquire(key, NAME, 1_000);
-    harness.advance_ms(2_000);
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
-    assert_eq!(harness.cell.received.iter().filter(|request| *request == "Acquire 1").count(), 1);
-}
-
-#[test]
-fn unsent_call_fails_as_not_executed() {
-    let mut harness = Harness::new();
-    harness.is_refusing = true;
-    let call = harness.core.query(Query::Lock { name: NAME.to_owned() }, harness.now);
-    harness.advance_ms(10_000);
-    let Some(Outcome::Failed(Failure::NotExecuted { last_error })) = harness.outcome(call) else {
-        panic!("{:?}", harness.outcome(call))
-    };
-    assert!(last_error.ends_with(":1: connection refused"), "{last_error}");
-    assert!(harness.core.is_idle());
-}
-
-#[test]
-fn quota_is_retried_with_backoff_then_reported() {
-    let mut harness = Harness::new();
-    let key = harness.open(60_000);
-    harness.cell.rejections.extend([(kind::ACQUIRE, Status::QuotaExceeded); 14]);
-    let call = harness.acquire(key, NAME, 60_000);
-    harness.advance_ms(5_000);
-    assert!(matches!(
-        harness.outcome(call),
-        Some(Outcome::Failed(Failure::Rejected { status: Status::QuotaExceeded, .. }))
-    ));
-    harness.cell.rejections.truncate(2);
-    let call = harness.acquire(key, NAME, 0);
-    harness.advance_ms(1_000);
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
-}
-
-#[test]
-fn no_space_is_retried_then_reported() {
-    let mut harness = Harness::new();
-    let key = harness.open(60_000);
-    let full = |harness: &mut Harness, kind, times| {
-        harness.cell.rejections.extend(std::iter::repeat_n((kind, Status::NoSpace), times));
-    };
-    full(&mut harness, kind::ACQUIRE, 2);
-    let call = harness.acquire(key, NAME, 60_000);
-    harness.advance_ms(2_000);
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
-
-    full(&mut harness, kind::ACQUIRE, 1_000);
-    let call = harness.acquire(key, "/ls/a/c", 60_000);
-    harness.advance_ms(2_900);
-    assert_eq!(harness.outcome(call), None);
-    harness.advance_ms(500);
-    assert_eq!(
-        harness.outcome(call),
-        Some(Outcome::Failed(Failure::NoSpace)),
-        "reported regardless of the wait time"
-    );
-    harness.cell.rejections.clear();
-    harness.advance_ms(1_000);
-    assert_eq!(harness.cell.holder("/ls/a/c"), None);
-    assert_eq!(harness.core.outstanding_total(), 0, "the request id is consumed");
-    let call = harness.acquire(key, "/ls/a/c", 0);
-    harness.advance_ms(1_000);
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
-
-    full(&mut harness, kind::OPEN_SESSION, 1_000);
-    let (_, opening) = harness.core.open_session(10_000, Nonce([251; 16]), harness.now);
-    harness.advance_ms(3_500);
-    assert_eq!(harness.outcome(opening), Some(Outcome::Failed(Failure::NoSpace)));
-}
-
-#[test]
-fn try_lock_waits_only_briefly_for_a_move() {
-    let mut harness = Harness::new();
-    let key = harness.open(60_000);
-    harness.cell.rejections.extend(std::iter::repeat_n((kind::ACQUIRE, Status::Moving), 1_000));
-    let call = harness.acquire(key, NAME, 0);
-    harness.advance_ms(900);
-    assert_eq!(harness.outcome(call), None);
-    harness.advance_ms(500);
-    let outcome = harness.outcome(call);
-    assert!(matches!(outcome, Some(Outcome::Failed(Failure::NotExecuted { .. }))), "{outcome:?}");
-}
-
-#[test]
-fn acquire_without_reply_fails_as_unknown_and_is_cancelled() {
-    let mut harness = Harness::new();
-    let key = harness.open(60_000);
-    let call = harness.acquire(key, NAME, 0);
-    while harness.cell.holder(NAME).is_none() {
-        assert!(harness.step());
-    }
-    harness.is_refusing = true;
-    harness.disconnect();
-    harness.advance_ms(10_000);
-    let outcome = harness.outcome(call);
-    assert!(matches!(outcome, Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))), "{outcome:?}");
-    harness.is_refusing = false;
-    harness.advance_ms(5_000);
-    assert_eq!(harness.cell.holder(NAME), None);
-}
-
-#[test]
 fn malformed_frames_close_the_connection() {
     for bytes in [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], &[0; 64], &[0xff; 64]] {
         let mut harness = Harness::new();
@@ -351,44 +218,10 @@ fn malformed_frames_close_the_connection() {
 
 #[test]
 fn member_of_another_cluster_is_rejected() {
-    let mut harness = Harness::with(|config| config.cluster = lockstep_wire::ClusterId([1; 16]));
+    let mut harness = Harness::with(|config| config.cluster = lockstep_wire::ClusterId([9; 16]));
     let call = harness.core.query(Query::Lock { name: NAME.to_owned() }, harness.now);
-    while let Some((connection, _)) = {
-        harness.drain_outputs();
-        harness.connecting.pop_front()
-    } {
-        harness.connection = Some(connection);
-        harness.core.on_connected(connection, harness.now);
-        harness.drain_outputs();
-        // The fake asserts on the cluster id, so build the reply by hand.
-        let mut out = Vec::new();
-        let head = lockstep_wire::frame::Header {
-            kind: kind::HELLO | kind::REPLY,
-            cell: CELL,
-            correlation: lockstep_wire::Correlation(1),
-        };
-        let reply = lockstep_wire::hello::HelloReply {
-            status: Status::Ok,
-            detail: "",
-            protocol: 1,
-            node: lockstep_wire::NodeId(1),
-            cluster: crate::fake::CLUSTER,
-            incarnation: lockstep_wire::Incarnation::default(),
-            ttl_ms_min: 0,
-            ttl_ms_max: 0,
-            leader: lockstep_wire::NodeId(1),
-            leader_address: "",
-            cells: 1,
-            lineage: Lineage::default(),
-            timing: Timing::default(),
-            members: Rows::Slice(&[]),
-        };
-        lockstep_wire::frame::encode(&mut out, head, |out| reply.put(out));
-        harness.to_cell.clear();
-        harness.core.on_bytes(connection, &out, harness.now);
-    }
-    harness.connection = None;
-    assert!(harness.core.last_error().contains("belongs to cluster 0909"), "{}", harness.core.last_error());
+    harness.settle();
+    assert!(harness.core.last_error().contains("belongs to cluster 0101"), "{}", harness.core.last_error());
     assert_eq!(harness.outcome(call), None);
 }
 
@@ -415,46 +248,11 @@ fn session_reattaches_with_a_keep_alive_in_flight() {
 }
 
 #[test]
-fn admin_request_without_a_reply_has_an_unknown_outcome() {
-    let (session, node) = (SessionId(1), lockstep_wire::NodeId(2));
-    let revoke = Query::Revoke { name: NAME.to_owned(), session, acquire_id: lockstep_wire::RequestId(1) };
-    for (query, is_retried) in [
-        (revoke, true),
-        (Query::EndSession { session }, true),
-        (Query::TransferLeader { to: node }, false),
-        (Query::ChangeMembers(MembershipChange::Remove { node }), false),
-    ] {
-        let mut harness = Harness::new();
-        harness.open(60_000);
-        let call = harness.core.query(query, harness.now);
-        harness.drain_outputs();
-        harness.is_refusing = true;
-        harness.disconnect();
-        assert_eq!(harness.outcome(call).is_none(), is_retried);
-        harness.advance_ms(10_000);
-        let outcome = harness.outcome(call);
-        assert!(matches!(outcome, Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))), "{outcome:?}");
-    }
-}
-
-#[test]
-fn timeout_reports_the_retried_rejection() {
-    for status in [Status::Overloaded, Status::OutcomeUnknown] {
-        let mut harness = Harness::new();
-        harness.cell.rejections.extend(std::iter::repeat_n((kind::STATUS, status), 1_000));
-        let call = harness.core.query(Query::Status, harness.now);
-        harness.advance_ms(10_000);
-        let last_error = format!("{}: injected", status.name());
-        assert_eq!(harness.outcome(call), Some(Outcome::Failed(Failure::NotExecuted { last_error })));
-    }
-}
-
-#[test]
 fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
     let (config, known) = (Harness::new().core.config, KnownLineage::default());
     let connect = |epoch: u8| {
-        let mut cell = FakeCell::default();
-        cell.lineage = Lineage { epoch: Epoch(epoch.into()), bootstrap_id: BootstrapId([epoch; 16]) };
+        let mut cell = FaultyCell::new();
+        cell.faults.lineage = Lineage { epoch: Epoch(epoch.into()), bootstrap_id: BootstrapId([epoch; 16]) };
         let mut link = Link::<()>::new(&config, &known, Target::Leader, 0);
         link.connect_if(true, Time(0));
         let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
@@ -474,7 +272,7 @@ fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
 #[test]
 fn first_session_opens_although_a_commit_outlasts_the_attempt_timeout() {
     let mut harness = Harness::new();
-    harness.cell.is_slow = true;
+    harness.cell.faults.is_slow = true;
     let (_, call) = harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
     harness.advance_ms(6_500);
     assert_eq!(harness.tried.len(), 3, "the attempts last 1, 2 and 4 s");

@@ -1,13 +1,13 @@
 //! Tests of watch multiplexing, with scripted replies and without the session layer.
 
 use lockstep_wire::frame::Assembler;
-use lockstep_wire::reply::{EndReason, Rejection, Reply};
-use lockstep_wire::request::{Request, kind};
-use lockstep_wire::watch::{Change as Row, Changes};
-use lockstep_wire::{Correlation, FencingToken, RequestId, Revision, Rows, Status};
+use lockstep_wire::reply::{EndReason, Rejection};
+use lockstep_wire::request::{Mode, kind};
+use lockstep_wire::watch::Change as Row;
+use lockstep_wire::{FencingToken, RequestId, Rows, SessionId};
 
 use super::*;
-use crate::fake::CLUSTER;
+use crate::testing::faulty::{CELL, CLUSTER, Faults};
 
 const A: &str = "/ls/demo/a";
 const B: &str = "/ls/demo/b";
@@ -22,10 +22,8 @@ struct Script {
 impl Script {
     fn new() -> Script {
         let config = ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0);
-        let mut watches = Watches::new(
-            &ClientConfig { watch_buffer_bytes: 1, ..config },
-            &crate::core::link::KnownLineage::default(),
-        );
+        let mut watches =
+            Watches::new(&ClientConfig { watch_buffer_bytes: 1, ..config }, &KnownLineage::default());
         watches.add(WatchId(0), A, false);
         watches.add(WatchId(1), B, false);
         assert_eq!(watches.poll_revision_read().as_deref(), Some(A));
@@ -49,9 +47,12 @@ impl Script {
                     let Some(Action::Send { bytes, .. }) = self.watches.poll_action() else {
                         panic!("no Hello")
                     };
-                    let mut cell = FakeCell::default();
-                    cell.receive(0, &bytes);
-                    self.watches.on_bytes(connection, &cell.sent[0].1, self.now);
+                    let hello = Assembler::default().next(&mut &bytes[..], 4_096).unwrap().unwrap().header;
+                    self.watches.on_bytes(
+                        connection,
+                        &Faults::default().hello_reply(hello, Status::Ok),
+                        self.now,
+                    );
                 }
                 Some(Action::Send { connection, bytes }) => {
                     let (mut assembler, mut bytes) = (Assembler::default(), &bytes[..]);

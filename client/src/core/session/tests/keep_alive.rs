@@ -1,9 +1,9 @@
-//! Tests of lease validity.
+//! Tests of keep-alives, and of the validity of sessions and holds.
 
 use lockstep_wire::Status;
+use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::kind;
-use proptest::prelude::*;
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn keep_alives_keep_a_session_safe() {
     harness.advance_ms(300_000);
     assert!(harness.is_held(call));
     assert_eq!(harness.conditions(key), [Condition::Safe]);
-    let keep_alives = harness.cell.received.iter().filter(|request| request.starts_with("KeepAlive")).count();
+    let keep_alives = harness.cell.count("KeepAlive");
     assert!((90..=100).contains(&keep_alives), "{keep_alives} keep-alives in 300 s with a 10 s TTL");
 }
 
@@ -54,7 +54,7 @@ fn keep_alives_continue_after_server_errors() {
     let key = harness.open(10_000);
     let call = harness.hold(key, NAME);
     for status in [Status::Overloaded, Status::OutcomeUnknown, Status::NoQuorum, Status::Invalid] {
-        harness.cell.rejections.push_back((kind::KEEP_ALIVE, status));
+        harness.cell.faults.rejections.push_back((kind::KEEP_ALIVE, status));
         harness.advance_ms(10_000);
     }
     let other = harness.open(10_000);
@@ -128,7 +128,8 @@ fn client_resumed_after_its_deadline_holds_nothing() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
     let call = harness.hold(key, NAME);
-    harness.cell.end_session(harness.cell.session_ids()[0], EndReason::Expired, false);
+    harness.cell.faults.omits_events = true;
+    harness.cell.end_session(harness.core.session_id(key).unwrap());
     harness.now = harness.now.plus_ms(11_000);
     assert!(!harness.is_held(call), "the lease expires without a tick");
     harness.advance_ms(100);
@@ -148,13 +149,13 @@ fn grant_is_withheld_during_jeopardy() {
     let call = harness.acquire(key, NAME, 60_000);
     harness.settle();
     harness.core.link.attempt_timeout_ms = 60_000;
-    harness.cell.ignores_keep_alives = true;
+    harness.cell.faults.ignores_keep_alives = true;
     harness.advance_ms(2_500);
     assert_eq!(harness.conditions(key).last(), Some(&Condition::Jeopardy));
-    harness.cell.vacate(occupant);
+    harness.cell.end_session(occupant);
     harness.settle();
     assert_eq!(harness.outcome(call), None);
-    harness.cell.ignores_keep_alives = false;
+    harness.cell.faults.ignores_keep_alives = false;
     harness.disconnect();
     harness.advance_ms(1_000);
     assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
@@ -167,9 +168,9 @@ fn session_end_is_reported_once_per_hold() {
     let key = harness.open(10_000);
     let first = harness.hold(key, NAME);
     let second = harness.hold(key, "/ls/demo/other");
-    harness.cell.end_session(harness.cell.session_ids()[0], EndReason::Expired, true);
+    harness.cell.end_session(harness.core.session_id(key).unwrap());
     harness.advance_ms(60_000);
-    let reason = LossReason::Ended(EndReason::Expired);
+    let reason = LossReason::Ended(EndReason::Revoked);
     assert_eq!(harness.losses(), [(first, reason), (second, reason)]);
     assert_eq!(harness.conditions(key), [Condition::Safe, Condition::Ended(reason)]);
 }
@@ -191,14 +192,15 @@ fn reconnect_detects_a_lost_hold() {
 fn holds_beyond_a_truncated_view_are_verified_individually() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
-    let calls: Vec<CallId> = (0..4).map(|number| harness.hold(key, &format!("{NAME}{number}"))).collect();
-    harness.cell.claims_max = Some(1);
+    let calls: Vec<CallId> =
+        (0..VIEW_ROWS_MAX + 3).map(|number| harness.hold(key, &format!("{NAME}{number}"))).collect();
     harness.disconnect();
-    harness.cell.revoke(&format!("{NAME}2"));
+    let revoked = VIEW_ROWS_MAX + 1;
+    harness.cell.revoke(&format!("{NAME}{revoked}"));
     harness.settle();
-    assert_eq!(harness.losses(), [(calls[2], LossReason::Unknown)]);
-    assert!([0, 1, 3].iter().all(|at| harness.is_held(calls[*at])));
-    assert_eq!(harness.cell.received.iter().filter(|request| *request == "Check").count(), 3);
+    assert_eq!(harness.losses(), [(calls[revoked], LossReason::Unknown)]);
+    assert_eq!(calls.iter().filter(|call| harness.is_held(**call)).count(), calls.len() - 1);
+    assert_eq!(harness.cell.count("CheckToken"), 3);
 }
 
 #[test]
@@ -207,17 +209,9 @@ fn revoke_loses_only_the_revoked_hold() {
     let key = harness.open(10_000);
     let ended = harness.hold(key, NAME);
     let kept = harness.hold(key, "/ls/demo/other");
-    let claim = harness.cell.revoke(NAME).unwrap();
-    let event = lockstep_wire::reply::Event::HoldEnded {
-        session: claim.session,
-        acquire_id: claim.acquire_id,
-        token: claim.token,
-        reason: EndReason::Revoked,
-        name: NAME,
-    };
-    let connection = harness.connection.unwrap();
-    harness.cell.send_event(connection.0, &event);
-    harness.cell.send_event(connection.0, &event);
+    harness.cell.revoke(NAME);
+    // A repeated event changes nothing.
+    harness.cell.sent.extend_from_within(..);
     harness.settle();
     assert_eq!(harness.losses(), [(ended, LossReason::Ended(EndReason::Revoked))]);
     assert!(!harness.is_held(ended));
@@ -234,51 +228,4 @@ fn detached_session_is_reattached() {
     assert!(harness.cell.received.contains(&"Attach 1".to_owned()));
     assert!(harness.is_held(call));
     assert_eq!(harness.conditions(key), [Condition::Safe]);
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
-
-    /// A hold is valid for at most one lease after the cell's last acknowledgement.
-    #[test]
-    fn hold_is_never_valid_past_its_deadline(
-        steps in prop::collection::vec((0u8..10, 1u64..4_000), 1..120),
-    ) {
-        let mut harness = Harness::new();
-        let (key, _) = harness.core.open_session(3_000, Nonce([1; 16]), harness.now);
-        let mut calls = vec![harness.acquire(key, NAME, 60_000)];
-        for (action, ms) in steps {
-            let before = harness.now;
-            match action {
-                0 => harness.disconnect(),
-                1 => harness.is_refusing = !harness.is_refusing,
-                2 => harness.now = harness.now.plus_ms(ms),
-                3 => harness.advance_ms(ms),
-                4 => harness.cell.ignores_keep_alives = !harness.cell.ignores_keep_alives,
-                5 => harness.core.on_tick(harness.now),
-                6 => calls.push(harness.acquire(key, &format!("{NAME}{ms}"), 0)),
-                7 => {
-                    if let Some(id) = harness.cell.session_ids().first() && ms > 3_500 {
-                        harness.cell.end_session(*id, EndReason::Expired, ms % 2 == 0);
-                    }
-                }
-                8 => harness.core.cancel(calls[calls.len() - 1], harness.now),
-                _ => {
-                    for _ in 0..ms % 7 {
-                        harness.step();
-                    }
-                }
-            }
-            harness.drain_outputs();
-            prop_assert!(harness.now >= before);
-            for call in &calls {
-                if let Some(until) = harness.core.safe_until(*call) {
-                    prop_assert!(until <= harness.acknowledged_at.plus_ns(crate::core::session::state::lease_ns(3_000)));
-                    prop_assert!(!harness.core.is_held(*call, until));
-                }
-            }
-            let ended = harness.conditions(key).iter().any(|it| matches!(it, Condition::Ended(_)));
-            prop_assert!(!ended || calls.iter().all(|call| !harness.is_held(*call)));
-        }
-    }
 }

@@ -1,0 +1,227 @@
+//! The in-memory replica behind a filter that makes it misbehave, for the client's own tests.
+//!
+//! The replica's clock stands still, so its sessions and waits end only when a test ends them.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_core::ConnectionId;
+use lockstep_wire::frame::{self, Assembler, Frame, Header};
+use lockstep_wire::hello::{Endpoint, HelloReply, Timing};
+use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use lockstep_wire::reply::{Event, Rejection, Reply};
+use lockstep_wire::request::{Request, kind};
+use lockstep_wire::{CellId, Incarnation, Lineage, NodeId, Rows, SessionId, Status};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+pub(crate) use super::replica::CLUSTER;
+use super::replica::{Output, Replica};
+
+pub(crate) const CELL: CellId = CellId(0);
+
+/// A connection id chosen by the test.
+pub(crate) type Port = u64;
+
+struct Connection {
+    id: ConnectionId,
+    assembler: Assembler,
+    outputs: UnboundedReceiver<Output>,
+}
+
+/// How a [`FaultyCell`] deviates from its replica.
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// The leader's address in Hello replies. `None` means that this node leads, and empty that no node does.
+    pub(crate) leader_hint: Option<String>,
+    /// The member addresses in Hello replies.
+    pub(crate) members: Vec<String>,
+    /// The lineage in Hello replies.
+    pub(crate) lineage: Lineage,
+    /// Each entry rejects one request of its kind.
+    pub(crate) rejections: VecDeque<(u16, Status)>,
+    pub(crate) ignores_keep_alives: bool,
+    /// Reply to keep-alives with no rows.
+    pub(crate) omits_confirmations: bool,
+    pub(crate) omits_events: bool,
+    /// Withhold the replies to writes until [`FaultyCell::flush_delayed`].
+    pub(crate) is_slow: bool,
+}
+
+pub(crate) struct FaultyCell {
+    pub(crate) faults: Faults,
+    /// Outgoing frames, in order.
+    pub(crate) sent: Vec<(Port, Vec<u8>)>,
+    /// A description of each request that was not rejected by a fault.
+    pub(crate) received: Vec<String>,
+    replica: Replica,
+    connections: BTreeMap<Port, Connection>,
+    delayed: Vec<(Port, Vec<u8>)>,
+}
+
+impl FaultyCell {
+    pub(crate) fn new() -> FaultyCell {
+        FaultyCell {
+            faults: Faults::default(),
+            sent: Vec::new(),
+            received: Vec::new(),
+            replica: Replica::serving(),
+            connections: BTreeMap::new(),
+            delayed: Vec::new(),
+        }
+    }
+
+    /// Handles a client's bytes. To the replica, an unknown port is a new connection.
+    pub(crate) fn receive(&mut self, port: Port, mut bytes: &[u8]) {
+        let mut connection = self.connections.remove(&port).unwrap_or_else(|| {
+            let (id, outputs) = self.replica.accept(String::new()).expect("no client is partitioned");
+            Connection { id, assembler: Assembler::default(), outputs }
+        });
+        let mut assembler = std::mem::take(&mut connection.assembler);
+        let id = connection.id;
+        self.connections.insert(port, connection);
+        while let Some(frame) = assembler.next(&mut bytes, CLIENT_FRAME_BYTES_MAX).expect("a valid frame") {
+            match self.intercept(&frame) {
+                Some(reply) if reply.is_empty() => {}
+                Some(reply) => self.sent.push((port, reply)),
+                None => self.with_replica(|replica| replica.on_frame(id, &frame)),
+            }
+        }
+        self.connections.get_mut(&port).expect("the port is connected").assembler = assembler;
+    }
+
+    pub(crate) fn disconnect(&mut self, port: Port) {
+        if let Some(connection) = self.connections.remove(&port) {
+            self.with_replica(|replica| replica.disconnect(connection.id));
+        }
+    }
+
+    /// Ends slow mode, and sends the withheld replies.
+    pub(crate) fn flush_delayed(&mut self) {
+        self.faults.is_slow = false;
+        self.sent.append(&mut self.delayed);
+    }
+
+    pub(crate) fn send_event(&mut self, port: Port, event: &Event<'_>) {
+        let mut bytes = Vec::new();
+        event.encode(CELL, &mut bytes);
+        self.sent.push((port, bytes));
+    }
+
+    /// Makes another session hold the lock.
+    pub(crate) fn occupy(&mut self, name: &str) -> SessionId {
+        self.with_replica(|replica| replica.occupy(name))
+    }
+
+    /// Ends a session, like an operator.
+    pub(crate) fn end_session(&mut self, session: SessionId) {
+        self.with_replica(|replica| replica.vacate(session));
+    }
+
+    pub(crate) fn revoke(&mut self, name: &str) {
+        self.with_replica(|replica| replica.revoke(name));
+    }
+
+    /// Returns the number of a lock's holders and waiters.
+    pub(crate) fn claims(&self, name: &str) -> usize {
+        let lock = self.replica.table().lock(name);
+        lock.holders().count() + lock.waiters().count()
+    }
+
+    /// Returns the number of received requests whose description starts with `prefix`.
+    pub(crate) fn count(&self, prefix: &str) -> usize {
+        self.received.iter().filter(|request| request.starts_with(prefix)).count()
+    }
+
+    /// Returns the bytes that answer a frame, or `None` to pass it to the replica.
+    fn intercept(&mut self, frame: &Frame<'_>) -> Option<Vec<u8>> {
+        let Header { kind, correlation, .. } = frame.header;
+        let index = self.faults.rejections.iter().position(|(rejected, _)| *rejected == kind);
+        let rejection =
+            index.and_then(|index| self.faults.rejections.remove(index)).map(|(_, status)| status);
+        if kind == kind::HELLO {
+            self.received.push("Hello".to_owned());
+            return Some(self.faults.hello_reply(frame.header, rejection.unwrap_or(Status::Ok)));
+        }
+        let mut bytes = Vec::new();
+        if let Some(status) = rejection {
+            Reply::Rejected(Rejection::new(status, "injected")).encode(kind, CELL, correlation, &mut bytes);
+            return Some(bytes);
+        }
+        self.received.push(describe(&Request::decode(frame).expect("a valid request")));
+        match kind {
+            kind::KEEP_ALIVE if self.faults.ignores_keep_alives => {}
+            kind::KEEP_ALIVE if self.faults.omits_confirmations => {
+                Reply::KeptAlive(Rows::Slice(&[])).encode(kind, CELL, correlation, &mut bytes);
+            }
+            _ => return None,
+        }
+        Some(bytes)
+    }
+
+    /// Runs `action`, and filters the frames that the replica sends as a result.
+    fn with_replica<T>(&mut self, action: impl FnOnce(&mut Replica) -> T) -> T {
+        let result = action(&mut self.replica);
+        for (port, connection) in &mut self.connections {
+            while let Ok(output) = connection.outputs.try_recv() {
+                let Output::Frame(bytes) = output else {
+                    self.replica.on_writable(connection.id);
+                    continue;
+                };
+                let mut assembler = Assembler::default();
+                let frame = assembler.next(&mut &bytes[..], REPLY_FRAME_BYTES_MAX).unwrap().unwrap();
+                let writes = [kind::OPEN_SESSION, kind::ACQUIRE, kind::RELEASE, kind::CANCEL];
+                if self.faults.is_slow && writes.contains(&(frame.header.kind & !kind::REPLY)) {
+                    self.delayed.push((*port, bytes));
+                } else if !(self.faults.omits_events && frame.header.kind == kind::EVENT) {
+                    self.sent.push((*port, bytes));
+                }
+            }
+        }
+        result
+    }
+}
+
+impl Faults {
+    /// Encodes the reply to the Hello with this header.
+    pub(crate) fn hello_reply(&self, hello: Header, status: Status) -> Vec<u8> {
+        let members: Vec<_> = self.members.iter().map(|member| Endpoint(member)).collect();
+        let reply = HelloReply {
+            status,
+            detail: if status == Status::Ok { "" } else { "injected" },
+            protocol: 1,
+            node: NodeId(1),
+            cluster: CLUSTER,
+            incarnation: Incarnation::default(),
+            ttl_ms_min: TTL_MS_MIN,
+            ttl_ms_max: TTL_MS_MAX,
+            leader: match self.leader_hint.as_deref() {
+                None => NodeId(1),
+                Some("") => NodeId(0),
+                Some(_) => NodeId(2),
+            },
+            leader_address: self.leader_hint.as_deref().unwrap_or_default(),
+            cells: 1,
+            lineage: self.lineage,
+            timing: Timing::default(),
+            members: Rows::Slice(&members),
+        };
+        let mut bytes = Vec::new();
+        frame::encode(&mut bytes, Header { kind: kind::HELLO | kind::REPLY, ..hello }, |out| reply.put(out));
+        bytes
+    }
+}
+
+fn describe(request: &Request<'_>) -> String {
+    match request {
+        Request::OpenSession { ttl_ms, .. } => format!("Open {ttl_ms}"),
+        Request::AttachSessions(proofs) => format!("Attach {}", proofs.len()),
+        Request::KeepAlive(sessions) => format!("KeepAlive {}", sessions.len()),
+        Request::Acquire(acquire) => format!("Acquire {}", acquire.mutation.request_id),
+        Request::Release { mutation, acquire_id, .. } => {
+            format!("Release {} of {acquire_id}", mutation.request_id)
+        }
+        Request::SetValue { mutation, value, .. } => {
+            format!("SetValue {}: {}", mutation.request_id, String::from_utf8_lossy(value))
+        }
+        other => format!("{other:?}"),
+    }
+}
