@@ -16,7 +16,6 @@ mod config;
 mod lease;
 pub mod link;
 mod outcome;
-mod policy;
 mod query;
 pub mod retry;
 mod routes;
@@ -29,10 +28,11 @@ mod watch;
 
 pub use collections::IdMap;
 pub use config::ClientConfig;
-pub use lease::{LEASE_CALLS_MAX, LeaseCall, LeaseGrant, LeaseKey, LeaseOperation, LeaseOptions, Leases};
-pub use outcome::{Action, CallId, Condition, ConnectionId, Event, Failure, LossReason, Outcome, SessionKey};
-pub use policy::{PolicyInfo, PolicyQuery};
-pub use query::{MembershipChange, Query};
+pub use lease::{LEASE_CALLS_MAX, LeaseCall, LeaseKey, LeaseOperation, LeaseOptions, Leases};
+pub use outcome::{
+    Action, CallId, Condition, ConnectionId, Event, Failure, LeaseGrant, LossReason, Outcome, SessionKey,
+};
+pub use query::{MembershipChange, PolicyQuery, Query};
 pub use routes::Routes;
 pub use session::{AcquireOptions, ClientCore, READS_MAX, SESSIONS_MAX};
 pub use time::{LazyTimers, Time};
@@ -40,7 +40,8 @@ pub use token_source::TokenSource;
 pub(crate) use validation::describe_ms;
 pub use view::{
     ChunkInfo, ClaimInfo, DelayInfo, Diagnosis, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,
-    MemberInfo, MembersInfo, PageInfo, PageRows, SessionInfo, SessionSummary, StatusInfo, WaiterInfo,
+    MemberInfo, MembersInfo, PageInfo, PageRows, PolicyInfo, SessionInfo, SessionSummary, StatusInfo,
+    WaiterInfo,
 };
 pub use watch::{Batch, Change, HoldInfo, ProxiedCaller, WATCHES_MAX, WatchEvent, WatchId, Watches};
 

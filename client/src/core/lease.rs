@@ -16,12 +16,12 @@ use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::Request;
 use lockstep_wire::{Correlation, FencingToken, mutant};
 
-pub use self::call::{LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions};
+pub use self::call::{LeaseCall, LeaseOperation, LeaseOptions};
 pub use self::key::LeaseKey;
-use crate::core::ClientConfig;
 use crate::core::collections::{IdMap, SortedSet};
+use crate::core::config::ClientConfig;
 use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
-use crate::core::outcome::{Action, CallId, ConnectionId, Event, Failure, Outcome};
+use crate::core::outcome::{Action, CallId, ConnectionId, Event, Failure, LeaseGrant, Outcome};
 use crate::core::retry::{self, Attempts, Decision, Effect, Sender};
 use crate::core::time::{LazyTimers, Time};
 

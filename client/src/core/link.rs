@@ -23,8 +23,8 @@ use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Statu
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
 pub use self::lineage::KnownLineage;
-use crate::core::ClientConfig;
 use crate::core::collections::IdMap;
+use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::{LazyTimers, Time};
 use crate::core::token_source::TokenSource;

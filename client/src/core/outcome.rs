@@ -8,9 +8,8 @@ use lockstep_wire::reply::{EndReason, Grant, Rejection};
 use lockstep_wire::route::{NamespaceRow, Route};
 use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
-use crate::core::lease::LeaseGrant;
 use crate::core::time::Time;
-use crate::core::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
+use crate::core::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, PolicyInfo, SessionInfo, StatusInfo};
 
 /// Identifies a connection within a core. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -203,7 +202,7 @@ pub enum Outcome {
     /// The membership change is in effect.
     MembersChanged,
     /// A policy, or an excerpt of it.
-    Policy(Box<super::PolicyInfo>),
+    Policy(Box<PolicyInfo>),
     /// A page of namespaces.
     Namespaces(Vec<NamespaceRow<String>>),
     /// A part of a policy was committed.
@@ -221,6 +220,21 @@ pub enum Outcome {
     SnapshotGone,
     /// The call failed.
     Failed(Failure),
+}
+
+/// A granted or renewed lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseGrant {
+    /// The hold's token.
+    pub token: FencingToken,
+    /// The hold's fence.
+    pub fence: FencingToken,
+    /// Semaphore slot, or 0 for other locks.
+    pub slot: u16,
+    /// The local deadline. The lease does not expire before it.
+    pub safe_until: Time,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
 }
 
 /// Why a call failed.

@@ -1,5 +1,7 @@
 //! Sessionless requests (reads and admin operations), and their mapping to wire requests and outcomes.
 
+mod policy;
+
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::reply::Reply;
@@ -10,8 +12,8 @@ use lockstep_wire::{
     SessionId, SnapshotId, routing_name,
 };
 
+pub use self::policy::PolicyQuery;
 use crate::core::outcome::Outcome;
-use crate::core::policy::{self, PolicyQuery};
 use crate::core::retry::Effect;
 use crate::core::view::{Listing, LockInfo, MembersInfo, PageInfo};
 

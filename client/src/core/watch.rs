@@ -18,7 +18,7 @@ use lockstep_wire::{ClusterId, Correlation, Retry, Revision, Status};
 pub(crate) use self::state::HoldSet;
 use self::state::WatchState;
 pub use self::state::{Batch, Change, HoldInfo, ProxiedCaller};
-use crate::core::ClientConfig;
+use crate::core::config::ClientConfig;
 use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::{Time, Timers};

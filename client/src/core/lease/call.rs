@@ -2,14 +2,13 @@
 
 use std::fmt;
 
+use lockstep_wire::Name;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{
     CLIENT_ID_BYTES_MAX, LEASE_KEY_BYTES_MAX, LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN,
 };
 use lockstep_wire::request::Mode;
-use lockstep_wire::{FencingToken, Name};
 
-use crate::core::Time;
 use crate::core::validation::validate_acquire;
 
 /// An operation on the lease that `key` identifies. Its `Debug` output omits the key.
@@ -56,21 +55,6 @@ pub struct LeaseOptions {
     pub value: Vec<u8>,
     /// Lock-delay, max-hold and min-hold.
     pub timing: HoldOptions,
-}
-
-/// A granted or renewed lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseGrant {
-    /// The hold's token.
-    pub token: FencingToken,
-    /// The hold's fence.
-    pub fence: FencingToken,
-    /// Semaphore slot, or 0 for other locks.
-    pub slot: u16,
-    /// The local deadline. The lease does not expire before it.
-    pub safe_until: Time,
-    /// Whether an operator has asked the holder to release.
-    pub is_release_requested: bool,
 }
 
 impl LeaseCall {

@@ -10,12 +10,14 @@ use lockstep_wire::{Name, Nonce};
 
 use super::call::{AcquireOptions, Body, Call};
 use super::state::{BACKLOG_MAX, Session};
+use super::{ClientCore, READS_MAX, SESSIONS_MAX};
+use crate::core::lease::LeaseCall;
 use crate::core::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use crate::core::query::Query;
 use crate::core::retry::Effect;
 use crate::core::time::Time;
 use crate::core::validation::{validate_acquire, validate_value};
-use crate::core::{ClientCore, LeaseCall, READS_MAX, SESSIONS_MAX, WatchId};
+use crate::core::watch::WatchId;
 
 impl ClientCore {
     /// Opens a session, which accepts acquires immediately. `nonce` must be 128 random bits.
@@ -92,7 +94,7 @@ impl ClientCore {
     }
 
     /// Cancels a call and suppresses its further events. An acquire leaves the wait queue, or is released if
-    /// already granted. For a lease call, see [`Leases::cancel`](super::Leases::cancel).
+    /// already granted. For a lease call, see [`Leases::cancel`](crate::core::Leases::cancel).
     pub fn cancel(&mut self, call: CallId, now: Time) {
         self.advance_time(now);
         if self.calls.contains_key(&call) {
@@ -193,7 +195,7 @@ impl ClientCore {
         self.flush();
     }
 
-    /// See [`Watches::on_consumed`](super::Watches::on_consumed).
+    /// See [`Watches::on_consumed`](crate::core::Watches::on_consumed).
     pub fn on_consumed(&mut self, id: WatchId, bytes: usize, now: Time) {
         self.advance_time(now);
         self.watches.on_consumed(id, bytes);

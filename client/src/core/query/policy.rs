@@ -5,7 +5,7 @@ use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, PolicyRequest};
 use lockstep_wire::reply::Reply;
 
 use crate::core::outcome::Outcome;
-use crate::core::view::PageInfo;
+use crate::core::view::{PageInfo, PolicyInfo};
 
 /// An owned [`PolicyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,17 +30,6 @@ pub enum PolicyQuery {
         /// The previous page's cursor, or empty for the first page.
         after: String,
     },
-}
-
-/// A cell's policy, or an excerpt of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PolicyInfo {
-    /// The policy in effect. Version 0 means that there is none.
-    pub id: PolicyId,
-    /// Whether the caller is one of the leader's configured `admins`.
-    pub is_node_admin: bool,
-    /// The contents.
-    pub policy: Policy,
 }
 
 impl PolicyQuery {
