@@ -58,7 +58,8 @@ impl Pages {
             let Err(error) = result else { return result };
             self.client.follow(path, error, &mut redirects).await?;
             // Nothing that the old cell listed has survived the move.
-            (self.cell, self.after) = (self.client.cell(&routing_name(path)).await?, Some(Vec::new()));
+            self.cell = self.client.cell(&routing_name(path)).await?;
+            self.after = Some(Vec::new());
         }
     }
 

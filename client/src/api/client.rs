@@ -324,13 +324,14 @@ impl Client {
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
         let routing_name = routing_name(path);
-        let name = match is_prefix {
-            true => parse_name(&routing_name).map_err(|_| Error::Invalid {
+        let name = if is_prefix {
+            parse_name(&routing_name).map_err(|_| Error::Invalid {
                 operation: format!("watching prefix {path:?}"),
                 detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
                     .to_owned(),
-            }),
-            false => parse_name(path),
+            })
+        } else {
+            parse_name(path)
         };
         Watch::start(self, name, path, is_prefix)
     }

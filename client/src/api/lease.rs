@@ -198,10 +198,10 @@ impl Lease {
     /// # Errors
     /// Fails once no time [remains](Lease::remaining).
     pub fn fence(&self) -> Result<FencingToken, Error> {
-        match self.remaining().is_zero() {
-            true => Err(Error::NotHeld { name: self.name.clone() }),
-            false => Ok(self.grant.fence),
+        if self.remaining().is_zero() {
+            return Err(Error::NotHeld { name: self.name.clone() });
         }
+        Ok(self.grant.fence)
     }
 
     /// Returns the [token](crate::LockHandle::token), which renewals do not change.

@@ -160,7 +160,8 @@ impl Watch {
         let (batches, receiver) = mpsc::unbounded_channel();
         let (path, last_contact) = (resume.path.clone(), resume.last_contact.clone());
         let publisher = Publisher { path, is_prefix: resume.is_prefix, batches, last_contact };
-        (self.id, self.batches) = (next_id(), receiver);
+        self.id = next_id();
+        self.batches = receiver;
         self.start_later(&*Arc::clone(&host), publisher, async move {
             host.sleep(delay).await;
             Ok(driver)

@@ -474,7 +474,8 @@ impl<T> Link<T> {
         if status != Status::Ok {
             return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);
         }
-        (self.cluster, self.cells) = (cluster, hello.cells);
+        self.cluster = cluster;
+        self.cells = hello.cells;
         self.on_members(&hello.members);
         if self.target != Target::Pinned && hello.leader == NodeId(0) {
             return self.fail_over("no known leader", hello.leader_address, now);

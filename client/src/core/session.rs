@@ -40,7 +40,7 @@ pub struct ClientCore {
     link: Link<InFlight>,
     buffer: ReadBuffer,
     watches: Watches,
-    lease_calls: Leases,
+    leases: Leases,
     /// The pending read of the revision for new watches.
     revision_read: Option<CallId>,
     refusals: u64,
@@ -60,7 +60,7 @@ pub struct ClientCore {
     /// Each call's retry time or deadline.
     timers: LazyTimers<CallId>,
     /// End of each session's lease or grace period.
-    leases: Timers<SessionKey>,
+    expiries: Timers<SessionKey>,
     /// The local deadline of each hold that has a max-hold.
     max_holds: Timers<CallId>,
     /// Next attach or keep-alive of each open session that has none in flight.
@@ -80,7 +80,7 @@ impl ClientCore {
             link: Link::new(&config, &lineage, target, 0),
             buffer: ReadBuffer::default(),
             watches: Watches::new(&config, &lineage),
-            lease_calls: Leases::new(&config, &lineage),
+            leases: Leases::new(&config, &lineage),
             revision_read: None,
             refusals: 0,
             config,
@@ -95,7 +95,7 @@ impl ClientCore {
             grants: 0,
             dirty: SortedSet::new(),
             timers: LazyTimers::default(),
-            leases: Timers::new(),
+            expiries: Timers::new(),
             max_holds: Timers::new(),
             keep_alives: Timers::new(),
             next_key: 0,
@@ -107,7 +107,7 @@ impl ClientCore {
         self.advance_time(now);
         self.link.on_connected(connection, self.now);
         self.watches.on_connected(connection, self.now);
-        self.lease_calls.on_connected(connection, self.now);
+        self.leases.on_connected(connection, self.now);
         self.flush();
     }
 
@@ -128,7 +128,7 @@ impl ClientCore {
         self.advance_time(now);
         self.link.on_disconnected(connection, reason, self.now);
         self.watches.on_disconnected(connection, reason, self.now);
-        self.lease_calls.on_disconnected(connection, reason, self.now);
+        self.leases.on_disconnected(connection, reason, self.now);
         self.flush();
     }
 
@@ -136,7 +136,7 @@ impl ClientCore {
     pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
         self.advance_time(now);
         self.watches.on_bytes(connection, bytes, self.now);
-        self.lease_calls.on_bytes(connection, bytes, self.now);
+        self.leases.on_bytes(connection, bytes, self.now);
         let mut buffer = std::mem::take(&mut self.buffer);
         while let Some(incoming) = self.link.read(connection, &mut buffer, &mut bytes, self.now) {
             match incoming {
@@ -160,7 +160,7 @@ impl ClientCore {
         }
         self.link.on_tick(self.now);
         self.watches.on_tick(self.now);
-        self.lease_calls.on_tick(self.now);
+        self.leases.on_tick(self.now);
         self.flush();
     }
 
@@ -169,11 +169,11 @@ impl ClientCore {
         let keep_alive = self.keep_alives.first().filter(|_| self.link.is_ready());
         [
             self.timers.first(),
-            self.leases.first(),
+            self.expiries.first(),
             keep_alive,
             self.link.deadline(),
             self.watches.deadline(),
-            self.lease_calls.deadline(),
+            self.leases.deadline(),
             self.max_holds.first(),
         ]
         .into_iter()
@@ -183,10 +183,7 @@ impl ClientCore {
 
     /// Returns the next action for the driver. Drain this after every input.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.link
-            .poll_action()
-            .or_else(|| self.watches.poll_action())
-            .or_else(|| self.lease_calls.poll_action())
+        self.link.poll_action().or_else(|| self.watches.poll_action()).or_else(|| self.leases.poll_action())
     }
 
     /// Returns the next watch event. Drain this after every input.
@@ -196,14 +193,14 @@ impl ClientCore {
 
     /// Returns the next event for the user. Drain this after every input.
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front().or_else(|| self.lease_calls.poll_event())
+        self.events.pop_front().or_else(|| self.leases.poll_event())
     }
 
     /// Adds member addresses that another core has discovered.
     pub fn learn_members(&mut self, members: &[String]) {
         self.link.learn_members(members.iter().map(String::as_str));
         self.watches.learn_members(members);
-        self.lease_calls.learn_members(members);
+        self.leases.learn_members(members);
     }
 
     /// Returns whether the hold is valid at `now`.
@@ -247,17 +244,17 @@ impl ClientCore {
 
     /// Returns the number of pending calls, including cancelled ones that await a reply.
     pub fn outstanding_total(&self) -> usize {
-        self.calls.len() + self.lease_calls.outstanding_total()
+        self.calls.len() + self.leases.outstanding_total()
     }
 
     /// Returns whether any lease call is pending, including a background release.
     pub fn has_lease_calls(&self) -> bool {
-        self.lease_calls.outstanding_total() > 0
+        self.leases.outstanding_total() > 0
     }
 
     /// Returns how many attempts the cell has refused with a request to retry later.
     pub fn refusals(&self) -> u64 {
-        self.refusals + self.lease_calls.refusals()
+        self.refusals + self.leases.refusals()
     }
 
     /// Returns whether any session is opening, open or closing.
@@ -278,7 +275,7 @@ impl ClientCore {
     /// Runs before every input, so that expired leases take effect before any reply is handled.
     fn advance_time(&mut self, now: Time) {
         self.now = self.now.max(now);
-        while let Some(session) = self.leases.take_due(self.now) {
+        while let Some(session) = self.expiries.take_due(self.now) {
             self.on_lease_timer(session);
         }
         while let Some(acquire) = self.max_holds.take_due(self.now) {
@@ -292,7 +289,7 @@ impl ClientCore {
         if let Some(members) = self.watches.flush(self.now) {
             self.on_members(members);
         }
-        if let Some(members) = self.lease_calls.flush(self.now) {
+        if let Some(members) = self.leases.flush(self.now) {
             self.on_members(members);
         }
         if let Some(name) = self.watches.poll_revision_read() {

@@ -53,8 +53,8 @@ pub enum WatchEvent {
 #[derive(Debug)]
 struct Entry {
     state: WatchState,
-    /// Index of the watch's lane, once the leader's revision is known.
-    lane: Option<usize>,
+    /// Index of the watch's link, once the leader's revision is known.
+    link_index: Option<usize>,
     /// Set while the member is serving the watch.
     correlation: Option<Correlation>,
     /// Size of the batches that were delivered but not consumed.
@@ -72,7 +72,7 @@ impl Entry {
 
 /// A link and its share of the watches.
 #[derive(Debug)]
-struct Lane {
+struct WatchLink {
     /// Unwatch requests have no tag.
     link: Link<Option<WatchId>>,
     buffer: ReadBuffer,
@@ -85,7 +85,7 @@ struct Lane {
     failures: u32,
 }
 
-impl Lane {
+impl WatchLink {
     fn silence_deadline(&self) -> Option<Time> {
         (self.active > 0).then(|| self.last_contact.plus_ms(SILENCE_MS_MAX))
     }
@@ -100,7 +100,7 @@ pub struct Watches {
     lineage: KnownLineage,
     members: Vec<String>,
     entries: BTreeMap<WatchId, Entry>,
-    lanes: Vec<Lane>,
+    links: Vec<WatchLink>,
     /// Watches that need a revision read. A read that began before a watch was added could be stale for it.
     added: BTreeSet<WatchId>,
     /// Watches that share the pending revision read.
@@ -120,7 +120,7 @@ impl Watches {
             lineage: lineage.clone(),
             members: Vec::new(),
             entries: BTreeMap::new(),
-            lanes: Vec::new(),
+            links: Vec::new(),
             added: BTreeSet::new(),
             reading: BTreeSet::new(),
             retries: Timers::new(),
@@ -142,7 +142,7 @@ impl Watches {
             Ok(state) => {
                 let entry = Entry {
                     state,
-                    lane: None,
+                    link_index: None,
                     correlation: None,
                     buffered_bytes: 0,
                     is_paused: false,
@@ -179,9 +179,9 @@ impl Watches {
         self.unwatch(id);
         self.added.remove(&id);
         self.retries.clear(id);
-        if let Some(lane) = self.entries.remove(&id).and_then(|entry| entry.lane) {
-            self.lanes[lane].assigned -= 1;
-            self.lanes[lane].unsent.remove(&id);
+        if let Some(index) = self.entries.remove(&id).and_then(|entry| entry.link_index) {
+            self.links[index].assigned -= 1;
+            self.links[index].unsent.remove(&id);
         }
     }
 
@@ -225,9 +225,9 @@ impl Watches {
     }
 
     fn start(&mut self, id: WatchId, at_least: Revision) {
-        let lane = self.assign_lane();
+        let index = self.assign_link();
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.lane = Some(lane);
+            entry.link_index = Some(index);
             entry.state.start_at(at_least);
         }
         self.enqueue(id);
@@ -243,31 +243,31 @@ impl Watches {
     /// Updates the member list.
     pub fn learn_members(&mut self, members: &[String]) {
         self.members = members.to_vec();
-        for lane in &mut self.lanes {
-            lane.link.learn_members(members.iter().map(String::as_str));
+        for shared in &mut self.links {
+            shared.link.learn_members(members.iter().map(String::as_str));
         }
     }
 
     /// Handles an established connection.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        self.lanes.iter_mut().for_each(|lane| lane.link.on_connected(connection, now));
+        self.links.iter_mut().for_each(|shared| shared.link.on_connected(connection, now));
     }
 
     /// Handles a lost connection or a failed connection attempt.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        self.lanes.iter_mut().for_each(|lane| lane.link.on_disconnected(connection, reason, now));
+        self.links.iter_mut().for_each(|shared| shared.link.on_disconnected(connection, reason, now));
     }
 
     /// Handles received bytes.
     pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
-        for lane in 0..self.lanes.len() {
-            let mut buffer = std::mem::take(&mut self.lanes[lane].buffer);
-            while let Some(incoming) = self.lanes[lane].link.read(connection, &mut buffer, &mut bytes, now) {
+        for index in 0..self.links.len() {
+            let mut buffer = std::mem::take(&mut self.links[index].buffer);
+            while let Some(incoming) = self.links[index].link.read(connection, &mut buffer, &mut bytes, now) {
                 if let Incoming::Reply(correlation, reply) = incoming {
-                    self.on_reply(lane, correlation, &reply, now);
+                    self.on_reply(index, correlation, &reply, now);
                 }
             }
-            self.lanes[lane].buffer = buffer;
+            self.links[index].buffer = buffer;
         }
     }
 
@@ -276,49 +276,50 @@ impl Watches {
         while let Some(id) = self.retries.take_due(now) {
             self.enqueue(id);
         }
-        for lane in &mut self.lanes {
-            lane.link.on_tick(now);
-            if lane.silence_deadline().is_some_and(|at| at <= now) {
-                lane.link.fail_over_unresponsive("no watch progress", now);
+        for shared in &mut self.links {
+            shared.link.on_tick(now);
+            if shared.silence_deadline().is_some_and(|at| at <= now) {
+                shared.link.fail_over_unresponsive("no watch progress", now);
             }
         }
     }
 
     /// Returns when [`Watches::on_tick`] must be called next.
     pub fn deadline(&self) -> Option<Time> {
-        let lanes = self.lanes.iter().flat_map(|lane| [lane.link.deadline(), lane.silence_deadline()]);
-        lanes.flatten().chain(self.retries.first()).min()
+        let deadlines =
+            self.links.iter().flat_map(|shared| [shared.link.deadline(), shared.silence_deadline()]);
+        deadlines.flatten().chain(self.retries.first()).min()
     }
 
     /// Opens and closes connections as needed, and sends pending requests. Returns the member list if a
     /// member reported a new one.
     pub fn flush(&mut self, now: Time) -> Option<Vec<String>> {
         let mut learned = None;
-        for lane in 0..self.lanes.len() {
-            while let Some(event) = self.lanes[lane].link.poll_event() {
+        for index in 0..self.links.len() {
+            while let Some(event) = self.links[index].link.poll_event() {
                 match event {
                     LinkEvent::Ready => {}
-                    LinkEvent::Lost(ids) => self.on_lost(lane, ids),
+                    LinkEvent::Lost(ids) => self.on_lost(index, ids),
                     LinkEvent::MembersLearned(members) => learned = Some(members),
                     LinkEvent::Failed(failure) => self.fail_all(&failure),
                 }
             }
         }
-        for lane in &mut self.lanes {
-            lane.link.connect_if(!lane.unsent.is_empty(), now);
-            if lane.active == 0 {
-                lane.last_contact = now;
-                if lane.unsent.is_empty() {
-                    lane.link.close();
+        for shared in &mut self.links {
+            shared.link.connect_if(!shared.unsent.is_empty(), now);
+            if shared.active == 0 {
+                shared.last_contact = now;
+                if shared.unsent.is_empty() {
+                    shared.link.close();
                 }
             }
-            while lane.link.is_ready()
-                && let Some(id) = lane.unsent.pop_first()
+            while shared.link.is_ready()
+                && let Some(id) = shared.unsent.pop_first()
                 && let Some(entry) = self.entries.get_mut(&id)
             {
-                let send = |request: &Request<'_>| lane.link.send(request, Some(id), Time::NEVER);
+                let send = |request: &Request<'_>| shared.link.send(request, Some(id), Time::NEVER);
                 entry.correlation = Some(entry.state.with_request(send));
-                lane.active += 1;
+                shared.active += 1;
             }
         }
         learned
@@ -326,7 +327,7 @@ impl Watches {
 
     /// Returns the next action for the driver.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.lanes.iter_mut().find_map(|lane| lane.link.poll_action())
+        self.links.iter_mut().find_map(|shared| shared.link.poll_action())
     }
 
     /// Returns the next event for the user.
@@ -334,14 +335,14 @@ impl Watches {
         self.events.pop_front()
     }
 
-    fn assign_lane(&mut self) -> usize {
-        let free = self.lanes.iter().position(|lane| lane.assigned < WATCHES_PER_CONNECTION_MAX);
-        let index = free.unwrap_or(self.lanes.len());
+    fn assign_link(&mut self) -> usize {
+        let free = self.links.iter().position(|shared| shared.assigned < WATCHES_PER_CONNECTION_MAX);
+        let index = free.unwrap_or(self.links.len());
         if free.is_none() {
-            let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of lanes");
+            let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of links");
             let mut link = Link::new(&self.config, &self.lineage, Target::AnyMember, number);
             link.learn_members(self.members.iter().map(String::as_str));
-            self.lanes.push(Lane {
+            self.links.push(WatchLink {
                 link,
                 buffer: ReadBuffer::default(),
                 assigned: 0,
@@ -351,30 +352,31 @@ impl Watches {
                 failures: 0,
             });
         }
-        self.lanes[index].assigned += 1;
+        self.links[index].assigned += 1;
         index
     }
 
-    fn on_lost(&mut self, lane: usize, ids: Vec<Option<WatchId>>) {
+    fn on_lost(&mut self, index: usize, ids: Vec<Option<WatchId>>) {
         for id in ids.into_iter().flatten() {
             self.deactivate(id);
             self.enqueue(id);
         }
-        let lane = &mut self.lanes[lane];
-        lane.failures = if lane.unsent.is_empty() { 0 } else { lane.failures.saturating_add(1) };
-        if lane.failures == STALLED_FAILURES {
-            self.events.push_back(WatchEvent::Stalled(lane.link.last_error()));
+        let shared = &mut self.links[index];
+        shared.failures = if shared.unsent.is_empty() { 0 } else { shared.failures.saturating_add(1) };
+        if shared.failures == STALLED_FAILURES {
+            self.events.push_back(WatchEvent::Stalled(shared.link.last_error()));
         }
     }
 
-    fn on_reply(&mut self, lane: usize, correlation: Correlation, reply: &Reply<'_>, now: Time) {
-        let lane = &mut self.lanes[lane];
-        match (lane.link.tag_mut(correlation).copied().flatten(), reply) {
-            (None, Reply::Done) => drop(lane.link.finish(correlation)),
+    fn on_reply(&mut self, index: usize, correlation: Correlation, reply: &Reply<'_>, now: Time) {
+        let shared = &mut self.links[index];
+        match (shared.link.tag_mut(correlation).copied().flatten(), reply) {
+            (None, Reply::Done) => drop(shared.link.finish(correlation)),
             (Some(id), Reply::Changes(changes)) => {
-                (lane.last_contact, lane.failures) = (now, 0);
+                shared.last_contact = now;
+                shared.failures = 0;
                 if changes.is_complete {
-                    lane.link.on_progress();
+                    shared.link.on_progress();
                 }
                 self.on_changes(id, changes);
             }
@@ -399,9 +401,9 @@ impl Watches {
                 self.fail(id, Failure::from_rejection(rejection));
             }
             (_, Reply::Rejected(rejection)) => {
-                lane.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);
+                shared.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);
             }
-            (_, _) => lane.link.fail_over("unexpected reply", "", now),
+            (_, _) => shared.link.fail_over("unexpected reply", "", now),
         }
     }
 
@@ -461,10 +463,10 @@ impl Watches {
 
     /// Schedules a new request for a watch that the member ended.
     fn restart(&mut self, id: WatchId, reason: &str, after_ms: u32, now: Time) {
-        let Some((lane, _)) = self.deactivate(id) else { return };
+        let Some((index, _)) = self.deactivate(id) else { return };
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let ms = (RETRY_MS_MIN << entry.restarts.min(10)).max(after_ms.into()).min(RETRY_MS_MAX);
-        self.retries.set(id, now.plus_ms(ms + self.lanes[lane].link.rng.below(ms / 2)));
+        self.retries.set(id, now.plus_ms(ms + self.links[index].link.rng.below(ms / 2)));
         entry.restarts = entry.restarts.saturating_add(1);
         if entry.restarts == STALLED_FAILURES {
             self.events.push_back(WatchEvent::Stalled(reason.to_owned()));
@@ -472,26 +474,26 @@ impl Watches {
     }
 
     fn enqueue(&mut self, id: WatchId) {
-        if let Some(lane) = self.entries.get(&id).and_then(|entry| entry.lane) {
-            self.lanes[lane].unsent.insert(id);
+        if let Some(index) = self.entries.get(&id).and_then(|entry| entry.link_index) {
+            self.links[index].unsent.insert(id);
         }
     }
 
-    /// Stops accepting replies for a watch. Returns its lane and correlation id if it was in flight.
+    /// Stops accepting replies for a watch. Returns its link index and correlation id if it was in flight.
     fn deactivate(&mut self, id: WatchId) -> Option<(usize, Correlation)> {
         let entry = self.entries.get_mut(&id)?;
-        let (lane, correlation) = (entry.lane?, entry.correlation.take()?);
+        let (index, correlation) = (entry.link_index?, entry.correlation.take()?);
         entry.state.discard_partial();
-        self.lanes[lane].active -= 1;
-        self.lanes[lane].link.finish(correlation);
-        Some((lane, correlation))
+        self.links[index].active -= 1;
+        self.links[index].link.finish(correlation);
+        Some((index, correlation))
     }
 
     fn unwatch(&mut self, id: WatchId) {
-        if let Some((lane, watch)) = self.deactivate(id)
-            && self.lanes[lane].link.is_ready()
+        if let Some((index, watch)) = self.deactivate(id)
+            && self.links[index].link.is_ready()
         {
-            self.lanes[lane].link.send(&Request::Unwatch { watch }, None, Time::NEVER);
+            self.links[index].link.send(&Request::Unwatch { watch }, None, Time::NEVER);
         }
     }
 

@@ -88,7 +88,7 @@ impl ClientCore {
     pub fn lease(&mut self, call: LeaseCall, now: Time) -> CallId {
         self.advance_time(now);
         let id = self.next_call();
-        self.lease_calls.start(id, call, self.now);
+        self.leases.start(id, call, self.now);
         self.flush();
         id
     }
@@ -104,7 +104,7 @@ impl ClientCore {
             self.move_to_background(cancel);
             self.requeue(cancel);
         } else {
-            self.lease_calls.cancel(call, self.now);
+            self.leases.cancel(call, self.now);
         }
         self.flush();
     }

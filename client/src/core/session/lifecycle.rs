@@ -55,11 +55,11 @@ impl ClientCore {
     fn arm_lease(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get(&key) else { return };
         match session.condition {
-            Condition::Safe => self.leases.set(key, session.safe_until),
+            Condition::Safe => self.expiries.set(key, session.safe_until),
             Condition::Jeopardy => {
-                self.leases.set(key, session.safe_until.plus_ms(self.config.grace_ms));
+                self.expiries.set(key, session.safe_until.plus_ms(self.config.grace_ms));
             }
-            Condition::Opening | Condition::Ended(_) => self.leases.clear(key),
+            Condition::Opening | Condition::Ended(_) => self.expiries.clear(key),
         }
     }
 
@@ -102,7 +102,7 @@ impl ClientCore {
         let calls: Vec<CallId> =
             session.calls.iter().copied().filter(|call| Some(*call) != opening).collect();
         let holds: Vec<CallId> = session.holds.keys().copied().collect();
-        self.leases.clear(key);
+        self.expiries.clear(key);
         self.set_condition(key, Condition::Ended(loss));
         for acquire in holds {
             self.lose_hold(acquire, loss);
@@ -127,7 +127,7 @@ impl ClientCore {
             self.by_id.remove(&id);
         }
         self.keep_alives.clear(key);
-        self.leases.clear(key);
+        self.expiries.clear(key);
         self.dirty.remove(&key);
         for &call in session.calls.iter() {
             self.finish(call, Outcome::Closed { released_total: 0, released: Vec::new() });

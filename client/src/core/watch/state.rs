@@ -208,7 +208,9 @@ impl WatchState {
         if !is_complete {
             return None;
         }
-        (self.since, self.at_least, self.partial_bytes) = (revision, revision, 0);
+        self.since = revision;
+        self.at_least = revision;
+        self.partial_bytes = 0;
         mutant!(WatchResumesEarly, { self.since = Revision(revision.0 - 1) });
         let mut changes = std::mem::take(&mut self.partial_changes);
         changes.extend(std::mem::take(&mut self.partial_state).0.into_values().map(Change::Held));
