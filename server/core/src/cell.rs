@@ -54,7 +54,7 @@ use sessions::timers::SessionTimers;
 use snapshots::backup::Saves;
 use snapshots::progress::Snapshots;
 use status::NodeHealth;
-use ticks::LastTick;
+use ticks::{LastTick, WallClock};
 use watches::state::Watches;
 
 pub use access::authentication::{Credentials, NodeAdmin};
@@ -150,8 +150,7 @@ pub struct Cell {
     saves: Saves,
     backpressure: Backpressure,
     watches: Watches,
-    /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
-    wall_clock: Option<(Time, u64)>,
+    wall_clock: Option<WallClock>,
     health: NodeHealth,
     /// Reusable buffer for the rows of a keep-alive reply.
     kept_alive: Vec<KeptAlive>,
@@ -325,22 +324,14 @@ impl Cell {
                 self.access.on_connected(connection, caller);
                 self.sources.insert(connection, caller.source());
             }
-            Input::Disconnected { connection } => {
-                self.access.on_disconnected(connection);
-                self.sources.remove(&connection);
-                self.attachments.on_disconnected(connection);
-                self.timers.on_disconnected(connection);
-                self.saves.on_disconnected(connection);
-                self.backpressure.on_disconnected(connection);
-                self.watches.on_disconnected(connection);
-            }
+            Input::Disconnected { connection } => self.on_disconnected(connection),
             Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
             Input::DenyList(keys) => self.access.set_deny_list(keys),
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.health.tls_warning),
             Input::BackupWarning(text) => text.clone_into(&mut self.health.backup_warning),
             Input::DuplicateNode { node } => self.health.duplicate_node = node,
-            Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
+            Input::WallClock { ms } => self.wall_clock = Some(WallClock { read_at: now, unix_ms: ms }),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
             Input::Stop => self.on_stop(now, fx),
         }
@@ -418,6 +409,16 @@ impl Cell {
     /// Index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.table.applied()
+    }
+
+    fn on_disconnected(&mut self, connection: ConnectionId) {
+        self.access.on_disconnected(connection);
+        self.sources.remove(&connection);
+        self.attachments.on_disconnected(connection);
+        self.timers.on_disconnected(connection);
+        self.saves.on_disconnected(connection);
+        self.backpressure.on_disconnected(connection);
+        self.watches.on_disconnected(connection);
     }
 
     fn on_tick(&mut self, now: Time, fx: &mut Effects) {

@@ -349,7 +349,8 @@ impl Effects {
     /// Replies to a client request of the given kind.
     pub fn reply(
         &mut self,
-        (connection, request_time): (ConnectionId, RequestTime),
+        connection: ConnectionId,
+        request_time: RequestTime,
         cell: CellId,
         kind: u16,
         correlation: Correlation,

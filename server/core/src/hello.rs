@@ -390,7 +390,8 @@ mod tests {
             assert!(rejection.detail.ends_with(expected), "{}", rejection.detail);
         }
         let mut newer = hello(Role::Client);
-        (newer.protocol_min, newer.protocol_max) = (2, 3);
+        newer.protocol_min = 2;
+        newer.protocol_max = 3;
         assert_eq!(status(Port::Client, 0, &newer), Err(Status::Unsupported));
         newer.protocol_min = 1;
         assert_eq!(status(Port::Client, 0, &newer), Ok(Accepted::Client(CellId(0))));

@@ -437,33 +437,43 @@ impl Membership {
     pub fn check_quorum(&self, is_reachable: impl Fn(NodeId) -> bool) -> Result<(), MembershipError> {
         let voters = self.voters().count();
         let reachable = self.voters().filter(|node| is_reachable(*node)).count();
-        match reachable >= self.majority() {
-            true => Ok(()),
-            false => Err(MembershipError::NoMajority { reachable, voters }),
+        if reachable < self.majority() {
+            return Err(MembershipError::NoMajority { reachable, voters });
         }
+        Ok(())
     }
+}
+
+#[derive(Clone, Debug)]
+struct LoggedMembership {
+    /// The index of its entry, or 0 for the initial membership.
+    index: LogIndex,
+    membership: Membership,
 }
 
 /// The committed membership and any later, uncommitted memberships in the log.
 #[derive(Clone, Debug)]
 pub(crate) struct MembershipHistory {
-    /// The latest known committed membership and its index (0 for the initial one).
-    committed: (LogIndex, Membership),
-    uncommitted: Vec<(LogIndex, Membership)>,
+    /// The latest known committed membership.
+    committed: LoggedMembership,
+    uncommitted: Vec<LoggedMembership>,
 }
 
 impl MembershipHistory {
     pub(crate) fn new(committed: Membership) -> MembershipHistory {
-        MembershipHistory { committed: (LogIndex(0), committed), uncommitted: Vec::new() }
+        MembershipHistory {
+            committed: LoggedMembership { index: LogIndex(0), membership: committed },
+            uncommitted: Vec::new(),
+        }
     }
 
     /// The effective membership: the latest in the log, committed or not (Raft dissertation, section 4.1).
     pub(crate) fn current(&self) -> &Membership {
-        &self.uncommitted.last().unwrap_or(&self.committed).1
+        &self.uncommitted.last().unwrap_or(&self.committed).membership
     }
 
     pub(crate) fn committed(&self) -> &Membership {
-        &self.committed.1
+        &self.committed.membership
     }
 
     pub(crate) fn is_changing(&self) -> bool {
@@ -472,27 +482,23 @@ impl MembershipHistory {
 
     /// Iterates from newest to oldest.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Membership> {
-        self.uncommitted
-            .iter()
-            .rev()
-            .chain(std::iter::once(&self.committed))
-            .map(|(_, membership)| membership)
+        self.uncommitted.iter().rev().chain(std::iter::once(&self.committed)).map(|logged| &logged.membership)
     }
 
     pub(crate) fn push(&mut self, index: LogIndex, membership: Membership) {
-        self.uncommitted.push((index, membership));
+        self.uncommitted.push(LoggedMembership { index, membership });
     }
 
     /// Drops memberships at `first` and later. Returns whether the effective one changed.
     pub(crate) fn truncate_from(&mut self, first: LogIndex) -> bool {
         let before = self.uncommitted.len();
-        self.uncommitted.retain(|(index, _)| *index < first);
+        self.uncommitted.retain(|logged| logged.index < first);
         self.uncommitted.len() < before
     }
 
     /// Advances the commit index. Returns whether a membership became committed.
     pub(crate) fn commit(&mut self, through: LogIndex) -> bool {
-        let count = self.uncommitted.partition_point(|(index, _)| *index <= through);
+        let count = self.uncommitted.partition_point(|logged| logged.index <= through);
         let Some(last) = self.uncommitted.drain(..count).next_back() else { return false };
         self.committed = last;
         true
@@ -500,18 +506,18 @@ impl MembershipHistory {
 
     /// Applies the membership of a snapshot at `index`. `is_log_kept` is true if later entries are retained.
     pub(crate) fn install(&mut self, index: LogIndex, membership: Option<Membership>, is_log_kept: bool) {
-        self.uncommitted.retain(|(entry_index, _)| is_log_kept && *entry_index > index);
+        self.uncommitted.retain(|logged| is_log_kept && logged.index > index);
         // A node that lost its snapshot may receive one that predates its committed membership.
-        let is_behind = is_log_kept && self.committed.0 > index;
+        let is_behind = is_log_kept && self.committed.index > index;
         if let Some(membership) = membership.filter(|_| !is_behind) {
-            self.committed = (index, membership);
+            self.committed = LoggedMembership { index, membership };
         }
     }
 
     /// Sets the bootstrap membership, unless a later one is committed.
     pub(crate) fn set_initial(&mut self, membership: Membership) {
-        if self.committed.0 == LogIndex(0) {
-            self.committed.1 = membership;
+        if self.committed.index == LogIndex(0) {
+            self.committed.membership = membership;
         }
     }
 }

@@ -127,7 +127,8 @@ pub enum InitStep {
 /// Decides the next action from the states of all initial members. The empty ones must have been observed
 /// first, so that a bootstrap cannot hide between two observations.
 pub fn init_step(members: &[MemberState]) -> InitStep {
-    let (mut clusters, mut is_bootstrapped) = (BTreeSet::new(), false);
+    let mut clusters = BTreeSet::new();
+    let mut is_bootstrapped = false;
     for member in members {
         if let MemberState::Formatted(cluster) | MemberState::Bootstrapped(cluster) = member {
             clusters.insert(cluster.0);
@@ -228,7 +229,8 @@ mod tests {
             certificate: Some(CertificateIdentity { role, ..CertificateIdentity::client(name) }),
         };
         let admins = ["cert:ops", &TokenHash::of(b"secret").to_string()].map(|it| it.parse().unwrap());
-        let (local, remote) = (Transport::default(), "10.0.0.1:1".parse().ok());
+        let local = Transport::default();
+        let remote = "10.0.0.1:1".parse().ok();
         for (admins, transport, token, is_allowed) in [
             (&[][..], local.clone(), "", true),
             (&[], tls(CertificateRole::Client, "ops"), "", false),

@@ -56,7 +56,8 @@ impl ApplyState {
         if !table.should_prefetch() {
             return;
         }
-        let (applied, committed) = (table.applied(), raft.committed());
+        let applied = table.applied();
+        let committed = raft.committed();
         // Prefetching does not pay off for a single entry.
         if applied >= self.prefetched_through && committed.0 > applied.0 + 1 {
             table.prefetch(raft.upcoming());
@@ -103,7 +104,8 @@ impl Cell {
 
     fn apply_next(&mut self, now: Time, fx: &mut Effects) -> bool {
         self.apply.prefetch(&self.table, &self.raft);
-        let (was_in_grace_period, records) = (self.table.in_grace_period(), unreported_records(&self.table));
+        let was_in_grace_period = self.table.in_grace_period();
+        let records = unreported_records(&self.table);
         let Some(committed) = self.raft.poll_committed() else { return false };
         let index = committed.index;
         let mut work = 1;

@@ -33,7 +33,7 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn reply(self, cell: CellId, reply: &Reply<'_>, fx: &mut Effects) {
-        fx.reply((self.connection, self.since), cell, self.kind, self.correlation, reply);
+        fx.reply(self.connection, self.since, cell, self.kind, self.correlation, reply);
     }
 }
 

@@ -162,27 +162,27 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let (mut rows, mut silent) = (Vec::with_capacity(pending.len()), Vec::new());
+        let mut rows = Vec::with_capacity(pending.len());
+        let mut silent = Vec::new();
         for &PendingRenewal { index, proof, subject } in pending {
             let session = proof.session;
-            let (status, ttl_ms, changes) =
-                match subject.map(|it| self.authorizer().visible_session(it, session)) {
-                    None => (Status::Unauthenticated, 0, 0),
-                    Some(Err(response)) => (response.status(), 0, 0),
-                    Some(Ok(view)) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
-                    Some(Ok(view)) => {
-                        let (slot, renewed) = (view.slot(), (Status::Ok, view.ttl_ms(), view.changes()));
-                        match self.renew(slot) {
-                            Renewal::Renewed => renewed,
-                            Renewal::Expiring => continue,
-                            Renewal::Silent => {
-                                silent.push(session);
-                                continue;
-                            }
+            let rejected = |status| RenewedRow { index, session, status, ttl_ms: 0, changes: 0 };
+            match subject.map(|it| self.authorizer().visible_session(it, session)) {
+                None => rows.push(rejected(Status::Unauthenticated)),
+                Some(Err(response)) => rows.push(rejected(response.status())),
+                Some(Ok(view)) if !is_proven(view, &proof) => rows.push(rejected(Status::Denied)),
+                Some(Ok(view)) => {
+                    let ttl_ms = view.ttl_ms();
+                    let changes = view.changes();
+                    match self.renew(view.slot()) {
+                        Renewal::Renewed => {
+                            rows.push(RenewedRow { index, session, status: Status::Ok, ttl_ms, changes })
                         }
+                        Renewal::Expiring => {}
+                        Renewal::Silent => silent.push(session),
                     }
-                };
-            rows.push(RenewedRow { index, session, status, ttl_ms, changes });
+                }
+            }
         }
         self.log_return(&silent, now, fx);
         self.reply(call, &Reply::Renewed(Rows::Slice(&rows)), fx);

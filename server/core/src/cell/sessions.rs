@@ -70,7 +70,8 @@ impl Cell {
         let Opened { session, ttl_ms, is_new } = opened;
         let call = self.calls.take_by_entry(index);
         let view = self.table.session(session).expect("an opened session exists");
-        let (slot, next_request_id) = (view.slot(), view.next_request_id());
+        let slot = view.slot();
+        let next_request_id = view.next_request_id();
         let ttl = Span::from_ms(u64::from(ttl_ms));
         if is_new {
             self.timers.open(slot, view.principal(), ttl);
@@ -99,7 +100,8 @@ impl Cell {
     pub(crate) fn renew(&mut self, slot: SessionSlot) -> Renewal {
         let session = self.table.session_at(slot).expect("an acknowledged session is live");
         let ttl = Span::from_ms(u64::from(session.ttl_ms()));
-        let (silence_ms, applied) = (session.silence_ms(), self.table.applied());
+        let silence_ms = session.silence_ms();
+        let applied = self.table.applied();
         if let Some(left) = self.timers.remaining(slot) {
             self.counts.on_keep_alive(left, ttl);
         }
@@ -158,7 +160,8 @@ impl Cell {
             mutant!(AttachWithoutNonce, is_owner = true);
             let row = match view {
                 Ok(view) if is_owner => {
-                    let (slot, ttl_ms) = (view.slot(), view.ttl_ms());
+                    let slot = view.slot();
+                    let ttl_ms = view.ttl_ms();
                     let next_request_id = view.next_request_id();
                     self.attach(session, slot, call, fx);
                     match self.renew(slot) {
@@ -201,7 +204,8 @@ impl Cell {
     fn acknowledge_one(&mut self, call: Call, session: SessionId) -> Result<Option<KeptAlive>, SessionId> {
         let (status, ttl_ms) = match self.authorizer().visible_session(call.subject, session) {
             Ok(view) => {
-                let (slot, ttl_ms) = (view.slot(), view.ttl_ms());
+                let slot = view.slot();
+                let ttl_ms = view.ttl_ms();
                 if view.principal() != call.subject.id
                     || !self.attachments.is_attached(session, slot, call.connection)
                 {

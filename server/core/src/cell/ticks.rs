@@ -30,6 +30,13 @@ pub(crate) struct LastTick {
     wall_ms: u64,
 }
 
+/// The host's last reading of the wall clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WallClock {
+    pub(crate) read_at: Time,
+    pub(crate) unix_ms: u64,
+}
+
 impl Cell {
     /// Starts counting cell time at this leader's election.
     pub(crate) fn start_ticks(&mut self) {
@@ -80,6 +87,6 @@ impl Cell {
     }
 
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
-        self.wall_clock.map_or(0, |(at, ms)| ms + now.since(at).ms())
+        self.wall_clock.map_or(0, |clock| clock.unix_ms + now.since(clock.read_at).ms())
     }
 }

@@ -115,7 +115,8 @@ impl Cell {
         let budget = self.config.watch_limits.work_per_iteration.div_ceil(watches.busy_cells.max(1));
         // Upkeep has a budget of its own, so that it and sending cannot starve each other.
         watches.registry.run_upkeep(budget.div_ceil(UPKEEP_COST), revision, now);
-        let (mut work, mut sent) = (0, None);
+        let mut work = 0;
+        let mut sent = None;
         while self.watches.is_fresh()
             && work < budget
             && let Some(connection) = self.watches.registry.next_turn()
@@ -154,7 +155,8 @@ impl Cell {
             if let Some(key) = self.watches.registry.next_for_progress(connection) {
                 work += FRAME_COST;
                 if self.check_watch(key, fx) && self.watches.registry.is_caught_up(key) {
-                    let (revision, rows) = (self.table.revision(), Rows::Slice(&[]));
+                    let revision = self.table.revision();
+                    let rows = Rows::Slice(&[]);
                     let progress = Changes { revision, is_initial_state: false, is_complete: true, rows };
                     send(self.config.cell, key, &Reply::Changes(progress), fx);
                 }
@@ -171,10 +173,8 @@ impl Cell {
     fn check_watch(&mut self, key @ (connection, correlation): Key, fx: &mut Effects) -> bool {
         mutant!(DeniedWatchesRemain, { return true });
         let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
-        let (subject, path) = (
-            self.authorizer().reidentify(connection, self.watches.registry.owner(key)),
-            &self.watches.registry.get(key).0.path,
-        );
+        let subject = self.authorizer().reidentify(connection, self.watches.registry.owner(key));
+        let path = &self.watches.registry.get(key).0.path;
         let need = Need::On(Permission::Read, path);
         let call = Call {
             connection,

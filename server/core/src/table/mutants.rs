@@ -13,7 +13,8 @@ use super::state::Table;
 impl Table {
     /// Executes a retried release again, which ends another hold of the same session.
     pub(super) fn release_again(&mut self, release: &Release<'_>, out: &mut Outcomes) {
-        let (session, request_id) = (release.mutation.session, release.mutation.request_id);
+        let session = release.mutation.session;
+        let request_id = release.mutation.request_id;
         let slot = self.sessions_by_id[&session];
         let has_name = |hold: HoldSlot| *self.locks[self.holds[hold].lock].name == *release.name;
         let held = self.sessions[slot].claims.iter().find_map(|claim| match claim.state {

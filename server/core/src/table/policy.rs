@@ -49,7 +49,8 @@ impl PolicyState {
     fn install(&mut self, id: PolicyId, policy: Policy) {
         let summaries = policy.principals.iter().map(|(id, it)| (*id, GrantSummary::new(&policy, it)));
         self.summaries = Arc::new(summaries.collect());
-        (self.id, self.current) = (id, Some(Arc::new(policy)));
+        self.id = id;
+        self.current = Some(Arc::new(policy));
     }
 
     pub(crate) fn fact(&self) -> u64 {
@@ -93,11 +94,13 @@ impl PolicyState {
     }
 
     pub(crate) fn read(item: &[u8]) -> DecodeResult<PolicyState> {
-        let (mut state, mut reader) = (PolicyState::default(), Reader::new(item));
+        let mut state = PolicyState::default();
+        let mut reader = Reader::new(item);
         if item.is_empty() {
             return Ok(state);
         }
-        let (version, staged_len) = (reader.u64("policy.version")?, reader.u32("staged")? as usize);
+        let version = reader.u64("policy.version")?;
+        let staged_len = reader.u32("staged")? as usize;
         if staged_len > POLICY_BYTES_MAX {
             return Err(DecodeError::TooLarge("staged"));
         }

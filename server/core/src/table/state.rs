@@ -343,7 +343,8 @@ impl Table {
 
     fn cell_fact(&self) -> u64 {
         let limits = digest::fact(Fact::Cell, &self.limits.fields().map(u64::from));
-        let (epoch, grace_ends_ms) = (u64::from(self.epoch.0), self.grace_ends_ms.unwrap_or(0));
+        let epoch = u64::from(self.epoch.0);
+        let grace_ends_ms = self.grace_ends_ms.unwrap_or(0);
         let fact = digest::fact(
             Fact::Cell,
             &[
@@ -420,7 +421,8 @@ impl Table {
         self.digest.add(session.fact());
         session.gaps.iter().for_each(|gap| self.digest.add(session.gap_fact(*gap)));
         session.retained.iter().for_each(|retained| self.digest.add(session.retained_fact(retained)));
-        let (id, live_nonce) = (session.id, session.is_live().then_some(session.nonce));
+        let id = session.id;
+        let live_nonce = session.is_live().then_some(session.nonce);
         let slot = self.sessions.insert(session);
         self.window_bytes += self.sessions[slot].charge_window();
         self.sessions_by_id.insert(id, slot);

@@ -286,7 +286,8 @@ impl<'a> Authorizer<'a> {
         else {
             return Err("the connection does not have the proxy role");
         };
-        let (policy, key) = (self.table.policy(), caller.key());
+        let policy = self.table.policy();
+        let key = caller.key();
         let (id, via, is_listed) = match (caller, trust) {
             _ if self.access.is_denied(key) => return Err(ON_DENY_LIST),
             (Identity::Certificate(..), Trust::Loopback | Trust::Remote) => {

@@ -101,9 +101,10 @@ impl Cell {
                 if !self.check_drain(call, &step, timeout_ms, fx) {
                     return;
                 }
-                match is_dry_run {
-                    true => self.reply_move(call, &step, self.table.check_move(&step), fx),
-                    false => self.admit_sessionless(call, Admission::Release, &Command::Move(step), now, fx),
+                if is_dry_run {
+                    self.reply_move(call, &step, self.table.check_move(&step), fx);
+                } else {
+                    self.admit_sessionless(call, Admission::Release, &Command::Move(step), now, fx);
                 }
             }
             NamespaceRequest::Abort { namespace } => {
@@ -119,7 +120,8 @@ impl Cell {
 
     /// Returns whether a drain may be proposed, and rejects the call if not.
     fn check_drain(&self, call: Call, step: &MoveStep<'_>, timeout_ms: u32, fx: &mut Effects) -> bool {
-        let (target, cells) = (step.to.cell, self.config.cells);
+        let target = step.to.cell;
+        let cells = self.config.cells;
         let (status, detail) = if target.0 >= cells {
             (Status::Invalid, format!("target: there is no cell {target}; the cells are 0 to {}", cells - 1))
         } else if !(1..=DRAIN_MS_MAX).contains(&timeout_ms) {
@@ -154,7 +156,8 @@ impl Cell {
     }
 
     fn reply_move(&self, call: Call, step: &MoveStep<'_>, result: Result<(), MoveRefusal>, fx: &mut Effects) {
-        let (namespace, cell) = (step.namespace, self.config.cell);
+        let namespace = step.namespace;
+        let cell = self.config.cell;
         let (status, detail) = match result {
             Err(MoveRefusal::Unneeded | MoveRefusal::NotDrained)
                 if matches!(step.action, MoveAction::Abort(_)) =>
@@ -248,9 +251,10 @@ impl Cell {
         if !self.raft.accepts(from) || step.source.max(step.to.cell) >= CellId(self.config.cells) {
             return;
         }
-        match step.recipient() == self.config.cell {
-            true => self.propose_step(step, now, fx),
-            false => relay(step, fx),
+        if step.recipient() == self.config.cell {
+            self.propose_step(step, now, fx);
+        } else {
+            relay(step, fx);
         }
     }
 
@@ -274,7 +278,8 @@ impl Cell {
                 self.table.check_move(step).is_ok()
             }
         };
-        let (encoded, applied) = (encode(step), self.table.applied());
+        let encoded = encode(step);
+        let applied = self.table.applied();
         let in_flight = &mut self.leader_state.steps.in_flight;
         in_flight.retain(|_, index| *index > applied);
         let is_new = !in_flight.contains_key(&encoded) && in_flight.len() < IN_FLIGHT_MAX;

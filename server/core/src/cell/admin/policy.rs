@@ -157,7 +157,9 @@ impl Cell {
         if self.is_sweeping() || self.leader_state.sweep.last_proposed > self.table.applied() {
             return self.reject_overloaded(call, "waits without permission are still being ended", fx);
         }
-        let (mut rows, mut next, start) = (Vec::new(), "", self.table.scanned());
+        let mut rows = Vec::new();
+        let mut next = "";
+        let start = self.table.scanned();
         for (name, lock) in self.table.locks_from(after).skip_while(|(name, _)| *name == after) {
             let holder =
                 lock.holders().find(|it| !self.authorizer().may_lock(it.principal, it.session, name));

@@ -174,7 +174,9 @@ fn oldest_waits<'t>(
     after: LogIndex,
     rows_max: usize,
 ) -> (Vec<BlockedRow<'t>>, Option<LogIndex>) {
-    let (mut rows, mut last, start) = (Vec::new(), after, table.scanned());
+    let mut rows = Vec::new();
+    let mut last = after;
+    let start = table.scanned();
     for (index, name, waiter) in table.waits_after(after) {
         if rows.len() == rows_max || table.scanned() - start > SCANS_MAX {
             return (rows, Some(last));
@@ -187,7 +189,8 @@ fn oldest_waits<'t>(
 
 /// Returns the first waiter of each of the longest queues, and whether the budget ran out.
 fn longest_queues<'t>(table: &'t Table, filter: Filter<'_>) -> (Vec<BlockedRow<'t>>, bool) {
-    let (mut rows, start) = (Vec::new(), table.scanned());
+    let mut rows = Vec::new();
+    let start = table.scanned();
     for name in table.contended_locks() {
         if rows.len() == RANKING_ROWS_MAX {
             break;

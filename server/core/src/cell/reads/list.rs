@@ -106,7 +106,8 @@ impl Views<'_> {
 
     fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {
         let reads_all = self.authorizer.restricted_reader(subject).is_none();
-        let (mut rows, mut last) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut last = 0;
         for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
             if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {
                 // Rounding keeps the cursor from naming another principal's session.
@@ -174,7 +175,9 @@ fn locks_under<'t>(table: &'t Table, path: &str, after: &str) -> PageRows<LockRo
     let from = if after > prefix.as_str() { after } else { &prefix };
     let others = table.locks_from(from).skip_while(|(name, _)| *name == after);
     let others = others.take_while(|(name, _)| name.starts_with(&prefix));
-    let (mut rows, mut last, start) = (Vec::new(), "", table.scanned());
+    let mut rows = Vec::new();
+    let mut last = "";
+    let start = table.scanned();
     for (name, lock) in exact.into_iter().chain(others) {
         if rows.len() == VIEW_ROWS_MAX || table.scanned() - start > RECORDS_PER_PAGE {
             return (rows, last.as_bytes().to_vec());

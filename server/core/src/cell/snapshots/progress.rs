@@ -181,7 +181,8 @@ impl Snapshots {
     /// in size, so once the budget is spent the snapshot counts as behind until it completes.
     fn is_behind(&self, table: &Table) -> bool {
         let Some((written, records)) = table.snapshot_progress() else { return false };
-        let (written, records) = (written as u64, records as u64);
+        let written = written as u64;
+        let records = records as u64;
         let used = self.log_budget_used_millionths;
         used >= WRITE_BUDGET_MILLIONTHS || written * WRITE_BUDGET_MILLIONTHS < records * used
     }

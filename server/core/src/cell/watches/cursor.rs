@@ -152,7 +152,9 @@ impl<'a> Source<'a> {
 
     /// Reads changes. A `partial` batch ends with its revision, so that batches stay small.
     fn read_changes(&self, position: Position, partial: Option<Revision>) -> Option<(Slice<'a>, Cursor)> {
-        let (mut slice, mut last_sent, latest) = (Slice::default(), partial, self.table.revision());
+        let mut slice = Slice::default();
+        let mut last_sent = partial;
+        let latest = self.table.revision();
         let position = self.replay(position, partial.unwrap_or(latest), &mut slice, |record| {
             last_sent = Some(record.revision);
             true
@@ -190,7 +192,8 @@ impl<'a> Source<'a> {
 
     /// Adds holds, advancing by at least one hold or lock. Returns where to continue, or `None` at the end.
     fn scan(&self, from: &Scan, slice: &mut Slice<'a>) -> Option<Scan> {
-        let (path, start) = (&*self.selector.path, &*from.name);
+        let path = &*self.selector.path;
+        let start = &*from.name;
         let root = (start == path).then(|| (path, self.table.lock(path)));
         // Descendants need not sort directly after their parent: `/a-b` comes before `/a/b`.
         let prefix = format!("{path}/");
@@ -218,7 +221,8 @@ impl<'a> Source<'a> {
                     return Some(Scan { name: Arc::clone(hold.name), token, sent });
                 }
                 sent = if hold.token == token { sent + 1 } else { 1 };
-                (token, has_advanced) = (hold.token, true);
+                token = hold.token;
+                has_advanced = true;
                 mutant!(WatchStateHidesDeadHolds, {
                     if self.table.session(hold.session).is_err() {
                         continue;

@@ -168,7 +168,8 @@ impl History {
 
     /// Continues at `revision` after a gap, which invalidates all earlier positions.
     pub(super) fn restart(&mut self, revision: Revision) {
-        let (first, bytes_max) = (self.end() + 1, self.bytes_max);
+        let first = self.end() + 1;
+        let bytes_max = self.bytes_max;
         *self =
             History { first, origin: first, bytes_max, compacted_through: revision, ..History::default() };
     }

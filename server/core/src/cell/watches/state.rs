@@ -149,5 +149,5 @@ impl Watches {
 
 /// Sends a watch reply. These are event-driven, so request latency metrics exclude them.
 pub(super) fn send(cell: CellId, (connection, correlation): Key, reply: &Reply<'_>, fx: &mut Effects) {
-    fx.reply((connection, RequestTime::Unsolicited), cell, kind::WATCH, correlation, reply);
+    fx.reply(connection, RequestTime::Unsolicited, cell, kind::WATCH, correlation, reply);
 }

@@ -307,7 +307,8 @@ impl<'a, V> Iter<'a, V> {
         loop {
             match node {
                 Node::Leaf(rows) => {
-                    (self.leaf, self.index) = (rows, 0);
+                    self.leaf = rows;
+                    self.index = 0;
                     return Some(());
                 }
                 Node::Inner(rows) => {

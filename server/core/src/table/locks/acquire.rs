@@ -41,7 +41,8 @@ impl Table {
             }
             Err(response) => response,
         };
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         out.push(Outcome::Reply { session, request_id, response });
     }
 
@@ -78,7 +79,8 @@ impl Table {
             Ok(placement) => placement,
             Err(rejection) => return rejection,
         };
-        let (acquire_id, options) = (acquire.mutation.request_id, acquire.options);
+        let acquire_id = acquire.mutation.request_id;
+        let options = acquire.options;
         self.consume(slot, acquire_id);
         let terms = (options != HoldOptions::NONE).then(|| Terms { options, ..Terms::default() });
         let candidate = |lock| Candidate {

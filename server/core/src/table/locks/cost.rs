@@ -75,7 +75,8 @@ impl Table {
 
     /// The cost of scanning a lock's holds, and its queue if that starts with a dead wait.
     fn scans(&self, lock: LockSlot) -> u32 {
-        let (holds, waits) = (&self.locks[lock].holds, &self.locks[lock].waits);
+        let holds = &self.locks[lock].holds;
+        let waits = &self.locks[lock].waits;
         let is_head_dead = waits.first().is_some_and(|head| !self.is_live(self.waits[head].session));
         (holds.len() + if is_head_dead { waits.len() } else { 0 }) / SCANS_PER_REMOVAL
     }

@@ -199,7 +199,8 @@ impl Table {
                 self.reap_hold(dead, out);
             } else {
                 let candidate = self.remove_wait(head);
-                let (session, acquire_id) = (candidate.session_id, candidate.acquire_id);
+                let session = candidate.session_id;
+                let acquire_id = candidate.acquire_id;
                 let key = candidate.payload.lease().map(|lease| lease.key);
                 occupancy = occupancy.with_holder(candidate.mode);
                 let response = Response::Granted(self.grant(candidate));

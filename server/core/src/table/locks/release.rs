@@ -37,7 +37,8 @@ pub(crate) fn validate_acquire_id(mutation: &Mutation<'_>, acquire_id: RequestId
 
 impl Table {
     pub(crate) fn apply_release(&mut self, release: Release<'_>, out: &mut Outcomes) {
-        let (session, request_id) = (release.mutation.session, release.mutation.request_id);
+        let session = release.mutation.session;
+        let request_id = release.mutation.request_id;
         let fingerprint = release.fingerprint();
         let slot = match self.admit(release.mutation, Ok(()), fingerprint) {
             Ok(slot) => slot,
@@ -67,7 +68,8 @@ impl Table {
         acquire_id: RequestId,
         out: &mut Outcomes,
     ) {
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         let fingerprint = cancel_fingerprint(acquire_id);
         let slot = match self.admit(mutation, validate_acquire_id(mutation, acquire_id), fingerprint) {
             Ok(slot) => slot,
@@ -143,7 +145,8 @@ impl Table {
     ) -> LockSlot {
         let hold = &self.holds[slot];
         let Hold { session, session_id, acquire_id, lock, token, since_ms, fingerprint, is_seen, .. } = *hold;
-        let (key, delay) = (hold.payload.lease().map(|lease| lease.key), self.delay_after(hold, reason));
+        let key = hold.payload.lease().map(|lease| lease.key);
+        let delay = self.delay_after(hold, reason);
         match delay {
             Some(ends_ms) => self.replace_with_delay(slot, ends_ms),
             None => drop(self.remove_hold(slot)),
@@ -186,7 +189,8 @@ impl Table {
         out: &mut Outcomes,
     ) -> LockSlot {
         let removed = self.remove_wait(wait);
-        let (session, acquire_id) = (removed.session_id, removed.acquire_id);
+        let session = removed.session_id;
+        let acquire_id = removed.acquire_id;
         out.push(Outcome::WaitEnded { session, acquire_id });
         if let Some(lease) = removed.payload.lease() {
             let reason =

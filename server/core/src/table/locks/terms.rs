@@ -17,7 +17,13 @@ const TERMS_BYTES: usize = 256;
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {
     Plain(Value),
-    WithTerms(Box<(Value, Terms)>),
+    WithTerms(Box<ValueWithTerms>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ValueWithTerms {
+    value: Value,
+    terms: Terms,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -53,6 +59,19 @@ pub(crate) struct LeaseTerms {
     pub(crate) is_confirmed: bool,
 }
 
+impl LeaseTerms {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<LeaseTerms> {
+        Ok(LeaseTerms {
+            key: KeyHash::read(reader)?,
+            owner: Box::from(reader.text(CLIENT_ID_BYTES_MAX, "owner")?),
+            principal: Box::from(reader.text(PRINCIPAL_BYTES_MAX, "principal")?),
+            ttl_ms: reader.u32("ttl_ms")?,
+            expires_ms: reader.u64("expires_ms")?,
+            is_confirmed: reader.bool("is_confirmed")?,
+        })
+    }
+}
+
 impl Value {
     fn new(bytes: &[u8]) -> Value {
         Value { bytes: Box::from(bytes), hash: digest::bytes(bytes) }
@@ -64,35 +83,35 @@ impl Payload {
     pub(crate) fn new(value: &[u8], terms: Option<Terms>) -> Payload {
         match terms {
             None => Payload::Plain(Value::new(value)),
-            Some(terms) => Payload::WithTerms(Box::new((Value::new(value), terms))),
+            Some(terms) => Payload::WithTerms(Box::new(ValueWithTerms { value: Value::new(value), terms })),
         }
     }
 
     pub(crate) fn value(&self) -> &[u8] {
         match self {
             Payload::Plain(value) => &value.bytes,
-            Payload::WithTerms(boxed) => &boxed.0.bytes,
+            Payload::WithTerms(boxed) => &boxed.value.bytes,
         }
     }
 
     pub(crate) fn set_value(&mut self, bytes: &[u8]) {
         match self {
             Payload::Plain(value) => *value = Value::new(bytes),
-            Payload::WithTerms(boxed) => boxed.0 = Value::new(bytes),
+            Payload::WithTerms(boxed) => boxed.value = Value::new(bytes),
         }
     }
 
     pub(crate) fn terms(&self) -> Option<&Terms> {
         match self {
             Payload::Plain(_) => None,
-            Payload::WithTerms(boxed) => Some(&boxed.1),
+            Payload::WithTerms(boxed) => Some(&boxed.terms),
         }
     }
 
     pub(crate) fn terms_mut(&mut self) -> Option<&mut Terms> {
         match self {
             Payload::Plain(_) => None,
-            Payload::WithTerms(boxed) => Some(&mut boxed.1),
+            Payload::WithTerms(boxed) => Some(&mut boxed.terms),
         }
     }
 
@@ -111,7 +130,8 @@ impl Payload {
     /// Changes the terms, starting from the defaults if there are none.
     pub(crate) fn update_terms(&mut self, change: impl FnOnce(&mut Terms)) {
         if let Payload::Plain(value) = self {
-            *self = Payload::WithTerms(Box::new((std::mem::take(value), Terms::default())));
+            let value = std::mem::take(value);
+            *self = Payload::WithTerms(Box::new(ValueWithTerms { value, terms: Terms::default() }));
         }
         change(self.terms_mut().expect("the payload has terms"));
     }
@@ -126,7 +146,7 @@ impl Payload {
     pub(crate) fn hash(&self) -> u64 {
         match self {
             Payload::Plain(value) => value.hash,
-            Payload::WithTerms(boxed) => boxed.1.hash(boxed.0.hash),
+            Payload::WithTerms(boxed) => boxed.terms.hash(boxed.value.hash),
         }
     }
 }
@@ -165,7 +185,8 @@ impl Terms {
             digest::fact(Fact::Terms, &words)
         });
         let [delays, max_hold] = option_words(self.options);
-        let (is_requested, delay_ends) = (self.is_release_requested.into(), self.delay_ends_ms.unwrap_or(0));
+        let is_requested = self.is_release_requested.into();
+        let delay_ends = self.delay_ends_ms.unwrap_or(0);
         digest::fact(
             Fact::Terms,
             &[
@@ -211,17 +232,7 @@ impl Terms {
             is_release_requested: reader.bool("is_release_requested")?,
             value_version: reader.u64("value_version")?,
             delay_ends_ms: Some(reader.u64("delay_ends_ms")?).filter(|ms| *ms != 0),
-            lease: match reader.bool("is_lease")? {
-                false => None,
-                true => Some(LeaseTerms {
-                    key: KeyHash::read(reader)?,
-                    owner: Box::from(reader.text(CLIENT_ID_BYTES_MAX, "owner")?),
-                    principal: Box::from(reader.text(PRINCIPAL_BYTES_MAX, "principal")?),
-                    ttl_ms: reader.u32("ttl_ms")?,
-                    expires_ms: reader.u64("expires_ms")?,
-                    is_confirmed: reader.bool("is_confirmed")?,
-                }),
-            },
+            lease: if reader.bool("is_lease")? { Some(LeaseTerms::read(reader)?) } else { None },
         }))
     }
 }

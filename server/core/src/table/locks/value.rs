@@ -23,7 +23,8 @@ impl Table {
         value: &[u8],
         out: &mut Outcomes,
     ) {
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         let fingerprint = set_value_fingerprint(acquire_id, value);
         let response =
             match self.admit(mutation, self.validate_set_value(mutation, acquire_id, value), fingerprint) {
@@ -51,10 +52,10 @@ impl Table {
         value: &[u8],
     ) -> Result<(), Response> {
         validate_acquire_id(mutation, acquire_id)?;
-        match value.len() > self.limits.value_bytes_max as usize {
-            true => Err(Response::Limit(LimitKind::ValueBytes)),
-            false => Ok(()),
+        if value.len() > self.limits.value_bytes_max as usize {
+            return Err(Response::Limit(LimitKind::ValueBytes));
         }
+        Ok(())
     }
 
     fn set_value(&mut self, slot: SessionSlot, acquire_id: RequestId, value: &[u8]) -> FinalResult {

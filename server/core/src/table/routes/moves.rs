@@ -169,7 +169,8 @@ impl Table {
         mutant!(HandOffWithDelays, {
             return self.locks_in(namespace, "").all(|(_, lock)| lock.unreaped_holds().next().is_none());
         });
-        self.namespace_load(namespace).0 == 0
+        let (holds, _) = self.namespace_load(namespace);
+        holds == 0
     }
 
     fn row_or_initial(&self, step: &MoveStep<'_>) -> RouteRow {
@@ -189,7 +190,8 @@ impl Table {
         let unfinished = row.sweep.replace(format!("/ls/{}/", step.namespace).into());
         match step.action {
             MoveAction::Drain { timeout_ms } => {
-                let (target, deadline_ms) = (step.to.cell, self.after(timeout_ms));
+                let target = step.to.cell;
+                let deadline_ms = self.after(timeout_ms);
                 row.state = RouteState::Draining { target, started: self.applied, deadline_ms };
                 mutant!(DrainWithoutReleaseRequests, { row.sweep = None });
             }
@@ -204,11 +206,14 @@ impl Table {
                 let offset = self.routes.offset.max(needed);
                 mutant!(OffsetDecreases, offset = needed);
                 self.set_offset(offset);
-                (row.route, row.state, row.adopted) = (step.to, RouteState::Owned, self.revision());
+                row.route = step.to;
+                row.state = RouteState::Owned;
+                row.adopted = self.revision();
             }
             MoveAction::Confirm => {
                 mutant!(RouteRowDeleted, { return self.delete_route(step.namespace) });
-                (row.state, row.sweep) = (RouteState::Foreign, unfinished);
+                row.state = RouteState::Foreign;
+                row.sweep = unfinished;
             }
             MoveAction::Abort(reason) => {
                 row.state = RouteState::Aborted(reason);

@@ -86,7 +86,8 @@ impl Routes {
 
     /// Decodes the item of a snapshot that was taken at `applied`.
     pub(crate) fn read(item: &[u8], applied: LogIndex) -> DecodeResult<Routes> {
-        let (mut routes, reader) = (Routes::default(), &mut Reader::new(item));
+        let mut routes = Routes::default();
+        let reader = &mut Reader::new(item);
         if !reader.is_empty() {
             routes.offset = reader.u64("offset")?;
         }

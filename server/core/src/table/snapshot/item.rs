@@ -131,7 +131,8 @@ impl Header {
             *field = reader.u32("limits")?;
         }
         let ended_keys = reader.u32("ended_keys")?;
-        let (sessions, locks) = (reader.u32("sessions")?, reader.u32("locks")?);
+        let sessions = reader.u32("sessions")?;
+        let locks = reader.u32("locks")?;
         let test_markers = if level >= FeatureLevel::TEST { reader.u64("test_markers")? } else { 0 };
         let hashed = &item[..item.len() - reader.remaining()];
         if reader.u64("checksum")? != digest::bytes(hashed) {
@@ -210,10 +211,8 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     let principal = PrincipalId::of(principal_name);
     let silence_ms = reader.u32("silence_ms")?;
     let highest = RequestId(reader.u64("highest")?);
-    let (ended, reap_seq) = match reader.bool("ended")? {
-        true => (Some(EndReason::read(reader)?), reader.u64("reap_seq")?),
-        false => (None, 0),
-    };
+    let ended = if reader.bool("ended")? { Some(EndReason::read(reader)?) } else { None };
+    let reap_seq = if ended.is_some() { reader.u64("reap_seq")? } else { 0 };
     let gaps_len = usize::from(reader.u16("gaps")?);
     if gaps_len > REQUEST_WINDOW_MAX {
         return Err(DecodeError::TooLarge("gaps"));

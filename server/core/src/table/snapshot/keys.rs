@@ -23,7 +23,8 @@ pub(crate) struct KeyCursor {
 
 impl KeyCursor {
     pub(super) fn new(table: &Table) -> KeyCursor {
-        let (remaining, last_seq) = (table.ended_keys_len(), table.ended_keys.last_seq());
+        let remaining = table.ended_keys_len();
+        let last_seq = table.ended_keys.last_seq();
         KeyCursor { remaining, next_seq: 0, last_seq, copies: BTreeMap::new() }
     }
 

@@ -191,7 +191,8 @@ impl SnapshotWriter {
     }
 
     fn new(table: &Table) -> SnapshotWriter {
-        let (sessions, locks) = (table.sessions_len(), table.locks_len());
+        let sessions = table.sessions_len();
+        let locks = table.locks_len();
         let count = |len| u32::try_from(len).expect("record counts fit in u32");
         let header = Header {
             meta: table.meta(),

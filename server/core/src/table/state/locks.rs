@@ -98,7 +98,8 @@ impl Table {
 
     /// Adds a hold and its claim. The grant starts out unacknowledged.
     pub(crate) fn add_hold(&mut self, candidate: Candidate, grant_info: GrantInfo) -> HoldSlot {
-        let (session, acquire_id) = (candidate.session, candidate.acquire_id);
+        let session = candidate.session;
+        let acquire_id = candidate.acquire_id;
         let slot = self.insert_hold(candidate, grant_info, false);
         if let Some(session) = session {
             self.claim_hold(session, slot, acquire_id, false);
@@ -255,9 +256,10 @@ impl Table {
 
     /// Enqueues a wait, adds its claim, and returns its queue position.
     pub(crate) fn add_wait(&mut self, candidate: Candidate, timeout_ms: u64) -> u32 {
-        let (session, acquire_id) = (candidate.session, candidate.acquire_id);
+        let session = candidate.session;
+        let acquire_id = candidate.acquire_id;
         let position = self.locks[candidate.lock].waits.len() + 1;
-        let slot = self.insert_wait(candidate, timeout_ms, position, (self.applied, self.wall_ms));
+        let slot = self.insert_wait(candidate, timeout_ms, position, self.applied, self.wall_ms);
         if let Some(session) = session {
             self.claim_wait(session, slot, acquire_id);
         }
@@ -270,7 +272,8 @@ impl Table {
         candidate: Candidate,
         timeout_ms: u64,
         position: u32,
-        (enqueue_index, since_ms): (LogIndex, u64),
+        enqueue_index: LogIndex,
+        since_ms: u64,
     ) -> WaitSlot {
         self.before_lock_change(candidate.lock);
         let Candidate { session, session_id, lock, acquire_id, fingerprint, mode, payload } = candidate;

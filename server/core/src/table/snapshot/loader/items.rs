@@ -131,7 +131,8 @@ impl ParseState {
             Preamble::Header => {
                 let header = Header::read(item)?;
                 self.keys_left = header.ended_keys;
-                (self.sessions_left, self.locks_left) = (header.sessions, header.locks);
+                self.sessions_left = header.sessions;
+                self.locks_left = header.locks;
                 self.preamble = Preamble::Members;
                 Ok(Item::Header(header))
             }

@@ -62,9 +62,11 @@ impl LockLoader {
     pub fn push(&mut self, mut bytes: &[u8], owners: &[SessionSlot]) -> Result<(), SnapshotError> {
         let LockLoader { items, locks } = self;
         let mut owners = owners.iter().copied();
-        let mut next_owner = |terms: Option<&Terms>| match terms.is_some_and(Terms::is_sessionless) {
-            true => Ok(None),
-            false => owners.next().map(Some).ok_or(SnapshotError::Inconsistent("session")),
+        let mut next_owner = |terms: Option<&Terms>| {
+            if terms.is_some_and(Terms::is_sessionless) {
+                return Ok(None);
+            }
+            owners.next().map(Some).ok_or(SnapshotError::Inconsistent("session"))
         };
         while let Some(item) = items.next(&mut bytes)? {
             match item {
@@ -190,12 +192,7 @@ impl Locks {
             payload: Payload::new(wait.value, wait.terms),
         };
         let timers = self.table.timers.len();
-        self.table.insert_wait(
-            candidate,
-            wait.timeout_ms,
-            wait.position,
-            (wait.enqueue_index, wait.since_ms),
-        );
+        self.table.insert_wait(candidate, wait.timeout_ms, wait.position, wait.enqueue_index, wait.since_ms);
         check(self.table.timers.len() > timers, "timer")
     }
 }

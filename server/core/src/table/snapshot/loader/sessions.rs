@@ -123,7 +123,9 @@ impl Sessions {
         check(session.gaps.iter().all(|gap| RequestId(0) < *gap && *gap < session.highest), "gaps")?;
         check(session.retained.is_sorted_by(|prev, next| prev.id < next.id), "outcomes")?;
         check(session.retained.iter().all(|retained| is_consumed(&session, retained.id)), "outcomes")?;
-        let (id, seq, is_live) = (session.id, session.reap_seq, session.is_live());
+        let id = session.id;
+        let seq = session.reap_seq;
+        let is_live = session.is_live();
         if is_live {
             check(!self.table.sessions_by_nonce.contains_key(&session.nonce), "nonce")?;
         } else {
@@ -215,19 +217,24 @@ fn interpolation_search(sessions: &[SessionId], id: SessionId) -> Option<usize> 
     if id < first || last < id {
         return None;
     }
-    let (offset, range) = (id.0 - first.0, last.0 - first.0);
+    let offset = id.0 - first.0;
+    let range = last.0 - first.0;
     // Use only the top 32 bits so that the product cannot overflow.
     let shift = u32::BITS.saturating_sub(range.leading_zeros());
     let guess = (offset >> shift) * (sessions.len() as u64 - 1) / (range >> shift).max(1);
     let guess = usize::try_from(guess).expect("the guess is a valid index");
     // Widen the range until `sessions[low] <= id < sessions[high]`.
-    let (mut low, mut high, mut step) = (guess, guess + 1, 1);
+    let mut low = guess;
+    let mut high = guess + 1;
+    let mut step = 1;
     while sessions[low] > id {
-        (low, high) = (low.saturating_sub(step), low);
+        high = low;
+        low = low.saturating_sub(step);
         step *= 2;
     }
     while sessions.get(high).is_some_and(|other| *other <= id) {
-        (low, high) = (high, (high + step).min(sessions.len()));
+        low = high;
+        high = (high + step).min(sessions.len());
         step *= 2;
     }
     sessions[low..high].binary_search(&id).ok().map(|index| low + index)
