@@ -276,29 +276,9 @@ pub fn accept<'c>(
             reject(Status::Denied, "this is the client port; peers must use the peer port".to_owned())
         }
         (Role::PeerControl(peer) | Role::PeerBulk(peer), Port::Peer) => {
-            if peer.to != local.node {
-                return reject(
-                    Status::Denied,
-                    format!(
-                        "this is node {}, not node {}; check the addresses in the configuration",
-                        local.node, peer.to
-                    ),
-                );
-            }
-            if peer.node == local.node || peer.node == NodeId(0) {
-                return reject(
-                    Status::Denied,
-                    format!("two nodes have the id {}; node ids must be unique", local.node),
-                );
-            }
-            if let Some(detail) = layout_mismatch(local, &peer) {
-                return reject(Status::Denied, detail);
-            }
-            if peer.shard >= local.shards {
-                let detail = format!("node {} has no shard {}", local.node, peer.shard);
-                return reject(Status::Denied, detail);
-            }
-            match incarnation_conflict(cells, peer.node, peer.incarnation) {
+            match peer_mismatch(local, &peer)
+                .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation))
+            {
                 Some(detail) => reject(Status::Denied, detail),
                 None => {
                     Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation, shard: peer.shard })
@@ -306,6 +286,23 @@ pub fn accept<'c>(
             }
         }
     }
+}
+
+/// Returns an error message if a peer's link is not meant for this node, or does not fit its layout.
+fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
+    if peer.to != local.node {
+        return Some(format!(
+            "this is node {}, not node {}; check the addresses in the configuration",
+            local.node, peer.to
+        ));
+    }
+    if peer.node == local.node || peer.node == NodeId(0) {
+        return Some(format!("two nodes have the id {}; node ids must be unique", local.node));
+    }
+    if let Some(detail) = layout_mismatch(local, peer) {
+        return Some(detail);
+    }
+    (peer.shard >= local.shards).then(|| format!("node {} has no shard {}", local.node, peer.shard))
 }
 
 #[cfg(test)]
