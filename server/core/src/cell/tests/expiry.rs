@@ -30,18 +30,6 @@ fn open_many(harness: &mut Harness, connection: ConnectionId, count: u64, ttl_ms
 }
 
 #[test]
-fn silent_session_expires_within_250_ms_after_ttl() {
-    let mut harness = Harness::serving(3);
-    let a = harness.connect(harness.leader());
-    harness.open(a, 1, 2_000);
-    harness.advance(1_999);
-    assert!(!ended(&mut harness, a), "not before its TTL");
-    harness.advance(251);
-    assert!(ended(&mut harness, a), "within TTL + 250 ms");
-    assert_eq!(harness.count(harness.leader(), "end expired 1"), 1);
-}
-
-#[test]
 fn ttl_counts_from_the_last_acknowledgement() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());

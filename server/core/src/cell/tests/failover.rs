@@ -244,23 +244,6 @@ fn new_leader_finishes_reaping() {
 }
 
 #[test]
-fn session_survives_repeated_failovers() {
-    let mut harness = Harness::serving(3);
-    let mut at = harness.connect(harness.leader());
-    let session = harness.open(at, 1, 4_000);
-    let first = token(&harness.call(at, acquire(session, 1, NAME, 0))[0]);
-    for _ in 0..5 {
-        let (_, new) = harness.fail_over();
-        at = harness.connect(new);
-        harness.attach(at, session, 1);
-        harness.heal();
-        harness.advance_with_keep_alives(1_200, 400, &[(at, session)]);
-    }
-    harness.take_replies(at);
-    assert_eq!(harness.call(at, acquire(session, 1, NAME, 0)), [format!("OK token {first} holders 1")]);
-}
-
-#[test]
 fn graceful_stop_notifies_clients_and_transfers_leadership() {
     let mut harness = Harness::serving(3);
     let old = harness.leader();

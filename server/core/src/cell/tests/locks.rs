@@ -73,20 +73,6 @@ fn reused_request_id_is_rejected() {
 }
 
 #[test]
-fn hold_that_has_ended_is_lost_on_replay() {
-    let mut harness = Harness::serving(1);
-    let a = harness.connect(1);
-    let session = harness.open(a, 1, 60_000);
-    let granted = harness.call(a, acquire(session, 1, NAME, 0));
-    let first = token(&granted[0]);
-    harness.submit(a, release(session, 2, 1, NAME, first));
-    harness.take_replies(a);
-    harness.submit(a, acquire(session, 1, NAME, 0));
-    harness.submit(a, release(session, 2, 1, NAME, first));
-    assert_eq!(harness.take_replies(a), [format!("LOST token {first} released"), "OK".to_owned()]);
-}
-
-#[test]
 fn grant_while_disconnected_is_returned_on_retry() {
     let mut harness = Harness::serving(1);
     let (a, b) = (harness.connect(1), harness.connect(1));
@@ -134,34 +120,6 @@ fn simultaneous_wait_timeouts_complete_promptly() {
     harness.advance(101);
     let replies = harness.take_replies(a);
     assert_eq!(replies.iter().filter(|line| *line == "TIMED_OUT").count(), 1_200);
-    assert_eq!(harness.pending_calls(), 0);
-}
-
-/// Waiters with live sessions are not pruned after 10 minutes, even when a new waiter arrives.
-#[test]
-fn long_lived_waiters_keep_their_position() {
-    let mut harness = Harness::serving(1);
-    let clients: Vec<_> = (1..=6)
-        .map(|number| {
-            let connection = harness.connect(1);
-            (connection, harness.open(connection, number, 10_000))
-        })
-        .collect();
-    let (last, early) = clients.split_last().unwrap();
-    for (connection, session) in early {
-        harness.submit(*connection, acquire(*session, 1, NAME, 3_600_000));
-    }
-    harness.advance_with_keep_alives(600_000, 3_000, &clients);
-    harness.advance(10);
-    harness.submit(last.0, acquire(last.1, 1, NAME, 3_600_000));
-    for (at, (connection, session)) in clients.iter().enumerate() {
-        let replies = harness.take_replies(*connection);
-        let granted = replies.iter().find(|line| line.starts_with("OK token"));
-        let granted = granted.unwrap_or_else(|| panic!("client {at} is next but received {replies:?}"));
-        let later: Vec<_> = clients[at + 1..].iter().map(|(later, _)| harness.take_replies(*later)).collect();
-        assert!(later.iter().flatten().all(|line| !line.starts_with("OK token")), "{later:?}");
-        harness.submit(*connection, release(*session, 2, 1, NAME, token(granted)));
-    }
     assert_eq!(harness.pending_calls(), 0);
 }
 

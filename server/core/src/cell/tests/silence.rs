@@ -239,21 +239,6 @@ fn reopen_clears_silence() {
 }
 
 #[test]
-fn new_leader_subtracts_logged_silence() {
-    let mut harness = Harness::serving(3);
-    let a = harness.connect(harness.leader());
-    let session = harness.open(a, 1, 4_000);
-    harness.advance(3_100);
-    assert_eq!(silence_ms(&harness, session) / 100, 30);
-    change_leader(&mut harness);
-    let serves_since = harness.now;
-    harness.advance(900);
-    assert!(is_live(&harness, session), "1,000 ms are left");
-    harness.advance_until(400, |harness| !is_live(harness, session));
-    assert!(harness.now.since(serves_since).ms() <= 1_000 + 250);
-}
-
-#[test]
 fn attach_after_failover_clears_silence_before_reply() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());

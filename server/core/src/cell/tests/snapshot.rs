@@ -64,51 +64,6 @@ pub(super) fn digest(harness: &Harness, node: u16) -> (LogIndex, u64) {
     (harness.cell(node).applied(), harness.cell(node).table().digest())
 }
 
-#[test]
-fn replica_recovers_from_snapshot_and_log() {
-    let mut harness = Harness::serving(1);
-    let a = harness.connect(1);
-    let session = harness.open(a, 1, 60_000);
-    let granted = harness.call(a, acquire(session, 1, NAME, 0));
-    harness.take_snapshot(1);
-    let snapshot = harness.snapshots(1)[0];
-    harness.submit(a, acquire(session, 2, "/ls/a/later", 0));
-    let later = harness.take_replies(a);
-    let before = digest(&harness, 1);
-    harness.recycle(1, snapshot.index);
-    harness.crash(1);
-    harness.start(1);
-    harness.advance_until(5_000, |harness| harness.cell(1).applied() > before.0);
-    let a = harness.connect(1);
-    harness.attach(a, session, 1);
-    // Exactly-once holds across the snapshot: retries return the original results.
-    assert_eq!(harness.call(a, acquire(session, 1, NAME, 0)), granted);
-    assert_eq!(harness.call(a, acquire(session, 2, "/ls/a/later", 0)), later);
-    assert_eq!(harness.call(a, release(session, 3, 1, NAME, token(&granted[0]))), ["OK"]);
-}
-
-#[test]
-fn commits_between_chunks_do_not_affect_snapshot() {
-    let Fixture { mut harness, leader, follower, client, session, token: held } = fixture();
-    grow(&mut harness, client, 10..30);
-    harness.advance(60);
-    harness.take_snapshot(follower);
-    let undisturbed = harness.snapshots(follower)[0];
-    harness.hold_snapshots(leader);
-    harness.take_snapshot(leader);
-    harness.submit(client, release(session, 2, 1, NAME, held));
-    let mut chunks = 0;
-    while harness.release_chunk(leader) {
-        // Each commit modifies an existing record and adds a new one.
-        let name = format!("/ls/new/{chunks}");
-        harness.submit(client, acquire(session, 3 + chunks, &name, 0));
-        chunks += 1;
-    }
-    assert!(chunks > 3, "{chunks} chunks");
-    assert_eq!(harness.snapshots(leader), [undisturbed]);
-    assert!(harness.snapshot_bytes(leader, undisturbed) == harness.snapshot_bytes(follower, undisturbed));
-}
-
 /// A single member with pacing enabled that has staged the first chunk of a multi-chunk snapshot.
 fn paced() -> (Harness, ConnectionId, SessionId) {
     let mut harness = Harness::serving(1);

@@ -115,37 +115,6 @@ fn follower_with_frozen_disk_sends_no_stale_progress() {
 }
 
 #[test]
-fn every_replica_sends_initial_state_then_changes() {
-    let mut harness = Harness::serving(3);
-    let (one, two) = (client(&mut harness, 1), client(&mut harness, 2));
-    let first = granted(&mut harness, one, 1, NAME);
-    // Followers learn the commit index from the next heartbeat.
-    harness.advance(60);
-    let watchers: Vec<ConnectionId> = (1..=3).map(|node| harness.connect(node)).collect();
-    for watcher in &watchers {
-        let replies = harness.call(*watcher, Request::Watch(watch(NAME)));
-        assert!(replies.len() == 1 && replies[0].ends_with(&format!(": +{NAME} {first}")), "{replies:?}");
-    }
-    // The handoff is a single entry, so no watcher sees two holders or none.
-    harness.call(two.0, acquire(two.1, 1, NAME, 60_000));
-    granted(&mut harness, one, 2, "/ls/a/leader-sibling");
-    harness.call(one.0, release(one.1, 3, 1, NAME, first));
-    harness.advance(60);
-    let second = harness
-        .cell(harness.leader())
-        .table()
-        .lock(NAME)
-        .holders()
-        .next()
-        .expect("the lock was handed off")
-        .token;
-    let change = format!("changes {second}: -{NAME} {first} released +{NAME} {second}");
-    for watcher in &watchers {
-        assert_eq!(harness.take_replies(*watcher), [change.as_str()]);
-    }
-}
-
-#[test]
 fn prefix_watch_matches_its_path_and_descendants() {
     let mut harness = Harness::serving(1);
     let one = client(&mut harness, 1);

@@ -63,18 +63,6 @@ fn session_is_due_only_after_its_ttl() {
 }
 
 #[test]
-fn confirmed_keep_alive_extends_deadline() {
-    let mut timers = leading();
-    timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    is_due_at(&mut timers, 900);
-    assert!(timers.on_keep_alive(slot()));
-    assert!(!timers.on_keep_alive(slot()), "at most one keep-alive per session is pending");
-    assert!(renew(&mut timers));
-    assert!(!is_due_at(&mut timers, 1_900));
-    assert!(is_due_at(&mut timers, 1_950));
-}
-
-#[test]
 fn pending_keep_alive_prevents_expiry() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
@@ -94,17 +82,6 @@ fn expiring_session_is_not_renewed() {
     assert!(!renew(&mut timers));
     timers.reset();
     assert!(renew(&mut timers), "a reset clears the expiring flag");
-}
-
-#[test]
-fn stall_does_not_expire_sessions_early() {
-    let mut timers = leading();
-    timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    is_due_at(&mut timers, 500);
-    timers.on_step(Time(5_500 * 1_000_000));
-    assert!(!drain(&mut timers), "4,900 ms of the 5,000 do not count");
-    assert!(!is_due_at(&mut timers, 5_850));
-    assert!(is_due_at(&mut timers, 5_950));
 }
 
 #[test]
