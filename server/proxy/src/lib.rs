@@ -20,15 +20,7 @@ mod scheduler;
 mod server;
 mod service;
 pub mod upstream;
+pub mod v1;
 
 pub use budget::Memory;
 pub use server::{Config, Proxy, TlsState};
-
-/// The generated messages, client and server of `lockstep.v1`.
-#[allow(missing_docs, rust_2018_idioms, rustdoc::all, clippy::all, clippy::pedantic, reason = "generated")]
-pub mod v1 {
-    tonic::include_proto!("lockstep.v1");
-
-    /// The encoded `FileDescriptorSet`, with comments.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-}
