@@ -25,15 +25,13 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use lockstep_net::admission::{Admission, linger};
 use lockstep_net::guard::{self, Guard};
+use lockstep_net::{Admission, Connection, Event, Failure, handshake};
 use lockstep_shard::CellStatus;
 use lockstep_wire::transport::Transport;
 use serde_json::json;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
-use tokio_rustls::TlsAcceptor;
 
 use crate::node::NodeError;
 use crate::node::acceptor::Ingress;
@@ -128,75 +126,47 @@ pub(crate) async fn serve_empty(
     accept(listener, routes, ingress).await
 }
 
-/// Serves one request per connection, with a timeout so that idle clients do not tie up connections.
 async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let admission = Admission::new(ingress.descriptors.http, Semaphore::MAX_PERMITS);
-    loop {
-        let Ok((stream, remote)) = listener.accept().await else {
-            // Most likely out of file descriptors. Back off and retry.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let permits = admission.reserve().await;
-        let mut registration = admission.register(remote.ip());
-        let (routes, ingress) = (routes.clone(), Arc::clone(&ingress));
-        tokio::spawn(async move {
-            let connection = async {
-                if registration.entry.wait_for_input(&stream).await {
-                    serve_connection(stream, remote, routes, ingress).await;
-                }
-            };
-            // On a malformed or slow request, just close the connection.
-            tokio::select! {
-                _ = tokio::time::timeout(REQUEST_TIMEOUT, connection) => {}
-                _ = &mut registration.evicted => {}
-            }
-            drop(permits);
-        });
-    }
+    lockstep_net::accept(&listener, &admission, Arc::new(Endpoints { routes, ingress })).await;
+    Ok(())
 }
 
-async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Router, ingress: Arc<Ingress>) {
-    let state = ingress.tls.as_ref().map(|tls| tls.state());
-    let Some((config, state)) = state.and_then(|state| Some((state.http_port.clone()?, state))) else {
-        return serve_request(
-            stream,
-            routes,
-            Transport { is_encrypted: false, remote: Some(remote), certificate: None },
-        )
-        .await;
-    };
-    let mut first = [0];
-    let (reason, mut stream) = if stream.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
-        let _ = stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires HTTPS\n").await;
-        (Some("plaintext on a TLS port; use HTTPS".to_owned()), stream)
-    } else {
-        match TlsAcceptor::from(config).accept(stream).into_fallible().await {
-            Ok(stream) => {
-                let certificate = state.identify(stream.get_ref().1).map(|(_, identity)| identity);
-                let transport = Transport { is_encrypted: true, remote: Some(remote), certificate };
-                return serve_request(stream, routes, transport).await;
-            }
-            Err((error, stream)) => (describe_handshake_error(&error), stream),
+/// Serves one request per connection, with a timeout so that idle clients do not tie up connections.
+struct Endpoints {
+    routes: Router,
+    ingress: Arc<Ingress>,
+}
+
+impl lockstep_net::Service for Endpoints {
+    async fn serve(self: Arc<Self>, connection: Connection) -> Result<(), Failure> {
+        tokio::time::timeout(REQUEST_TIMEOUT, self.serve_connection(connection)).await?
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        if let Event::Rejected(remote, reason) = event {
+            self.ingress.reporter().tls_failed("http", remote, reason);
         }
-    };
-    if let Some(reason) = reason {
-        ingress.reporter().tls_failed("http", remote, &reason);
-        linger(&mut stream).await;
     }
 }
 
-/// Browsers report any distrust with the alert that our own clients use for a wrong role or cluster.
-fn describe_handshake_error(error: &std::io::Error) -> Option<String> {
-    use rustls::{AlertDescription, Error};
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::AlertReceived(AlertDescription::CertificateUnknown)) => Some(
-            "the client rejected this node's certificate; in a browser, import the CA and use a host name that \
-             the certificate covers"
-                .to_owned(),
-        ),
-        _ => lockstep_tls::describe_io(error),
+impl Endpoints {
+    async fn serve_connection(&self, mut connection: Connection) -> Result<(), Failure> {
+        let remote = Some(connection.remote);
+        if let Some(state) = self.ingress.tls.as_ref().map(|tls| tls.state())
+            && let Some(config) = state.http_port.clone()
+        {
+            let mut connection = handshake::https(connection, config).await?;
+            let certificate = state.identify(connection.stream.get_ref().1).map(|(_, identity)| identity);
+            let transport = Transport { is_encrypted: true, remote, certificate };
+            serve_request(&mut connection.stream, self.routes.clone(), transport).await;
+        } else {
+            handshake::wait_for_turn(&connection).await?;
+            let transport = Transport { is_encrypted: false, remote, certificate: None };
+            serve_request(&mut connection.stream, self.routes.clone(), transport).await;
+        }
+        Ok(())
     }
 }
 

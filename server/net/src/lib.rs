@@ -1,5 +1,14 @@
-//! What every listening port of a node or proxy has in common.
+//! What the listening ports of a node and of a proxy have in common.
+//!
+//! [`accept`] runs a port. It admits each connection within the port's [`Admission`] limits, and passes it to a
+//! [`Service`], which usually starts with a [`handshake`]. HTTP ports also apply the [`guard`].
 
-pub mod admission;
+mod admission;
 pub mod guard;
-pub mod throttle;
+pub mod handshake;
+mod listener;
+mod throttle;
+
+pub use admission::{Admission, Entry, Permits, Turns};
+pub use listener::{Connection, Event, Failure, Service, accept};
+pub use throttle::Throttle;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use lockstep_net::throttle::Throttle;
+use lockstep_net::Throttle;
 use lockstep_relay::Caller;
 use lockstep_wire::transport::host_of;
 

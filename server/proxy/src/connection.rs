@@ -1,9 +1,9 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, header};
@@ -13,18 +13,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
-use lockstep_net::admission::{Entry, Registration, linger};
+use lockstep_flow::Flow;
+use lockstep_net::{Entry, Failure, handshake};
 use lockstep_relay::Caller;
-use lockstep_tls::{Certificate, ServerState};
+use lockstep_tls::Certificate;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
-use crate::budget::{Account, CallerId, Permit};
+use crate::budget::{Account, Permit};
 use crate::concurrency::{Concurrency, Observed};
 use crate::metrics::Closure;
 use crate::problem::Problem;
@@ -32,7 +30,6 @@ use crate::router;
 use crate::scheduler::Meter;
 use crate::server::Shared;
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection is closed after a whole interval without requests, or without reading its responses.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long an idle connection gets to acknowledge its closing.
@@ -55,29 +52,26 @@ pub(crate) struct Connection {
     pub(crate) peer: Peer,
     pub(crate) concurrency: Arc<Concurrency>,
     pub(crate) meter: Meter,
-    pub(crate) signals: Arc<Signals>,
-}
-
-/// How requests reach their connection's task.
-#[derive(Default)]
-pub(crate) struct Signals {
-    /// The first caller that a cell accepted.
-    owner: OnceLock<CallerId>,
-    owned: Notify,
     pub(crate) out_of_memory: Notify,
+    entry: Entry,
+    /// Completed by the first caller that a cell accepts.
+    owned: Once,
 }
 
 impl Connection {
     /// Records that a cell accepted the caller of `permit`.
+    ///
+    /// A connection belongs to the flow of its host until then, and afterwards to that of its first such caller.
+    /// A flood through a load balancer therefore displaces and delays only its own connections.
     pub(crate) fn verify(&self, permit: &Permit) {
         if !permit.is_verified() {
             self.concurrency.verify(permit.caller);
         }
         permit.verify();
-        if self.signals.owner.set(permit.caller).is_ok() {
+        self.owned.call_once(|| {
             self.shared.scheduler.assign(&self.meter, permit.caller);
-            self.signals.owned.notify_one();
-        }
+            self.entry.assign(Flow::Credential(permit.caller.0));
+        });
     }
 }
 
@@ -117,115 +111,62 @@ impl Peer {
     }
 }
 
-pub(crate) fn serve(
-    socket: TcpStream,
-    remote: SocketAddr,
-    registration: Registration,
-    shared: Arc<Shared>,
-) -> impl Future<Output = ()> {
-    // Subscribes before the task starts, so that a drain cannot miss it.
-    let draining = shared.draining.subscribe();
-    let account = shared.budget.open(remote.ip());
-    async move {
-        let (entry, signals) = (Arc::new(registration.entry), Arc::<Signals>::default());
-        let result = tokio::select! {
-            biased;
-            result = run(socket, remote, account, Arc::clone(&entry), &shared, &signals, draining) => result,
-            () = signals.out_of_memory.notified() => Err(Closure::Memory),
-            () = evicted(entry, registration.evicted, &signals, &shared) => Err(Closure::Evicted),
-        };
-        result.unwrap_or_else(|closure| shared.metrics.closed(closure));
-    }
-}
-
-/// Completes on eviction. A connection counts against its address until it has an owner, and then against that
-/// caller, so that a flood through a load balancer displaces only its own connections.
-async fn evicted(entry: Arc<Entry>, eviction: oneshot::Receiver<()>, signals: &Signals, shared: &Shared) {
-    tokio::select! {
-        biased;
-        _ = eviction => return,
-        () = signals.owned.notified() => {}
-    }
-    drop(entry);
-    let CallerId(owner) = signals.owner.get().expect("the owner is set before the signal");
-    let mut registration = shared.admission.register_caller(*owner);
-    let _ = (&mut registration.evicted).await;
-}
-
-async fn run(
-    socket: TcpStream,
-    remote: SocketAddr,
+/// Takes a connection through its TLS handshake, if any, and serves its requests.
+pub(crate) async fn serve(
+    accepted: lockstep_net::Connection,
     account: Arc<Account>,
-    entry: Arc<Entry>,
-    shared: &Arc<Shared>,
-    signals: &Arc<Signals>,
+    shared: Arc<Shared>,
     draining: watch::Receiver<bool>,
-) -> Result<(), Closure> {
+) -> Result<(), Failure> {
     // Fails only if the connection is already closed.
-    let _ = socket.set_nodelay(true);
-    let meter = shared.scheduler.open(account.identify(&Caller::Anonymous));
-    let mut connection = Connection {
-        shared: Arc::clone(shared),
-        account,
-        peer: Peer::new(remote.ip(), shared.tls.is_some()),
-        concurrency: Arc::default(),
-        meter: meter.clone(),
-        signals: Arc::clone(signals),
-    };
+    let _ = accepted.stream.set_nodelay(true);
+    let mut peer = Peer::new(accepted.remote.ip(), shared.tls.is_some());
     let Some(tls) = &shared.tls else {
-        drop(entry);
-        return meter.measure(Box::pin(serve_http(socket, connection, draining))).await;
+        Box::pin(serve_established(accepted, peer, account, &shared, draining)).await;
+        return Ok(());
     };
     let state = Arc::clone(&tls.borrow());
-    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, entry, &state, shared)));
-    let Some(stream) = handshake.await.map_err(|_| Closure::Handshake)?? else { return Ok(()) };
-    let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
-        return meter.measure(Box::pin(serve_http(stream, connection, draining))).await;
+    let mut accepted = Box::pin(handshake::https(accepted, Arc::clone(&state.proxy_port))).await?;
+    let session = accepted.stream.get_mut().1;
+    session.set_buffer_limit(Some(BUFFER_BYTES_MAX as usize));
+    let Some((certificate, CertificateIdentity { role, name, key })) = state.identify(session) else {
+        Box::pin(serve_established(accepted, peer, account, &shared, draining)).await;
+        return Ok(());
     };
-    let CertificateIdentity { role, name, key } = identity;
-    connection.peer.key = key;
-    connection.peer.identity =
-        (role == CertificateRole::Client).then(|| Caller::Certificate(name.into(), key));
+    peer.key = key;
+    peer.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into(), key));
     tokio::select! {
         biased;
-        result = meter.measure(Box::pin(serve_http(stream, connection, draining))) => result,
-        () = invalidated(&certificate, tls) => Err(Closure::Certificate),
+        () = Box::pin(serve_established(accepted, peer, account, &shared, draining)) => {}
+        () = invalidated(&certificate, tls) => shared.metrics.closed(Closure::Certificate),
     }
+    Ok(())
 }
 
-/// Returns `None` if the caller just disconnects, as TCP health checks do.
-async fn handshake(
-    mut socket: TcpStream,
-    remote: SocketAddr,
-    entry: Arc<Entry>,
-    state: &ServerState,
-    shared: &Shared,
-) -> Result<Option<Box<TlsStream<TcpStream>>>, Closure> {
-    if !entry.wait_for_input(&socket).await {
-        return Ok(None);
-    }
-    let mut first = [0];
-    let reason = if socket.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
-        let _ = socket.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires HTTPS\n").await;
-        "plaintext on a TLS port".to_owned()
-    } else {
-        match TlsAcceptor::from(Arc::clone(&state.proxy_port)).accept(socket).into_fallible().await {
-            Ok(mut stream) => {
-                stream.get_mut().1.set_buffer_limit(Some(BUFFER_BYTES_MAX as usize));
-                return Ok(Some(Box::new(stream)));
-            }
-            Err((error, failed)) => {
-                socket = failed;
-                let Some(reason) = lockstep_tls::describe_io(&error) else { return Ok(None) };
-                reason
-            }
-        }
+async fn serve_established(
+    accepted: lockstep_net::Connection<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+    peer: Peer,
+    account: Arc<Account>,
+    shared: &Arc<Shared>,
+    draining: watch::Receiver<bool>,
+) {
+    let lockstep_net::Connection { stream, entry, permits: _permits, .. } = accepted;
+    let connection = Arc::new(Connection {
+        shared: Arc::clone(shared),
+        meter: shared.scheduler.open(account.identify(&Caller::Anonymous)),
+        account,
+        peer,
+        concurrency: Arc::default(),
+        out_of_memory: Notify::new(),
+        entry,
+        owned: Once::new(),
+    });
+    let result = tokio::select! {
+        biased;
+        result = connection.meter.measure(Box::pin(serve_http(stream, &connection, draining))) => result,
+        () = connection.out_of_memory.notified() => Err(Closure::Memory),
     };
-    if shared.handshake_warning.allow() {
-        tracing::warn!(%remote, reason, "the proxy rejected a connection");
-    }
-    linger(&mut socket).await;
-    Err(Closure::Handshake)
+    result.unwrap_or_else(|closure| shared.metrics.closed(closure));
 }
 
 /// Completes once the certificate has expired or is denied.
@@ -239,7 +180,7 @@ async fn invalidated(certificate: &Certificate, tls: &crate::TlsState) {
 
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    connection: Connection,
+    connection: &Arc<Connection>,
     mut draining: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
     let meter = connection.meter.clone();
@@ -258,13 +199,12 @@ async fn serve_http(
         .initial_stream_window_size(WINDOW_BYTES);
     let (account, concurrency) = (Arc::clone(&connection.account), Arc::clone(&connection.concurrency));
     let stream = Observed::new(stream, Arc::clone(&concurrency), Arc::clone(&account));
-    let connection = Arc::new(connection);
     // The readers of request streams run in this task, so that they keep up with it on any number of threads.
     let (readers, mut queue) = mpsc::unbounded_channel();
     let queue = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let mut reading: BoxFuture<'static, ()> =
         Box::pin(queue.for_each_concurrent(None, std::convert::identity));
-    let service = service_fn(move |request| router::respond(&connection, &readers, request));
+    let service = service_fn(move |request| router::respond(connection, &readers, request));
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
     // A protocol error concerns only this caller.
     let result = tokio::select! {

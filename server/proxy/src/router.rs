@@ -225,7 +225,7 @@ pub(crate) fn respond(
     let caller = connection.peer.caller(request.headers());
     let id = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
     let Some(slot) = connection.concurrency.enter(&connection.account, id) else {
-        connection.signals.out_of_memory.notify_one();
+        connection.out_of_memory.notify_one();
         return Box::pin(future::err("too many concurrent requests"));
     };
     let route = connection.shared.router.0.get(request.uri().path());

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
-use lockstep_net::admission::Admission;
 use lockstep_net::guard::Guard;
-use lockstep_net::throttle::Throttle;
+use lockstep_net::{Admission, Event, Failure, Service, Throttle};
 use lockstep_relay::Caller;
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
@@ -24,7 +23,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::budget::{Budget, MEMORY_SETTING, Memory};
 use crate::connection;
-use crate::metrics::{Metrics, State};
+use crate::metrics::{Closure, Metrics, State};
 use crate::router::Router;
 use crate::scheduler::Scheduler;
 use crate::upstream::{Upstream, UpstreamConfig};
@@ -32,8 +31,6 @@ use crate::v1::lock_service_server::SERVICE_NAME;
 
 /// How long a drain waits for the requests in progress. Callers can repeat any that remain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after a failed accept, such as `ENFILE`.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
@@ -76,13 +73,13 @@ pub(crate) struct Shared {
     pub(crate) tls: Option<TlsState>,
     pub(crate) guard: Guard,
     pub(crate) budget: Arc<Budget>,
-    pub(crate) admission: Admission,
+    admission: Admission,
     pub(crate) scheduler: Scheduler,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
     /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
     pub(crate) draining: watch::Sender<bool>,
-    pub(crate) handshake_warning: Throttle,
+    handshake_warning: Throttle,
     eviction_warning: Throttle,
     is_stopping: AtomicBool,
 }
@@ -140,8 +137,9 @@ impl Proxy {
                     () = stopped => {}
                     () = reclaim(&shared) => {}
                     () = probe_leaders(&shared) => {}
-                    () = accept(listener, &shared) => {}
+                    () = lockstep_net::accept(&listener, &shared.admission, Arc::clone(&shared)) => {}
                 }
+                drop(listener);
                 drain(health, &shared).await;
             });
             runtime.shutdown_background();
@@ -196,34 +194,46 @@ impl Shared {
     }
 }
 
+impl Service for Shared {
+    fn serve(
+        self: Arc<Shared>,
+        accepted: lockstep_net::Connection,
+    ) -> impl Future<Output = Result<(), Failure>> + Send + 'static {
+        // Subscribes before the task starts, so that a drain cannot miss it.
+        let draining = self.draining.subscribe();
+        let account = self.budget.open(accepted.remote.ip());
+        connection::serve(accepted, account, self, draining)
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        match event {
+            Event::AcceptFailed(_) => {}
+            Event::Refused | Event::Evicted(_) => self.metrics.closed(Closure::Evicted),
+            Event::TimedOut(_) => self.metrics.closed(Closure::Handshake),
+            Event::Rejected(remote, reason) => {
+                self.metrics.closed(Closure::Handshake);
+                if self.handshake_warning.allow() {
+                    tracing::warn!(%remote, reason, "the proxy rejected a connection");
+                }
+            }
+        }
+    }
+
+    async fn make_room(&self) {
+        self.fit_connections().await;
+        if self.admission.is_full() {
+            self.warn_of_eviction(
+                "--max-connections, whose default follows the memory budget and the open file limit",
+            );
+        }
+    }
+}
+
 /// Takes back the memory that connections have borrowed, when the pools need it.
 async fn reclaim(shared: &Shared) {
     loop {
         sleep(RECLAIM_INTERVAL).await;
         shared.fit_connections().await;
-    }
-}
-
-async fn accept(listener: TcpListener, shared: &Arc<Shared>) {
-    let admission = &shared.admission;
-    loop {
-        let Ok((socket, remote)) = listener.accept().await else {
-            sleep(ACCEPT_BACKOFF).await;
-            continue;
-        };
-        shared.fit_connections().await;
-        if admission.is_full() {
-            shared.warn_of_eviction(
-                "--max-connections, whose default follows the memory budget and the open file limit",
-            );
-        }
-        let Some(permits) = admission.reserve().await else { continue };
-        let connection =
-            connection::serve(socket, remote, admission.register(remote.ip()), Arc::clone(shared));
-        tokio::spawn(async move {
-            connection.await;
-            drop(permits);
-        });
     }
 }
 

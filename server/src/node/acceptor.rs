@@ -4,25 +4,20 @@
 //! the shard that its Hello names, which validates it.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
-use lockstep_net::admission::{Admission, Entry, Permits, Registration, linger};
-use lockstep_tls::{ChannelError, Established, Inbound};
+use lockstep_net::{Admission, Connection, Event, Failure, Permits, Service, handshake};
+use lockstep_tls::Established;
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::hello::{Hello, Role};
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::error::Elapsed;
-use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::node::descriptors::Descriptors;
 use crate::node::report::{BackupStats, Reporter};
@@ -30,16 +25,10 @@ use crate::node::shard::handoff::{Handoff, Mailboxes};
 use crate::node::shard::stream::Stream;
 use crate::node::tls::Tls;
 
-/// Time from accepting a connection to the end of its first frame.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that a handshake gets even if it had to wait for its turn until near the timeout.
-const HANDSHAKE_TIME_MIN: Duration = Duration::from_secs(1);
 /// Limit of pending plaintext clients.
 const HANDSHAKES_MAX: usize = 1_024;
 /// Limit of pending TLS clients, which need longer.
 const TLS_HANDSHAKES_MAX: usize = 4_096;
-/// Delay after a failed accept, such as `ENFILE`.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How a connection left the acceptor.
 #[derive(Clone, Copy, Debug)]
@@ -128,7 +117,10 @@ impl Acceptor {
 
     /// Starts accepting. Call this once.
     pub(crate) fn start(&self) {
-        self.runtime.spawn(accept(self.port, Arc::clone(&self.listener), Arc::clone(&self.ingress)));
+        let listener = Arc::clone(&self.listener);
+        let admission = admission(self.port, &self.ingress);
+        let service = Arc::new(Handshakes { port: self.port, ingress: Arc::clone(&self.ingress) });
+        self.runtime.spawn(async move { lockstep_net::accept(&listener, &admission, service).await });
     }
 
     /// Refuses new connections from now on.
@@ -149,98 +141,26 @@ pub(crate) fn admission(port: Port, ingress: &Ingress) -> Admission {
     }
 }
 
-async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
-    let admission = admission(port, &ingress);
-    loop {
-        let (socket, remote) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            // The listener was stopped.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
-            Err(error) => {
-                ingress.reporter().accept_failed(&error);
-                sleep(ACCEPT_BACKOFF).await;
-                continue;
-            }
-        };
-        let Some(permits) = admission.reserve().await else {
-            ingress.count(port, Outcome::Shed);
-            ingress.reporter().connection_limit(ingress.descriptors.clients);
-            continue;
-        };
-        let registration = admission.register(remote.ip());
-        let connection = Pending { socket, remote, port, ingress: Arc::clone(&ingress), permits };
-        tokio::spawn(connection.run(registration));
-    }
+/// Takes the connections of one port to their first frame, and hands them to the shards.
+#[derive(Debug)]
+pub(crate) struct Handshakes {
+    pub(crate) port: Port,
+    pub(crate) ingress: Arc<Ingress>,
 }
 
-/// A connection before its first frame.
-struct Pending {
-    socket: TcpStream,
-    remote: SocketAddr,
-    port: Port,
-    ingress: Arc<Ingress>,
-    /// Declared after the socket, so that they are released once it is closed.
-    permits: Permits,
-}
-
-impl Pending {
-    async fn run(mut self, mut registration: Registration) {
-        let result = tokio::select! {
-            biased;
-            result = self.queue_and_handshake(&registration.entry) => result.map_err(|_| Outcome::TimedOut),
-            _ = &mut registration.evicted => Err(Outcome::Shed),
-        };
-        match result {
-            Ok(Ok(established)) => self.hand_off(established),
-            // TCP health checks do this.
-            Ok(Err(ChannelError::Closed)) => {}
-            Ok(Err(ChannelError::Failed(reason))) => {
-                self.ingress.count(self.port, Outcome::Failed);
-                let port = if self.port == Port::Peer { "peer" } else { "client" };
-                self.ingress.reporter().tls_failed(port, self.remote, &reason);
-                tokio::select! {
-                    () = linger(&mut self.socket) => {}
-                    _ = &mut registration.evicted => {}
-                }
-            }
-            Err(outcome) => {
-                self.ingress.count(self.port, outcome);
-                self.ingress.reporter().handshake_timed_out(self.remote);
-            }
-        }
+impl Handshakes {
+    pub(crate) async fn establish(
+        &self,
+        connection: Connection,
+    ) -> Result<(Connection, Established), Failure> {
+        handshake::binary(connection, self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer)
+            .await
     }
 
-    /// Only the start is queued, so that under overload the handshakes in progress finish first.
-    async fn queue_and_handshake(
-        &mut self,
-        entry: &Entry,
-    ) -> Result<Result<Established, ChannelError>, Elapsed> {
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        if self.ingress.tls.is_some() && !timeout_at(deadline, entry.wait_for_input(&self.socket)).await? {
-            return Ok(Err(ChannelError::Closed));
-        }
-        timeout_at(deadline.max(Instant::now() + HANDSHAKE_TIME_MIN), self.handshake()).await
-    }
-
-    async fn handshake(&mut self) -> Result<Established, ChannelError> {
-        let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
-        let mut input = [0; 2_048];
-        while let Ok(len @ 1..) = self.socket.read(&mut input).await {
-            let mut output = Vec::new();
-            let is_complete = inbound.on_bytes(&input[..len], &mut output);
-            // After a failed write, the next read fails too.
-            let _ = self.socket.write_all(&output).await;
-            if is_complete? {
-                return Ok(inbound.finish(self.remote));
-            }
-        }
-        Err(ChannelError::Closed)
-    }
-
-    fn hand_off(self, established: Established) {
-        let Pending { socket, port, ingress, permits: Permits { slot, descriptor }, .. } = self;
-        let fd = match socket.into_std().and_then(|socket| socket.set_nonblocking(false).map(|()| socket)) {
+    fn hand_off(&self, connection: Connection, established: Established) {
+        let Connection { stream, permits: Permits { slot, descriptor }, .. } = connection;
+        let Handshakes { port, ref ingress } = *self;
+        let fd = match stream.into_std().and_then(|socket| socket.set_nonblocking(false).map(|()| socket)) {
             Ok(socket) => socket.into(),
             Err(error) => return ingress.reporter().accept_failed(&error),
         };
@@ -251,6 +171,38 @@ impl Pending {
         let mailbox = &ingress.mailboxes[usize::from(route(&bytes, shards).unwrap_or(0))];
         let stream = Stream::inbound(port, channel, certificate.as_ref(), descriptor);
         mailbox.push(Handoff::Accepted { fd, port, transport, bytes, stream, _slot: slot });
+    }
+}
+
+impl Service for Handshakes {
+    async fn serve(self: Arc<Self>, connection: Connection) -> Result<(), Failure> {
+        let (connection, established) = self.establish(connection).await?;
+        self.hand_off(connection, established);
+        Ok(())
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        let Handshakes { port, ref ingress } = *self;
+        match event {
+            Event::AcceptFailed(error) => ingress.reporter().accept_failed(error),
+            Event::Refused => {
+                ingress.count(port, Outcome::Shed);
+                ingress.reporter().connection_limit(ingress.descriptors.clients);
+            }
+            Event::Evicted(remote) => {
+                ingress.count(port, Outcome::Shed);
+                ingress.reporter().handshake_timed_out(remote);
+            }
+            Event::TimedOut(remote) => {
+                ingress.count(port, Outcome::TimedOut);
+                ingress.reporter().handshake_timed_out(remote);
+            }
+            Event::Rejected(remote, reason) => {
+                ingress.count(port, Outcome::Failed);
+                let name = if port == Port::Peer { "peer" } else { "client" };
+                ingress.reporter().tls_failed(name, remote, reason);
+            }
+        }
     }
 }
 

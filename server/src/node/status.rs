@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lockstep_net::admission::Turns;
+use lockstep_net::Turns;
 use lockstep_ring::Backend;
 use lockstep_wire::{ClusterId, NodeId};
 use tokio::sync::Mutex;

@@ -2,7 +2,6 @@
 //! Provision request.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,8 +9,8 @@ use std::time::Duration;
 use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
 use lockstep_core::provision::{Backups, Rejection, authorize, validate};
-use lockstep_net::admission::linger;
-use lockstep_tls::{Channel, ChannelError, Established, Inbound};
+use lockstep_net::{Connection, Event, Failure, Service};
+use lockstep_tls::{Channel, Established};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX};
@@ -24,8 +23,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::Order;
 use crate::config::{NodeTable, Unattended, check_nodes};
-use crate::node::acceptor::{Ingress, admission};
-use crate::node::tls::Tls;
+use crate::node::acceptor::{Handshakes, Ingress, admission};
 
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,34 +47,37 @@ pub(super) async fn accept(node: &Arc<Waiting>, port: Port, listener: &OwnedFd) 
     let listener = std::net::TcpListener::from(listener.try_clone()?);
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
-    let admission = admission(port, &node.ingress);
-    loop {
-        let Ok((mut socket, remote)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
+    let handshakes = Handshakes { port, ingress: Arc::clone(&node.ingress) };
+    let service = Arc::new(WaitingPort { node: Arc::clone(node), handshakes });
+    lockstep_net::accept(&listener, &admission(port, &node.ingress), service).await;
+    Ok(())
+}
+
+struct WaitingPort {
+    node: Arc<Waiting>,
+    handshakes: Handshakes,
+}
+
+impl Service for WaitingPort {
+    async fn serve(self: Arc<Self>, connection: Connection) -> Result<(), Failure> {
+        let serving = async {
+            let (mut connection, established) = self.handshakes.establish(connection).await?;
+            self.node.serve(&mut connection, established, self.handshakes.port).await;
+            connection.linger().await;
+            Ok(())
         };
-        let permits = admission.reserve().await;
-        let (mut registration, node) = (admission.register(remote.ip()), Arc::clone(node));
-        tokio::spawn(async move {
-            let connection = async {
-                if registration.entry.wait_for_input(&socket).await {
-                    node.serve(&mut socket, remote, port).await;
-                    linger(&mut socket).await;
-                }
-            };
-            tokio::select! {
-                _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => {}
-                _ = &mut registration.evicted => {}
-            }
-            drop(permits);
-        });
+        tokio::time::timeout(CONNECTION_TIMEOUT, serving).await?
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        self.handshakes.on_event(event);
     }
 }
 
 impl Waiting {
-    async fn serve(&self, socket: &mut TcpStream, remote: SocketAddr, port: Port) -> Option<()> {
-        let Established { transport, mut channel, plaintext, .. } =
-            self.handshake(socket, remote, port).await?;
+    async fn serve(&self, connection: &mut Connection, established: Established, port: Port) -> Option<()> {
+        let Connection { stream: socket, remote, .. } = connection;
+        let Established { transport, mut channel, plaintext, .. } = established;
         let (mut assembler, mut rest) = (Assembler::default(), &plaintext[..]);
         let first = assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX).ok()??;
         let hello = Hello::decode(first.body).ok().filter(|_| first.header.kind == kind::HELLO)?;
@@ -116,24 +117,6 @@ impl Waiting {
             reply.put(out)
         });
         send(socket, &mut channel, output).await
-    }
-
-    async fn handshake(&self, socket: &mut TcpStream, remote: SocketAddr, port: Port) -> Option<Established> {
-        let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), port == Port::Peer);
-        let mut input = [0; 2_048];
-        while let Ok(len @ 1..) = socket.read(&mut input).await {
-            let mut output = Vec::new();
-            let result = inbound.on_bytes(&input[..len], &mut output);
-            socket.write_all(&output).await.ok()?;
-            if let Err(ChannelError::Failed(reason)) = &result {
-                let port = if port == Port::Peer { "peer" } else { "client" };
-                self.ingress.reporter().tls_failed(port, remote, reason);
-            }
-            if result.ok()? {
-                return Some(inbound.finish(remote));
-            }
-        }
-        None
     }
 
     fn assign<'a>(
