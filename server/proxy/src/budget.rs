@@ -1,10 +1,7 @@
-//! Divides the proxy's memory between its callers (`docs/design/proxy.md`).
+//! Divides the proxy's memory between flows, with one [`Ledger`] per [`Pool`] (`docs/design/proxy.md`).
 //!
-//! Work is charged its estimated size to a pool, so that waiting acquires cannot displace releases or keep-alives.
-//! A share shrinks as its pool fills: one connection can take at most half of the pool, and one caller 80%.
-//!
-//! Anyone can invent a token, so a caller gets a share of its own only after a cell has accepted one of its
-//! calls. Until then it uses that of its address, and all such callers together get a quarter of the pool.
+//! Anyone can invent a token, so a caller is a flow of its own only after a cell has accepted one of its calls.
+//! Until then it belongs to the flow of its host, and all its work is charged to [`Pool::Public`].
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -12,132 +9,57 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use lockstep_flow::{Class, Flow, Ledger};
 use lockstep_net::Throttle;
 use lockstep_relay::Caller;
 use lockstep_wire::transport::host_of;
 
+use crate::limits::{
+    ALLOWANCE_BYTES, HTTP1_BYTES, HTTP2_BYTES, MEMORY_SETTING, Memory, Pool, VERIFIED_FOR, VERIFIED_MAX,
+};
 use crate::problem::Problem;
 
-/// Names the budget in messages.
-pub(crate) const MEMORY_SETTING: &str = "--memory-mib (`proxy.memory_mib` in a node)";
-/// The pools' sizes are in this many parts of the budget. Connections get whatever is not in use.
-const PARTS: usize = 64;
-const WATCH_BUFFER_PARTS: usize = 6;
-/// The metric label and size of each pool, in the order of [`Pool`].
-pub(crate) const POOLS: [(&str, usize); 7] = [
-    ("keep_alive", 8),
-    ("other", 3),
-    ("acquire", 8),
-    ("read", 6),
-    ("public", 1),
-    ("public_stream", 2),
-    ("concurrency", 6),
-];
-/// The memory of a connection, including TLS. It counts as HTTP/2 until it makes an HTTP/1 request.
-const HTTP1_BYTES: usize = 32 * 1024;
-const HTTP2_BYTES: usize = 48 * 1024;
-/// A watch's unread events can take this many times its charge in the read pool.
-const WATCH_BUFFER_RATIO: usize = 26;
-/// A connection that uses no more than this is not limited by other callers, except for acquires and reads.
-const GUARANTEED_BYTES: usize = 20 * 1024;
-/// The same for the public pool, where a page of metrics must fit.
-const GUARANTEED_PUBLIC_BYTES: usize = 80 * 1024;
-/// How long an accepted call vouches for its caller.
-const VERIFIED_FOR: Duration = Duration::from_secs(600);
-/// A cluster without a policy accepts any token, so the list of verified callers needs a limit.
-const VERIFIED_MAX: usize = 65_536;
-
-/// The memory that a proxy may use, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory(usize);
-
-impl Memory {
-    /// The default budget.
-    pub const DEFAULT_MIB: u32 = 512;
-    /// The smallest budget.
-    pub const MIB_MIN: u32 = 32;
-
-    /// Returns a budget of at least [`Memory::MIB_MIN`].
-    pub fn from_mib(mib: u32) -> Memory {
-        Memory((mib.max(Memory::MIB_MIN) as usize) << 20)
-    }
-
-    /// The number of HTTP/2 connections that fit while the pools are full.
-    pub fn connections(self) -> usize {
-        let parts = PARTS - WATCH_BUFFER_PARTS - POOLS.iter().map(|(_, parts)| parts).sum::<usize>();
-        self.0 / PARTS * parts / HTTP2_BYTES
-    }
-
-    /// The number of HTTP/1 connections that fit while the pools are empty.
-    pub fn connections_max(self) -> usize {
-        self.0 / HTTP1_BYTES
-    }
-
-    pub(crate) fn watch_buffer_bytes(self) -> usize {
-        self.0 / PARTS * WATCH_BUFFER_PARTS
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pool {
-    /// Keep-alives and their streams.
-    KeepAlive,
-    /// Releases, and other short calls.
-    Other,
-    /// Long polls.
-    Acquire,
-    /// Reads and watches.
-    Read,
-    /// Metrics and health checks.
-    Public,
-    /// Health watches and reflection, which last indefinitely.
-    PublicStream,
-    /// The tables that a connection keeps for its highest number of concurrent requests.
-    Concurrency,
-}
-
-/// A keyed hash of a caller's credentials, or of its address if it has none.
+/// A keyed hash of a caller's credentials, or of its host if it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct CallerId(pub(crate) u64);
+pub(crate) struct Digest(u64);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Share {
-    Caller(CallerId),
-    Address(IpAddr),
-}
-
-type Usage = [usize; POOLS.len()];
-
-#[derive(Debug, Default)]
-struct Ledger {
-    total: Usage,
-    /// The sum of the addresses' shares.
-    unverified: Usage,
-    shares: HashMap<Share, Usage>,
-    /// When a cell last accepted a call of each caller.
-    verified: HashMap<CallerId, Instant>,
+/// What memory is used for. It decides where a verified caller is charged, and how early it is rejected.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Purpose {
+    pub(crate) pool: Pool,
+    pub(crate) class: Class,
 }
 
 #[derive(Debug)]
 pub(crate) struct Budget {
-    memory: Memory,
+    pub(crate) memory: Memory,
     hasher: RandomState,
-    ledger: Mutex<Ledger>,
+    books: Mutex<Books>,
     pub(crate) connections: AtomicUsize,
     /// How many of the connections use HTTP/1.
     http1_connections: AtomicUsize,
-    warnings: [Throttle; POOLS.len()],
+    warnings: [Throttle; Pool::ALL.len()],
+}
+
+#[derive(Debug)]
+struct Books {
+    ledgers: [Ledger; Pool::ALL.len()],
+    /// The allowances in use. They count as the memory of connections, so they take nothing from other flows.
+    allowance_bytes: usize,
+    /// When a cell last accepted a call of each caller.
+    verified: HashMap<Digest, Instant>,
 }
 
 /// One connection's use of the budget.
 #[derive(Debug)]
 pub(crate) struct Account {
     budget: Arc<Budget>,
-    source: IpAddr,
+    host: IpAddr,
     is_http1: AtomicBool,
-    usage: [AtomicUsize; POOLS.len()],
+    /// Changes only while the books are locked.
+    allowance_bytes: AtomicUsize,
     /// The number of requests in progress whose caller is verified.
     verified_requests: AtomicUsize,
     /// Response chunks that were produced.
@@ -146,29 +68,54 @@ pub(crate) struct Account {
     pub(crate) chunks_written: AtomicU64,
 }
 
-/// Memory that is returned on drop. The atomics change only under the ledger's lock.
+/// Memory that is returned on drop. The atomics change only while the books are locked.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    pub(crate) account: Arc<Account>,
-    pub(crate) caller: CallerId,
-    pool: Pool,
-    bytes: AtomicUsize,
+    account: Arc<Account>,
+    pub(crate) digest: Digest,
+    purpose: Purpose,
     is_verified: AtomicBool,
+    ledger_bytes: AtomicUsize,
+    allowance_bytes: AtomicUsize,
+}
+
+impl Digest {
+    /// The caller's flow, once a cell has accepted it.
+    pub(crate) fn flow(self) -> Flow {
+        Flow::Credential(self.0)
+    }
+}
+
+impl Purpose {
+    pub(crate) const KEEP_ALIVE: Purpose = Purpose { pool: Pool::KeepAlive, class: Class::Release };
+    pub(crate) const OPEN: Purpose = Purpose { pool: Pool::Request, class: Class::Open };
+    pub(crate) const ACQUIRE: Purpose = Purpose { pool: Pool::Request, class: Class::Acquire };
+    pub(crate) const READ: Purpose = Purpose { pool: Pool::Request, class: Class::Read };
+    pub(crate) const PUBLIC: Purpose = Purpose { pool: Pool::Public, class: Class::Open };
+    /// Refused last, because a refusal closes the connection.
+    pub(crate) const CONCURRENCY: Purpose = Purpose { pool: Pool::Concurrency, class: Class::Release };
 }
 
 impl Budget {
     pub(crate) fn new(memory: Memory) -> Arc<Budget> {
-        let (hasher, ledger, connections, http1_connections, warnings) = Default::default();
-        Arc::new(Budget { memory, hasher, ledger, connections, http1_connections, warnings })
+        let ledgers = Pool::ALL.map(|pool| Ledger::new(memory.pool_bytes(pool)));
+        Arc::new(Budget {
+            memory,
+            hasher: RandomState::new(),
+            books: Mutex::new(Books { ledgers, allowance_bytes: 0, verified: HashMap::new() }),
+            connections: AtomicUsize::new(0),
+            http1_connections: AtomicUsize::new(0),
+            warnings: Default::default(),
+        })
     }
 
     pub(crate) fn open(self: &Arc<Budget>, address: IpAddr) -> Arc<Account> {
         self.connections.fetch_add(1, Relaxed);
         Arc::new(Account {
             budget: Arc::clone(self),
-            source: host_of(address),
+            host: host_of(address),
             is_http1: AtomicBool::new(false),
-            usage: Default::default(),
+            allowance_bytes: AtomicUsize::new(0),
             verified_requests: AtomicUsize::new(0),
             chunks_queued: AtomicU64::new(0),
             chunks_written: AtomicU64::new(0),
@@ -176,32 +123,32 @@ impl Budget {
     }
 
     /// Returns how many connections to keep, if they need more memory than the pools have left unused.
-    pub(crate) fn connections_to_keep(&self) -> Option<usize> {
-        let (usage, count) = (self.usage(), self.connections.load(Relaxed));
+    /// `watch_bytes` is the most that the unread events of the current watches can take.
+    pub(crate) fn connections_to_keep(&self, watch_bytes: usize) -> Option<usize> {
+        let count = self.connections.load(Relaxed);
         let http1 = self.http1_connections.load(Relaxed).min(count);
-        let used = usage.iter().sum::<usize>()
-            + self.memory.watch_buffer_bytes().min(WATCH_BUFFER_RATIO * usage[Pool::Read as usize])
+        let books = self.books();
+        let used = books.ledgers.iter().map(Ledger::total).sum::<usize>()
+            + books.allowance_bytes
+            + watch_bytes.min(self.memory.watch_buffer_bytes())
             + http1 * HTTP1_BYTES
             + (count - http1) * HTTP2_BYTES;
-        (used > self.memory.0).then(|| count.saturating_sub((used - self.memory.0).div_ceil(HTTP2_BYTES)))
+        let excess = used.saturating_sub(self.memory.bytes());
+        (excess > 0).then(|| count.saturating_sub(excess.div_ceil(HTTP2_BYTES)))
     }
 
-    /// The bytes in use in each pool.
-    pub(crate) fn usage(&self) -> Usage {
-        self.ledger().total
+    pub(crate) fn used_bytes(&self, pool: Pool) -> usize {
+        self.books().ledger(pool).total()
     }
 
-    pub(crate) fn is_half_full(&self, pool: Pool) -> bool {
-        self.usage()[pool as usize] > self.limits()[pool as usize] / 2
+    fn books(&self) -> MutexGuard<'_, Books> {
+        self.books.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
 
-    /// The size of each pool in bytes.
-    pub(crate) fn limits(&self) -> Usage {
-        POOLS.map(|(_, parts)| self.memory.0 / PARTS * parts)
-    }
-
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+impl Books {
+    fn ledger(&mut self, pool: Pool) -> &mut Ledger {
+        &mut self.ledgers[pool as usize]
     }
 }
 
@@ -213,10 +160,10 @@ impl Account {
         }
     }
 
-    pub(crate) fn identify(&self, caller: &Caller) -> CallerId {
+    pub(crate) fn identify(&self, caller: &Caller) -> Digest {
         let hasher = &self.budget.hasher;
-        CallerId(match caller {
-            Caller::Anonymous => hasher.hash_one((0, self.source)),
+        Digest(match caller {
+            Caller::Anonymous => hasher.hash_one((0, self.host)),
             Caller::Token(token, _) => hasher.hash_one((1, token.expose())),
             Caller::Certificate(name, _) => hasher.hash_one((2, name)),
         })
@@ -224,20 +171,13 @@ impl Account {
 
     pub(crate) fn admit(
         self: &Arc<Account>,
-        pool: Pool,
-        caller: CallerId,
+        purpose: Purpose,
+        digest: Digest,
         bytes: usize,
     ) -> Result<Permit, Problem> {
         let is_verified =
-            self.budget.ledger().verified.get(&caller).is_some_and(|at| at.elapsed() < VERIFIED_FOR);
-        let permit = Permit {
-            account: Arc::clone(self),
-            caller,
-            pool,
-            bytes: 0.into(),
-            is_verified: is_verified.into(),
-        };
-        self.verified_requests.fetch_add(permit.verified_requests(), Relaxed);
+            self.budget.books().verified.get(&digest).is_some_and(|at| at.elapsed() < VERIFIED_FOR);
+        let permit = Permit::new(self, purpose, digest, is_verified);
         permit.grow(bytes).map(|()| permit)
     }
 
@@ -255,55 +195,58 @@ impl Drop for Account {
 }
 
 impl Permit {
-    /// Charges more memory to the same pool and caller, under a permit of its own.
-    pub(crate) fn admit(&self, bytes: usize) -> Result<Permit, Problem> {
-        self.account.admit(self.pool, self.caller, bytes)
-    }
-
-    pub(crate) fn grow(&self, bytes: usize) -> Result<(), Problem> {
-        let (Account { budget, usage, .. }, pool) = (&*self.account, self.pool as usize);
-        let mut ledger = budget.ledger();
-        let (share, free) = self.standing(&ledger);
-        let is_fair = free
-            .checked_sub(bytes)
-            .is_some_and(|left| usage[pool].load(Relaxed) + bytes <= left && share + bytes <= 4 * left);
-        let is_guaranteed = || {
-            let limit = if self.pool == Pool::Public { GUARANTEED_PUBLIC_BYTES } else { GUARANTEED_BYTES };
-            !matches!(self.pool, Pool::Acquire | Pool::Read | Pool::Concurrency)
-                && usage.iter().map(|used| used.load(Relaxed)).sum::<usize>() + bytes <= limit
+    fn new(account: &Arc<Account>, purpose: Purpose, digest: Digest, is_verified: bool) -> Permit {
+        let permit = Permit {
+            account: Arc::clone(account),
+            digest,
+            purpose,
+            is_verified: AtomicBool::new(is_verified),
+            ledger_bytes: AtomicUsize::new(0),
+            allowance_bytes: AtomicUsize::new(0),
         };
-        if !is_fair && !is_guaranteed() {
-            drop(ledger);
-            let (name, _) = POOLS[pool];
-            if budget.warnings[pool].allow() {
-                tracing::warn!(
-                    pool = name,
-                    source = %self.account.source,
-                    is_verified = self.is_verified(),
-                    "a caller's share of a pool is full; if the load is legitimate, raise {MEMORY_SETTING}"
-                );
-            }
-            return Err(Problem::overloaded(name));
-        }
-        self.resize(&mut ledger, self.bytes.load(Relaxed) + bytes);
-        Ok(())
+        account.verified_requests.fetch_add(permit.verified_requests(), Relaxed);
+        permit
     }
 
-    /// Whether the caller uses more of the pool than is left for it.
-    pub(crate) fn is_crowding(&self) -> bool {
-        let (share, free) = self.standing(&self.account.budget.ledger());
-        share > free
+    pub(crate) fn is_verified(&self) -> bool {
+        self.is_verified.load(Relaxed)
     }
 
-    /// Returns the bytes in the caller's share, and the free bytes that it can draw on.
-    fn standing(&self, ledger: &Ledger) -> (usize, usize) {
-        let pool = self.pool as usize;
-        let limit = self.account.budget.limits()[pool];
-        let mut free = limit.saturating_sub(ledger.total[pool]);
-        if !self.is_verified() && !matches!(self.pool, Pool::Public | Pool::PublicStream) {
-            free = free.min((limit / 4).saturating_sub(ledger.unverified[pool]));
+    pub(crate) fn flow(&self) -> Flow {
+        if self.is_verified() { self.digest.flow() } else { Flow::Host(self.account.host) }
+    }
+
+    /// Charges more memory to the same pool and flow, under a permit of its own.
+    pub(crate) fn admit(&self, bytes: usize) -> Result<Permit, Problem> {
+        let permit = Permit::new(&self.account, self.purpose, self.digest, self.is_verified());
+        permit.grow(bytes).map(|()| permit)
+    }
+
+    /// Charges more memory to the flow or, if that is at its threshold, to the connection's allowance.
+    pub(crate) fn grow(&self, bytes: usize) -> Result<(), Problem> {
+        let Account { budget, allowance_bytes, host, .. } = &*self.account;
+        let mut books = budget.books();
+        let Purpose { pool, class } = self.charged_as();
+        if books.ledger(pool).try_charge(self.flow(), class, bytes) {
+            self.ledger_bytes.fetch_add(bytes, Relaxed);
+            return Ok(());
         }
-        (ledger.shares.get(&self.share()).map_or(0, |share| share[pool]), free)
+        if self.is_request() && allowance_bytes.load(Relaxed) + bytes <= ALLOWANCE_BYTES {
+            books.allowance_bytes += bytes;
+            allowance_bytes.fetch_add(bytes, Relaxed);
+            self.allowance_bytes.fetch_add(bytes, Relaxed);
+            return Ok(());
+        }
+        drop(books);
+        if budget.warnings[pool as usize].allow() {
+            tracing::warn!(
+                pool = pool.name(),
+                source = %host,
+                is_verified = self.is_verified(),
+                "a caller's share of a pool is full; if the load is legitimate, raise {MEMORY_SETTING}"
+            );
+        }
+        Err(Problem::overloaded(pool.name()))
     }
 
     /// Charges a buffer that never shrinks, if `bytes` exceeds its `peak` size.
@@ -315,54 +258,53 @@ impl Permit {
         Ok(())
     }
 
-    pub(crate) fn is_verified(&self) -> bool {
-        self.is_verified.load(Relaxed)
+    /// Whether the flow uses more of the pool than is left.
+    pub(crate) fn is_crowding(&self) -> bool {
+        !self.account.budget.books().ledger(self.charged_as().pool).admits(self.flow(), Class::Acquire, 0)
     }
 
-    /// Records that a cell accepted the caller, and moves this permit to the caller's share.
+    /// Records that a cell accepted the caller, and moves this permit to the caller's flow if that has room.
     pub(crate) fn verify(&self) {
-        let mut ledger = self.account.budget.ledger();
-        if ledger.verified.len() >= VERIFIED_MAX {
-            ledger.verified.clear();
+        let mut books = self.account.budget.books();
+        if books.verified.len() >= VERIFIED_MAX {
+            books.verified.clear();
         }
-        ledger.verified.insert(self.caller, Instant::now());
-        if !self.is_verified() {
-            let bytes = self.bytes.load(Relaxed);
-            self.resize(&mut ledger, 0);
+        books.verified.insert(self.digest, Instant::now());
+        let Purpose { pool, class } = self.purpose;
+        let bytes = self.ledger_bytes.load(Relaxed);
+        if !self.is_verified() && books.ledger(pool).try_charge(self.digest.flow(), class, bytes) {
+            books.ledger(Pool::Public).release(self.flow(), bytes);
             self.is_verified.store(true, Relaxed);
             self.account.verified_requests.fetch_add(self.verified_requests(), Relaxed);
-            self.resize(&mut ledger, bytes);
         }
+    }
+
+    fn charged_as(&self) -> Purpose {
+        if self.is_verified() {
+            self.purpose
+        } else if self.is_request() {
+            Purpose::PUBLIC
+        } else {
+            Purpose { pool: Pool::Public, ..self.purpose }
+        }
+    }
+
+    fn is_request(&self) -> bool {
+        self.purpose.pool != Pool::Concurrency
     }
 
     fn verified_requests(&self) -> usize {
-        usize::from(self.is_verified() && self.pool != Pool::Concurrency)
-    }
-
-    fn share(&self) -> Share {
-        if self.is_verified() { Share::Caller(self.caller) } else { Share::Address(self.account.source) }
-    }
-
-    fn resize(&self, ledger: &mut Ledger, bytes: usize) {
-        let (old, pool, key) = (self.bytes.swap(bytes, Relaxed), self.pool as usize, self.share());
-        let update = |used: &mut usize| *used = *used + bytes - old;
-        let own = &self.account.usage[pool];
-        own.store(own.load(Relaxed) + bytes - old, Relaxed);
-        update(&mut ledger.total[pool]);
-        if !self.is_verified() {
-            update(&mut ledger.unverified[pool]);
-        }
-        let share = ledger.shares.entry(key).or_default();
-        update(&mut share[pool]);
-        if *share == Usage::default() {
-            ledger.shares.remove(&key);
-        }
+        usize::from(self.is_verified() && self.is_request())
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.resize(&mut self.account.budget.ledger(), 0);
+        let mut books = self.account.budget.books();
+        books.ledger(self.charged_as().pool).release(self.flow(), self.ledger_bytes.load(Relaxed));
+        let allowance_bytes = self.allowance_bytes.load(Relaxed);
+        books.allowance_bytes -= allowance_bytes;
+        self.account.allowance_bytes.fetch_sub(allowance_bytes, Relaxed);
         self.account.verified_requests.fetch_sub(self.verified_requests(), Relaxed);
     }
 }
@@ -370,95 +312,88 @@ impl Drop for Permit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keep_alives::RENEWAL_BYTES;
-    use crate::router::REQUEST_BYTES;
+    use crate::limits::REQUEST_BYTES;
 
     const BALANCER: [u8; 4] = [10, 0, 0, 1];
-    const LARGE: usize = 2 * GUARANTEED_BYTES;
 
     fn budget(verified: &[u64]) -> Arc<Budget> {
         let budget = Budget::new(Memory::from_mib(Memory::DEFAULT_MIB));
-        for caller in verified {
-            budget.open(BALANCER.into()).admit(Pool::Other, CallerId(*caller), 1).unwrap().verify();
+        for digest in verified {
+            budget.open(BALANCER.into()).admit(Purpose::OPEN, Digest(*digest), 1).unwrap().verify();
         }
         budget
     }
 
     /// Takes all that one new connection can get.
-    fn fill(budget: &Arc<Budget>, address: [u8; 4], pool: Pool, caller: u64) -> Vec<Permit> {
+    fn fill(budget: &Arc<Budget>, address: [u8; 4], purpose: Purpose, digest: u64) -> Vec<Permit> {
         let account = budget.open(address.into());
-        std::iter::from_fn(|| account.admit(pool, CallerId(caller), LARGE).ok()).collect()
+        std::iter::from_fn(|| account.admit(purpose, Digest(digest), REQUEST_BYTES).ok()).collect()
     }
 
     fn percent(budget: &Budget, pool: Pool) -> usize {
-        (100 * budget.usage()[pool as usize]).div_ceil(budget.limits()[pool as usize])
+        100 * (budget.used_bytes(pool) + REQUEST_BYTES) / budget.memory.pool_bytes(pool)
     }
 
     #[test]
-    fn one_caller_cannot_exhaust_a_pool_behind_a_load_balancer() {
+    fn one_caller_leaves_room_for_another_however_many_connections_it_has() {
         let budget = budget(&[1, 2]);
-        let mut permits = fill(&budget, BALANCER, Pool::Acquire, 1);
-        assert_eq!(percent(&budget, Pool::Acquire), 50);
-        permits.extend((0..20).flat_map(|host| fill(&budget, [10, 0, 0, host], Pool::Acquire, 1)));
-        assert_eq!(percent(&budget, Pool::Acquire), 80);
-        assert!(permits[0].account.admit(Pool::KeepAlive, CallerId(1), LARGE).is_ok());
-        assert!(fill(&budget, BALANCER, Pool::Acquire, 2).len() > 100);
-        drop(permits);
-        let ledger = budget.ledger();
-        assert!(ledger.shares.is_empty() && ledger.total == Usage::default());
+        let flood: Vec<_> = (0..10_000).flat_map(|_| fill(&budget, BALANCER, Purpose::ACQUIRE, 1)).collect();
+        assert_eq!(percent(&budget, Pool::Request), 50);
+        assert!(fill(&budget, BALANCER, Purpose::KEEP_ALIVE, 1).len() > 9_000);
+        assert!(fill(&budget, BALANCER, Purpose::ACQUIRE, 2).len() > 5_000);
+        drop(flood);
+        assert_eq!(Pool::ALL.map(|pool| budget.used_bytes(pool)), [0; 4]);
+        assert_eq!(budget.books().allowance_bytes, 0);
     }
 
     #[test]
-    fn unverified_callers_share_a_quarter() {
+    fn invented_tokens_share_the_flow_of_their_host() {
         let budget = budget(&[1]);
-        let mut permits: Vec<_> =
-            (2..50).flat_map(|token| fill(&budget, BALANCER, Pool::Other, token)).collect();
-        assert_eq!(percent(&budget, Pool::Other), 20);
-        permits.extend((2..50).flat_map(|host| fill(&budget, [10, 0, 1, host], Pool::Other, host.into())));
-        assert_eq!(percent(&budget, Pool::Other), 25);
-        assert!(fill(&budget, BALANCER, Pool::Other, 1).len() > 100);
+        let flood: Vec<_> =
+            (2..300).flat_map(|token| fill(&budget, BALANCER, Purpose::KEEP_ALIVE, token)).collect();
+        assert!(flood.iter().all(|permit| permit.flow() == Flow::host(BALANCER.into())));
+        assert_eq!((percent(&budget, Pool::Public), percent(&budget, Pool::KeepAlive)), (33, 0));
+        assert!(fill(&budget, BALANCER, Purpose::KEEP_ALIVE, 1).len() > 9_000);
+        assert!(fill(&budget, [10, 0, 0, 2], Purpose::KEEP_ALIVE, 300).len() > 2_000);
+    }
 
+    #[test]
+    fn new_caller_behind_a_flooded_load_balancer_gets_its_first_request() {
+        let budget = budget(&[]);
+        let _flood = fill(&budget, BALANCER, Purpose::OPEN, 1);
         let newcomer = budget.open(BALANCER.into());
-        let first = newcomer.admit(Pool::Other, CallerId(99), REQUEST_BYTES).expect("it is guaranteed");
-        assert!(first.grow(LARGE).is_err() && newcomer.is_idle());
+        let first = newcomer.admit(Purpose::OPEN, Digest(2), REQUEST_BYTES).unwrap();
+        let detail = first.grow(ALLOWANCE_BYTES).unwrap_err().detail;
+        assert!(detail.contains("`public`") && detail.contains("--memory-mib"), "{detail}");
+        assert!(newcomer.is_idle());
         first.verify();
-        assert!(first.grow(LARGE).is_ok() && !newcomer.is_idle());
-        drop((permits, first));
-        assert!(newcomer.is_idle() && budget.ledger().unverified == Usage::default());
+        assert!(
+            first.flow() == Flow::Credential(2) && first.grow(ALLOWANCE_BYTES).is_ok() && !newcomer.is_idle()
+        );
+        drop(first);
+        assert!(newcomer.is_idle());
+    }
+
+    #[test]
+    fn verification_does_not_take_a_flow_beyond_its_threshold() {
+        let budget = budget(&[]);
+        let early = fill(&budget, BALANCER, Purpose::KEEP_ALIVE, 1);
+        early[0].verify();
+        let _late = fill(&budget, BALANCER, Purpose::KEEP_ALIVE, 1);
+        early.iter().for_each(Permit::verify);
+        assert_eq!(percent(&budget, Pool::KeepAlive), 66);
     }
 
     #[test]
     fn connections_borrow_the_memory_that_the_pools_do_not_use() {
         let budget = budget(&[1]);
         let accounts: Vec<_> = (0..10_000).map(|_| budget.open(BALANCER.into())).collect();
-        assert_eq!(budget.connections_to_keep(), None);
-        let _permits = [Pool::Acquire, Pool::Read].map(|pool| fill(&budget, BALANCER, pool, 1));
-        assert!((8_000..9_000).contains(&budget.connections_to_keep().unwrap()));
+        assert_eq!(budget.connections_to_keep(0), None);
+        let _permits = fill(&budget, BALANCER, Purpose::READ, 1);
+        assert!((8_000..9_000).contains(&budget.connections_to_keep(usize::MAX).unwrap()));
         accounts.iter().for_each(|account| account.set_http1());
-        assert_eq!(budget.connections_to_keep(), None);
+        assert_eq!(budget.connections_to_keep(usize::MAX), None);
         drop(accounts);
         assert_eq!((budget.http1_connections.load(Relaxed), budget.memory.connections()), (0, 4_096));
-    }
-
-    #[test]
-    fn full_public_pool_names_itself_and_still_fits_a_page_of_metrics() {
-        let budget = budget(&[]);
-        let permits: Vec<_> =
-            (0..200).flat_map(|host| fill(&budget, [10, 0, 0, host], Pool::Public, 1)).collect();
-        let detail = permits[0].grow(LARGE).unwrap_err().detail;
-        assert!(detail.contains("`public`") && detail.contains("--memory-mib"), "{detail}");
-        assert!(budget.open(BALANCER.into()).admit(Pool::Public, CallerId(2), 64 * 1024).is_ok());
-    }
-
-    #[test]
-    fn default_fits_half_a_second_of_keep_alives_from_200_000_sessions() {
-        let (budget, mut permits) = (budget(&[1]), Vec::new());
-        for _ in 0..2_000 {
-            let stream =
-                budget.open(BALANCER.into()).admit(Pool::KeepAlive, CallerId(1), 2 * REQUEST_BYTES).unwrap();
-            permits.extend((0..13).map(|_| stream.admit(RENEWAL_BYTES).unwrap()));
-            permits.push(stream);
-        }
-        assert!(percent(&budget, Pool::KeepAlive) < 75);
     }
 }

@@ -17,19 +17,12 @@ use lockstep_relay::Caller;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
-use crate::budget::{Account, CallerId, Permit, Pool};
+use crate::budget::{Account, Digest, Permit, Purpose};
 use crate::header_blocks::HeaderBlocks;
-use crate::scheduler::{Meter, Turn};
+use crate::limits::{GROUP_BYTES, GROUP_REQUESTS, OUTPUT_BYTES_PER_WORK, SPLIT_HEADERS_BYTES, TURN_BYTES};
+use crate::scheduler::Meter;
 
-/// Requests are charged in groups of this size. The first group is part of the connection's cost.
-const GROUP: usize = 8;
-const GROUP_BYTES: usize = GROUP * 1_536;
-/// The buffers of a header block that spans several frames. The HTTP/2 library accepts seven of 16 KiB.
-const SPLIT_HEADERS_BYTES: usize = 192 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection reads this much, and then lets its requests consume it. The HTTP/2 library closes a connection that
-/// has about 170 unconsumed keep-alives, and this is at most 55.
-const TURN_BYTES: usize = 4 * 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct Concurrency {
@@ -50,11 +43,12 @@ pub(crate) struct Slot(Arc<Concurrency>);
 
 impl Concurrency {
     /// Returns `None` if the connection must be closed, because not even an error response fits.
-    pub(crate) fn enter(self: &Arc<Concurrency>, account: &Arc<Account>, caller: CallerId) -> Option<Slot> {
+    pub(crate) fn enter(self: &Arc<Concurrency>, account: &Arc<Account>, digest: Digest) -> Option<Slot> {
         let others = self.open.fetch_add(1, Relaxed) + self.unflushed.load(Relaxed);
-        let (slot, mut permits) = (Slot(Arc::clone(self)), self.permits());
-        if others / GROUP > permits.len() {
-            permits.push(account.admit(Pool::Concurrency, caller, GROUP_BYTES).ok()?);
+        let slot = Slot(Arc::clone(self));
+        let mut permits = self.permits();
+        if others / GROUP_REQUESTS > permits.len() {
+            permits.push(account.admit(Purpose::CONCURRENCY, digest, GROUP_BYTES).ok()?);
             self.grown.notify_one();
         }
         Some(slot)
@@ -74,19 +68,18 @@ impl Concurrency {
     }
 
     /// Asks for a new turn whenever it is polled, and never completes. Poll it before the connection.
-    pub(crate) async fn turns(&self, meter: &Meter) -> Infallible {
-        let mut turn = Turn::default();
+    pub(crate) async fn turns(&self, meter: &Arc<Meter>) -> Infallible {
         poll_fn(|context| {
-            self.is_waiting.store(meter.poll_turn(&mut turn, context).is_pending(), Relaxed);
+            self.is_waiting.store(meter.poll_turn(context).is_pending(), Relaxed);
             self.read.store(0, Relaxed);
             Poll::Pending
         })
         .await
     }
 
-    /// Moves the charges of a caller that a cell has accepted to that caller's share.
-    pub(crate) fn verify(&self, caller: CallerId) {
-        self.permits().iter().filter(|it| it.caller == caller && !it.is_verified()).for_each(Permit::verify);
+    /// Moves the charges of a caller that a cell has accepted to that caller's flow.
+    pub(crate) fn verify(&self, digest: Digest) {
+        self.permits().iter().filter(|it| it.digest == digest && !it.is_verified()).for_each(Permit::verify);
     }
 
     fn permits(&self) -> MutexGuard<'_, Vec<Permit>> {
@@ -101,26 +94,44 @@ impl Drop for Slot {
     }
 }
 
-/// A socket that does its I/O in turns, and reports when all of its output has been written.
+/// A socket that does its I/O in turns, counts it as work, and reports when all of its output has been written.
 pub(crate) struct Observed<S> {
     socket: S,
     concurrency: Arc<Concurrency>,
     account: Arc<Account>,
+    meter: Arc<Meter>,
     header_blocks: HeaderBlocks,
     split_headers: Option<Permit>,
 }
 
 impl<S: Unpin> Observed<S> {
-    pub(crate) fn new(socket: S, concurrency: Arc<Concurrency>, account: Arc<Account>) -> Observed<S> {
-        Observed { socket, concurrency, account, header_blocks: HeaderBlocks::default(), split_headers: None }
+    pub(crate) fn new(
+        socket: S,
+        concurrency: Arc<Concurrency>,
+        account: Arc<Account>,
+        meter: Arc<Meter>,
+    ) -> Observed<S> {
+        Observed {
+            socket,
+            concurrency,
+            account,
+            meter,
+            header_blocks: HeaderBlocks::default(),
+            split_headers: None,
+        }
     }
 
     /// Returns the socket during a turn. [`Concurrency::turns`] has registered the waker.
     fn poll_socket(&mut self) -> Poll<Pin<&mut S>> {
-        match self.concurrency.is_waiting.load(Relaxed) {
-            true => Poll::Pending,
-            false => Poll::Ready(Pin::new(&mut self.socket)),
+        if self.concurrency.is_waiting.load(Relaxed) {
+            return Poll::Pending;
         }
+        Poll::Ready(Pin::new(&mut self.socket))
+    }
+
+    fn on_written(&self, len: usize) -> usize {
+        self.meter.charge(len / OUTPUT_BYTES_PER_WORK);
+        len
     }
 }
 
@@ -138,20 +149,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
         ready!(ready!(self.poll_socket()).poll_read(cx, &mut part))?;
         if self.split_headers.is_none() && self.header_blocks.has_split_block(part.filled()) {
-            let caller = self.account.identify(&Caller::Anonymous);
-            let permit = self.account.admit(Pool::Concurrency, caller, SPLIT_HEADERS_BYTES);
+            let digest = self.account.identify(&Caller::Anonymous);
+            let permit = self.account.admit(Purpose::CONCURRENCY, digest, SPLIT_HEADERS_BYTES);
             self.split_headers = Some(permit.map_err(|_| io::ErrorKind::OutOfMemory)?);
         }
         let len = part.filled().len();
         buffer.advance(len);
         self.concurrency.read.fetch_add(len, Relaxed);
+        self.meter.charge(len);
         Poll::Ready(Ok(()))
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_socket()).poll_write(cx, bytes)
+        ready!(self.poll_socket()).poll_write(cx, bytes).map_ok(|len| self.on_written(len))
     }
 
     fn poll_write_vectored(
@@ -159,7 +171,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_socket()).poll_write_vectored(cx, slices)
+        ready!(self.poll_socket()).poll_write_vectored(cx, slices).map_ok(|len| self.on_written(len))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -177,32 +189,42 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroUsize;
+
     use futures_util::FutureExt;
+    use lockstep_flow::Flow;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::budget::{Budget, Memory};
+    use crate::budget::Budget;
     use crate::header_blocks::PREFACE;
+    use crate::limits::Memory;
     use crate::scheduler::Scheduler;
+
+    fn meter() -> Arc<Meter> {
+        Scheduler::new(NonZeroUsize::MIN).open(Flow::Unknown)
+    }
 
     #[test]
     fn split_header_blocks_are_charged_until_the_pool_is_full() {
         let (budget, input) =
             (Budget::new(Memory::from_mib(0)), [PREFACE, &[0, 0, 0, 1, 0, 0, 0, 0, 1]].concat());
         let sockets = (0..1_000).map_while(|_| {
-            let mut socket = Observed::new(&input[..], Arc::default(), budget.open([10, 0, 0, 1].into()));
+            let mut socket =
+                Observed::new(&input[..], Arc::default(), budget.open([10, 0, 0, 1].into()), meter());
             let result = tokio::io::AsyncReadExt::read(&mut socket, &mut [0; 64]).now_or_never().unwrap();
             result.is_ok().then_some(socket)
         });
-        assert_eq!(sockets.collect::<Vec<_>>().len(), 3);
+        assert_eq!(sockets.collect::<Vec<_>>().len(), 10);
     }
 
     #[test]
     fn burst_is_read_in_turns() {
         let (concurrency, mut output) = (Arc::<Concurrency>::default(), Vec::new());
         let account = Budget::new(Memory::from_mib(0)).open([10, 0, 0, 1].into());
-        let mut socket = Observed::new(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency), account);
-        let meter = Scheduler::new().open(CallerId(1));
+        let mut socket =
+            Observed::new(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency), account, meter());
+        let meter = meter();
         let mut read = std::pin::pin!(tokio::io::AsyncReadExt::read_to_end(&mut socket, &mut output));
         let turns = [(); 3].map(|()| {
             concurrency.turns(&meter).now_or_never();
@@ -216,13 +238,14 @@ mod tests {
         let budget = Budget::new(Memory::from_mib(0));
         let burst = |count| {
             let (account, concurrency) = (budget.open([10, 0, 0, 1].into()), Arc::<Concurrency>::default());
-            ((0..count).map_while(|_| concurrency.enter(&account, CallerId(1))).count(), concurrency)
+            let digest = account.identify(&Caller::Anonymous);
+            ((0..count).map_while(|_| concurrency.enter(&account, digest)).count(), concurrency)
         };
         let (admitted, modest) = burst(64);
         assert!(admitted == 64 && timeout(10 * CHECK_INTERVAL, modest.crowded()).await.is_err());
-        let (admitted, greedy) = burst(1_024);
-        assert!(admitted < 256);
+        let (admitted, greedy) = burst(2_048);
+        assert!(admitted < 1_400);
         greedy.crowded().await;
-        assert_eq!(burst(128).0, 128);
+        assert_eq!(burst(1_024).0, 1_024);
     }
 }

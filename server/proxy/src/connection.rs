@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, header};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
 use lockstep_flow::Flow;
@@ -24,26 +24,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::budget::{Account, Permit};
 use crate::concurrency::{Concurrency, Observed};
+use crate::limits::{
+    BUFFER_BYTES_MAX, CLOSE_TIMEOUT, CROWDED_CLOSE_TIMEOUT, PING_INTERVAL, STREAMS_MAX, WATCHDOG_INTERVAL,
+    WINDOW_BYTES,
+};
 use crate::metrics::Closure;
 use crate::problem::Problem;
 use crate::router;
 use crate::scheduler::Meter;
 use crate::server::Shared;
 
-/// A connection is closed after a whole interval without requests, or without reading its responses.
-const WATCHDOG_INTERVAL: Duration = Duration::from_secs(60);
-/// How long an idle connection gets to acknowledge its closing.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a connection that is closed to free memory.
-const CROWDED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
-/// HTTP/2 pings detect callers that have disappeared.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const STREAMS_MAX: u32 = 1_024;
-/// Limits a request's headers, and the buffered output of a stream.
-const BUFFER_BYTES_MAX: u32 = 16 * 1024;
-/// Limits unread input. Requests are always read at once, so the protocol's initial window is enough.
-const WINDOW_BYTES: u32 = 65_535;
 
 /// What the requests of one connection share.
 pub(crate) struct Connection {
@@ -51,7 +42,7 @@ pub(crate) struct Connection {
     pub(crate) account: Arc<Account>,
     pub(crate) peer: Peer,
     pub(crate) concurrency: Arc<Concurrency>,
-    pub(crate) meter: Meter,
+    pub(crate) meter: Arc<Meter>,
     pub(crate) out_of_memory: Notify,
     entry: Entry,
     /// Completed by the first caller that a cell accepts.
@@ -65,12 +56,12 @@ impl Connection {
     /// A flood through a load balancer therefore displaces and delays only its own connections.
     pub(crate) fn verify(&self, permit: &Permit) {
         if !permit.is_verified() {
-            self.concurrency.verify(permit.caller);
+            self.concurrency.verify(permit.digest);
         }
         permit.verify();
         self.owned.call_once(|| {
-            self.shared.scheduler.assign(&self.meter, permit.caller);
-            self.entry.assign(Flow::Credential(permit.caller.0));
+            self.meter.assign(permit.digest.flow());
+            self.entry.assign(permit.digest.flow());
         });
     }
 }
@@ -150,10 +141,10 @@ async fn serve_established(
     shared: &Arc<Shared>,
     draining: watch::Receiver<bool>,
 ) {
-    let lockstep_net::Connection { stream, entry, permits: _permits, .. } = accepted;
+    let lockstep_net::Connection { stream, remote, entry, permits: _permits } = accepted;
     let connection = Arc::new(Connection {
         shared: Arc::clone(shared),
-        meter: shared.scheduler.open(account.identify(&Caller::Anonymous)),
+        meter: shared.scheduler.open(Flow::host(remote.ip())),
         account,
         peer,
         concurrency: Arc::default(),
@@ -163,7 +154,7 @@ async fn serve_established(
     });
     let result = tokio::select! {
         biased;
-        result = connection.meter.measure(Box::pin(serve_http(stream, &connection, draining))) => result,
+        result = serve_http(stream, &connection, draining) => result,
         () = connection.out_of_memory.notified() => Err(Closure::Memory),
     };
     result.unwrap_or_else(|closure| shared.metrics.closed(closure));
@@ -183,8 +174,8 @@ async fn serve_http(
     connection: &Arc<Connection>,
     mut draining: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
-    let meter = connection.meter.clone();
-    let mut builder = Builder::new(meter.clone());
+    let Connection { account, concurrency, meter, .. } = &**connection;
+    let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().max_buf_size(BUFFER_BYTES_MAX as usize).header_read_timeout(None);
     builder
         .http2()
@@ -197,8 +188,7 @@ async fn serve_http(
         .max_send_buf_size(BUFFER_BYTES_MAX as usize)
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(WINDOW_BYTES);
-    let (account, concurrency) = (Arc::clone(&connection.account), Arc::clone(&connection.concurrency));
-    let stream = Observed::new(stream, Arc::clone(&concurrency), Arc::clone(&account));
+    let stream = Observed::new(stream, Arc::clone(concurrency), Arc::clone(account), Arc::clone(meter));
     // The readers of request streams run in this task, so that they keep up with it on any number of threads.
     let (readers, mut queue) = mpsc::unbounded_channel();
     let queue = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
@@ -209,11 +199,11 @@ async fn serve_http(
     // A protocol error concerns only this caller.
     let result = tokio::select! {
         biased;
-        never = concurrency.turns(&meter) => match never {},
+        never = concurrency.turns(meter) => match never {},
         () = &mut reading => return Ok(()),
         _ = &mut http => return Ok(()),
         _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
-        closure = watchdog(&account) => Err(closure),
+        closure = watchdog(account) => Err(closure),
         () = concurrency.crowded() => Err(Closure::Memory),
     };
     if result != Err(Closure::Stalled) {
@@ -221,7 +211,7 @@ async fn serve_http(
         let limit = if result == Err(Closure::Memory) { CROWDED_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
         tokio::select! {
             biased;
-            never = concurrency.turns(&meter) => match never {},
+            never = concurrency.turns(meter) => match never {},
             () = reading => {}
             _ = timeout(limit, http) => {}
         }
@@ -246,7 +236,8 @@ async fn watchdog(account: &Account) -> Closure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::{Budget, Memory, Pool};
+    use crate::budget::{Budget, Purpose};
+    use crate::limits::Memory;
 
     #[test]
     fn token_is_accepted_in_plaintext_only_over_loopback() {
@@ -263,7 +254,7 @@ mod tests {
     async fn watchdog_spares_a_quiet_stream_but_not_an_unread_or_idle_one() {
         let account = Budget::new(Memory::from_mib(0)).open([127, 0, 0, 1].into());
         assert_eq!(watchdog(&account).await, Closure::Idle);
-        let watch = account.admit(Pool::Read, CallerId(1), 1).unwrap();
+        let watch = account.admit(Purpose::READ, account.identify(&Caller::Anonymous), 1).unwrap();
         assert_eq!(watchdog(&account).await, Closure::Idle, "the caller is not verified");
         watch.verify();
         assert!(timeout(WATCHDOG_INTERVAL * 10, watchdog(&account)).await.is_err());

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -14,17 +13,11 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::Streaming;
 
 use crate::budget::Permit;
+use crate::limits::{RENEWAL_BYTES, STREAM_IDLE_INTERVAL, UNVERIFIED_STREAM_INTERVAL};
 use crate::problem::Problem;
 use crate::service::Api;
 use crate::upstream::Pending;
 use crate::v1::{KeepAliveError, KeepAliveStreamRequest, KeepAliveStreamResponse};
-
-/// A stream ends after a whole interval without a renewal. That is longer than any session's TTL.
-const IDLE_INTERVAL: Duration = Duration::from_secs(90);
-/// The first interval, if the caller is not verified. A session's first keep-alive is due within 20 s.
-const UNVERIFIED_INTERVAL: Duration = Duration::from_secs(30);
-/// The memory of one pending keep-alive, here and in the upstream.
-pub(crate) const RENEWAL_BYTES: usize = 768;
 
 pub(crate) struct KeepAlives {
     api: Api,
@@ -54,7 +47,8 @@ impl Future for Renewal {
 impl KeepAlives {
     pub(crate) fn new(api: Api, input: Streaming<KeepAliveStreamRequest>) -> KeepAlives {
         let mut draining = api.connection.shared.draining.subscribe();
-        let interval = if api.permit.is_verified() { IDLE_INTERVAL } else { UNVERIFIED_INTERVAL };
+        let interval =
+            if api.permit.is_verified() { STREAM_IDLE_INTERVAL } else { UNVERIFIED_STREAM_INTERVAL };
         KeepAlives {
             api,
             input: Ok(input),
@@ -100,7 +94,7 @@ impl KeepAlives {
             if std::mem::replace(&mut self.is_idle, true) {
                 return Poll::Ready("the stream renewed no session; open a new one");
             }
-            self.idle_timer.as_mut().reset(Instant::now() + IDLE_INTERVAL);
+            self.idle_timer.as_mut().reset(Instant::now() + STREAM_IDLE_INTERVAL);
         }
     }
 }

@@ -12,6 +12,7 @@ mod convert;
 mod header_blocks;
 mod json;
 mod keep_alives;
+mod limits;
 mod metrics;
 mod openapi;
 mod problem;
@@ -22,5 +23,5 @@ mod service;
 pub mod upstream;
 pub mod v1;
 
-pub use budget::Memory;
+pub use limits::Memory;
 pub use server::{Config, Proxy, TlsState};

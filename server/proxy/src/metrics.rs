@@ -1,11 +1,9 @@
 //! The proxy's Prometheus metrics. Labels never name a lock, session or caller.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
-use axum::body::Bytes;
 use lockstep_client::Status;
 use lockstep_wire::Retry;
 use prometheus_client::collector::Collector;
@@ -17,17 +15,16 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::TlsState;
-use crate::budget::{Budget, POOLS};
+use crate::budget::Budget;
+use crate::limits::Pool;
 use crate::problem::Problem;
 use crate::upstream::Upstream;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const SHARED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    shared_page: Mutex<Option<(Instant, Bytes)>>,
     durations: Family<[(&'static str, String); 1], Histogram>,
     errors: Family<[(&'static str, &'static str); 1], Counter>,
     closed: Family<[(&'static str, &'static str); 1], Counter>,
@@ -50,13 +47,8 @@ impl Metrics {
     pub(crate) fn new(registry: Registry, state: State) -> Metrics {
         let buckets: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_25, 4.0, 9));
         let durations = Family::new_with_constructor(buckets);
-        let mut metrics = Metrics {
-            registry,
-            shared_page: Mutex::default(),
-            durations,
-            errors: Family::default(),
-            closed: Family::default(),
-        };
+        let mut metrics =
+            Metrics { registry, durations, errors: Family::default(), closed: Family::default() };
         let own = metrics.registry.sub_registry_with_prefix("lockstep_proxy");
         own.register("request_duration_seconds", "Time until the response starts", metrics.durations.clone());
         own.register("errors", "Failed requests and keep-alives", metrics.errors.clone());
@@ -88,13 +80,6 @@ impl Metrics {
 
     pub(crate) fn closed(&self, closure: Closure) {
         self.closed.get_or_create(&[("reason", CLOSURES[closure as usize])]).inc();
-    }
-
-    /// Returns a recent page that takes no memory per scrape.
-    pub(crate) fn shared_page(&self) -> Bytes {
-        let mut page = self.shared_page.lock().unwrap_or_else(PoisonError::into_inner);
-        page.take_if(|(at, _)| at.elapsed() > SHARED_PAGE_AGE_MAX);
-        page.get_or_insert_with(|| (Instant::now(), self.render().into())).1.clone()
     }
 
     pub(crate) fn render(&self) -> String {
@@ -142,12 +127,20 @@ impl Collector for State {
             out.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)?;
         }
         for (name, help, values) in [
-            ("pool_used_bytes", "Memory that is charged to callers.", self.budget.usage()),
-            ("pool_limit_bytes", "The size of each pool.", self.budget.limits()),
+            (
+                "pool_used_bytes",
+                "Memory that is charged to callers.",
+                Pool::ALL.map(|pool| self.budget.used_bytes(pool)),
+            ),
+            (
+                "pool_limit_bytes",
+                "The size of each pool.",
+                Pool::ALL.map(|pool| self.budget.memory.pool_bytes(pool)),
+            ),
         ] {
             let mut metric = out.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for ((pool, _), bytes) in POOLS.iter().zip(values) {
-                metric.encode_family(&[("pool", *pool)])?.encode_gauge(&(bytes as u64))?;
+            for (pool, bytes) in Pool::ALL.iter().zip(values) {
+                metric.encode_family(&[("pool", pool.name())])?.encode_gauge(&(bytes as u64))?;
             }
         }
         Ok(())

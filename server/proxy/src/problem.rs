@@ -12,7 +12,7 @@ use serde_json::json;
 use tonic::Code;
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::budget::MEMORY_SETTING;
+use crate::limits::MEMORY_SETTING;
 
 /// The suggested delay if the cell gave none.
 const RETRY_AFTER_MS: u32 = 100;

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::{Body, Bytes};
 use axum::http::{self, HeaderValue, Method, StatusCode, Version, header};
@@ -25,28 +25,19 @@ use tonic::codegen::Service;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::budget::{Account, Permit, Pool};
+use crate::budget::{Account, Permit, Purpose};
 use crate::concurrency::Slot;
 use crate::connection::Connection;
+use crate::limits::{
+    BODY_BYTES_MAX, BODY_TIMEOUT, DISCARD_BYTES_MAX, ENTRY_BYTES, OUTPUT_BYTES_PER_WORK, Pool,
+    REFLECTION_BYTES, REQUEST_BYTES, REQUEST_WORK, STREAM_BUFFER_BYTES, STREAM_BYTES,
+};
 use crate::metrics::{self, Metrics};
 use crate::problem::Problem;
 use crate::server::Shared;
 use crate::service::Api;
 use crate::v1::lock_service_server::{LockServiceServer, SERVICE_NAME};
 use crate::{json, openapi, v1};
-
-/// Limits a request body, or one message of a stream. Every valid request fits, even if fully escaped.
-const REQUEST_BYTES_MAX: usize = 16 * 1024;
-/// How much of an oversized body to discard. Closing with unread input could hide the response.
-const DISCARD_BYTES_MAX: usize = 4 << 20;
-/// Also ensures that a delayed request is not executed long after its caller has given up.
-const BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The memory of a request, without its headers, its body and a large response. A stream costs twice as much.
-pub(crate) const REQUEST_BYTES: usize = 5 * 1024;
-/// The memory of a header or a queued chunk of input, without its contents.
-const ENTRY_BYTES: usize = 128;
-/// A stream's buffers are covered by its request up to this size.
-const STREAM_BUFFER_BYTES: usize = 2 * 1024;
 
 type Request = http::Request<Body>;
 /// Passes futures to the connection's task.
@@ -58,7 +49,7 @@ pub(crate) struct Router(HashMap<String, Arc<Route>>);
 
 struct Route {
     target: Target,
-    pool: Pool,
+    purpose: Purpose,
     shape: Shape,
     durations: Option<Histogram>,
 }
@@ -97,22 +88,15 @@ impl Router {
         let service = pool.get_service_by_name(SERVICE_NAME).expect("the service is defined");
         let mut routes = HashMap::new();
         for method in service.methods() {
-            let (pool, shape) = match method.name() {
-                "KeepAlive" => (Pool::KeepAlive, Shape::Small),
-                "KeepAliveStream" => (Pool::KeepAlive, Shape::Duplex),
-                "Acquire" | "AcquireLease" => (Pool::Acquire, Shape::Small),
-                "GetLock" | "GetSession" | "ListLocks" => (Pool::Read, Shape::Large),
-                "Watch" => (Pool::Read, Shape::Stream),
-                "CloseSession" => (Pool::Other, Shape::Large),
-                _ => (Pool::Other, Shape::Small),
-            };
+            let (purpose, shape) = classify(method.name());
             let durations = metrics.durations(method.name());
-            let route = |target| Arc::new(Route { target, pool, shape, durations: Some(durations.clone()) });
+            let route =
+                |target| Arc::new(Route { target, purpose, shape, durations: Some(durations.clone()) });
             routes.insert(format!("/{SERVICE_NAME}/{}", method.name()), route(Target::Grpc));
             routes.extend(json::path(&method).map(|path| (path, route(Target::Json(method.clone())))));
         }
         let health = HealthServer::new(HealthService::from_health_reporter(health));
-        let health = erase(health.max_decoding_message_size(REQUEST_BYTES_MAX));
+        let health = erase(health.max_decoding_message_size(BODY_BYTES_MAX));
         let reflection = || {
             [v1::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_types::pb::FILE_DESCRIPTOR_SET]
                 .into_iter()
@@ -121,8 +105,8 @@ impl Router {
                 })
         };
         let [stable, alpha] = [
-            reflection().build_v1().map(|it| erase(it.max_decoding_message_size(REQUEST_BYTES_MAX))),
-            reflection().build_v1alpha().map(|it| erase(it.max_decoding_message_size(REQUEST_BYTES_MAX))),
+            reflection().build_v1().map(|it| erase(it.max_decoding_message_size(BODY_BYTES_MAX))),
+            reflection().build_v1alpha().map(|it| erase(it.max_decoding_message_size(BODY_BYTES_MAX))),
         ]
         .map(|service| Target::Standard(service.expect("the descriptors are valid")));
         let document = format!("{:#}\n", openapi::document(&service));
@@ -138,10 +122,28 @@ impl Router {
             // The default path of most load balancers' checks.
             ("/", Target::Ready, Shape::Small),
         ] {
-            let pool = if shape.is_stream() { Pool::PublicStream } else { Pool::Public };
-            routes.insert(path.to_owned(), Arc::new(Route { target, pool, shape, durations: None }));
+            routes.insert(
+                path.to_owned(),
+                Arc::new(Route { target, purpose: Purpose::PUBLIC, shape, durations: None }),
+            );
         }
         Router(routes)
+    }
+}
+
+fn classify(method: &str) -> (Purpose, Shape) {
+    match method {
+        "OpenSession" => (Purpose::OPEN, Shape::Small),
+        "Acquire" | "AcquireLease" | "SetValue" => (Purpose::ACQUIRE, Shape::Small),
+        "CheckToken" => (Purpose::READ, Shape::Small),
+        "GetLock" | "GetSession" | "ListLocks" => (Purpose::READ, Shape::Large),
+        "Watch" => (Purpose::READ, Shape::Stream),
+        "KeepAlive" | "RenewLease" | "Release" | "ReleaseLease" | "Cancel" => {
+            (Purpose::KEEP_ALIVE, Shape::Small)
+        }
+        "KeepAliveStream" => (Purpose::KEEP_ALIVE, Shape::Duplex),
+        "CloseSession" => (Purpose::KEEP_ALIVE, Shape::Large),
+        _ => unreachable!("{method} has no class"),
     }
 }
 
@@ -164,10 +166,6 @@ impl Target {
                     (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
                 }
             },
-            Target::Metrics if shared.budget.is_half_full(Pool::Public) => {
-                ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.shared_page())
-                    .into_response()
-            }
             Target::Grpc | Target::Json(_) | Target::Standard(_) | Target::Metrics => return None,
         })
     }
@@ -187,9 +185,8 @@ impl Route {
         let uri = request.uri();
         let uri = uri.query().map_or(0, str::len) + uri.authority().map_or(0, |it| it.as_str().len());
         let base = match (&self.target, self.shape) {
-            // Reflection has a task of its own, and a queue of large replies.
-            (Target::Standard(_), Shape::Duplex) => 32 * REQUEST_BYTES,
-            (_, Shape::Stream | Shape::Duplex) => 2 * REQUEST_BYTES,
+            (Target::Standard(_), Shape::Duplex) => REFLECTION_BYTES,
+            (_, Shape::Stream | Shape::Duplex) => STREAM_BYTES,
             (_, Shape::Small | Shape::Large) => REQUEST_BYTES,
         };
         base + uri + headers.sum::<usize>()
@@ -215,6 +212,7 @@ pub(crate) fn respond(
     request: http::Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<Reply>, &'static str>> {
     let started = Instant::now();
+    connection.meter.charge(REQUEST_WORK);
     let content_type = request.headers().get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     let is_grpc = request.version() == Version::HTTP_2
         && request.method() == Method::POST
@@ -223,8 +221,8 @@ pub(crate) fn respond(
         connection.account.set_http1();
     }
     let caller = connection.peer.caller(request.headers());
-    let id = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
-    let Some(slot) = connection.concurrency.enter(&connection.account, id) else {
+    let digest = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
+    let Some(slot) = connection.concurrency.enter(&connection.account, digest) else {
         connection.out_of_memory.notify_one();
         return Box::pin(future::err("too many concurrent requests"));
     };
@@ -242,7 +240,7 @@ pub(crate) fn respond(
             Problem::new(Status::Unsupported, detail)
         })
         .and_then(|route| {
-            Ok((Arc::clone(route), connection.account.admit(route.pool, id, route.cost(&request))?))
+            Ok((Arc::clone(route), connection.account.admit(route.purpose, digest, route.cost(&request))?))
         });
     let (connection, (route, permit)) = match admitted {
         Ok(admitted) => (Arc::clone(connection), admitted),
@@ -254,7 +252,7 @@ pub(crate) fn respond(
         _ => Input::Message(incoming),
     });
     Box::pin(async move {
-        let mut result = dispatch(&connection, &route, (caller, &permit), is_grpc, request).await;
+        let mut result = dispatch(&connection, &route, caller, &permit, is_grpc, request).await;
         let is_success = result.as_ref().is_ok_and(|it| {
             !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
         });
@@ -269,7 +267,7 @@ pub(crate) fn respond(
             && route.shape == Shape::Large
             && let Ok(response) = result
         {
-            result = Box::pin(charge(response, &permit, route.pool)).await;
+            result = Box::pin(charge(response, &connection, &permit, route.purpose.pool)).await;
         }
         if let Some(durations) = &route.durations {
             durations.observe(started.elapsed().as_secs_f64());
@@ -303,22 +301,31 @@ fn finish(
 }
 
 /// Encodes a large response and charges its size, or discards it.
-async fn charge(response: Response, permit: &Permit, pool: Pool) -> Result<Response, Problem> {
+async fn charge(
+    response: Response,
+    connection: &Connection,
+    permit: &Permit,
+    pool: Pool,
+) -> Result<Response, Problem> {
     let (head, mut body) = response.into_parts();
     // A JSON body is already encoded.
-    let mut bytes = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
-    if bytes.is_none() {
-        let (mut frames, mut len) = (Vec::new(), 0);
+    let encoded_len = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
+    let mut len = encoded_len.unwrap_or(0);
+    if encoded_len.is_none() {
+        let mut frames = Vec::new();
         while let Some(frame) = body.frame().await {
             len += frame.as_ref().ok().and_then(Frame::data_ref).map_or(0, Bytes::len);
             frames.push(frame);
         }
-        (body, bytes) = (Body::new(http_body_util::StreamBody::new(stream::iter(frames))), Some(len));
+        body = Body::new(http_body_util::StreamBody::new(stream::iter(frames)));
     }
+    // Encoding is work even if the response is never written.
+    connection.meter.charge(len / OUTPUT_BYTES_PER_WORK);
     // The buffer grew by doubling.
-    match permit.grow(2 * bytes.unwrap_or(0)) {
+    match permit.grow(2 * len) {
         Ok(()) => Ok(Response::from_parts(head, body)),
-        Err(_) if pool == Pool::Other => Err(Problem::new(
+        // The session has been closed.
+        Err(_) if pool == Pool::KeepAlive => Err(Problem::new(
             Status::OutcomeUnknown,
             "the proxy has no memory for the response; repeat the request",
         )),
@@ -329,7 +336,8 @@ async fn charge(response: Response, permit: &Permit, pool: Pool) -> Result<Respo
 async fn dispatch(
     connection: &Arc<Connection>,
     route: &Route,
-    (caller, permit): (Result<Caller, Problem>, &Arc<Permit>),
+    caller: Result<Caller, Problem>,
+    permit: &Arc<Permit>,
     is_grpc: bool,
     request: http::Request<Input>,
 ) -> Result<Response, Problem> {
@@ -350,7 +358,7 @@ async fn dispatch(
     };
     Ok(match &route.target {
         Target::Grpc => {
-            let mut server = LockServiceServer::new(api()?).max_decoding_message_size(REQUEST_BYTES_MAX);
+            let mut server = LockServiceServer::new(api()?).max_decoding_message_size(BODY_BYTES_MAX);
             server.call(Request::from_parts(head, stream.unwrap_or(bytes.into()))).await.into_response()
         }
         Target::Standard(service) => service(Request::from_parts(head, stream.unwrap_or(bytes.into()))).await,
@@ -358,8 +366,7 @@ async fn dispatch(
         // Boxed, to keep the future of a gRPC call small.
         Target::Json(method) => Box::pin(json::call(api()?, method, &head.headers, &bytes)).await?,
         Target::Metrics if matches!(head.method, Method::GET | Method::HEAD) => {
-            // One read can hold hundreds of scrapes, and each costs as much as dozens of calls.
-            connection.meter.turn().await;
+            shared.scrapes.wait().await;
             ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.render()).into_response()
         }
         Target::OpenApi(_) | Target::Metrics => wrong_method(connection, "GET, HEAD"),
@@ -415,14 +422,14 @@ async fn read(mut body: Incoming, permit: &Permit) -> Result<Bytes, Problem> {
         let frame = frame.map_err(|error| Problem::invalid(format!("cannot read the request: {error}")))?;
         let data = frame.into_data().unwrap_or_default();
         len += data.len();
-        if len <= REQUEST_BYTES_MAX {
+        if len <= BODY_BYTES_MAX {
             // The body is also held in decoded form, here and in the upstream.
             permit.grow(3 * data.len())?;
             bytes.extend_from_slice(&data);
         }
     }
-    if len > REQUEST_BYTES_MAX {
-        let detail = format!("the request is larger than {REQUEST_BYTES_MAX} bytes");
+    if len > BODY_BYTES_MAX {
+        let detail = format!("the request is larger than {BODY_BYTES_MAX} bytes");
         return Err(Problem::malformed(StatusCode::PAYLOAD_TOO_LARGE, detail));
     }
     Ok(bytes.into())

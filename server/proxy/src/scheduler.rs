@@ -1,166 +1,168 @@
-//! Divides the proxy's CPU time between its callers (`docs/design/proxy.md`).
+//! Divides the proxy's CPU time between flows (`docs/design/proxy.md`).
 //!
-//! The runtime polls tasks in FIFO order, so a caller's share would grow with its connection count. Instead, each
-//! connection belongs to a queue, and all its tasks are charged to it. A queue gets one quantum per pass over
-//! the runtime's ready tasks, as in deficit round-robin. Beyond that, its connections wait before their next I/O,
-//! ordered by virtual time, as in fair queueing (Demers et al., 1989). An idle runtime passes at once, so no capacity
-//! is lost.
-//!
-//! A task that waits still collects its replies from the cluster, because only then is their memory charged.
+//! The runtime polls tasks in FIFO order, so a flow's share would grow with its connection count. Instead,
+//! connections do their I/O in turns, and count their work. Once a pass over the runtime's ready tasks has had its
+//! fill, they wait in a [`FairQueue`] for a later pass. An idle runtime passes at once, so no capacity is lost.
 
-use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::num::NonZeroUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
 
-use crate::budget::CallerId;
+use lockstep_flow::{FairQueue, Flow};
+use tokio::sync::Notify;
 
-/// A queue wakes one waiting task per this much of its quantum, which is about the cost of a small request.
-const TASK_TIME: Duration = Duration::from_micros(32);
-/// Callers are hashed to queues. Addresses get few and small ones, because one attacker can have many.
-const CALLER_QUANTUM: Duration = Duration::from_millis(2);
-const ADDRESS_QUANTUM: Duration = Duration::from_micros(250);
-const CALLER_QUEUES: usize = 1_024;
-const ADDRESS_QUEUES: usize = 32;
-
-/// A waiting task's virtual start time, and a tie-breaker.
-type Key = (Duration, u64);
+use crate::limits::{PASS_TURNS, QUANTUM_WORK, TURN_WORK};
 
 #[derive(Debug)]
 pub(crate) struct Scheduler {
-    callers: Vec<Arc<Mutex<Queue>>>,
-    addresses: Vec<Arc<Mutex<Queue>>>,
+    pass_turns: usize,
+    /// The work done since the last pass started.
+    spent: AtomicUsize,
+    /// A closed connection stays here until its turn, and must not keep its task allocated.
+    waiting: Mutex<FairQueue<Weak<Meter>>>,
+    /// Changes only while `waiting` is locked. Reading it spares that lock when the proxy is not saturated.
+    has_waiting: AtomicBool,
+    first_waiting: Notify,
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    quantum: Duration,
-    /// CPU time that no pass has paid for yet.
-    spent: Duration,
-    /// The virtual time: what each connection would have received if the waiting ones had shared the CPU equally.
-    clock: Duration,
-    waiting: BTreeMap<Key, Waker>,
-    tickets: u64,
-    /// Whether [`refill`] is running.
-    is_throttled: bool,
+/// One connection's access to the scheduler.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    scheduler: Arc<Scheduler>,
+    /// The work done since the connection's last turn started.
+    work: AtomicUsize,
+    /// Locked before [`Scheduler::waiting`].
+    state: Mutex<MeterState>,
 }
 
-/// One connection's queue, and the virtual time at which its work so far ends.
-#[derive(Clone, Debug)]
-pub(crate) struct Meter(Arc<Mutex<(Arc<Mutex<Queue>>, Duration)>>);
+#[derive(Debug)]
+struct MeterState {
+    flow: Flow,
+    position: Position,
+}
 
-/// A task's position in a queue, while it waits.
-#[derive(Debug, Default)]
-pub(crate) struct Turn(Option<(Arc<Mutex<Queue>>, Key)>);
-
-/// A waker keeps its task's memory allocated, so a closed connection must leave the queue.
-impl Drop for Turn {
-    fn drop(&mut self) {
-        if let Some((shared, key)) = &self.0 {
-            let _waker = lock(shared).waiting.remove(key);
-        }
-    }
+#[derive(Debug)]
+enum Position {
+    /// Proceeds if the pass has room and no connection waits.
+    Outside,
+    Waiting(Waker),
+    /// Proceeds if the pass still has room. The cost of the turns before it was not known when it was called.
+    Called,
+    /// Proceeds in any case, as the first of its flow in this pass.
+    CalledFirst,
 }
 
 impl Scheduler {
-    pub(crate) fn new() -> Scheduler {
-        let queues = |count, quantum| {
-            (0..count).map(|_| Arc::new(Mutex::new(Queue { quantum, ..Queue::default() }))).collect()
-        };
-        Scheduler {
-            callers: queues(CALLER_QUEUES, CALLER_QUANTUM),
-            addresses: queues(ADDRESS_QUEUES, ADDRESS_QUANTUM),
-        }
-    }
-
-    /// Returns the meter of a new connection, which counts against the anonymous caller of its address.
-    pub(crate) fn open(&self, address: CallerId) -> Meter {
-        Meter(Arc::new(Mutex::new((select(&self.addresses, address), Duration::ZERO))))
-    }
-
-    /// Moves a connection to the queue of a caller that a cell has accepted.
-    pub(crate) fn assign(&self, meter: &Meter, caller: CallerId) {
-        *lock(&meter.0) = (select(&self.callers, caller), Duration::ZERO);
-    }
-}
-
-fn select(queues: &[Arc<Mutex<Queue>>], CallerId(hash): CallerId) -> Arc<Mutex<Queue>> {
-    Arc::clone(&queues[usize::try_from(hash % queues.len() as u64).expect("it is less than a length")])
-}
-
-impl Meter {
-    /// Charges the time that `task` takes to this connection.
-    pub(crate) fn measure<F: Future + Unpin>(&self, mut task: F) -> impl Future<Output = F::Output> + use<F> {
-        let meter = self.clone();
-        poll_fn(move |context| {
-            let started = Instant::now();
-            let result = Pin::new(&mut task).poll(context);
-            meter.charge(started.elapsed());
-            result
+    pub(crate) fn new(threads: NonZeroUsize) -> Arc<Scheduler> {
+        Arc::new(Scheduler {
+            pass_turns: threads.get() * PASS_TURNS,
+            spent: AtomicUsize::new(0),
+            waiting: Mutex::new(FairQueue::new(QUANTUM_WORK)),
+            has_waiting: AtomicBool::new(false),
+            first_waiting: Notify::new(),
         })
     }
 
-    fn charge(&self, time: Duration) {
-        let (shared, finish) = &mut *lock(&self.0);
-        let mut queue = lock(shared);
-        *finish = queue.clock.max(*finish) + time;
-        let share = time / u32::try_from(queue.waiting.len() + 1).unwrap_or(u32::MAX);
-        (queue.clock, queue.spent) = (queue.clock + share, queue.spent + time);
-        if queue.spent >= queue.quantum && !std::mem::replace(&mut queue.is_throttled, true) {
-            drop(queue);
-            tokio::spawn(refill(Arc::clone(shared)));
+    /// Returns the meter of a new connection.
+    pub(crate) fn open(self: &Arc<Scheduler>, flow: Flow) -> Arc<Meter> {
+        let state = Mutex::new(MeterState { flow, position: Position::Outside });
+        Arc::new(Meter { scheduler: Arc::clone(self), work: AtomicUsize::new(0), state })
+    }
+
+    /// Starts a pass whenever connections wait and the runtime has polled its other ready tasks. Never completes.
+    pub(crate) async fn run(self: Arc<Scheduler>) {
+        loop {
+            if !self.has_waiting.load(Relaxed) {
+                self.first_waiting.notified().await;
+            }
+            tokio::task::yield_now().await;
+            self.start_pass();
         }
     }
 
-    /// Returns `Ready` if the connection may do more work now.
-    pub(crate) fn poll_turn(&self, Turn(turn): &mut Turn, context: &Context<'_>) -> Poll<()> {
-        let (own, finish) = lock(&self.0).clone();
-        let (shared, key) = turn.take().map_or((own, None), |(shared, key)| (shared, Some(key)));
-        let mut queue = lock(&shared);
-        let is_next = key.map_or(queue.waiting.is_empty(), |key| !queue.waiting.contains_key(&key));
-        if is_next && queue.spent < queue.quantum {
-            return Poll::Ready(());
+    fn start_pass(&self) {
+        let mut called = Vec::with_capacity(self.pass_turns);
+        let mut waiting = lock(&self.waiting);
+        while called.len() < self.pass_turns
+            && let Some((flow, meter)) = waiting.pop()
+        {
+            if let Some(meter) = meter.upgrade() {
+                waiting.charge(flow, TURN_WORK);
+                called.push((flow, meter));
+            }
         }
-        queue.tickets += 1;
-        let key = key.unwrap_or((queue.clock.max(finish), queue.tickets));
-        queue.waiting.insert(key, context.waker().clone());
-        drop(queue);
-        *turn = Some((shared, key));
-        Poll::Pending
+        self.has_waiting.store(!waiting.is_empty(), Relaxed);
+        self.spent.store(0, Relaxed);
+        drop(waiting);
+
+        let mut flows = Vec::new();
+        for (flow, meter) in called {
+            if flows.contains(&flow) {
+                meter.call(Position::Called);
+            } else {
+                flows.push(flow);
+                meter.call(Position::CalledFirst);
+            }
+        }
     }
 
-    /// Waits until the connection may do more work.
-    pub(crate) async fn turn(&self) {
-        let mut turn = Turn::default();
-        poll_fn(|context| self.poll_turn(&mut turn, context)).await;
+    fn has_room(&self) -> bool {
+        self.spent.load(Relaxed) < self.pass_turns * QUANTUM_WORK
+    }
+
+    /// Queues a connection, and bills its flow for the work of its last turn.
+    fn enqueue(&self, flow: Flow, meter: &Arc<Meter>) {
+        let mut waiting = lock(&self.waiting);
+        waiting.push(flow, Arc::downgrade(meter));
+        waiting.charge(flow, meter.work.swap(0, Relaxed));
+        if !self.has_waiting.swap(true, Relaxed) {
+            self.first_waiting.notify_one();
+        }
     }
 }
 
-/// Spawns a connection's HTTP/2 streams.
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Meter {
-    fn execute(&self, stream: F) {
-        tokio::spawn(self.measure(Box::pin(stream)));
+impl Meter {
+    /// Moves the connection to another flow, starting with its next wait.
+    pub(crate) fn assign(&self, flow: Flow) {
+        lock(&self.state).flow = flow;
     }
-}
 
-/// Grants a quantum after each pass, until the queue is within its share and has no waiting task.
-async fn refill(shared: Arc<Mutex<Queue>>) {
-    loop {
-        tokio::task::yield_now().await;
-        let mut queue = lock(&shared);
-        queue.spent = queue.spent.saturating_sub(queue.quantum);
-        if queue.spent >= queue.quantum {
-            continue;
+    /// Counts work that the connection has caused.
+    pub(crate) fn charge(&self, work: usize) {
+        self.work.fetch_add(work, Relaxed);
+        self.scheduler.spent.fetch_add(work, Relaxed);
+    }
+
+    /// Returns `Ready` if the connection may take a turn now. Only one task may call this.
+    pub(crate) fn poll_turn(self: &Arc<Meter>, context: &Context<'_>) -> Poll<()> {
+        let scheduler = &self.scheduler;
+        let mut state = lock(&self.state);
+        let may_proceed = match &mut state.position {
+            Position::Waiting(waker) => {
+                waker.clone_from(context.waker());
+                return Poll::Pending;
+            }
+            Position::Outside => scheduler.has_room() && !scheduler.has_waiting.load(Relaxed),
+            Position::Called => scheduler.has_room(),
+            Position::CalledFirst => true,
+        };
+        if !may_proceed {
+            state.position = Position::Waiting(context.waker().clone());
+            scheduler.enqueue(state.flow, self);
+            return Poll::Pending;
         }
-        for _ in 0..queue.quantum.as_micros() / TASK_TIME.as_micros() {
-            let Some((_, waker)) = queue.waiting.pop_first() else { break };
+        state.position = Position::Outside;
+        self.work.store(0, Relaxed);
+        scheduler.spent.fetch_add(TURN_WORK, Relaxed);
+        Poll::Ready(())
+    }
+
+    fn call(&self, position: Position) {
+        let previous = std::mem::replace(&mut lock(&self.state).position, position);
+        if let Position::Waiting(waker) = previous {
             waker.wake();
-        }
-        if queue.waiting.is_empty() {
-            queue.is_throttled = false;
-            return;
         }
     }
 }
@@ -171,64 +173,69 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
-    use std::sync::atomic::Ordering::Relaxed;
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use tokio::task::{JoinSet, yield_now};
 
     use super::*;
 
-    /// Does `count` steps of work that each take `time`.
-    async fn work(meter: Meter, count: usize, time: Duration, steps: Arc<AtomicUsize>) {
+    const FLOOD: Flow = Flow::Credential(1);
+    const VICTIM: Flow = Flow::Credential(2);
+    const PASS_WORK: usize = PASS_TURNS * QUANTUM_WORK;
+
+    fn try_turn(meter: &Arc<Meter>) -> bool {
+        meter.poll_turn(&Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    /// Takes `count` turns that each cost `work`.
+    async fn take_turns(meter: Arc<Meter>, count: usize, work: usize, turns: Arc<AtomicUsize>) {
         for _ in 0..count {
-            meter.turn().await;
-            meter.charge(time);
-            steps.fetch_add(1, Relaxed);
-            tokio::task::yield_now().await;
+            poll_fn(|context| meter.poll_turn(context)).await;
+            meter.charge(work);
+            turns.fetch_add(1, Relaxed);
+            yield_now().await;
         }
     }
 
-    /// Returns how many steps of 1 ms a flood takes while `meter` takes 10 of 1 µs.
-    async fn delay(scheduler: &Scheduler, meter: Meter) -> usize {
-        let (steps, mut flood) = (Arc::<AtomicUsize>::default(), tokio::task::JoinSet::new());
+    #[tokio::test]
+    async fn many_connections_do_not_delay_another_flow() {
+        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        tokio::spawn(Arc::clone(&scheduler).run());
+        let turns = Arc::<AtomicUsize>::default();
+        let mut flood = JoinSet::new();
         for _ in 0..1_000 {
-            flood.spawn(work(scheduler.open(CallerId(1)), 5, Duration::from_millis(1), Arc::clone(&steps)));
+            flood.spawn(take_turns(scheduler.open(FLOOD), 2, PASS_WORK, Arc::clone(&turns)));
         }
-        while steps.load(Relaxed) < 1_000 {
-            tokio::task::yield_now().await;
-        }
-        let before = steps.load(Relaxed);
-        tokio::spawn(work(meter, 10, Duration::from_micros(1), Arc::default())).await.unwrap();
-        let delay = steps.load(Relaxed) - before;
+        tokio::spawn(take_turns(scheduler.open(VICTIM), 10, 1, Arc::default())).await.unwrap();
+        // In FIFO order, each of the victim's turns would wait for 1,000.
+        assert!(turns.load(Relaxed) <= 40, "{turns:?} turns");
         flood.join_all().await;
-        assert_eq!(steps.load(Relaxed), 5_000);
-        delay
+        assert_eq!(turns.load(Relaxed), 2_000);
     }
 
-    #[tokio::test]
-    async fn many_connections_do_not_delay_another_address_or_a_known_caller() {
-        let scheduler = Scheduler::new();
-        let known = scheduler.open(CallerId(1));
-        scheduler.assign(&known, CallerId(1));
-        for meter in [scheduler.open(CallerId(2)), known] {
-            let steps = delay(&scheduler, meter).await;
-            assert!(steps <= 50, "{steps} steps");
-        }
+    #[test]
+    fn neither_a_pause_nor_past_work_stalls_a_flow() {
+        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let victim = scheduler.open(VICTIM);
+        assert!(try_turn(&victim));
+        std::thread::sleep(Duration::from_millis(100));
+        assert!(try_turn(&victim), "time is not billed");
+
+        victim.charge(1_000 * PASS_WORK);
+        let flood: Vec<_> = (0..1_000).map(|_| scheduler.open(FLOOD)).collect();
+        assert!(!flood.iter().any(try_turn) && !try_turn(&victim));
+        scheduler.start_pass();
+        assert!(try_turn(&victim), "debt is capped");
     }
 
-    #[tokio::test]
-    async fn dropped_turn_leaves_its_queue() {
-        let scheduler = Scheduler::new();
-        let (meter, mut turn) = (scheduler.open(CallerId(0)), Turn::default());
-        meter.charge(ADDRESS_QUANTUM);
-        assert!(meter.poll_turn(&mut turn, &Context::from_waker(Waker::noop())).is_pending());
-        drop(turn);
-        assert!(lock(&scheduler.addresses[0]).waiting.is_empty());
-    }
-
-    #[tokio::test]
-    async fn light_connection_overtakes_heavy_ones_of_its_own_address() {
-        let scheduler = Scheduler::new();
-        let steps = delay(&scheduler, scheduler.open(CallerId(1))).await;
-        // In FIFO order, each of the 10 steps would wait for 1,000.
-        assert!(steps <= 200, "{steps} steps");
+    #[test]
+    fn closed_connections_take_no_turns() {
+        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let open = scheduler.open(FLOOD);
+        open.charge(PASS_WORK);
+        assert!(!(0..1_000).any(|_| try_turn(&scheduler.open(FLOOD))) && !try_turn(&open));
+        scheduler.start_pass();
+        assert!(try_turn(&open) && lock(&scheduler.waiting).is_empty());
     }
 }

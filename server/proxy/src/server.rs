@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
 use lockstep_net::guard::Guard;
-use lockstep_net::{Admission, Event, Failure, Service, Throttle};
-use lockstep_relay::Caller;
+use lockstep_net::{Admission, Event, Failure, Service, Throttle, Turns};
+use lockstep_relay::{Caller, WATCH_BYTES};
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
@@ -21,16 +21,15 @@ use tokio::time::{sleep, timeout};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::budget::{Budget, MEMORY_SETTING, Memory};
+use crate::budget::Budget;
 use crate::connection;
+use crate::limits::{DRAIN_TIMEOUT, MEMORY_SETTING, Memory};
 use crate::metrics::{Closure, Metrics, State};
 use crate::router::Router;
 use crate::scheduler::Scheduler;
 use crate::upstream::{Upstream, UpstreamConfig};
 use crate::v1::lock_service_server::SERVICE_NAME;
 
-/// How long a drain waits for the requests in progress. Callers can repeat any that remain.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,7 +73,9 @@ pub(crate) struct Shared {
     pub(crate) guard: Guard,
     pub(crate) budget: Arc<Budget>,
     admission: Admission,
-    pub(crate) scheduler: Scheduler,
+    pub(crate) scheduler: Arc<Scheduler>,
+    /// Spaces out the rendering of metrics. One read can hold hundreds of scrapes, and each costs dozens of calls.
+    pub(crate) scrapes: Turns,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
     /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
@@ -116,13 +117,15 @@ impl Proxy {
             budget,
             // Any connection can be evicted, because none holds state.
             admission: Admission::new(connections_max, connections_max),
-            scheduler: Scheduler::new(),
+            scheduler: Scheduler::new(threads),
+            scrapes: Turns::default(),
             metrics,
             draining: watch::Sender::new(false),
             handshake_warning: Throttle::default(),
             eviction_warning: Throttle::default(),
             is_stopping: AtomicBool::new(false),
         });
+        runtime.spawn(Arc::clone(&shared.scheduler).run());
         let (stop, mut stop_requests) = watch::channel(false);
         std::thread::Builder::new().name("proxy".to_owned()).spawn(move || {
             runtime.block_on(async {
@@ -176,7 +179,7 @@ impl Shared {
 
     /// Evicts connections until the rest fit in the budget.
     async fn fit_connections(&self) {
-        while let Some(count) = self.budget.connections_to_keep() {
+        while let Some(count) = self.budget.connections_to_keep(self.upstream.stats().watches * WATCH_BYTES) {
             self.warn_of_eviction(MEMORY_SETTING);
             let Some(delay) = self.admission.trim(count) else { return };
             sleep(delay.min(RECLAIM_INTERVAL)).await;

@@ -47,7 +47,7 @@ pub const CALL_MS_MAX: u64 = 30_000;
 /// Maximum age of a keep-alive that is sent, which bounds how long one outlives its caller.
 const KEEP_ALIVE_MS_MAX: u64 = 3_000;
 /// Memory for the unconsumed batches of one watch.
-const WATCH_BYTES: usize = 256 * 1024;
+pub const WATCH_BYTES: usize = 256 * 1024;
 /// A close can return 128 names, and the leader does not pace such replies.
 const CLOSE_COST: usize = 16;
 /// The lanes of a cell.

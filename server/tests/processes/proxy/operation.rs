@@ -41,7 +41,7 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
         assert_eq!(draining.get("/readyz").await.0, 200);
         let metrics = draining.get("/metrics").await.1;
         for line in [
-            "lockstep_proxy_pool_limit_bytes{pool=\"acquire\"} 67108864",
+            "lockstep_proxy_pool_limit_bytes{pool=\"request\"} 109051904",
             "lockstep_proxy_request_duration_seconds_count{method=\"OpenSession\"} 3",
             "lockstep_proxy_errors_total{reason=\"DENIED\"} 0",
             "process_resident_memory_bytes",
@@ -101,7 +101,7 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
                 }
             }
         }
-        // A quarter of 4 MiB.
+        // One host gets a third of the 3 MiB of the `public` pool.
         assert!(streams.len() < 100 && streams.len() + rejected == 200, "{}", streams.len());
         let mut idle = Vec::new();
         for _ in 0..16 {
@@ -120,7 +120,7 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
                 || line.ends_with(" 0")
                 || line.contains("\"public\"")
         };
-        until(async || proxy.get("/metrics").await.1.lines().all(is_free)).await;
+        until(async || matches!(proxy.get("/metrics").await, (200, page) if page.lines().all(is_free))).await;
     });
 }
 
@@ -145,11 +145,14 @@ fn scrapes_from_many_connections_do_not_delay_a_verified_caller() {
 }
 
 #[test]
-fn unread_scrapes_share_one_page() {
+fn unread_scrapes_leave_room_for_another_flow() {
     let dev = dev();
     let (_process, proxy) = start_proxy(&dev.endpoint, "--memory-mib 32");
     let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(50);
     run(async {
+        let token = lockstep_client::BearerToken::from_random([1; 32]);
+        let victim = Caller { token: Some(token.expose().to_owned()), ..proxy.clone() };
+        open(&mut victim.client().await, 60_000).await;
         let mut attackers = Vec::new();
         for _ in 0..100 {
             let mut attacker = proxy.connect(b"").await.unwrap();
@@ -157,11 +160,11 @@ fn unread_scrapes_share_one_page() {
             attacker.read_u8().await.unwrap();
             attackers.push(attacker);
         }
-        let (code, page) = proxy.get("/metrics").await;
+        let (code, page) = victim.get("/metrics").await;
         let used =
             page.lines().find_map(|it| it.strip_prefix("lockstep_proxy_pool_used_bytes{pool=\"public\"} "));
-        // A page for each connection would take over 4 MiB.
-        assert!(code == 200 && used.unwrap().parse::<usize>().unwrap() < 3 << 20, "{used:?}");
+        // A page for each connection would take over 4 MiB, and one host gets 1 MiB.
+        assert!(code == 200 && used.unwrap().parse::<usize>().unwrap() < 3 << 19, "{used:?}");
     });
 }
 
