@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use lockstep_flow::{Class, Flow, Ledger};
 use lockstep_net::Throttle;
-use lockstep_relay::Caller;
+use lockstep_relay::Credentials;
 use lockstep_wire::transport::host_of;
 
 use crate::limits::{
@@ -160,12 +160,12 @@ impl Account {
         }
     }
 
-    pub(crate) fn identify(&self, caller: &Caller) -> Digest {
+    pub(crate) fn identify(&self, credentials: &Credentials) -> Digest {
         let hasher = &self.budget.hasher;
-        Digest(match caller {
-            Caller::Anonymous => hasher.hash_one((0, self.host)),
-            Caller::Token(token, _) => hasher.hash_one((1, token.expose())),
-            Caller::Certificate(name, _) => hasher.hash_one((2, name)),
+        Digest(match credentials {
+            Credentials::Anonymous => hasher.hash_one((0, self.host)),
+            Credentials::Token(token, _) => hasher.hash_one((1, token.expose())),
+            Credentials::Certificate(name, _) => hasher.hash_one((2, name)),
         })
     }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use lockstep_relay::Caller;
+use lockstep_relay::Credentials;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
@@ -149,7 +149,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
         ready!(ready!(self.poll_socket()).poll_read(cx, &mut part))?;
         if self.split_headers.is_none() && self.header_blocks.has_split_block(part.filled()) {
-            let digest = self.account.identify(&Caller::Anonymous);
+            let digest = self.account.identify(&Credentials::Anonymous);
             let permit = self.account.admit(Purpose::CONCURRENCY, digest, SPLIT_HEADERS_BYTES);
             self.split_headers = Some(permit.map_err(|_| io::ErrorKind::OutOfMemory)?);
         }
@@ -238,7 +238,7 @@ mod tests {
         let budget = Budget::new(Memory::from_mib(0));
         let burst = |count| {
             let (account, concurrency) = (budget.open([10, 0, 0, 1].into()), Arc::<Concurrency>::default());
-            let digest = account.identify(&Caller::Anonymous);
+            let digest = account.identify(&Credentials::Anonymous);
             ((0..count).map_while(|_| concurrency.enter(&account, digest)).count(), concurrency)
         };
         let (admitted, modest) = burst(64);

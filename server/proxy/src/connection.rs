@@ -15,7 +15,7 @@ use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
 use lockstep_flow::Flow;
 use lockstep_net::{Entry, Failure, handshake};
-use lockstep_relay::Caller;
+use lockstep_relay::Credentials;
 use lockstep_tls::Certificate;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -68,8 +68,8 @@ impl Connection {
 
 /// What the transport has verified about the caller.
 pub(crate) struct Peer {
-    /// The caller of a request without a token, or `None` if the certificate is not a client's.
-    identity: Option<Caller>,
+    /// The credentials of a request without a token, or `None` if the certificate is not a client's.
+    identity: Option<Credentials>,
     /// Relayed with a token too, because a token does not exempt a certificate from the nodes' deny-list.
     key: KeyPrefix,
     /// Whether the connection uses TLS or loopback.
@@ -79,11 +79,11 @@ pub(crate) struct Peer {
 impl Peer {
     fn new(address: IpAddr, is_tls: bool) -> Peer {
         let is_private = is_tls || address.to_canonical().is_loopback();
-        Peer { identity: Some(Caller::Anonymous), key: KeyPrefix::NONE, is_private }
+        Peer { identity: Some(Credentials::Anonymous), key: KeyPrefix::NONE, is_private }
     }
 
     /// Returns the credentials to relay. The cell verifies the token and authorizes the request.
-    pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
+    pub(crate) fn credentials(&self, headers: &HeaderMap) -> Result<Credentials, Problem> {
         let reject = |detail| Problem::new(Status::Unauthenticated, detail);
         let Some(authorization) = headers.get(header::AUTHORIZATION) else {
             return self.identity.clone().ok_or_else(|| reject("the certificate must have the client role"));
@@ -95,7 +95,7 @@ impl Peer {
         }
         match authorization.to_str().ok().and_then(|text| text.split_once(' ')) {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                Ok(Caller::Token(Arc::new(token.parse().map_err(reject)?), self.key))
+                Ok(Credentials::Token(Arc::new(token.parse().map_err(reject)?), self.key))
             }
             _ => Err(reject("expected `authorization: Bearer <token>`")),
         }
@@ -125,7 +125,7 @@ pub(crate) async fn serve(
         return Ok(());
     };
     peer.key = key;
-    peer.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into(), key));
+    peer.identity = (role == CertificateRole::Client).then(|| Credentials::Certificate(name.into(), key));
     tokio::select! {
         biased;
         () = Box::pin(serve_established(accepted, peer, account, &shared, draining)) => {}
@@ -244,7 +244,7 @@ mod tests {
         let value = format!("Bearer {}", lockstep_client::BearerToken::from_random([1; 32]).expose());
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
         let accepts =
-            |address: &str, is_tls| Peer::new(address.parse().unwrap(), is_tls).caller(&headers).is_ok();
+            |address: &str, is_tls| Peer::new(address.parse().unwrap(), is_tls).credentials(&headers).is_ok();
         assert!(
             accepts("::ffff:127.0.0.1", false) && accepts("10.0.0.1", true) && !accepts("10.0.0.1", false)
         );
@@ -254,7 +254,7 @@ mod tests {
     async fn watchdog_spares_a_quiet_stream_but_not_an_unread_or_idle_one() {
         let account = Budget::new(Memory::from_mib(0)).open([127, 0, 0, 1].into());
         assert_eq!(watchdog(&account).await, Closure::Idle);
-        let watch = account.admit(Purpose::READ, account.identify(&Caller::Anonymous), 1).unwrap();
+        let watch = account.admit(Purpose::READ, account.identify(&Credentials::Anonymous), 1).unwrap();
         assert_eq!(watchdog(&account).await, Closure::Idle, "the caller is not verified");
         watch.verify();
         assert!(timeout(WATCHDOG_INTERVAL * 10, watchdog(&account)).await.is_err());

@@ -71,6 +71,7 @@ impl KeepAlives {
             Ok(renewed) => {
                 if std::mem::take(&mut self.is_idle) {
                     self.api.connection.verify(&self.api.permit);
+                    self.api.caller.flow = self.api.permit.flow();
                 }
                 reply.valid_ms = renewed.validity.valid_ms;
                 reply.waited_ms = renewed.validity.waited_ms;

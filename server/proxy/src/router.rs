@@ -17,7 +17,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Buf, Frame, Incoming, SizeHint};
 use lockstep_client::Status;
 use lockstep_net::guard;
-use lockstep_relay::Caller;
+use lockstep_relay::{Caller, Credentials};
 use prometheus_client::metrics::histogram::Histogram;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tokio::sync::mpsc;
@@ -220,8 +220,8 @@ pub(crate) fn respond(
     if request.version() != Version::HTTP_2 {
         connection.account.set_http1();
     }
-    let caller = connection.peer.caller(request.headers());
-    let digest = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
+    let credentials = connection.peer.credentials(request.headers());
+    let digest = connection.account.identify(credentials.as_ref().unwrap_or(&Credentials::Anonymous));
     let Some(slot) = connection.concurrency.enter(&connection.account, digest) else {
         connection.out_of_memory.notify_one();
         return Box::pin(future::err("too many concurrent requests"));
@@ -252,7 +252,7 @@ pub(crate) fn respond(
         _ => Input::Message(incoming),
     });
     Box::pin(async move {
-        let mut result = dispatch(&connection, &route, caller, &permit, is_grpc, request).await;
+        let mut result = dispatch(&connection, &route, credentials, &permit, is_grpc, request).await;
         let is_success = result.as_ref().is_ok_and(|it| {
             !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
         });
@@ -336,7 +336,7 @@ async fn charge(
 async fn dispatch(
     connection: &Arc<Connection>,
     route: &Route,
-    caller: Result<Caller, Problem>,
+    credentials: Result<Credentials, Problem>,
     permit: &Arc<Permit>,
     is_grpc: bool,
     request: http::Request<Input>,
@@ -354,7 +354,11 @@ async fn dispatch(
         check_origin(shared, &head.uri, &head.headers)?;
     }
     let api = || {
-        caller.map(|caller| Api { connection: Arc::clone(connection), caller, permit: Arc::clone(permit) })
+        credentials.map(|credentials| Api {
+            connection: Arc::clone(connection),
+            caller: Caller { flow: permit.flow(), credentials },
+            permit: Arc::clone(permit),
+        })
     };
     Ok(match &route.target {
         Target::Grpc => {

@@ -255,7 +255,7 @@ async fn probe_leaders(shared: &Shared) {
             namespaces.find(|it| cell_of(it, stats.cells).0 == cell).map(|it| format!("/ls/{it}/x"))
         });
         let probe =
-            |name: String| shared.upstream.check_token(&Caller::Anonymous, &name, FencingToken(1), None);
+            |name: String| shared.upstream.check_token(&Caller::UNKNOWN, &name, FencingToken(1), None);
         join_all(names.map(probe)).await;
     }
 }

@@ -37,10 +37,6 @@ pub struct UpstreamConfig {
     pub poll_timeout: Duration,
     /// How long a call is retried before it fails as unavailable. Capped at 30 s, and at 3 s for keep-alives.
     pub call_timeout: Duration,
-    /// Maximum number of pending calls of all callers, excluding keep-alives and watches.
-    pub calls_max: usize,
-    /// Maximum number of pending keep-alives.
-    pub keep_alives_max: usize,
     /// Maximum number of watches.
     pub watches_max: usize,
     /// Memory for the unread batches of all watches, in bytes.
@@ -57,8 +53,6 @@ impl UpstreamConfig {
             keep_alive_interval: Duration::from_millis(defaults.keep_alive_interval_ms),
             poll_timeout: Duration::from_millis(defaults.poll_timeout_ms),
             call_timeout: Duration::from_millis(defaults.call_timeout_ms),
-            calls_max: defaults.calls_max,
-            keep_alives_max: defaults.keep_alives_max,
             watches_max: defaults.watches_max,
             watches_bytes_max: defaults.watches_bytes_max,
         }
@@ -105,8 +99,6 @@ impl Upstream {
             keep_alive_interval_ms: ms(config.keep_alive_interval),
             poll_timeout_ms: ms(config.poll_timeout),
             call_timeout_ms: ms(config.call_timeout),
-            calls_max: config.calls_max,
-            keep_alives_max: config.keep_alives_max,
             watches_max: config.watches_max,
             watches_bytes_max: config.watches_bytes_max,
             ..RelayConfig::new(config.endpoints, seed)

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use lockstep_client::core::ProxiedCaller;
+use lockstep_flow::Flow;
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::proxy::Identity;
@@ -19,9 +20,18 @@ use crate::Error;
 /// Lets secret scanners recognize a handle.
 const HANDLE_PREFIX: &str = "lss_";
 
+/// The sender of a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// The flow whose turns the call uses. It must not depend on credentials that no cell has accepted.
+    pub flow: Flow,
+    /// What is relayed to the cell.
+    pub credentials: Credentials,
+}
+
 /// The credentials of a call. The cell decides what they permit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Caller {
+pub enum Credentials {
     /// No credentials.
     Anonymous,
     /// A bearer token, and the key of the certificate that came with it, if any.
@@ -31,22 +41,16 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// The text by which callers share resources. It can be secret.
-    pub(crate) fn key(&self) -> &str {
-        match self {
-            Caller::Anonymous => "",
-            Caller::Token(token, _) => token.expose(),
-            Caller::Certificate(name, _) => name,
-        }
-    }
+    /// A caller with neither credentials nor an address, such as the proxy itself.
+    pub const UNKNOWN: Caller = Caller { flow: Flow::Unknown, credentials: Credentials::Anonymous };
 }
 
 impl ProxiedCaller for Caller {
     fn identity(&self) -> Identity<'_> {
-        match self {
-            Caller::Anonymous => Identity::Anonymous,
-            Caller::Token(token, key) => Identity::Token(token.expose().as_bytes(), *key),
-            Caller::Certificate(name, key) => Identity::Certificate(name, *key),
+        match &self.credentials {
+            Credentials::Anonymous => Identity::Anonymous,
+            Credentials::Token(token, key) => Identity::Token(token.expose().as_bytes(), *key),
+            Credentials::Certificate(name, key) => Identity::Certificate(name, *key),
         }
     }
 }

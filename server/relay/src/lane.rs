@@ -1,23 +1,19 @@
 //! One connection to a cell's leader, shared by all callers.
 //!
 //! The unanswered requests stay within a window that the leader never closes a connection for. The other calls
-//! wait here, and callers take turns, so a flood delays mostly its own sender.
-
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+//! wait here, and flows take turns, so a flood delays mostly its own sender.
 
 use lockstep_client::core::link::{KnownLineage, Link, ReadBuffer, Target};
 use lockstep_client::core::{CallId, ClientConfig, Time};
+use lockstep_flow::{FairQueue, Flow};
+use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;
-use lockstep_wire::{Correlation, cell_of};
 use smallvec::SmallVec;
-
-use crate::Caller;
 
 /// The total cost of a lane's unanswered requests. This many of the largest acquires fit in the leader's pool.
 const WINDOW: usize = 1_024;
-/// Callers are hashed to this many queues, as in stochastic fairness queueing.
-const QUEUES: u16 = 256;
+/// The cost that a flow may send in one turn.
+const QUANTUM: usize = 1;
 
 /// A request in flight.
 #[derive(Debug)]
@@ -33,11 +29,8 @@ pub(crate) struct Lane {
     pub(crate) link: Link<Sent>,
     pub(crate) buffer: ReadBuffer,
     pub(crate) was_ready: bool,
-    /// The calls to send, by round. May contain calls that have ended.
-    backlog: BinaryHeap<Reverse<(u64, CallId)>>,
-    round: u64,
-    /// The round of each queue's last call.
-    last_rounds: Vec<u64>,
+    /// The calls to send. May contain calls that have ended.
+    backlog: FairQueue<CallId>,
     load: usize,
     /// When the load last rose from 0.
     busy_since: Time,
@@ -56,9 +49,7 @@ impl Lane {
             link: Link::new(config, lineage, Target::Leader, number),
             buffer: ReadBuffer::default(),
             was_ready: false,
-            backlog: BinaryHeap::new(),
-            round: 0,
-            last_rounds: vec![0; QUEUES.into()],
+            backlog: FairQueue::new(QUANTUM),
             load: 0,
             busy_since: Time(0),
             last_reply: Time(0),
@@ -66,18 +57,14 @@ impl Lane {
         }
     }
 
-    pub(crate) fn push(&mut self, id: CallId, caller: &Caller) {
-        let last = &mut self.last_rounds[usize::from(cell_of(caller.key(), QUEUES).0)];
-        *last = self.round.max(*last) + 1;
-        self.backlog.push(Reverse((*last, id)));
+    pub(crate) fn push(&mut self, flow: Flow, id: CallId) {
+        self.backlog.push(flow, id);
     }
 
     /// Drops the calls that have ended, once they outnumber the proxy's `pending` calls.
     pub(crate) fn prune(&mut self, pending: usize, is_pending: impl Fn(CallId) -> bool) {
         if self.backlog.len() > 2 * pending + WINDOW {
-            self.backlog.retain(|Reverse((_, id))| is_pending(*id));
-            // Calls that were never sent must not count against their callers.
-            self.last_rounds.fill(0);
+            self.backlog.retain(|id| is_pending(*id));
         }
     }
 
@@ -86,9 +73,12 @@ impl Lane {
     }
 
     pub(crate) fn pop(&mut self) -> Option<CallId> {
-        let Reverse((round, id)) = self.backlog.pop()?;
-        self.round = round;
-        Some(id)
+        self.backlog.pop().map(|(_, id)| id)
+    }
+
+    /// Records the cost of the call that [`Lane::pop`] last returned.
+    pub(crate) fn charge(&mut self, flow: Flow, cost: usize) {
+        self.backlog.charge(flow, cost);
     }
 
     pub(crate) fn send(&mut self, request: &Request<'_>, sent: Sent, now: Time) -> Correlation {
@@ -107,10 +97,12 @@ impl Lane {
         now: Time,
     ) -> SmallVec<[CallId; 1]> {
         let Some(sent) = self.link.tag_mut(correlation) else { return SmallVec::new() };
-        (self.load, self.last_reply) = (self.load - std::mem::take(&mut sent.cost), now);
-        match is_last {
-            true => self.link.finish(correlation).map(|sent| sent.calls).unwrap_or_default(),
-            false => sent.calls.clone(),
+        self.load -= std::mem::take(&mut sent.cost);
+        self.last_reply = now;
+        if is_last {
+            self.link.finish(correlation).map(|sent| sent.calls).unwrap_or_default()
+        } else {
+            sent.calls.clone()
         }
     }
 
@@ -123,5 +115,21 @@ impl Lane {
     /// When to give up on a leader that answers nothing. A single slow request never closes the connection.
     pub(crate) fn silence_deadline(&self) -> Option<Time> {
         (self.load > 0).then(|| self.busy_since.max(self.last_reply).plus_ms(self.silence_ms_max))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::CellId;
+
+    use super::*;
+
+    #[test]
+    fn flood_from_one_host_takes_one_turn_per_round() {
+        let config = ClientConfig::new(CellId(0), vec!["node:7400".to_owned()], "", 0);
+        let mut lane = Lane::new(&config, &KnownLineage::default(), 0, 1_000);
+        (0..10_000).for_each(|id| lane.push(Flow::host([10, 0, 0, 1].into()), CallId(id)));
+        (10_000..10_010).for_each(|id| lane.push(Flow::Credential(1), CallId(id)));
+        assert_eq!(std::iter::from_fn(|| lane.pop()).position(|id| id == CallId(10_009)), Some(19));
     }
 }

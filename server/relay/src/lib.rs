@@ -31,7 +31,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
 use smallvec::smallvec;
 
-pub use self::identity::{Caller, Cursor, PageToken, SessionHandle};
+pub use self::identity::{Caller, Credentials, Cursor, PageToken, SessionHandle};
 pub use self::operation::{LockRequest, Operation};
 pub use self::response::{
     Acquired, Checked, Closed, Error, LeaseRelease, LeaseRenewal, LockPage, Opened, Renewed, Response, Stats,
@@ -69,11 +69,7 @@ pub struct RelayConfig {
     pub poll_timeout_ms: u64,
     /// How long a call is retried, capped at [`CALL_MS_MAX`].
     pub call_timeout_ms: u64,
-    /// Maximum number of pending calls, excluding keep-alives and watches.
-    pub calls_max: usize,
-    /// Maximum number of pending keep-alives.
-    pub keep_alives_max: usize,
-    /// Maximum number of watches.
+    /// Maximum number of watches, which bounds their connections. The driver limits all other calls.
     pub watches_max: usize,
     /// Memory for the unconsumed batches of all watches. They can exceed it by a quarter.
     pub watches_bytes_max: usize,
@@ -89,8 +85,6 @@ impl RelayConfig {
             keep_alive_interval_ms: 100,
             poll_timeout_ms: POLL_MS_MAX,
             call_timeout_ms: 10_000,
-            calls_max: 131_072,
-            keep_alives_max: 262_144,
             watches_max: 65_536,
             watches_bytes_max: 48 << 20,
         }
@@ -191,7 +185,7 @@ impl Relay {
             Operation::KeepAlive(_) => self.config.call_timeout_ms.min(KEEP_ALIVE_MS_MAX),
             _ => self.config.call_timeout_ms,
         };
-        *self.gauge(&operation).0 += 1;
+        *self.gauge(&operation) += 1;
         let call = Call {
             attempts: Attempts::new(Sender::Relay, operation.effect()),
             caller,
@@ -213,7 +207,7 @@ impl Relay {
     pub fn abandon(&mut self, id: CallId) {
         let Some(call) = self.calls.remove(&id) else { return };
         self.timers.clear(id);
-        *self.gauge(&call.operation).0 -= 1;
+        *self.gauge(&call.operation) -= 1;
         match call.state {
             State::Queued(correlation) => {
                 drop(self.links(call.cell).lanes[REQUESTS].link.finish(correlation))
@@ -344,25 +338,27 @@ impl Relay {
         &mut self.cells[usize::from(cell.0)]
     }
 
-    /// The number of pending calls of this class, and its limit.
-    fn gauge(&mut self, operation: &Operation) -> (&mut usize, usize) {
+    /// The number of pending calls of this kind.
+    fn gauge(&mut self, operation: &Operation) -> &mut usize {
         match operation {
-            Operation::KeepAlive(_) => (&mut self.stats.keep_alives, self.config.keep_alives_max),
-            Operation::Watch { .. } => (&mut self.stats.watches, self.config.watches_max),
-            _ => (&mut self.stats.calls, self.config.calls_max),
+            Operation::KeepAlive(_) => &mut self.stats.keep_alives,
+            Operation::Watch { .. } => &mut self.stats.watches,
+            _ => &mut self.stats.calls,
         }
     }
 
-    fn admit(&mut self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
+    fn admit(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
         if caller.identity().bytes().len() > PRINCIPAL_BYTES_MAX {
             return Err(Error::new(Status::Unauthenticated, "the certificate's name is too long"));
         }
         operation.validate()?;
-        if self.is_draining && matches!(operation, Operation::Watch { .. }) {
-            return Err(Error::stopping());
+        match operation {
+            Operation::Watch { .. } if self.is_draining => Err(Error::stopping()),
+            Operation::Watch { .. } if self.stats.watches >= self.config.watches_max => {
+                Err(Error::overloaded("the proxy has too many watches"))
+            }
+            _ => Ok(()),
         }
-        let (pending, limit) = self.gauge(operation);
-        if *pending < limit { Ok(()) } else { Err(Error::overloaded("the proxy has too many pending calls")) }
     }
 
     /// Routes a call and queues it for its next attempt.
@@ -381,7 +377,7 @@ impl Relay {
             return self.finish(id, Err(invalid()));
         };
         (call.cell, call.state) = (cell, State::Unsent);
-        links.lanes[lane].push(id, &call.caller);
+        links.lanes[lane].push(call.caller.flow, id);
         links.lanes[lane].prune(self.calls.len(), |id| self.calls.contains_key(&id));
         self.schedule(id);
     }
@@ -512,6 +508,7 @@ impl Relay {
             let Some(call) = self.calls.get_mut(&id) else { continue };
             (call.state, call.sent_at) = (State::Sent, now);
             let cost = if matches!(call.operation, Operation::CloseSession(_)) { CLOSE_COST } else { 1 };
+            lane.charge(call.caller.flow, cost);
             let proof = call.operation.session().map(|session| session.proof);
             let mut send = |request: &Request<'_>| {
                 let nonce = proof.map_or(Nonce::default(), |proof| proof.nonce);

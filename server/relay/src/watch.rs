@@ -55,21 +55,21 @@ impl Relay {
         self.schedule(id);
     }
 
-    /// Fails the largest watches of the callers that use the most memory, until the rest fit.
+    /// Fails the largest watches of the flows that use the most memory, until the rest fit.
     pub(crate) fn limit_watch_memory(&mut self) {
         let limit = self.config.watches_bytes_max;
         if self.cells.iter().map(|links| links.watches.unchecked_bytes()).sum::<usize>() <= limit / 4 {
             return;
         }
-        let (mut callers, mut total) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        let (mut flows, mut total) = (BTreeMap::<_, Vec<_>>::new(), 0);
         for (bytes, id) in self.cells.iter_mut().flat_map(|links| links.watches.measure()) {
             let Some(call) = self.calls.get(&CallId(id.0)) else { continue };
             total += bytes;
-            callers.entry(call.caller.key()).or_default().push((bytes, id, call.cell));
+            flows.entry(call.caller.flow).or_default().push((bytes, id, call.cell));
         }
-        // Each watch is ranked by what its caller uses once its larger watches are gone.
+        // Each watch is ranked by what its flow uses once its larger watches are gone.
         let mut ranking = Vec::new();
-        for mut watches in callers.into_values() {
+        for mut watches in flows.into_values() {
             watches.sort_unstable();
             ranking.extend(watches.into_iter().scan(0, |used, watch| {
                 *used += watch.0;

@@ -2,7 +2,8 @@
 
 use lockstep_client::testing::Cell;
 use lockstep_client::{BearerToken, Change, EndReason, Mode};
-use lockstep_relay::Validity;
+use lockstep_flow::Flow;
+use lockstep_relay::{Credentials, Validity};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::transport::KeyPrefix;
@@ -12,7 +13,12 @@ use super::*;
 
 const NAME: &str = "/ls/demo/job";
 const PROXY: &str = "proxy";
-const ME: &Caller = &Caller::Anonymous;
+const ME: &Caller = &Caller::UNKNOWN;
+
+fn other_caller() -> Caller {
+    let token = Arc::new(BearerToken::from_random([1; 32]));
+    Caller { flow: Flow::Credential(1), credentials: Credentials::Token(token, KeyPrefix::NONE) }
+}
 
 fn exclusive(name: &str, wait_ms: u32) -> LockRequest {
     LockRequest {
@@ -213,8 +219,7 @@ async fn watches_of_the_greediest_caller_end_first() {
         let lock = LockRequest { value: vec![0; 1_000], ..exclusive(&format!("{NAME}/{id}"), 0) };
         granted(a.acquire(ME, &session, RequestId(id), lock).await);
     }
-    let other = Caller::Token(Arc::new(BearerToken::from_random([1; 32])), KeyPrefix::NONE);
-    let mut large = proxy.watch(&other, NAME, true, None);
+    let mut large = proxy.watch(&other_caller(), NAME, true, None);
     let small: Vec<_> = (0..200).map(|_| proxy.watch(ME, &format!("{NAME}/1"), false, None)).collect();
     sleep(Duration::from_secs(1)).await;
     assert!((50..125).contains(&proxy.stats().watches), "{:?}", proxy.stats());
@@ -224,8 +229,7 @@ async fn watches_of_the_greediest_caller_end_first() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_input_and_floods_close_no_connection() {
-    let (cell, _, session) = start(60_000).await;
-    let proxy = upstream(&cell, UpstreamConfig { calls_max: 3_000, ..config() }, 3);
+    let (_cell, [proxy, _], session) = start(60_000).await;
     let (long, id) = ("x".repeat(70_000), RequestId(1));
     let errors = [
         status(proxy.open_session(ME, "a/b", "test", 0).await),
@@ -242,16 +246,12 @@ async fn bad_input_and_floods_close_no_connection() {
     ];
     assert_eq!(errors, [Status::Invalid; 11]);
     for name in ["ops", &long] {
-        assert_eq!(
-            status(proxy.get_lock(&Caller::Certificate(name.into(), KeyPrefix(1)), NAME).await),
-            Status::Unauthenticated
-        );
+        let caller =
+            Caller { credentials: Credentials::Certificate(name.into(), KeyPrefix(1)), ..Caller::UNKNOWN };
+        assert_eq!(status(proxy.get_lock(&caller, NAME).await), Status::Unauthenticated);
     }
-    let flood: Vec<_> = (0..2_999).map(|_| proxy.get_lock(ME, NAME)).collect();
-    let other = Caller::Token(Arc::new(BearerToken::from_random([1; 32])), KeyPrefix::NONE);
-    let (victim, excess) = (proxy.get_lock(&other, NAME), proxy.get_lock(ME, NAME));
-    assert_eq!(status(excess.await), Status::Overloaded);
-    victim.await.unwrap();
+    let flood: Vec<_> = (0..3_000).map(|_| proxy.get_lock(ME, NAME)).collect();
+    proxy.get_lock(&other_caller(), NAME).await.unwrap();
     for pending in flood {
         pending.await.unwrap();
     }

@@ -240,7 +240,7 @@ impl Proxies {
         }
         self.serial += 1;
         let proxy = &mut self.proxies[self.rng.index(PROXIES)];
-        proxy.core.submit(CallId(self.serial), Caller::Anonymous, attempt.operation.clone(), Time(now));
+        proxy.core.submit(CallId(self.serial), Caller::UNKNOWN, attempt.operation.clone(), Time(now));
         proxy.calls.insert(CallId(self.serial), attempt);
     }
 
@@ -252,7 +252,7 @@ impl Proxies {
         let (proxy, call) = (self.rng.index(PROXIES), CallId(self.serial));
         let watch =
             Operation::Watch { path: self.watch.path.clone(), is_prefix: true, cursor: self.watch.cursor };
-        self.proxies[proxy].core.submit(call, Caller::Anonymous, watch, Time(now));
+        self.proxies[proxy].core.submit(call, Caller::UNKNOWN, watch, Time(now));
         (self.watch.call, self.watch.restart_at) =
             (Some((proxy, call)), now + self.rng.exponential(1_000 * MS));
     }
