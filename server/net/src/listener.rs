@@ -56,7 +56,7 @@ pub enum Failure {
     Closed,
     /// The handshake took too long.
     TimedOut,
-    /// The handshake failed, and the other end has been told why.
+    /// The handshake failed, and the other end has been sent the reason.
     Rejected {
         /// Kept open until the other end has had time to read the reason.
         connection: Box<Connection>,
