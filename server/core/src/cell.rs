@@ -32,7 +32,7 @@ use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SnapshotId};
 
-use crate::effect::{ConnectionId, Effect, Effects, Halt, RecordHead};
+use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
 use crate::input::Input;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
@@ -255,6 +255,7 @@ impl Cell {
         Cell {
             apply: ApplyState::new(config.apply_per_iteration, raft.last_index()),
             snapshots: Snapshots::new(&config),
+            digests: DigestTracker::new(config.cell, config.node),
             saves: Saves::new(config.cell),
             transfers: Transfers::new(&config),
             config,
@@ -268,7 +269,6 @@ impl Cell {
             access,
             sources: BTreeMap::new(),
             queries: Queries::default(),
-            digests: DigestTracker::default(),
             backpressure: Backpressure::default(),
             watches,
             wall_clock: None,
@@ -340,7 +340,7 @@ impl Cell {
                 self.access.on_record(*head, &fx.bytes()[payload.clone()]);
             }
         }
-        self.is_halted |= fx.list()[before..].iter().any(|effect| matches!(effect, Effect::Halt(_)));
+        self.notice_halt(&fx.list()[before..]);
         self.settle(now, fx);
         if is_end_of_iteration {
             self.send_deferred_views(fx);
@@ -431,12 +431,12 @@ impl Cell {
         match message {
             PeerMessage::Digest { index, digest } => {
                 if self.raft.accepts(from) && self.raft.is_leader() {
-                    self.on_digest(from, *index, *digest, fx);
+                    self.digests.on_digest(from, *index, *digest, &self.raft, &mut self.counts, fx);
                 }
             }
             PeerMessage::DigestMismatch { index, digest } => {
-                if self.raft.accepts(from) && self.digests.own(*index).is_some_and(|own| own != *digest) {
-                    self.halt(fx, divergence_message(self.config.cell, *index));
+                if self.raft.accepts(from) {
+                    self.digests.on_mismatch(*index, *digest, fx);
                 }
             }
             PeerMessage::CellHello(_)
@@ -484,15 +484,8 @@ impl Cell {
         Some((index, bytes))
     }
 
-    fn halt(&mut self, fx: &mut Effects, reason: String) {
-        self.is_halted = true;
-        fx.push(Effect::Halt(Halt { reason }));
+    /// Stops processing inputs if one of the new `effects` is a halt.
+    fn notice_halt(&mut self, effects: &[Effect]) {
+        self.is_halted |= effects.iter().any(|effect| matches!(effect, Effect::Halt(_)));
     }
-}
-
-fn divergence_message(cell: CellId, index: LogIndex) -> String {
-    format!(
-        "the state of cell {cell} at entry {index} differs from the majority; do not restart this \
-         replica, and keep its data directory for investigation"
-    )
 }

@@ -20,7 +20,7 @@ use super::digest::DigestTracker;
 use super::reads::query::Query;
 use super::sessions::Opened;
 use super::sessions::timers::SessionTimers;
-use crate::effect::{ConnectionId, Effect, Effects, Report};
+use crate::effect::{ConnectionId, Effect, Effects, Halt, Report};
 use crate::raft::Raft;
 use crate::table::{Outcome, Outcomes, PREFETCH_ENTRIES, Response, SessionSlot, Table};
 use crate::time::{Span, Time};
@@ -132,8 +132,9 @@ impl Cell {
                 }
             }
             Err(error) => {
-                let cell = self.config.cell;
-                self.halt(fx, format!("failed to apply entry {index} of cell {cell}: {error}"));
+                let reason = format!("failed to apply entry {index} of cell {}: {error}", self.config.cell);
+                fx.push(Effect::Halt(Halt { reason }));
+                self.is_halted = true;
                 return false;
             }
         }
@@ -173,7 +174,9 @@ impl Cell {
         self.apply.outcomes = outcomes;
         self.apply.ending.clear();
         if DigestTracker::is_due(index) {
-            self.compare_digests(index, fx);
+            let before = fx.list().len();
+            self.digests.on_applied(index, self.table.digest(), &self.raft, &mut self.counts, fx);
+            self.notice_halt(&fx.list()[before..]);
         }
         true
     }

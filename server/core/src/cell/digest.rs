@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::peer::PeerMessage;
-use lockstep_wire::{LogIndex, NodeId};
+use lockstep_wire::{CellId, LogIndex, NodeId};
 
-use super::{Cell, divergence_message};
-use crate::effect::{Effect, Effects, Lane, Report};
+use crate::effect::{Effect, Effects, Halt, Lane, Report};
 use crate::members::Membership;
+use crate::raft::Raft;
+use crate::stats::LeaderStats;
 
 /// Entries between two comparisons.
 pub(crate) const DIGEST_INTERVAL: u64 = 4_096;
@@ -19,7 +20,7 @@ const HISTORY_MAX: usize = 16;
 
 /// A mismatch among the digests reported for one index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+enum Verdict {
     /// `members` differ from the majority's `digest`.
     Disagree { index: LogIndex, digest: u64, members: Vec<NodeId> },
     /// All voters have reported, and no digest has a majority.
@@ -29,17 +30,23 @@ pub(crate) enum Verdict {
 /// The digests of the last few compared indexes.
 #[derive(Debug, Default)]
 pub(crate) struct DigestTracker {
+    cell: CellId,
+    node: NodeId,
     own: VecDeque<(LogIndex, u64)>,
     reported: BTreeMap<LogIndex, BTreeMap<NodeId, u64>>,
 }
 
 impl DigestTracker {
+    pub(crate) fn new(cell: CellId, node: NodeId) -> DigestTracker {
+        DigestTracker { cell, node, ..DigestTracker::default() }
+    }
+
     /// Whether digests are compared after this entry.
     pub(crate) fn is_due(index: LogIndex) -> bool {
         index.0.is_multiple_of(DIGEST_INTERVAL)
     }
 
-    pub(crate) fn record_own(&mut self, index: LogIndex, digest: u64) {
+    fn record_own(&mut self, index: LogIndex, digest: u64) {
         self.own.push_back((index, digest));
         if self.own.len() > HISTORY_MAX {
             self.own.pop_front();
@@ -47,18 +54,18 @@ impl DigestTracker {
     }
 
     /// This replica's digest at `index`, if still retained.
-    pub(crate) fn own(&self, index: LogIndex) -> Option<u64> {
+    fn own(&self, index: LogIndex) -> Option<u64> {
         self.own.iter().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
     }
 
     /// Records a member's digest without comparing it.
-    pub(crate) fn add(&mut self, from: NodeId, index: LogIndex, digest: u64) {
+    fn add(&mut self, from: NodeId, index: LogIndex, digest: u64) {
         self.reported.entry(index).or_default().insert(from, digest);
     }
 
     /// Records a member's digest, including the leader's own, and compares once enough are known. Ignores
     /// non-members.
-    pub(crate) fn on_reported(
+    fn on_reported(
         &mut self,
         from: NodeId,
         index: LogIndex,
@@ -94,43 +101,62 @@ impl DigestTracker {
     pub(crate) fn clear_reports(&mut self) {
         self.reported.clear();
     }
-}
 
-impl Cell {
     /// Records this replica's digest at `index` and reports it to the leader.
-    pub(crate) fn compare_digests(&mut self, index: LogIndex, fx: &mut Effects) {
-        let digest = self.table.digest();
-        self.digests.record_own(index, digest);
-        if self.raft.is_leader() {
-            self.on_digest(self.config.node, index, digest, fx);
-        } else if let Some(leader) = self.raft.leader() {
+    pub(crate) fn on_applied(
+        &mut self,
+        index: LogIndex,
+        digest: u64,
+        raft: &Raft,
+        counts: &mut LeaderStats,
+        fx: &mut Effects,
+    ) {
+        self.record_own(index, digest);
+        if raft.is_leader() {
+            self.on_digest(self.node, index, digest, raft, counts, fx);
+        } else if let Some(leader) = raft.leader() {
             let message = PeerMessage::Digest { index, digest };
-            fx.send(leader, Lane::Control, self.config.cell, &message);
+            fx.send(leader, Lane::Control, self.cell, &message);
+        }
+    }
+
+    /// Halts this replica if its own digest differs from the majority's `digest`.
+    pub(crate) fn on_mismatch(&self, index: LogIndex, digest: u64, fx: &mut Effects) {
+        if self.own(index).is_some_and(|own| own != digest) {
+            fx.push(Effect::Halt(Halt { reason: divergence_message(self.cell, index) }));
         }
     }
 
     /// Handles a member's digest and halts every member that differs from the majority.
-    pub(crate) fn on_digest(&mut self, from: NodeId, index: LogIndex, digest: u64, fx: &mut Effects) {
-        if let Some(own) = self.digests.own(index) {
+    pub(crate) fn on_digest(
+        &mut self,
+        from: NodeId,
+        index: LogIndex,
+        digest: u64,
+        raft: &Raft,
+        counts: &mut LeaderStats,
+        fx: &mut Effects,
+    ) {
+        if let Some(own) = self.own(index) {
             // This replica may not have been the leader when it applied the entry.
-            self.digests.add(self.config.node, index, own);
+            self.add(self.node, index, own);
         }
-        let verdict = self.digests.on_reported(from, index, digest, self.raft.membership());
-        self.counts.digest_mismatches += u64::from(verdict.is_some());
+        let verdict = self.on_reported(from, index, digest, raft.membership());
+        counts.digest_mismatches += u64::from(verdict.is_some());
         match verdict {
             None => {}
             Some(Verdict::Disagree { index, digest, members }) => {
                 for member in members {
-                    let reason = divergence_message(self.config.cell, index);
+                    let reason = divergence_message(self.cell, index);
                     fx.push(Effect::Report(Report::IntegrityFailure {
                         peer: member,
                         reason: reason.clone(),
                     }));
-                    if member == self.config.node {
-                        self.halt(fx, reason);
+                    if member == self.node {
+                        fx.push(Effect::Halt(Halt { reason }));
                     } else {
                         let message = PeerMessage::DigestMismatch { index, digest };
-                        fx.send(member, Lane::Control, self.config.cell, &message);
+                        fx.send(member, Lane::Control, self.cell, &message);
                     }
                 }
             }
@@ -138,12 +164,19 @@ impl Cell {
                 let reason = format!(
                     "replicas of cell {} have diverged: no majority digest at entry {index}; stop \
                      writes and keep all data directories for investigation",
-                    self.config.cell
+                    self.cell
                 );
                 fx.push(Effect::Report(Report::IntegrityFailure { peer: from, reason }));
             }
         }
     }
+}
+
+fn divergence_message(cell: CellId, index: LogIndex) -> String {
+    format!(
+        "the state of cell {cell} at entry {index} differs from the majority; do not restart this \
+         replica, and keep its data directory for investigation"
+    )
 }
 
 #[cfg(test)]
