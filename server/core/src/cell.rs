@@ -375,7 +375,7 @@ impl Cell {
     /// The known leader (0 if none) and its client address.
     pub fn leader(&self) -> (NodeId, &str) {
         let leader = self.raft.leader().unwrap_or_default();
-        (leader, self.client_address(leader))
+        (leader, self.members().client_address(leader))
     }
 
     /// Where to redirect a client: another node that leads, or 0 and the address of the expected leader. The
@@ -383,7 +383,7 @@ impl Cell {
     pub fn redirect(&self) -> (NodeId, &str) {
         let leader = self.raft.leader().filter(|leader| *leader != self.config.node);
         let target = leader.or(self.raft.expected_leader());
-        (leader.unwrap_or_default(), self.client_address(target.unwrap_or_default()))
+        (leader.unwrap_or_default(), self.members().client_address(target.unwrap_or_default()))
     }
 
     /// The replicated state.

@@ -1,25 +1,107 @@
 //! Operator requests: membership, leadership transfer, policies, feature levels and namespace moves.
 
-pub(super) mod level;
 pub(super) mod members;
 pub(super) mod moves;
 pub(super) mod policy;
 pub(super) mod transfer;
 
+use lockstep_wire::entry::Command;
 use lockstep_wire::peer::TransferRequest;
+use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Kind;
-use lockstep_wire::{NodeId, Status};
+use lockstep_wire::{FeatureLevel, Incarnation, MemberChange, NodeId, Status};
 
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
 use super::access::authorization::{Need, OUT_OF_DATE};
-use super::calls::Call;
+use super::admission::request::Admission;
+use super::calls::{Call, Proposed};
+use super::reads::query::Query;
 use crate::effect::{AuditEvent, AuditOutcome, Effect, Effects, Report};
+use crate::raft::rejection_message;
 use crate::time::Time;
 
+use members::{Members, describe_change};
 use transfer::{Requester, describe_target};
 
 impl Cell {
+    pub(crate) fn members(&self) -> Members<'_> {
+        Members { raft: &self.raft, config: &self.config }
+    }
+
+    /// The known client addresses of the members.
+    pub fn client_addresses(&self) -> impl Iterator<Item = &str> {
+        let members = self.raft.membership().members().iter();
+        members.map(|member| self.members().client_address(member.node)).filter(|address| !address.is_empty())
+    }
+
+    /// This replica's peers and their peer addresses. An unknown address is empty.
+    pub fn peers(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        self.raft.peers().map(|node| (node, self.members().peer_address(node)))
+    }
+
+    /// Explains why a peer with this node id and incarnation is not accepted as that member, or returns
+    /// `None` if it is.
+    pub fn incarnation_conflict(&self, node: NodeId, incarnation: Incarnation) -> Option<String> {
+        let reason = self.raft.incarnation_conflict(node, incarnation)?;
+        Some(rejection_message(self.config.cell, node, reason))
+    }
+
+    /// Proposes a membership change, whose reply follows when the entry is applied. A change that is already in
+    /// effect is confirmed by a ReadIndex round instead.
+    pub(crate) fn on_change_members(
+        &mut self,
+        call: Call,
+        change: &MemberChange<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if self.is_stopping {
+            return self.reject(
+                call,
+                Status::ShuttingDown,
+                "this node is shutting down; try another member",
+                fx,
+            );
+        }
+        if !self.raft.is_serving() || self.raft.is_transferring() {
+            let detail = "a leader change is in progress or has just completed";
+            return self.reject(call, Status::NoQuorum, detail, fx);
+        }
+        match self.raft.change_members(change, &self.config.members, now, fx) {
+            Ok(Some(index)) => {
+                let connection = call.connection;
+                self.calls.add_member_change(Proposed { index, call });
+                fx.push(Effect::Report(Report::MembershipChange {
+                    connection,
+                    change: describe_change(change),
+                }));
+            }
+            Ok(None) => self.enqueue_query(call, Query::Members, fx),
+            Err(error) => {
+                let is_invalid = error.is_invalid_request();
+                let status = if is_invalid { Status::Invalid } else { Status::Conflict };
+                self.reject(call, status, &error.to_string(), fx);
+            }
+        }
+    }
+
+    /// Raises the cell's feature level (`docs/design/upgrades.md`).
+    pub(crate) fn on_raise_level(&mut self, call: Call, level: FeatureLevel, now: Time, fx: &mut Effects) {
+        if level <= self.table.level() {
+            // An applied level is final, so this needs no ReadIndex round.
+            self.reply(call, &Reply::Done, fx);
+        } else if !self.leader_state.is_serving() {
+            self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
+        } else if let Some(detail) = self.raft.raise_error(level, now) {
+            self.reject(call, Status::Conflict, &detail, fx);
+        } else if !level.is_known() {
+            self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), fx);
+        } else {
+            self.admit_sessionless(call, Admission::Release, &Command::RaiseLevel(level), now, fx);
+        }
+    }
+
     /// Starts an authorized leadership transfer on the leader.
     pub(crate) fn on_transfer(&mut self, requester: Requester, to: NodeId, now: Time, fx: &mut Effects) {
         if self.is_stopping {

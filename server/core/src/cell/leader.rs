@@ -84,7 +84,7 @@ impl Cell {
             }
             RaftEvent::Bootstrapped => fx.push(Effect::Report(Report::Bootstrapped)),
             RaftEvent::WaitingToBeAdded => {
-                let [client_address, peer_address] = self.own_addresses();
+                let [client_address, peer_address] = self.members().own_addresses();
                 fx.push(Effect::Report(Report::WaitingToBeAdded { client_address, peer_address }));
             }
             RaftEvent::MembersChanged => fx.push(Effect::PeersChanged),

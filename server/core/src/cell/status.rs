@@ -57,7 +57,7 @@ impl Cell {
                     is_reachable: self.raft.is_reachable(member.node, now),
                     is_stalled: self.raft.is_stalled(Stall::Member(member.node)),
                     matched: if is_self { self.raft.durable() } else { progress },
-                    address: self.client_address(member.node),
+                    address: self.members().client_address(member.node),
                 }
             })
             .collect();

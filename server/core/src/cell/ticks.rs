@@ -6,7 +6,7 @@
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::limit::TICK_MS;
-use lockstep_wire::{LogIndex, mutant};
+use lockstep_wire::{FeatureLevel, LogIndex, mutant};
 
 use super::Cell;
 use crate::effect::Effects;
@@ -80,6 +80,16 @@ impl Cell {
         self.last_tick = LastTick { index, until, wall_ms };
         self.propose_test_marker(now, fx);
         Some(())
+    }
+
+    /// Follows a tick with the entry that the test level adds. A leader proposes an entry of a level only after
+    /// it has applied the raise to that level.
+    fn propose_test_marker(&mut self, now: Time, fx: &mut Effects) {
+        let level = self.table.level();
+        mutant!(LeaderWritesOwnLevel, level = self.config.levels.max);
+        if level >= FeatureLevel::TEST {
+            self.raft.propose(now, fx, |out| Command::TestMarker.encode(out));
+        }
     }
 
     fn unlogged(&self) -> Span {

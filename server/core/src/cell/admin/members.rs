@@ -1,35 +1,32 @@
-//! Membership queries and changes (`docs/design/membership.md`).
-//!
-//! Invariant: the leader that proposed a change replies when it applies the entry. A change that is already
-//! in effect is confirmed by a ReadIndex round instead.
+//! Describes the members of a cell, and changes to them (`docs/design/membership.md`).
 
 use lockstep_wire::reply::{MemberProgress, MembersView, Reply};
-use lockstep_wire::{Incarnation, MemberChange, MemberRow, NodeId, Rows, Status};
+use lockstep_wire::{FeatureLevel, MemberChange, MemberRow, NodeId, Rows};
 
-use crate::cell::calls::{Call, Proposed};
-use crate::cell::reads::query::Query;
-use crate::cell::{Cell, Member};
-use crate::effect::{Effect, Effects, Report};
-use crate::members::MemberInfo;
-use crate::raft::rejection_message;
+use crate::cell::CellConfig;
+use crate::cell::calls::Call;
+use crate::effect::Effects;
+use crate::members::{Member, MemberInfo};
+use crate::raft::Raft;
 use crate::time::Time;
 
-impl Cell {
+/// The membership as one replica knows it, with the configuration filling in missing addresses.
+#[derive(Clone, Copy)]
+pub(crate) struct Members<'a> {
+    pub(super) raft: &'a Raft,
+    pub(super) config: &'a CellConfig,
+}
+
+impl<'a> Members<'a> {
     /// A node's client address, or empty if unknown. The log takes precedence over the configuration.
-    pub(crate) fn client_address(&self, node: NodeId) -> &str {
+    pub(crate) fn client_address(&self, node: NodeId) -> &'a str {
         let listed = self.raft.member_info(node).map_or("", |member| member.client_address.as_str());
         let configured = self.configured(node).map_or("", |member| member.client_address.as_str());
         if listed.is_empty() { configured } else { listed }
     }
 
-    /// The known client addresses of the members.
-    pub fn client_addresses(&self) -> impl Iterator<Item = &str> {
-        let members = self.raft.membership().members().iter();
-        members.map(|member| self.client_address(member.node)).filter(|address| !address.is_empty())
-    }
-
-    /// Like [`Cell::client_address`], for the peer address.
-    fn peer_address(&self, node: NodeId) -> &str {
+    /// Like [`Members::client_address`], for the peer address.
+    pub(super) fn peer_address(&self, node: NodeId) -> &'a str {
         let listed = self.raft.member_info(node).map_or("", |member| member.peer_address.as_str());
         let configured = self.configured(node).map_or("", |member| member.peer_address.as_str());
         if listed.is_empty() { configured } else { listed }
@@ -41,24 +38,12 @@ impl Cell {
         own.map_or_else(Default::default, |own| [own.client_address.clone(), own.peer_address.clone()])
     }
 
-    fn configured(&self, node: NodeId) -> Option<&Member> {
+    fn configured(&self, node: NodeId) -> Option<&'a Member> {
         self.config.members.iter().find(|member| member.node == node)
     }
 
-    /// Explains why a peer with this node id and incarnation is not accepted as that member, or returns
-    /// `None` if it is.
-    pub fn incarnation_conflict(&self, node: NodeId, incarnation: Incarnation) -> Option<String> {
-        let reason = self.raft.incarnation_conflict(node, incarnation)?;
-        Some(rejection_message(self.config.cell, node, reason))
-    }
-
-    /// This replica's peers and their peer addresses. An unknown address is empty.
-    pub fn peers(&self) -> impl Iterator<Item = (NodeId, &str)> {
-        self.raft.peers().map(|node| (node, self.peer_address(node)))
-    }
-
     /// Replies with the local view of the membership, without a ReadIndex round.
-    pub(crate) fn reply_members(&self, call: Call, now: Time, fx: &mut Effects) {
+    pub(crate) fn reply(&self, call: Call, level: FeatureLevel, now: Time, fx: &mut Effects) {
         let membership = self.raft.membership();
         let progress = |member: &MemberInfo| {
             let node = member.node;
@@ -78,7 +63,7 @@ impl Cell {
             }
         };
         let rows: Vec<MemberProgress<'_>> = membership.members().iter().map(progress).collect();
-        let (leader, leader_address) = self.leader();
+        let leader = self.raft.leader().unwrap_or_default();
         let own = self.configured(self.config.node);
         let view = MembersView {
             node: self.config.node,
@@ -88,53 +73,15 @@ impl Cell {
             cells: self.config.cells,
             shards: self.config.shards,
             leader,
-            leader_address,
+            leader_address: self.client_address(leader),
             last: self.raft.last_index(),
             is_changing: self.raft.is_membership_changing(),
             node_max: membership.node_max(),
-            level: self.table.level(),
+            level,
             levels: self.config.levels,
             members: Rows::Slice(&rows),
         };
-        self.reply(call, &Reply::Members(view), fx);
-    }
-
-    /// Handles a membership change request on the leader.
-    pub(crate) fn on_change_members(
-        &mut self,
-        call: Call,
-        change: &MemberChange<'_>,
-        now: Time,
-        fx: &mut Effects,
-    ) {
-        if self.is_stopping {
-            return self.reject(
-                call,
-                Status::ShuttingDown,
-                "this node is shutting down; try another member",
-                fx,
-            );
-        }
-        if !self.raft.is_serving() || self.raft.is_transferring() {
-            let detail = "a leader change is in progress or has just completed";
-            return self.reject(call, Status::NoQuorum, detail, fx);
-        }
-        match self.raft.change_members(change, &self.config.members, now, fx) {
-            Ok(Some(index)) => {
-                let connection = call.connection;
-                self.calls.add_member_change(Proposed { index, call });
-                fx.push(Effect::Report(Report::MembershipChange {
-                    connection,
-                    change: describe_change(change),
-                }));
-            }
-            Ok(None) => self.enqueue_query(call, Query::Members, fx),
-            Err(error) => {
-                let is_invalid = error.is_invalid_request();
-                let status = if is_invalid { Status::Invalid } else { Status::Conflict };
-                self.reject(call, status, &error.to_string(), fx);
-            }
-        }
+        call.reply(self.config.cell, &Reply::Members(view), fx);
     }
 }
 

@@ -122,7 +122,7 @@ impl Cell {
             Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
             Request::Namespace(request) => self.on_namespace_request(call, *request, now, fx),
             Request::Status => self.reply_status(call, now, fx),
-            Request::Members => self.reply_members(call, now, fx),
+            Request::Members => self.members().reply(call, self.table.level(), now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
