@@ -1,7 +1,7 @@
 //! A lock table and simulated clients for benchmarks. As in a cell, each entry advances the log index by one.
 
 use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -104,13 +104,13 @@ impl Bench {
     fn open(&mut self, number: u64) -> Client {
         let mut nonce = Nonce::default();
         nonce.0[..8].copy_from_slice(&number.to_le_bytes());
-        self.apply(&Command::OpenSession {
+        self.apply(&Command::Session(SessionCommand::OpenSession {
             client_id: "bench",
             ttl_ms: TTL_MS_MAX,
             nonce,
             principal: Default::default(),
             is_proxied: false,
-        });
+        }));
         Client { session: SessionId(self.index.0), last: RequestId(0) }
     }
 

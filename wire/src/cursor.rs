@@ -99,7 +99,7 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self, field: &'static str) -> DecodeResult<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self, field: &'static str) -> DecodeResult<[u8; N]> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated(field))?;
         self.rest = rest;
         Ok(*head)
@@ -199,6 +199,7 @@ pub trait Writer {
     /// Appends raw bytes.
     fn put(&mut self, bytes: &[u8]);
     /// Appends a boolean as one byte.
+    #[inline]
     fn put_bool(&mut self, value: bool) {
         self.put_u8(u8::from(value));
     }
@@ -206,6 +207,7 @@ pub trait Writer {
     ///
     /// # Panics
     /// Panics if the length exceeds `u16::MAX`. Callers must enforce the field's limit.
+    #[inline]
     fn put_bytes(&mut self, bytes: &[u8]) {
         self.put_u16(u16::try_from(bytes.len()).expect("a length-prefixed field fits its limit"));
         self.put(bytes);
@@ -213,18 +215,23 @@ pub trait Writer {
 }
 
 impl Writer for Vec<u8> {
+    #[inline]
     fn put_u8(&mut self, value: u8) {
         self.push(value);
     }
+    #[inline]
     fn put_u16(&mut self, value: u16) {
         self.extend_from_slice(&value.to_le_bytes());
     }
+    #[inline]
     fn put_u32(&mut self, value: u32) {
         self.extend_from_slice(&value.to_le_bytes());
     }
+    #[inline]
     fn put_u64(&mut self, value: u64) {
         self.extend_from_slice(&value.to_le_bytes());
     }
+    #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }

@@ -5,7 +5,8 @@
 //! Unknown levels and kinds fail to decode, so they never reach the table.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
-use crate::lease::{HoldId, KeyHash, Lease, LeaseAction};
+use crate::field::{self, Max, Omitted, Variants, pick};
+use crate::lease::{HoldId, KeyHash, Lease};
 use crate::limit::{
     CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX,
 };
@@ -14,241 +15,207 @@ use crate::policy::PolicyPart;
 use crate::proxy::UpdateClaim;
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
+use crate::rng::Rng;
 use crate::route::MoveStep;
-use crate::rows::{Row, Rows};
+use crate::rows::Rows;
 use crate::{FeatureLevel, FencingToken, Nonce, RequestId, SessionId};
 
 /// Command kind codes.
 pub mod kind {
-    /// [`super::Command::Noop`].
-    pub const NOOP: u16 = 0x0000;
-    /// [`super::Command::OpenSession`].
-    pub const OPEN_SESSION: u16 = 0x0001;
-    /// [`super::Command::Acquire`].
-    pub const ACQUIRE: u16 = 0x0010;
-    /// [`super::Command::Cancel`].
-    pub const CANCEL: u16 = 0x0011;
-    /// [`super::Command::Release`].
-    pub const RELEASE: u16 = 0x0012;
-    /// [`super::Command::SetValue`].
-    pub const SET_VALUE: u16 = 0x0015;
-    /// [`super::LeaseAction::Acquire`].
-    pub const ACQUIRE_LEASE: u16 = 0x0016;
-    /// [`super::LeaseAction::Renew`].
-    pub const RENEW_LEASE: u16 = 0x0017;
-    /// [`super::LeaseAction::Release`].
-    pub const RELEASE_LEASE: u16 = 0x0018;
-    /// [`super::Command::RequestRelease`].
-    pub const REQUEST_RELEASE: u16 = 0x0019;
-    /// [`super::Command::EndSessions`].
-    pub const END_SESSIONS: u16 = 0x0021;
-    /// [`super::Command::Reap`].
-    pub const REAP: u16 = 0x0022;
-    /// [`super::Command::ClearDelay`].
-    pub const CLEAR_DELAY: u16 = 0x0023;
-    /// [`super::Command::EndHold`].
-    pub const END_HOLD: u16 = 0x0024;
-    /// [`super::Command::SessionsSilent`].
-    pub const SESSIONS_SILENT: u16 = 0x0025;
-    /// [`super::Command::SessionsReturned`].
-    pub const SESSIONS_RETURNED: u16 = 0x0026;
-    /// [`super::Command::Tick`].
-    pub const TICK: u16 = 0x0027;
-    /// [`super::Command::EndGracePeriod`].
-    pub const END_GRACE_PERIOD: u16 = 0x0028;
-    /// [`super::Command::Members`].
-    pub const MEMBERS: u16 = 0x0041;
-    /// [`super::Command::RaiseLevel`].
-    pub const RAISE_LEVEL: u16 = 0x0042;
-    /// [`super::Command::Policy`].
-    pub const POLICY: u16 = 0x0050;
-    /// [`super::Command::DenyWait`].
-    pub const DENY_WAIT: u16 = 0x0051;
-    /// [`super::Command::OpenSession`] with `is_proxied`.
+    pub use super::admin_codes::*;
+    pub use super::codes::*;
+    pub use super::session_codes::*;
+    pub use super::time_codes::*;
+    pub use crate::lease::entry_codes::*;
+
+    /// [`super::SessionCommand::OpenSession`] with `is_proxied`.
     pub const OPEN_PROXIED_SESSION: u16 = 0x0060;
-    /// [`super::Command::UpdateClaim`].
-    pub const UPDATE_CLAIM: u16 = 0x0061;
-    /// [`super::Command::Move`].
-    pub const MOVE: u16 = 0x0070;
-    /// [`super::Command::TestMarker`].
-    pub const TEST_MARKER: u16 = 0x7f00;
 }
 
-/// An increment to a session's logged time without keep-alives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Silence {
-    /// The session.
-    pub session: SessionId,
-    /// Milliseconds to add.
-    pub ms: u32,
-}
+/// The valid reasons of [`SessionCommand::EndSessions`].
+const SESSION_END_REASONS: [EndReason; 3] = [EndReason::Expired, EndReason::Closed, EndReason::Revoked];
 
-impl Row<'_> for Silence {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.session.0);
-        out.put_u32(self.ms);
-    }
-    fn read(reader: &mut Reader<'_>) -> DecodeResult<Silence> {
-        Ok(Silence { session: SessionId(reader.u64("session")?), ms: reader.u32("ms")? })
+structs! {
+    /// An increment to a session's logged time without keep-alives.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Silence {
+        /// The session.
+        pub session: SessionId,
+        /// Milliseconds to add.
+        pub ms: u32,
     }
 }
 
-/// A replicated command for the lock table.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Command<'a> {
-    /// The no-op entry that starts a leader's term.
-    Noop,
-    /// Opens a session, or returns the one already opened with this nonce.
-    OpenSession {
-        /// Human-readable client name.
-        client_id: &'a str,
-        /// The requested TTL.
-        ttl_ms: u32,
-        /// The client's nonce, [hashed](Nonce::hashed).
-        nonce: Nonce,
-        /// The name of the session's owner, or empty for `anonymous`.
-        principal: &'a str,
-        /// Whether the session is used through proxies.
-        is_proxied: bool,
-    },
-    /// Acquires a lock.
-    Acquire(Acquire<'a>),
-    /// Cancels an acquire, whether it is queued, granted or not yet applied.
-    Cancel {
-        /// Identifies this request.
-        mutation: Mutation<'a>,
-        /// The request id of the acquire.
-        acquire_id: RequestId,
-    },
-    /// Releases a hold.
-    Release {
-        /// Identifies this request.
-        mutation: Mutation<'a>,
-        /// The request id of the acquire.
-        acquire_id: RequestId,
-        /// The lock.
-        name: &'a str,
-        /// The token of the hold.
-        token: FencingToken,
-    },
-    /// Replaces the value of a hold or wait.
-    SetValue {
-        /// Identifies this request.
-        mutation: Mutation<'a>,
-        /// The request id of the acquire.
-        acquire_id: RequestId,
-        /// The new value.
-        value: &'a [u8],
-    },
-    /// Changes a hold or wait of a proxied session.
-    UpdateClaim(UpdateClaim<'a>),
-    /// Acquires, renews or releases a lease.
-    Lease(Lease<'a, KeyHash>),
-    /// Asks a holder to release, without ending its hold.
-    RequestRelease(HoldId<'a>),
-    /// Removes the delay that a hold left.
-    ClearDelay(HoldId<'a>),
-    /// Ends sessions immediately and irrevocably.
-    EndSessions {
-        /// Must be `Expired`, `Closed` or `Revoked`.
-        reason: EndReason,
-        /// The sessions, in reap order.
-        sessions: Rows<'a, SessionId>,
-    },
-    /// Runs the next slice of due timers, reaping and pending promotions.
-    Reap {
-        /// The number of transitions to make, which the table clamps to its limits.
-        budget: u32,
-    },
-    /// Ends a hold, even if the holder still considers its lease valid.
-    EndHold {
-        /// The holder's session.
-        session: SessionId,
-        /// The request id of the acquire that made the hold.
-        acquire_id: RequestId,
-        /// The lock.
-        name: &'a str,
-        /// Must be `Revoked`.
-        reason: EndReason,
-    },
-    /// Records time during which the leader received no keep-alives from these sessions.
-    SessionsSilent {
-        /// The increment for each session.
-        silences: Rows<'a, Silence>,
-    },
-    /// Resets the logged silence of sessions whose keep-alives have resumed.
-    SessionsReturned {
-        /// The sessions.
-        sessions: Rows<'a, SessionId>,
-    },
-    /// Advances cell time, and fires the timers that become due.
-    Tick {
-        /// Time since the leader's previous tick, or since its election.
-        elapsed_ms: u32,
-        /// The leader's Unix time in milliseconds, or 0 if unknown. Used only for display.
-        wall_ms: u64,
-    },
-    /// A step of a namespace move.
-    Move(MoveStep<'a>),
-    /// Ends the post-restore grace period early.
-    EndGracePeriod,
-    /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
-    Members(Members<'a>),
-    /// Raises the cell's feature level, unless it is at least this already.
-    RaiseLevel(FeatureLevel),
-    /// Increments a counter that exists only at [`FeatureLevel::TEST`].
-    TestMarker,
-    /// Stages a part of a policy, and installs the policy with its last part.
-    Policy(PolicyPart<'a>),
-    /// Cancels a wait that the policy no longer permits.
-    DenyWait {
-        /// The waiting session.
-        session: SessionId,
-        /// The request id of its acquire.
-        acquire_id: RequestId,
-    },
+variants! {
+    /// A replicated command for the lock table.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub enum Command<'a>: u16 as "kind" in codes {
+        /// The no-op entry that starts a leader's term.
+        Noop = 0x0000 NOOP,
+        /// Acquires a lock.
+        Acquire(acquire: Acquire<'a>) = 0x0010 ACQUIRE,
+        /// Cancels an acquire, whether it is queued, granted or not yet applied.
+        Cancel {
+            /// Identifies this request.
+            mutation: Mutation<'a>,
+            /// The request id of the acquire.
+            acquire_id: RequestId,
+        } = 0x0011 CANCEL,
+        /// Releases a hold.
+        Release {
+            /// Identifies this request.
+            mutation: Mutation<'a>,
+            /// The request id of the acquire.
+            acquire_id: RequestId,
+            /// The lock.
+            name: &'a str,
+            /// The token of the hold.
+            token: FencingToken,
+        } = 0x0012 RELEASE,
+        /// Replaces the value of a hold or wait.
+        SetValue {
+            /// Identifies this request.
+            mutation: Mutation<'a>,
+            /// The request id of the acquire.
+            acquire_id: RequestId,
+            /// The new value.
+            value: &'a [u8] as Max<VALUE_BYTES_MAX>,
+        } = 0x0015 SET_VALUE,
+        /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
+        Members(members: Members<'a>) = 0x0041 MEMBERS,
+        /// Changes a hold or wait of a proxied session.
+        UpdateClaim(update: UpdateClaim<'a>) = 0x0061 UPDATE_CLAIM,
+        /// A step of a namespace move.
+        Move(step: MoveStep<'a>) = 0x0070 MOVE,
+    }
+    nests {
+        /// Acquires, renews or releases a lease.
+        Lease(Lease<'a, KeyHash>),
+        /// Opens, ends or times sessions.
+        Session(SessionCommand<'a>),
+        /// Runs timers.
+        Time(TimeCommand),
+        /// Carries out an operator's request.
+        Admin(AdminCommand<'a>),
+    }
+}
+
+variants! {
+    /// A command about the lifetime of sessions.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub enum SessionCommand<'a>: u16 as "kind" in session_codes {
+        /// Opens a session, or returns the one already opened with this nonce.
+        OpenSession {
+            /// Human-readable client name.
+            client_id: &'a str as Max<CLIENT_ID_BYTES_MAX>,
+            /// The requested TTL.
+            ttl_ms: u32,
+            /// The client's nonce, [hashed](Nonce::hashed).
+            nonce: Nonce,
+            /// The name of the session's owner, or empty for `anonymous`.
+            principal: &'a str as Max<PRINCIPAL_BYTES_MAX>,
+            /// Whether the session is used through proxies. The kind encodes this.
+            is_proxied: bool as Omitted,
+        } = 0x0001 OPEN_SESSION,
+        /// Ends sessions immediately and irrevocably.
+        EndSessions {
+            /// Must be `Expired`, `Closed` or `Revoked`.
+            reason: EndReason,
+            /// The sessions, in reap order.
+            sessions: Rows<'a, SessionId> as Max<SESSIONS_PER_BATCH_MAX>,
+        } = 0x0021 END_SESSIONS,
+        /// Records time during which the leader received no keep-alives from these sessions.
+        SessionsSilent {
+            /// The increment for each session.
+            silences: Rows<'a, Silence> as Max<SESSIONS_PER_BATCH_MAX>,
+        } = 0x0025 SESSIONS_SILENT,
+        /// Resets the logged silence of sessions whose keep-alives have resumed.
+        SessionsReturned {
+            /// The sessions.
+            sessions: Rows<'a, SessionId> as Max<SESSIONS_PER_BATCH_MAX>,
+        } = 0x0026 SESSIONS_RETURNED,
+    }
+}
+
+variants! {
+    /// A command with which the leader runs timers and deferred work.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub enum TimeCommand: u16 as "kind" in time_codes {
+        /// Runs the next slice of due timers, reaping and pending promotions.
+        Reap {
+            /// The number of transitions to make, which the table clamps to its limits.
+            budget: u32,
+        } = 0x0022 REAP,
+        /// Advances cell time, and fires the timers that become due.
+        Tick {
+            /// Time since the leader's previous tick, or since its election.
+            elapsed_ms: u32,
+            /// The leader's Unix time in milliseconds, or 0 if unknown. Used only for display.
+            wall_ms: u64,
+        } = 0x0027 TICK,
+    }
+}
+
+variants! {
+    /// A command that results from an operator's request.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub enum AdminCommand<'a>: u16 as "kind" in admin_codes {
+        /// Asks a holder to release, without ending its hold.
+        RequestRelease(hold: HoldId<'a>) = 0x0019 REQUEST_RELEASE,
+        /// Removes the delay that a hold left.
+        ClearDelay(hold: HoldId<'a>) = 0x0023 CLEAR_DELAY,
+        /// Ends a hold, even if the holder still considers its lease valid.
+        EndHold {
+            /// The holder's session.
+            session: SessionId,
+            /// The request id of the acquire that made the hold.
+            acquire_id: RequestId,
+            /// The lock.
+            name: &'a str,
+            /// Must be `Revoked`.
+            reason: EndReason,
+        } = 0x0024 END_HOLD,
+        /// Ends the post-restore grace period early.
+        EndGracePeriod = 0x0028 END_GRACE_PERIOD,
+        /// Raises the cell's feature level, unless it is at least this already. The entry's level encodes it.
+        RaiseLevel(level: FeatureLevel as Omitted) = 0x0042 RAISE_LEVEL,
+        /// Stages a part of a policy, and installs the policy with its last part.
+        Policy(part: PolicyPart<'a>) = 0x0050 POLICY,
+        /// Cancels a wait that the policy no longer permits.
+        DenyWait {
+            /// The waiting session.
+            session: SessionId,
+            /// The request id of its acquire.
+            acquire_id: RequestId,
+        } = 0x0051 DENY_WAIT,
+        /// Increments a counter that exists only at [`FeatureLevel::TEST`].
+        TestMarker = 0x7f00 TEST_MARKER,
+    }
 }
 
 impl<'a> Command<'a> {
     /// Returns the command's kind code.
     pub fn kind(&self) -> u16 {
         match self {
-            Command::Noop => kind::NOOP,
-            Command::OpenSession { is_proxied: false, .. } => kind::OPEN_SESSION,
-            Command::OpenSession { is_proxied: true, .. } => kind::OPEN_PROXIED_SESSION,
-            Command::UpdateClaim(_) => kind::UPDATE_CLAIM,
-            Command::Acquire(_) => kind::ACQUIRE,
-            Command::Cancel { .. } => kind::CANCEL,
-            Command::Release { .. } => kind::RELEASE,
-            Command::SetValue { .. } => kind::SET_VALUE,
-            Command::Lease(lease) => match lease.action {
-                LeaseAction::Acquire(_) => kind::ACQUIRE_LEASE,
-                LeaseAction::Renew { .. } => kind::RENEW_LEASE,
-                LeaseAction::Release => kind::RELEASE_LEASE,
-            },
-            Command::RequestRelease(_) => kind::REQUEST_RELEASE,
-            Command::ClearDelay(_) => kind::CLEAR_DELAY,
-            Command::EndSessions { .. } => kind::END_SESSIONS,
-            Command::Reap { .. } => kind::REAP,
-            Command::EndHold { .. } => kind::END_HOLD,
-            Command::Tick { .. } => kind::TICK,
-            Command::SessionsSilent { .. } => kind::SESSIONS_SILENT,
-            Command::SessionsReturned { .. } => kind::SESSIONS_RETURNED,
-            Command::EndGracePeriod => kind::END_GRACE_PERIOD,
-            Command::Move(_) => kind::MOVE,
-            Command::Members(_) => kind::MEMBERS,
-            Command::RaiseLevel(_) => kind::RAISE_LEVEL,
-            Command::TestMarker => kind::TEST_MARKER,
-            Command::Policy(_) => kind::POLICY,
-            Command::DenyWait { .. } => kind::DENY_WAIT,
+            Command::Session(SessionCommand::OpenSession { is_proxied: true, .. }) => {
+                kind::OPEN_PROXIED_SESSION
+            }
+            _ => self.code(),
         }
+    }
+
+    /// Returns the name of a kind, such as `open-session`, or `None` if this build does not know it.
+    pub fn kind_name(kind: u16) -> Option<String> {
+        let constant =
+            if kind == kind::OPEN_PROXIED_SESSION { "OPEN_PROXIED_SESSION" } else { Command::name_of(kind)? };
+        Some(constant.to_ascii_lowercase().replace('_', "-"))
     }
 
     /// Returns the feature level that a node must support to store this command.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Command::RaiseLevel(level) => *level,
-            Command::TestMarker => FeatureLevel::TEST,
+            Command::Admin(AdminCommand::RaiseLevel(level)) => *level,
+            Command::Admin(AdminCommand::TestMarker) => FeatureLevel::TEST,
             _ => FeatureLevel::FIRST,
         }
     }
@@ -258,78 +225,11 @@ impl<'a> Command<'a> {
     /// # Panics
     /// Panics if a field exceeds its hard limit or a reason is not valid for the command.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        assert!(self.is_within_limits(), "a field of kind {:#06x} exceeds its limit", self.kind());
+        assert!(self.has_valid_reason(), "invalid reason in {self:?}");
         out.put_u16(self.level().0);
         out.put_u16(self.kind());
-        match self {
-            Command::Noop | Command::EndGracePeriod | Command::RaiseLevel(_) | Command::TestMarker => {}
-            Command::Reap { budget } => out.put_u32(*budget),
-            Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied: _ } => {
-                assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
-                out.put_bytes(client_id.as_bytes());
-                out.put_u32(*ttl_ms);
-                out.put(&nonce.0);
-                out.put_bytes(principal.as_bytes());
-            }
-            Command::Acquire(acquire) => acquire.put(out),
-            Command::Cancel { mutation, acquire_id } => {
-                mutation.put(out);
-                out.put_u64(acquire_id.0);
-            }
-            Command::Release { mutation, acquire_id, name, token } => {
-                assert!(name.len() <= NAME_BYTES_MAX, "name too long");
-                mutation.put(out);
-                out.put_u64(acquire_id.0);
-                out.put_bytes(name.as_bytes());
-                out.put_u64(token.0);
-            }
-            Command::SetValue { mutation, acquire_id, value } => {
-                assert!(value.len() <= VALUE_BYTES_MAX, "value too long");
-                mutation.put(out);
-                out.put_u64(acquire_id.0);
-                out.put_bytes(value);
-            }
-            Command::UpdateClaim(update) => update.put(out),
-            Command::Lease(lease) => {
-                lease.put(out);
-                if let LeaseAction::Acquire(acquire) = lease.action {
-                    out.put_bytes(acquire.principal.as_bytes());
-                }
-            }
-            Command::RequestRelease(hold) | Command::ClearDelay(hold) => hold.put(out),
-            Command::EndSessions { reason, sessions } => {
-                assert!(ends_sessions(*reason), "{} does not end a session", reason.name());
-                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
-                out.put_u8(*reason as u8);
-                sessions.put(out);
-            }
-            Command::EndHold { session, acquire_id, name, reason } => {
-                assert!(name.len() <= NAME_BYTES_MAX, "name too long");
-                assert!(ends_holds(*reason), "{} is not a valid reason for EndHold", reason.name());
-                out.put_u64(session.0);
-                out.put_u64(acquire_id.0);
-                out.put_bytes(name.as_bytes());
-                out.put_u8(*reason as u8);
-            }
-            Command::Tick { elapsed_ms, wall_ms } => {
-                out.put_u32(*elapsed_ms);
-                out.put_u64(*wall_ms);
-            }
-            Command::SessionsSilent { silences } => {
-                assert!(silences.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
-                silences.put(out);
-            }
-            Command::SessionsReturned { sessions } => {
-                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
-                sessions.put(out);
-            }
-            Command::Move(step) => step.put(out),
-            Command::Members(members) => members.put(out),
-            Command::Policy(part) => part.put(out),
-            Command::DenyWait { session, acquire_id } => {
-                out.put_u64(session.0);
-                out.put_u64(acquire_id.0);
-            }
-        }
+        self.put_fields(out);
     }
 
     /// Decodes a payload.
@@ -340,107 +240,66 @@ impl<'a> Command<'a> {
         let mut reader = Reader::new(payload);
         let level = FeatureLevel::read_known(&mut reader)?;
         let kind = reader.u16("kind")?;
-        let command = Command::read(level, kind, &mut reader)?;
-        reader.finish()?;
+        let opens_proxied = kind == kind::OPEN_PROXIED_SESSION;
+        let code = if opens_proxied { kind::OPEN_SESSION } else { kind };
+        let mut command = field::decode_variant(code, reader.take_rest())?;
+        match &mut command {
+            Command::Session(SessionCommand::OpenSession { is_proxied, .. }) => *is_proxied = opens_proxied,
+            Command::Admin(AdminCommand::RaiseLevel(target)) => *target = level,
+            _ => {}
+        }
+        if !command.has_valid_reason() {
+            return Err(DecodeError::Invalid("reason"));
+        }
         if command.level() != level {
             return Err(DecodeError::Invalid("feature_level"));
         }
         Ok(command)
     }
 
-    fn read(level: FeatureLevel, kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Command<'a>> {
-        Ok(match kind {
-            kind::NOOP => Command::Noop,
-            kind::OPEN_SESSION | kind::OPEN_PROXIED_SESSION => Command::OpenSession {
-                client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
-                ttl_ms: reader.u32("ttl_ms")?,
-                nonce: Nonce(reader.bytes16("nonce")?),
-                principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
-                is_proxied: kind == kind::OPEN_PROXIED_SESSION,
-            },
-            kind::UPDATE_CLAIM => Command::UpdateClaim(UpdateClaim::read(reader)?),
-            kind::ACQUIRE => Command::Acquire(Acquire::read(reader)?),
-            kind::CANCEL => Command::Cancel {
-                mutation: Mutation::read(reader)?,
-                acquire_id: RequestId(reader.u64("acquire_id")?),
-            },
-            kind::RELEASE => Command::Release {
-                mutation: Mutation::read(reader)?,
-                acquire_id: RequestId(reader.u64("acquire_id")?),
-                name: reader.text(NAME_BYTES_MAX, "name")?,
-                token: FencingToken(reader.u64("token")?),
-            },
-            kind::SET_VALUE => Command::SetValue {
-                mutation: Mutation::read(reader)?,
-                acquire_id: RequestId(reader.u64("acquire_id")?),
-                value: reader.bytes(VALUE_BYTES_MAX, "value")?,
-            },
-            kind::ACQUIRE_LEASE => {
-                let lease = Lease::read_acquire(reader)?;
-                Command::Lease(lease.with_principal(reader.text(PRINCIPAL_BYTES_MAX, "principal")?))
+    /// Generates a valid command for tests and fuzzers. The data that it borrows is leaked.
+    pub fn arbitrary(rng: &mut Rng) -> Command<'a> {
+        let mut command = Command::arbitrary_variant(rng);
+        match &mut command {
+            Command::Session(SessionCommand::OpenSession { is_proxied, .. }) => *is_proxied = rng.percent(50),
+            Command::Session(SessionCommand::EndSessions { reason, .. }) => {
+                *reason = pick(rng, &SESSION_END_REASONS)
             }
-            kind::RENEW_LEASE => Command::Lease(Lease::read_renew(reader)?),
-            kind::RELEASE_LEASE => Command::Lease(Lease::read_release(reader)?),
-            kind::REQUEST_RELEASE => Command::RequestRelease(HoldId::read(reader)?),
-            kind::CLEAR_DELAY => Command::ClearDelay(HoldId::read(reader)?),
-            kind::END_SESSIONS => {
-                let reason = EndReason::read(reader)?;
-                if !ends_sessions(reason) {
-                    return Err(DecodeError::Invalid("reason"));
-                }
-                let sessions = Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?;
-                Command::EndSessions { reason, sessions }
+            Command::Admin(AdminCommand::EndHold { reason, .. }) => *reason = EndReason::Revoked,
+            Command::Admin(AdminCommand::RaiseLevel(level)) => {
+                *level = pick(rng, &[FeatureLevel::FIRST, FeatureLevel::TEST])
             }
-            kind::REAP => Command::Reap { budget: reader.u32("budget")? },
-            kind::END_HOLD => {
-                let (session, acquire_id) =
-                    (SessionId(reader.u64("session")?), RequestId(reader.u64("acquire_id")?));
-                let name = reader.text(NAME_BYTES_MAX, "name")?;
-                let reason = EndReason::read(reader)?;
-                if !ends_holds(reason) {
-                    return Err(DecodeError::Invalid("reason"));
-                }
-                Command::EndHold { session, acquire_id, name, reason }
-            }
-            kind::TICK => {
-                Command::Tick { elapsed_ms: reader.u32("elapsed_ms")?, wall_ms: reader.u64("wall_ms")? }
-            }
-            kind::SESSIONS_SILENT => {
-                Command::SessionsSilent { silences: Rows::read(reader, SESSIONS_PER_BATCH_MAX, "silences")? }
-            }
-            kind::SESSIONS_RETURNED => Command::SessionsReturned {
-                sessions: Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?,
-            },
-            kind::END_GRACE_PERIOD => Command::EndGracePeriod,
-            kind::MOVE => Command::Move(MoveStep::read(reader)?),
-            kind::MEMBERS => Command::Members(Members::read(reader)?),
-            kind::RAISE_LEVEL => Command::RaiseLevel(level),
-            kind::TEST_MARKER => Command::TestMarker,
-            kind::POLICY => Command::Policy(PolicyPart::read(reader)?),
-            kind::DENY_WAIT => Command::DenyWait {
-                session: SessionId(reader.u64("session")?),
-                acquire_id: RequestId(reader.u64("acquire_id")?),
-            },
-            unknown => return Err(DecodeError::UnknownKind(unknown)),
-        })
+            _ => {}
+        }
+        command
     }
-}
 
-fn ends_sessions(reason: EndReason) -> bool {
-    match reason {
-        EndReason::Expired | EndReason::Closed | EndReason::Revoked => true,
-        EndReason::Released | EndReason::Cancelled | EndReason::MaxHold => false,
+    fn has_valid_reason(&self) -> bool {
+        match self {
+            Command::Session(SessionCommand::EndSessions { reason, .. }) => {
+                SESSION_END_REASONS.contains(reason)
+            }
+            Command::Admin(AdminCommand::EndHold { reason, .. }) => *reason == EndReason::Revoked,
+            _ => true,
+        }
     }
-}
 
-fn ends_holds(reason: EndReason) -> bool {
-    match reason {
-        EndReason::Revoked => true,
-        EndReason::Released
-        | EndReason::Cancelled
-        | EndReason::Expired
-        | EndReason::Closed
-        | EndReason::MaxHold => false,
+    /// An entry that cannot be decoded would halt every replica, so this checks the fields that the leader
+    /// assembles.
+    fn is_within_limits(&self) -> bool {
+        match self {
+            Command::Release { name, .. } | Command::Admin(AdminCommand::EndHold { name, .. }) => {
+                name.len() <= NAME_BYTES_MAX
+            }
+            Command::SetValue { value, .. } => value.len() <= VALUE_BYTES_MAX,
+            Command::Session(command) => match command {
+                SessionCommand::OpenSession { client_id, .. } => client_id.len() <= CLIENT_ID_BYTES_MAX,
+                SessionCommand::SessionsSilent { silences } => silences.len() <= SESSIONS_PER_BATCH_MAX,
+                SessionCommand::EndSessions { sessions, .. }
+                | SessionCommand::SessionsReturned { sessions } => sessions.len() <= SESSIONS_PER_BATCH_MAX,
+            },
+            _ => true,
+        }
     }
 }
 

@@ -4,9 +4,9 @@
 //! `lockstep-core` decides whether to accept a Hello.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
-use crate::reply::{DETAIL_BYTES_MAX, put_detail};
-use crate::rows::{Row, Rows};
+use crate::rows::Rows;
 use crate::{ClusterId, Incarnation, Lineage, NodeId, Status};
 
 /// The minimum and maximum protocol version that this build supports.
@@ -30,49 +30,35 @@ pub enum Role {
     PeerBulk(PeerIdentity),
 }
 
-/// The identity and configuration of a connecting peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerIdentity {
-    /// The node that opened the connection.
-    pub node: NodeId,
-    /// The intended recipient.
-    pub to: NodeId,
-    /// The shard that the connection serves on both nodes.
-    pub shard: u16,
-    /// The incarnation of the sender's data directory.
-    pub incarnation: Incarnation,
-    /// Number of cells in the sender's cluster.
-    pub cells: u16,
-    /// Number of shards that the sender was formatted with.
-    pub shards: u16,
-    /// The sender's Raft timing.
-    pub timing: Timing,
-}
-
-/// Raft heartbeat interval and election timeout range.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Timing {
-    /// Heartbeat interval.
-    pub heartbeat_ms: u32,
-    /// Minimum election timeout.
-    pub election_ms_min: u32,
-    /// Maximum election timeout.
-    pub election_ms_max: u32,
-}
-
-impl Timing {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u32(self.heartbeat_ms);
-        out.put_u32(self.election_ms_min);
-        out.put_u32(self.election_ms_max);
+structs! {
+    /// The identity and configuration of a connecting peer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct PeerIdentity {
+        /// The node that opened the connection.
+        pub node: NodeId,
+        /// The intended recipient.
+        pub to: NodeId,
+        /// The shard that the connection serves on both nodes.
+        pub shard: u16,
+        /// The incarnation of the sender's data directory.
+        pub incarnation: Incarnation,
+        /// Number of cells in the sender's cluster.
+        pub cells: u16,
+        /// Number of shards that the sender was formatted with.
+        pub shards: u16,
+        /// The sender's Raft timing.
+        pub timing: Timing,
     }
 
-    fn read(reader: &mut Reader<'_>) -> DecodeResult<Timing> {
-        Ok(Timing {
-            heartbeat_ms: reader.u32("heartbeat_ms")?,
-            election_ms_min: reader.u32("election_ms_min")?,
-            election_ms_max: reader.u32("election_ms_max")?,
-        })
+    /// Raft heartbeat interval and election timeout range.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Timing {
+        /// Heartbeat interval.
+        pub heartbeat_ms: u32,
+        /// Minimum election timeout.
+        pub election_ms_min: u32,
+        /// Maximum election timeout.
+        pub election_ms_max: u32,
     }
 }
 
@@ -80,14 +66,7 @@ impl Timing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint<'a>(pub &'a str);
 
-impl<'a> Row<'a> for Endpoint<'a> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_bytes(self.0.as_bytes());
-    }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<Endpoint<'a>> {
-        reader.text(ADDRESS_BYTES_MAX, "address").map(Endpoint)
-    }
-}
+newtypes!(Endpoint<'a> as Max<ADDRESS_BYTES_MAX>);
 
 /// The first message sent by the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,37 +88,39 @@ pub struct Hello<'a> {
     pub credentials: &'a [u8],
 }
 
-/// The reply to a [`Hello`].
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct HelloReply<'a> {
-    /// `OK`, or the reason why the connection will be closed.
-    pub status: Status,
-    /// Human-readable reason for a rejection. Empty on success.
-    pub detail: &'a str,
-    /// The negotiated protocol version.
-    pub protocol: u16,
-    /// The replying node.
-    pub node: NodeId,
-    /// The node's cluster.
-    pub cluster: ClusterId,
-    /// The incarnation of the node's data directory.
-    pub incarnation: Incarnation,
-    /// Minimum TTL that the cell grants.
-    pub ttl_ms_min: u32,
-    /// Maximum TTL that the cell grants.
-    pub ttl_ms_max: u32,
-    /// The current leader, or 0 if unknown.
-    pub leader: NodeId,
-    /// The client address of the leader or else of its expected successor. Empty if unknown.
-    pub leader_address: &'a str,
-    /// Number of cells in the cluster. See [`crate::cell_of`].
-    pub cells: u16,
-    /// The node's Raft timing.
-    pub timing: Timing,
-    /// Client addresses of the members known to the node.
-    pub members: Rows<'a, Endpoint<'a>>,
-    /// The cell's lineage on this node. Zero in a rejection.
-    pub lineage: Lineage,
+structs! {
+    /// The reply to a [`Hello`].
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct HelloReply<'a> {
+        /// `OK`, or the reason why the connection will be closed.
+        pub status: Status,
+        /// Human-readable reason for a rejection. Empty on success.
+        pub detail: &'a str as Detail,
+        /// The negotiated protocol version.
+        pub protocol: u16,
+        /// The replying node.
+        pub node: NodeId,
+        /// The node's cluster.
+        pub cluster: ClusterId,
+        /// The incarnation of the node's data directory.
+        pub incarnation: Incarnation,
+        /// Minimum TTL that the cell grants.
+        pub ttl_ms_min: u32,
+        /// Maximum TTL that the cell grants.
+        pub ttl_ms_max: u32,
+        /// The current leader, or 0 if unknown.
+        pub leader: NodeId,
+        /// The client address of the leader or else of its expected successor. Empty if unknown.
+        pub leader_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+        /// Number of cells in the cluster. See [`crate::cell_of`].
+        pub cells: u16,
+        /// The node's Raft timing.
+        pub timing: Timing,
+        /// Client addresses of the members known to the node.
+        pub members: Rows<'a, Endpoint<'a>> as Max<MEMBERS_MAX>,
+        /// The cell's lineage on this node. Zero in a rejection.
+        pub lineage: Lineage,
+    }
 }
 
 impl<'a> Hello<'a> {
@@ -156,13 +137,7 @@ impl<'a> Hello<'a> {
         };
         out.put_u8(code);
         if let Some(identity) = identity {
-            out.put_u16(identity.node.0);
-            out.put_u16(identity.to.0);
-            out.put_u16(identity.shard);
-            out.put(&identity.incarnation.0);
-            out.put_u16(identity.cells);
-            out.put_u16(identity.shards);
-            identity.timing.put(out);
+            identity.put(out);
             out.put_bytes(self.peer_address.as_bytes());
         }
         out.put_bytes(self.credentials);
@@ -186,15 +161,7 @@ impl<'a> Hello<'a> {
             0 | 3 => Role::Client,
             4 | 5 => Role::Proxy,
             1 | 2 => {
-                let identity = PeerIdentity {
-                    node: NodeId(reader.u16("node")?),
-                    to: NodeId(reader.u16("to")?),
-                    shard: reader.u16("shard")?,
-                    incarnation: Incarnation(reader.bytes16("incarnation")?),
-                    cells: reader.u16("cells")?,
-                    shards: reader.u16("shards")?,
-                    timing: Timing::read(&mut reader)?,
-                };
+                let identity = PeerIdentity::read(&mut reader, "identity")?;
                 peer_address = reader.text(ADDRESS_BYTES_MAX, "peer_address")?;
                 if code == 1 { Role::PeerControl(identity) } else { Role::PeerBulk(identity) }
             }
@@ -217,20 +184,7 @@ impl<'a> Hello<'a> {
 impl<'a> HelloReply<'a> {
     /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
-        out.put_u8(self.status as u8);
-        put_detail(self.detail, out);
-        out.put_u16(self.protocol);
-        out.put_u16(self.node.0);
-        out.put(&self.cluster.0);
-        out.put(&self.incarnation.0);
-        out.put_u32(self.ttl_ms_min);
-        out.put_u32(self.ttl_ms_max);
-        out.put_u16(self.leader.0);
-        out.put_bytes(self.leader_address.as_bytes());
-        out.put_u16(self.cells);
-        self.timing.put(out);
-        self.members.put(out);
-        self.lineage.put(out);
+        Field::put(self, out);
     }
 
     /// Decodes the message body.
@@ -238,24 +192,6 @@ impl<'a> HelloReply<'a> {
     /// # Errors
     /// Fails if the input is malformed.
     pub fn decode(body: &'a [u8]) -> DecodeResult<HelloReply<'a>> {
-        let mut reader = Reader::new(body);
-        let reply = HelloReply {
-            status: Status::from_code(reader.u8("status")?)?,
-            detail: reader.text(DETAIL_BYTES_MAX, "detail")?,
-            protocol: reader.u16("protocol")?,
-            node: NodeId(reader.u16("node")?),
-            cluster: ClusterId(reader.bytes16("cluster")?),
-            incarnation: Incarnation(reader.bytes16("incarnation")?),
-            ttl_ms_min: reader.u32("ttl_ms_min")?,
-            ttl_ms_max: reader.u32("ttl_ms_max")?,
-            leader: NodeId(reader.u16("leader")?),
-            leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,
-            cells: reader.u16("cells")?,
-            timing: Timing::read(&mut reader)?,
-            members: Rows::read(&mut reader, MEMBERS_MAX, "members")?,
-            lineage: Lineage::read(&mut reader)?,
-        };
-        reader.finish()?;
-        Ok(reply)
+        field::decode(body, "reply")
     }
 }

@@ -4,7 +4,8 @@ use std::fmt;
 
 use crate::FeatureLevel;
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
-use crate::rows::Row;
+use crate::field::Field;
+use crate::rng::Rng;
 
 impl FeatureLevel {
     /// The level of the first release. Every new cell starts at it.
@@ -62,31 +63,35 @@ impl Levels {
 impl fmt::Display for Levels {
     /// Formats as `level 2` or `levels 2 to 3`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.min == self.max {
-            true => write!(f, "level {}", self.min),
-            false => write!(f, "levels {} to {}", self.min, self.max),
+        if self.min == self.max {
+            write!(f, "level {}", self.min)
+        } else {
+            write!(f, "levels {} to {}", self.min, self.max)
         }
     }
 }
 
-impl Row<'_> for Levels {
+impl<'a> Field<'a> for Levels {
     fn put(&self, out: &mut Vec<u8>) {
-        Some(*self).put(out);
+        <Option<Levels> as Field<'a>>::put(&Some(*self), out);
     }
-
-    fn read(reader: &mut Reader<'_>) -> DecodeResult<Levels> {
-        Option::read(reader)?.ok_or(DecodeError::Invalid("levels"))
+    fn read(reader: &mut Reader<'a>, field: &'static str) -> DecodeResult<Self> {
+        <Option<Levels> as Field<'a>>::read(reader, field)?.ok_or(DecodeError::Invalid("levels"))
+    }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let min = u16::arbitrary(rng).max(1);
+        Levels { min: FeatureLevel(min), max: FeatureLevel(u16::arbitrary(rng).max(min)) }
     }
 }
 
 /// An unknown range is encoded as two zeros.
-impl Row<'_> for Option<Levels> {
+impl Field<'_> for Option<Levels> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.map_or(0, |levels| levels.min.0));
         out.put_u16(self.map_or(0, |levels| levels.max.0));
     }
 
-    fn read(reader: &mut Reader<'_>) -> DecodeResult<Option<Levels>> {
+    fn read(reader: &mut Reader<'_>, _: &'static str) -> DecodeResult<Option<Levels>> {
         match (reader.u16("level_min")?, reader.u16("level_max")?) {
             (0, 0) => Ok(None),
             (min @ 1.., max) if min <= max => {
@@ -94,5 +99,9 @@ impl Row<'_> for Option<Levels> {
             }
             _ => Err(DecodeError::Invalid("levels")),
         }
+    }
+
+    fn arbitrary(rng: &mut Rng) -> Option<Levels> {
+        rng.percent(50).then(|| Levels::arbitrary(rng))
     }
 }

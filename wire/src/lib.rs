@@ -2,11 +2,18 @@
 //!
 //! Decoders borrow from their input, never panic, never allocate based on an unchecked length, and reject
 //! trailing bytes. The crate performs no I/O and reads no clock.
+//!
+//! Each message is declared once, with the macros in `declare.rs`. Its codec, name and test values derive from
+//! that declaration.
+
+#[macro_use]
+mod declare;
 
 mod class;
 pub mod cursor;
 pub mod diagnosis;
 pub mod entry;
+pub mod field;
 pub mod frame;
 pub mod hello;
 mod id;
@@ -38,12 +45,13 @@ pub mod watch;
 
 pub use class::Class;
 pub use cursor::{DecodeError, DecodeResult};
+pub use field::Field;
 pub use id::*;
 pub use level::Levels;
 pub use lineage::Lineage;
 pub use membership::{MemberChange, MemberRow, Members};
 pub use name::{Name, NameError, cell_of, namespace_in_cell, routing_name, validate_namespace};
 pub use record::RecordKind;
-pub use rows::{Row, Rows, RowsIter};
+pub use rows::{Rows, RowsIter};
 pub use snapshot::{BackupChunk, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply};
 pub use status::{Retry, Status};

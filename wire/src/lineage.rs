@@ -2,18 +2,21 @@
 
 use std::fmt;
 
-use crate::cursor::{DecodeResult, Reader, Writer};
 use crate::{BootstrapId, Epoch};
 
-/// Identifies one history of a cell. A restore or a reformat starts another, even under the same cluster id.
-///
-/// Tokens increase within a lineage, and from one epoch to a higher one. Otherwise they are not comparable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lineage {
-    /// The epoch of the replica's state. A replica that is waiting for a snapshot reports 0.
-    pub epoch: Epoch,
-    /// The id of the cell's bootstrap, or zero if the replica is not bootstrapped.
-    pub bootstrap_id: BootstrapId,
+structs! {
+    /// Identifies one history of a cell. A restore or a reformat starts another, even under the same cluster
+    /// id.
+    ///
+    /// Tokens increase within a lineage, and from one epoch to a higher one. Otherwise they are not
+    /// comparable.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Lineage {
+        /// The epoch of the replica's state. A replica that is waiting for a snapshot reports 0.
+        pub epoch: Epoch,
+        /// The id of the cell's bootstrap, or zero if the replica is not bootstrapped.
+        pub bootstrap_id: BootstrapId,
+    }
 }
 
 impl Lineage {
@@ -25,18 +28,6 @@ impl Lineage {
     /// Returns whether the future tokens of this lineage exceed all tokens of `earlier`.
     pub fn continues(self, earlier: Lineage) -> bool {
         !earlier.is_bootstrapped() || self.bootstrap_id == earlier.bootstrap_id || self.epoch > earlier.epoch
-    }
-
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
-        out.put_u16(self.epoch.0);
-        out.put(&self.bootstrap_id.0);
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<Lineage> {
-        Ok(Lineage {
-            epoch: Epoch(reader.u16("epoch")?),
-            bootstrap_id: BootstrapId(reader.bytes16("bootstrap_id")?),
-        })
     }
 }
 

@@ -5,9 +5,12 @@
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::entry::{self, Command};
+use crate::field::{Field, Max, arbitrary_count, arbitrary_text};
 use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
-use crate::rows::{Row, Rows};
-use crate::{Incarnation, NodeId};
+use crate::request::{Need, Relay};
+use crate::rng::Rng;
+use crate::rows::Rows;
+use crate::{Class, Incarnation, NodeId};
 
 /// A member as recorded in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +29,7 @@ pub struct MemberRow<'a> {
     pub client_address: &'a str,
 }
 
-impl<'a> Row<'a> for MemberRow<'a> {
+impl<'a> Field<'a> for MemberRow<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node.0);
         out.put(&self.incarnation.0);
@@ -39,7 +42,7 @@ impl<'a> Row<'a> for MemberRow<'a> {
         out.put_bytes(self.peer_address.as_bytes());
         out.put_bytes(self.client_address.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberRow<'a>> {
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<MemberRow<'a>> {
         let (node, incarnation) = (NodeId(reader.u16("node")?), Incarnation(reader.bytes16("incarnation")?));
         let role = reader.u8("role")?;
         let replaces = NodeId(if role == 2 { reader.u16("replaces")? } else { 0 });
@@ -55,6 +58,17 @@ impl<'a> Row<'a> for MemberRow<'a> {
             client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
         })
     }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let is_voter = rng.percent(50);
+        MemberRow {
+            node: NodeId::arbitrary(rng),
+            incarnation: Incarnation::arbitrary(rng),
+            is_voter,
+            replaces: if is_voter { NodeId::arbitrary(rng) } else { NodeId(0) },
+            peer_address: arbitrary_text(rng, ADDRESS_BYTES_MAX),
+            client_address: arbitrary_text(rng, ADDRESS_BYTES_MAX),
+        }
+    }
 }
 
 /// A cell's membership.
@@ -66,18 +80,14 @@ pub struct Members<'a> {
     pub members: Rows<'a, MemberRow<'a>>,
 }
 
-impl<'a> Members<'a> {
-    /// Appends the encoding to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
+impl<'a> Field<'a> for Members<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node_max.0);
         self.members.put(out);
     }
 
-    /// Decodes a membership.
-    ///
-    /// # Errors
     /// Fails if the input is malformed, the ids are out of order or out of range, or there is no voter.
-    pub fn read(reader: &mut Reader<'a>) -> DecodeResult<Members<'a>> {
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<Members<'a>> {
         let node_max = NodeId(reader.u16("node_max")?);
         let members: Rows<'a, MemberRow<'a>> = Rows::read(reader, MEMBERS_MAX, "members")?;
         let mut last = NodeId(0);
@@ -94,6 +104,19 @@ impl<'a> Members<'a> {
         Ok(Members { node_max, members })
     }
 
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let count = 1 + arbitrary_count(rng, MEMBERS_MAX - 1);
+        let member = |node| MemberRow { node: NodeId(node), ..MemberRow::arbitrary(rng) };
+        let members = Vec::leak((1..).take(count).map(member).collect());
+        members[0].is_voter = true;
+        Members {
+            node_max: members[count - 1].node.max(NodeId::arbitrary(rng)),
+            members: Rows::Slice(members),
+        }
+    }
+}
+
+impl<'a> Members<'a> {
     /// Decodes `payload` if it is a membership entry. Raft needs this at append time, before the entry is
     /// applied.
     pub fn in_entry(payload: &'a [u8]) -> Option<DecodeResult<Members<'a>>> {
@@ -105,44 +128,49 @@ impl<'a> Members<'a> {
     }
 }
 
-/// A single-server membership change (Raft dissertation, section 4.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberChange<'a> {
-    /// Adds a non-voting member.
-    AddLearner {
-        /// The new node. Its id must be greater than all ids ever used.
-        node: NodeId,
-        /// The incarnation of its data directory.
-        incarnation: Incarnation,
-        /// Its peer address.
-        peer_address: &'a str,
-        /// Its client address.
-        client_address: &'a str,
-    },
-    /// Promotes a caught-up learner to voter.
-    Promote {
-        /// The learner.
-        node: NodeId,
-        /// The member that it replaces, or 0. This only records the intent to remove that member.
-        replaces: NodeId,
-    },
-    /// Removes a member permanently.
-    Remove {
-        /// The member.
-        node: NodeId,
-    },
-    /// Changes a member's addresses.
-    SetAddresses {
-        /// The member.
-        node: NodeId,
-        /// The new peer address.
-        peer_address: &'a str,
-        /// The new client address.
-        client_address: &'a str,
-    },
+requests! {
+    /// A single-server membership change (Raft dissertation, section 4.1).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum MemberChange<'a> in codes {
+        /// Adds a non-voting member.
+        AddLearner {
+            /// The new node. Its id must be greater than all ids ever used.
+            node: NodeId,
+            /// The incarnation of its data directory.
+            incarnation: Incarnation,
+            /// Its peer address.
+            peer_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+            /// Its client address.
+            client_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+        } = 0x0152 ADD_LEARNER, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
+
+        /// Promotes a caught-up learner to voter.
+        Promote {
+            /// The learner.
+            node: NodeId,
+            /// The member that it replaces, or 0. This only records the intent to remove that member.
+            replaces: NodeId,
+        } = 0x0153 PROMOTE, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
+
+        /// Removes a member permanently.
+        Remove {
+            /// The member.
+            node: NodeId,
+        } = 0x0154 REMOVE, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
+
+        /// Changes a member's addresses.
+        SetAddresses {
+            /// The member.
+            node: NodeId,
+            /// The new peer address.
+            peer_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+            /// The new client address.
+            client_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+        } = 0x0158 SET_ADDRESSES, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
+    }
 }
 
-impl<'a> MemberChange<'a> {
+impl MemberChange<'_> {
     /// Returns the affected node.
     pub fn node(&self) -> NodeId {
         match self {
@@ -151,39 +179,5 @@ impl<'a> MemberChange<'a> {
             | MemberChange::Remove { node }
             | MemberChange::SetAddresses { node, .. } => *node,
         }
-    }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.node().0);
-        match self {
-            MemberChange::AddLearner { incarnation, peer_address, client_address, .. } => {
-                out.put(&incarnation.0);
-                out.put_bytes(peer_address.as_bytes());
-                out.put_bytes(client_address.as_bytes());
-            }
-            MemberChange::SetAddresses { peer_address, client_address, .. } => {
-                out.put_bytes(peer_address.as_bytes());
-                out.put_bytes(client_address.as_bytes());
-            }
-            MemberChange::Promote { replaces, .. } => out.put_u16(replaces.0),
-            MemberChange::Remove { .. } => {}
-        }
-    }
-
-    pub(crate) fn read_add_learner(reader: &mut Reader<'a>) -> DecodeResult<MemberChange<'a>> {
-        Ok(MemberChange::AddLearner {
-            node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.bytes16("incarnation")?),
-            peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
-            client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
-        })
-    }
-
-    pub(crate) fn read_set_addresses(reader: &mut Reader<'a>) -> DecodeResult<MemberChange<'a>> {
-        Ok(MemberChange::SetAddresses {
-            node: NodeId(reader.u16("node")?),
-            peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
-            client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
-        })
     }
 }

@@ -7,6 +7,7 @@ mod token;
 
 use std::collections::BTreeMap;
 
+pub(crate) use self::message::codes;
 pub use self::message::{PolicyId, PolicyPart, PolicyReply, PolicyRequest};
 pub use self::token::{BearerToken, Delegation, TokenHash};
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};

@@ -2,11 +2,12 @@
 //!
 //! Such a node rejects every Hello with [`WAITING`], and then serves one Provision request.
 
-use crate::cursor::{DecodeResult, Reader, Writer};
+use crate::cursor::{DecodeResult, Reader};
+use crate::field::{self, Field, Max, put_detail};
 use crate::hello::Endpoint;
 use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
-use crate::reply::{DETAIL_BYTES_MAX, put_detail};
-use crate::rows::{Row, Rows};
+use crate::reply::DETAIL_BYTES_MAX;
+use crate::rows::Rows;
 use crate::{ClusterId, NodeId, Status};
 
 /// The frame kind of a Provision request.
@@ -16,55 +17,39 @@ pub const KIND: u16 = 0x0002;
 pub const WAITING: &str =
     "the node has no data and is waiting for `lockstep init` or to be added to a cluster";
 
-/// A member that a joining node can contact.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Contact<'a> {
-    /// The node.
-    pub node: NodeId,
-    /// Its peer address.
-    pub peer_address: &'a str,
-    /// Its client address.
-    pub client_address: &'a str,
-}
-
-impl<'a> Row<'a> for Contact<'a> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.node.0);
-        out.put_bytes(self.peer_address.as_bytes());
-        out.put_bytes(self.client_address.as_bytes());
+structs! {
+    /// A member that a joining node can contact.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Contact<'a> {
+        /// The node.
+        pub node: NodeId,
+        /// Its peer address.
+        pub peer_address: &'a str as Max<ADDRESS_BYTES_MAX>,
+        /// Its client address.
+        pub client_address: &'a str as Max<ADDRESS_BYTES_MAX>,
     }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<Contact<'a>> {
-        Ok(Contact {
-            node: NodeId(reader.u16("node")?),
-            peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
-            client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
-        })
-    }
-}
 
-/// A request to format the directory. A Provision request without a body only asks for the [`EmptyNode`].
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Assignment<'a> {
-    /// [`EmptyNode::nonce`], so that a delayed request cannot format a later directory.
-    pub nonce: u64,
-    /// The cluster id.
-    pub cluster: ClusterId,
-    /// The node id.
-    pub node: NodeId,
-    /// The members of the cluster to join. Empty for an initial member.
-    pub contacts: Rows<'a, Contact<'a>>,
-    /// Whether to create a cluster even if the node's backup prefix may hold the backups of an earlier one.
-    pub ignores_backups: bool,
+    /// A request to format the directory. A Provision request without a body only asks for the [`EmptyNode`].
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct Assignment<'a> {
+        /// [`EmptyNode::nonce`], so that a delayed request cannot format a later directory.
+        pub nonce: u64,
+        /// The cluster id.
+        pub cluster: ClusterId,
+        /// The node id.
+        pub node: NodeId,
+        /// The members of the cluster to join. Empty for an initial member.
+        pub contacts: Rows<'a, Contact<'a>> as Max<{ MEMBERS_MAX - 1 }>,
+        /// Whether to create a cluster even if the node's backup prefix may hold the backups of an earlier
+        /// one.
+        pub ignores_backups: bool,
+    }
 }
 
 impl<'a> Assignment<'a> {
     /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.nonce);
-        out.put(&self.cluster.0);
-        out.put_u16(self.node.0);
-        self.contacts.put(out);
-        out.put_bool(self.ignores_backups);
+        Field::put(self, out);
     }
 
     /// Decodes the message body.
@@ -72,31 +57,25 @@ impl<'a> Assignment<'a> {
     /// # Errors
     /// Fails if the input is malformed.
     pub fn decode(body: &'a [u8]) -> DecodeResult<Assignment<'a>> {
-        let mut reader = Reader::new(body);
-        let assignment = Assignment {
-            nonce: reader.u64("nonce")?,
-            cluster: ClusterId(reader.bytes16("cluster")?),
-            node: NodeId(reader.u16("node")?),
-            contacts: Rows::read(&mut reader, MEMBERS_MAX - 1, "contacts")?,
-            ignores_backups: reader.bool("ignores_backups")?,
-        };
-        reader.finish().map(|()| assignment)
+        field::decode(body, "assignment")
     }
 }
 
-/// The configuration of a node whose data directory is empty.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct EmptyNode<'a> {
-    /// A random number that identifies the process.
-    pub nonce: u64,
-    /// The node's addresses, and its id as an initial member or else 0.
-    pub own: Contact<'a>,
-    /// The cell count that it would format.
-    pub cells: u16,
-    /// The shard count that it would format.
-    pub shards: u16,
-    /// The client addresses of the initial members, by id.
-    pub members: Rows<'a, Endpoint<'a>>,
+structs! {
+    /// The configuration of a node whose data directory is empty.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct EmptyNode<'a> {
+        /// A random number that identifies the process.
+        pub nonce: u64,
+        /// The node's addresses, and its id as an initial member or else 0.
+        pub own: Contact<'a>,
+        /// The cell count that it would format.
+        pub cells: u16,
+        /// The shard count that it would format.
+        pub shards: u16,
+        /// The client addresses of the initial members, by id.
+        pub members: Rows<'a, Endpoint<'a>> as Max<MEMBERS_MAX>,
+    }
 }
 
 /// The reply to a Provision request.
@@ -113,15 +92,11 @@ impl<'a> ProvisionReply<'a> {
     pub fn put(&self, out: &mut Vec<u8>) {
         match self {
             ProvisionReply::Accepted(node) => {
-                out.put_u8(Status::Ok as u8);
-                out.put_u64(node.nonce);
-                node.own.put(out);
-                out.put_u16(node.cells);
-                out.put_u16(node.shards);
-                node.members.put(out);
+                Status::Ok.put(out);
+                node.put(out);
             }
             ProvisionReply::Rejected(status, detail) => {
-                out.put_u8(*status as u8);
+                status.put(out);
                 put_detail(detail, out);
             }
         }
@@ -134,13 +109,7 @@ impl<'a> ProvisionReply<'a> {
     pub fn decode(body: &'a [u8]) -> DecodeResult<ProvisionReply<'a>> {
         let mut reader = Reader::new(body);
         let reply = match Status::from_code(reader.u8("status")?)? {
-            Status::Ok => ProvisionReply::Accepted(EmptyNode {
-                nonce: reader.u64("nonce")?,
-                own: Contact::read(&mut reader)?,
-                cells: reader.u16("cells")?,
-                shards: reader.u16("shards")?,
-                members: Rows::read(&mut reader, MEMBERS_MAX, "members")?,
-            }),
+            Status::Ok => ProvisionReply::Accepted(EmptyNode::read(&mut reader, "node")?),
             status => ProvisionReply::Rejected(status, reader.text(DETAIL_BYTES_MAX, "detail")?),
         };
         reader.finish().map(|()| reply)

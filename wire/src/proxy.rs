@@ -2,33 +2,19 @@
 
 use std::fmt;
 
-use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader};
+use crate::field::{Field, Max, Variants};
 use crate::limit::{CREDENTIALS_BYTES_MAX, PRINCIPAL_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::list::{List, ListTarget};
 use crate::policy::PrincipalId;
-use crate::request::{Kind, Request, SessionProof};
-use crate::rows::Row;
+use crate::request::{Kind, Need, Request, SessionProof};
+use crate::rng::Rng;
 use crate::transport::KeyPrefix;
-use crate::{FencingToken, Nonce, RequestId, SessionId, Status, secret};
-
-/// The kinds that a proxy may relay. None of them is administrative.
-pub const RELAYED_KINDS: [Kind; 12] = [
-    Kind::OpenSession,
-    Kind::CloseSession,
-    Kind::GetSession,
-    Kind::Acquire,
-    Kind::UpdateClaim,
-    Kind::AcquireLease,
-    Kind::RenewLease,
-    Kind::ReleaseLease,
-    Kind::CheckToken,
-    Kind::GetLock,
-    Kind::List,
-    Kind::Watch,
-];
+use crate::{Class, FencingToken, Nonce, RequestId, SessionId, Status, secret};
 
 impl Nonce {
-    /// Like [`Nonce::hashed`], for a proxied session. The two never match, so such a session cannot be attached.
+    /// Like [`Nonce::hashed`], for a proxied session. The two never match, so such a session cannot be
+    /// attached.
     #[must_use]
     pub fn hashed_for_proxy(self, owner: PrincipalId) -> Nonce {
         let mut input = [1; 25];
@@ -38,15 +24,17 @@ impl Nonce {
     }
 }
 
-/// The credentials that a caller presented to a proxy. The `Debug` output omits a token.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Identity<'a> {
-    /// No credentials.
-    Anonymous,
-    /// The text of a bearer token, and the key of the certificate that came with it, if any.
-    Token(&'a [u8], KeyPrefix),
-    /// The name, without `cert:`, and the key of a client certificate that the proxy has verified.
-    Certificate(&'a str, KeyPrefix),
+variants! {
+    /// The credentials that a caller presented to a proxy. The `Debug` output omits a token.
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    pub enum Identity<'a>: u8 as "caller" {
+        /// No credentials.
+        Anonymous = 0,
+        /// The text of a bearer token, and the key of the certificate that came with it, if any.
+        Token(token: &'a [u8] as Max<CREDENTIALS_BYTES_MAX>, key: KeyPrefix) = 1,
+        /// The name, without `cert:`, and the key of a client certificate that the proxy has verified.
+        Certificate(caller: &'a str as Max<PRINCIPAL_BYTES_MAX>, key: KeyPrefix) = 2,
+    }
 }
 
 impl Identity<'_> {
@@ -78,27 +66,6 @@ impl fmt::Debug for Identity<'_> {
     }
 }
 
-impl<'a> Row<'a> for Identity<'a> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u8(match self {
-            Identity::Anonymous => return out.put_u8(0),
-            Identity::Token(..) => 1,
-            Identity::Certificate(..) => 2,
-        });
-        out.put_bytes(self.bytes());
-        out.put_u64(self.key().0);
-    }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<Identity<'a>> {
-        let key = |reader: &mut Reader<'a>| reader.u64("caller").map(KeyPrefix);
-        match reader.u8("caller")? {
-            0 => Ok(Identity::Anonymous),
-            1 => Ok(Identity::Token(reader.bytes(CREDENTIALS_BYTES_MAX, "caller")?, key(reader)?)),
-            2 => Ok(Identity::Certificate(reader.text(PRINCIPAL_BYTES_MAX, "caller")?, key(reader)?)),
-            _ => Err(DecodeError::Invalid("caller")),
-        }
-    }
-}
-
 /// A request with its caller. The reply has the kind of the inner request.
 #[derive(Clone, Copy)]
 pub struct Proxied<'a> {
@@ -112,12 +79,12 @@ pub struct Proxied<'a> {
 #[derive(Clone, Copy)]
 enum Inner<'a> {
     Borrowed(&'a Request<'a>),
-    /// A validated body.
-    Encoded(Kind, &'a [u8]),
+    /// A kind and its validated body.
+    Encoded(u16, &'a [u8]),
 }
 
 impl<'a> Proxied<'a> {
-    /// Wraps a request, which should be one of the [`RELAYED_KINDS`].
+    /// Wraps a request, which should be of a [relayed kind](Kind::is_relayed).
     pub const fn new(caller: Identity<'a>, nonce: Nonce, request: &'a Request<'a>) -> Proxied<'a> {
         Proxied { caller, nonce, inner: Inner::Borrowed(request) }
     }
@@ -126,29 +93,41 @@ impl<'a> Proxied<'a> {
     pub fn request(&self) -> Request<'a> {
         match self.inner {
             Inner::Borrowed(request) => *request,
-            Inner::Encoded(kind, body) => {
-                Request::read(kind, &mut Reader::new(body)).expect("the body was validated during decoding")
-            }
+            Inner::Encoded(kind, body) => Request::read_fields(kind, &mut Reader::new(body))
+                .expect("the body was validated during decoding"),
         }
     }
+}
 
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        let request = self.request();
+impl<'a> Field<'a> for Proxied<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
         self.caller.put(out);
-        out.put(&self.nonce.0);
-        out.put_u16(request.kind());
-        request.put(out);
+        self.nonce.put(out);
+        self.request().put(out);
     }
-
-    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<Proxied<'a>> {
-        let (caller, nonce) = (Identity::read(reader)?, Nonce(reader.bytes16("nonce")?));
-        let code = reader.u16("kind")?;
-        let kind = RELAYED_KINDS.into_iter().find(|kind| *kind as u16 == code);
-        let (kind, mut probe) = (kind.ok_or(DecodeError::Invalid("kind"))?, *reader);
-        Request::read(kind, &mut probe)?;
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<Self> {
+        let caller = Identity::read(reader, "caller")?;
+        let nonce = Nonce::read(reader, "nonce")?;
+        let kind = reader.u16("kind")?;
+        if !is_relayed(kind) {
+            return Err(DecodeError::Invalid("kind"));
+        }
+        let mut probe = *reader;
+        Request::read_fields(kind, &mut probe)?;
         let body = reader.take(reader.remaining() - probe.remaining(), "request")?;
         Ok(Proxied { caller, nonce, inner: Inner::Encoded(kind, body) })
     }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let mut request = Request::arbitrary(rng);
+        while !is_relayed(request.kind()) {
+            request = Request::arbitrary(rng);
+        }
+        Proxied::new(Identity::arbitrary(rng), Nonce::arbitrary(rng), Box::leak(Box::new(request)))
+    }
+}
+
+fn is_relayed(kind: u16) -> bool {
+    Kind::from_code(kind).is_ok_and(Kind::is_relayed)
 }
 
 impl PartialEq for Proxied<'_> {
@@ -182,78 +161,67 @@ impl Request<'_> {
     }
 }
 
-/// Changes a hold or wait of a proxied session. It is idempotent, and so has no request id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UpdateClaim<'a> {
-    /// The session.
-    pub session: SessionId,
-    /// The request id of the acquire. In a release, 0 selects the session's only hold with that token.
-    pub acquire_id: RequestId,
-    /// The change.
-    pub action: ClaimAction<'a>,
+structs! {
+    /// Changes a hold or wait of a proxied session. It is idempotent, and so has no request id.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct UpdateClaim<'a> {
+        /// The session.
+        pub session: SessionId,
+        /// The request id of the acquire. In a release, 0 selects the session's only hold with that token.
+        pub acquire_id: RequestId,
+        /// The change.
+        pub action: ClaimAction<'a>,
+    }
 }
 
-/// The changes of [`UpdateClaim`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClaimAction<'a> {
-    /// Releases a hold.
-    Release {
-        /// The lock.
-        name: &'a str,
-        /// The hold's token.
-        token: FencingToken,
-    },
-    /// Ends the acquire, whether it is queued, granted or not yet applied.
-    Cancel,
-    /// Replaces the value, unless it already has this version or a later one.
-    SetValue {
-        /// At least 1. The acquire's own value has version 0.
-        version: u64,
-        /// The new value.
-        value: &'a [u8],
-    },
-}
-
-impl<'a> Row<'a> for UpdateClaim<'a> {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.session.put(out);
-        self.acquire_id.put(out);
+impl UpdateClaim<'_> {
+    pub(crate) fn class(&self) -> Class {
         match self.action {
-            ClaimAction::Release { name, token } => {
-                out.put_u8(1);
-                name.put(out);
-                out.put_u64(token.0);
-            }
-            ClaimAction::Cancel => out.put_u8(2),
-            ClaimAction::SetValue { version, value } => {
-                out.put_u8(3);
-                out.put_u64(version);
-                out.put_bytes(value);
-            }
+            ClaimAction::Release { .. } | ClaimAction::Cancel => Class::Release,
+            ClaimAction::SetValue { .. } => Class::Acquire,
         }
     }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<UpdateClaim<'a>> {
-        let (session, acquire_id) = (SessionId::read(reader)?, RequestId(reader.u64("acquire_id")?));
-        let action = match reader.u8("action")? {
-            1 => ClaimAction::Release { name: Row::read(reader)?, token: FencingToken(reader.u64("token")?) },
-            2 => ClaimAction::Cancel,
-            3 => ClaimAction::SetValue {
-                version: reader.u64("version")?,
-                value: reader.bytes(VALUE_BYTES_MAX, "value")?,
-            },
-            _ => return Err(DecodeError::Invalid("action")),
-        };
-        Ok(UpdateClaim { session, acquire_id, action })
+
+    pub(crate) fn need(&self) -> Need<'static> {
+        match self.action {
+            ClaimAction::Release { .. } | ClaimAction::Cancel => Need::Nothing,
+            ClaimAction::SetValue { .. } => Need::LockAnywhere,
+        }
     }
 }
 
-/// One caller's keep-alive in a proxy's batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeepAliveRow<'a> {
-    /// The caller.
-    pub caller: Identity<'a>,
-    /// The session and its secret.
-    pub proof: SessionProof,
+variants! {
+    /// The changes of [`UpdateClaim`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum ClaimAction<'a>: u8 as "action" {
+        /// Releases a hold.
+        Release {
+            /// The lock.
+            name: &'a str,
+            /// The hold's token.
+            token: FencingToken,
+        } = 1,
+        /// Ends the acquire, whether it is queued, granted or not yet applied.
+        Cancel = 2,
+        /// Replaces the value, unless it already has this version or a later one.
+        SetValue {
+            /// At least 1. The acquire's own value has version 0.
+            version: u64,
+            /// The new value.
+            value: &'a [u8] as Max<VALUE_BYTES_MAX>,
+        } = 3,
+    }
+}
+
+structs! {
+    /// One caller's keep-alive in a proxy's batch.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct KeepAliveRow<'a> {
+        /// The caller.
+        pub caller: Identity<'a>,
+        /// The session and its secret.
+        pub proof: SessionProof,
+    }
 }
 
 impl KeepAliveRow<'_> {
@@ -263,46 +231,19 @@ impl KeepAliveRow<'_> {
     }
 }
 
-impl<'a> Row<'a> for KeepAliveRow<'a> {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.caller.put(out);
-        self.proof.put(out);
-    }
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<KeepAliveRow<'a>> {
-        Ok(KeepAliveRow { caller: Identity::read(reader)?, proof: SessionProof::read(reader)? })
-    }
-}
-
-/// The result of one [`KeepAliveRow`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RenewedRow {
-    /// The position of the row in the request. Several callers can name the same session.
-    pub index: u16,
-    /// The session.
-    pub session: SessionId,
-    /// `OK`, `SESSION_EXPIRED`, `SESSION_UNKNOWN`, `DENIED` or `UNAUTHENTICATED`.
-    pub status: Status,
-    /// Lease duration, measured from when the request was sent. Valid with `OK`.
-    pub ttl_ms: u32,
-    /// Wrapping count of the session's release requests and involuntarily ended holds. Valid with `OK`.
-    pub changes: u32,
-}
-
-impl Row<'_> for RenewedRow {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.index);
-        self.session.put(out);
-        out.put_u8(self.status as u8);
-        out.put_u32(self.ttl_ms);
-        out.put_u32(self.changes);
-    }
-    fn read(reader: &mut Reader<'_>) -> DecodeResult<RenewedRow> {
-        Ok(RenewedRow {
-            index: reader.u16("index")?,
-            session: SessionId::read(reader)?,
-            status: Status::from_code(reader.u8("status")?)?,
-            ttl_ms: reader.u32("ttl_ms")?,
-            changes: reader.u32("changes")?,
-        })
+structs! {
+    /// The result of one [`KeepAliveRow`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct RenewedRow {
+        /// The position of the row in the request. Several callers can name the same session.
+        pub index: u16,
+        /// The session.
+        pub session: SessionId,
+        /// `OK`, `SESSION_EXPIRED`, `SESSION_UNKNOWN`, `DENIED` or `UNAUTHENTICATED`.
+        pub status: Status,
+        /// Lease duration, measured from when the request was sent. Valid with `OK`.
+        pub ttl_ms: u32,
+        /// Wrapping count of the session's release requests and involuntarily ended holds. Valid with `OK`.
+        pub changes: u32,
     }
 }

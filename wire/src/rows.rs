@@ -5,17 +5,8 @@
 use std::fmt;
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
-
-/// One row of a list.
-pub trait Row<'a>: Copy + fmt::Debug + PartialEq {
-    /// Appends the encoding to `out`.
-    fn put(&self, out: &mut Vec<u8>);
-    /// Decodes one row.
-    ///
-    /// # Errors
-    /// Fails if the input is malformed.
-    fn read(reader: &mut Reader<'a>) -> DecodeResult<Self>;
-}
+use crate::field::{Field, Max, arbitrary_count};
+use crate::rng::Rng;
 
 /// A borrowed list, in decoded or encoded form.
 #[derive(Clone, Copy)]
@@ -26,7 +17,7 @@ pub enum Rows<'a, T> {
     Encoded(u16, &'a [u8]),
 }
 
-impl<'a, T: Row<'a>> Rows<'a, T> {
+impl<'a, T: Field<'a>> Rows<'a, T> {
     /// Returns the number of rows.
     pub fn len(&self) -> usize {
         match self {
@@ -71,20 +62,33 @@ impl<'a, T: Row<'a>> Rows<'a, T> {
         }
         let mut probe = *reader;
         for _ in 0..count {
-            T::read(&mut probe)?;
+            T::read(&mut probe, field)?;
         }
         let bytes = reader.take(reader.remaining() - probe.remaining(), field)?;
         Ok(Rows::Encoded(count, bytes))
     }
 }
 
-impl<'a, T: Row<'a>> PartialEq for Rows<'a, T> {
+impl<'a, T: Field<'a>, const LIMIT: usize> Field<'a, Max<LIMIT>> for Rows<'a, T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        Rows::put(self, out);
+    }
+    fn read(reader: &mut Reader<'a>, field: &'static str) -> DecodeResult<Self> {
+        Rows::read(reader, LIMIT, field)
+    }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let count = arbitrary_count(rng, LIMIT.min(6));
+        Rows::Slice(Vec::leak((0..count).map(|_| T::arbitrary(rng)).collect()))
+    }
+}
+
+impl<'a, T: Field<'a>> PartialEq for Rows<'a, T> {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.iter().eq(other.iter())
     }
 }
 
-impl<'a, T: Row<'a>> fmt::Debug for Rows<'a, T> {
+impl<'a, T: Field<'a>> fmt::Debug for Rows<'a, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
@@ -99,7 +103,7 @@ pub enum RowsIter<'a, T> {
     Encoded(u16, Reader<'a>),
 }
 
-impl<'a, T: Row<'a>> Iterator for RowsIter<'a, T> {
+impl<'a, T: Field<'a>> Iterator for RowsIter<'a, T> {
     type Item = T;
 
     fn next(&mut self) -> Option<T> {
@@ -108,7 +112,7 @@ impl<'a, T: Row<'a>> Iterator for RowsIter<'a, T> {
             RowsIter::Encoded(0, _) => None,
             RowsIter::Encoded(remaining, reader) => {
                 *remaining -= 1;
-                Some(T::read(reader).expect("rows were validated during decoding"))
+                Some(T::read(reader, "row").expect("rows were validated during decoding"))
             }
         }
     }

@@ -6,35 +6,25 @@
 use std::fmt;
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::field::{Field, arbitrary_bytes};
 use crate::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use crate::rng::Rng;
 use crate::{LogIndex, Term};
 
-/// Identifies a snapshot by its last included entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SnapshotId {
-    /// The last included index.
-    pub index: LogIndex,
-    /// That entry's term.
-    pub term: Term,
+structs! {
+    /// Identifies a snapshot by its last included entry.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct SnapshotId {
+        /// The last included index.
+        pub index: LogIndex = "snapshot.index",
+        /// That entry's term.
+        pub term: Term = "snapshot.term",
+    }
 }
 
 impl fmt::Display for SnapshotId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (term {})", self.index, self.term)
-    }
-}
-
-impl SnapshotId {
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
-        out.put_u64(self.index.0);
-        out.put_u64(self.term.0);
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<SnapshotId> {
-        Ok(SnapshotId {
-            index: LogIndex(reader.u64("snapshot.index")?),
-            term: Term(reader.u64("snapshot.term")?),
-        })
     }
 }
 
@@ -53,17 +43,22 @@ pub struct SnapshotChunk<'a> {
     pub bytes: &'a [u8],
 }
 
-impl<'a> SnapshotChunk<'a> {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+impl<'a> Field<'a> for SnapshotChunk<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.term.0);
         let SnapshotChunk { snapshot, chunk, is_last, bytes, .. } = *self;
         BackupChunk { snapshot, chunk, is_last, bytes }.put(out);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<SnapshotChunk<'a>> {
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<SnapshotChunk<'a>> {
         let term = Term(reader.u64("term")?);
-        let BackupChunk { snapshot, chunk, is_last, bytes } = BackupChunk::read(reader)?;
+        let BackupChunk { snapshot, chunk, is_last, bytes } = BackupChunk::read(reader, "chunk")?;
         Ok(SnapshotChunk { term, snapshot, chunk, is_last, bytes })
+    }
+
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let BackupChunk { snapshot, chunk, is_last, bytes } = BackupChunk::arbitrary(rng);
+        SnapshotChunk { term: Term::arbitrary(rng), snapshot, chunk, is_last, bytes }
     }
 }
 
@@ -80,8 +75,8 @@ pub struct BackupChunk<'a> {
     pub bytes: &'a [u8],
 }
 
-impl<'a> BackupChunk<'a> {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+impl<'a> Field<'a> for BackupChunk<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
         self.snapshot.put(out);
         out.put_u32(self.chunk);
         out.put_bool(self.is_last);
@@ -89,8 +84,8 @@ impl<'a> BackupChunk<'a> {
         out.put(self.bytes);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<BackupChunk<'a>> {
-        let snapshot = SnapshotId::read(reader)?;
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<BackupChunk<'a>> {
+        let snapshot = SnapshotId::read(reader, "snapshot")?;
         let chunk = reader.u32("chunk")?;
         let is_last = reader.bool("is_last")?;
         // Chunks are too large for the usual `u16` length prefix.
@@ -103,61 +98,41 @@ impl<'a> BackupChunk<'a> {
         }
         Ok(BackupChunk { snapshot, chunk, is_last, bytes: reader.take(count, "bytes")? })
     }
-}
 
-/// A follower's state in a snapshot transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotOutcome {
-    /// The follower has all chunks before `chunk`. After a restart it starts again at 0.
-    NeedChunk {
-        /// The next chunk to send.
-        chunk: u32,
-    },
-    /// The follower installed the snapshot, or has already committed all entries that it covers.
-    Installed,
-    /// The follower's disk is full or it cannot load the snapshot. The leader should retry later.
-    Rejected,
-    /// The follower's copy of this snapshot is corrupt. It needs this snapshot or a newer one.
-    Missing,
-}
-
-/// A follower's reply in a snapshot transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotReply {
-    /// The follower's term.
-    pub term: Term,
-    /// The snapshot.
-    pub snapshot: SnapshotId,
-    /// The state of the transfer.
-    pub outcome: SnapshotOutcome,
-}
-
-impl SnapshotReply {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.term.0);
-        self.snapshot.put(out);
-        match self.outcome {
-            SnapshotOutcome::NeedChunk { chunk } => {
-                out.put_u8(0);
-                out.put_u32(chunk);
-            }
-            SnapshotOutcome::Installed => out.put_u8(1),
-            SnapshotOutcome::Rejected => out.put_u8(2),
-            SnapshotOutcome::Missing => out.put_u8(3),
-        }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        let bytes = arbitrary_bytes(rng, SNAPSHOT_CHUNK_BYTES_MAX);
+        let is_last = bytes.len() < SNAPSHOT_CHUNK_BYTES_MAX || rng.percent(50);
+        BackupChunk { snapshot: SnapshotId::arbitrary(rng), chunk: u32::arbitrary(rng), is_last, bytes }
     }
+}
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<SnapshotReply> {
-        Ok(SnapshotReply {
-            term: Term(reader.u64("term")?),
-            snapshot: SnapshotId::read(reader)?,
-            outcome: match reader.u8("outcome")? {
-                0 => SnapshotOutcome::NeedChunk { chunk: reader.u32("chunk")? },
-                1 => SnapshotOutcome::Installed,
-                2 => SnapshotOutcome::Rejected,
-                3 => SnapshotOutcome::Missing,
-                _ => return Err(DecodeError::Invalid("outcome")),
-            },
-        })
+variants! {
+    /// A follower's state in a snapshot transfer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum SnapshotOutcome: u8 as "outcome" {
+        /// The follower has all chunks before `chunk`. After a restart it starts again at 0.
+        NeedChunk {
+            /// The next chunk to send.
+            chunk: u32,
+        } = 0,
+        /// The follower installed the snapshot, or has already committed all entries that it covers.
+        Installed = 1,
+        /// The follower's disk is full or it cannot load the snapshot. The leader should retry later.
+        Rejected = 2,
+        /// The follower's copy of this snapshot is corrupt. It needs this snapshot or a newer one.
+        Missing = 3,
+    }
+}
+
+structs! {
+    /// A follower's reply in a snapshot transfer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct SnapshotReply {
+        /// The follower's term.
+        pub term: Term,
+        /// The snapshot.
+        pub snapshot: SnapshotId,
+        /// The state of the transfer.
+        pub outcome: SnapshotOutcome,
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! Each code specifies whether the request was executed, was not executed, or has an unknown outcome.
 
-use crate::cursor::{DecodeError, DecodeResult};
+use crate::cursor::{DecodeError, DecodeResult, Reader};
+use crate::field::{Field, pick};
+use crate::rng::Rng;
 
 /// The retry class of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +115,30 @@ statuses! {
     25 Moving "MOVING" Anywhere;
     /// Not executed: a proxied session's namespace has left the session's cell. Open a new session.
     26 SessionMoved "SESSION_MOVED" Never;
+}
+
+impl Status {
+    /// Returns whether a reply with this status is a rejection.
+    pub(crate) fn is_rejection(self) -> bool {
+        self.retry() != Retry::Done
+    }
+
+    pub(crate) fn arbitrary_rejection(rng: &mut Rng) -> Status {
+        let rejections: Vec<Status> = Status::ALL.iter().copied().filter(|it| it.is_rejection()).collect();
+        pick(rng, &rejections)
+    }
+}
+
+impl<'a> Field<'a> for Status {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
+    }
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<Self> {
+        Status::from_code(reader.u8("status")?)
+    }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        pick(rng, Status::ALL)
+    }
 }
 
 #[cfg(test)]

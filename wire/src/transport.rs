@@ -17,6 +17,8 @@ pub enum CertificateRole {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyPrefix(pub u64);
 
+newtypes!(KeyPrefix);
+
 impl KeyPrefix {
     /// The caller presented no certificate.
     pub const NONE: KeyPrefix = KeyPrefix(0);

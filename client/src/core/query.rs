@@ -5,7 +5,7 @@ mod policy;
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::reply::Reply;
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
     CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId,
@@ -180,16 +180,18 @@ impl Query {
             Query::ClearDelay { name, session, acquire_id } => {
                 Request::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id })
             }
-            Query::EndGracePeriod => Request::EndGracePeriod,
-            Query::RaiseLevel(level) => Request::RaiseLevel(*level),
+            Query::EndGracePeriod => Request::Admin(AdminRequest::EndGracePeriod),
+            Query::RaiseLevel(level) => Request::Admin(AdminRequest::RaiseLevel(*level)),
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
             Query::Namespace(request) => Request::Namespace(request.borrowed()),
             Query::Policy(query) => Request::Policy(query.request()),
-            Query::Chunk { snapshot, chunk } => Request::SaveSnapshot { snapshot: *snapshot, chunk: *chunk },
+            Query::Chunk { snapshot, chunk } => {
+                Request::Admin(AdminRequest::SaveSnapshot { snapshot: *snapshot, chunk: *chunk })
+            }
             Query::ChangeMembers(change) => Request::ChangeMembers(change.as_change()),
-            Query::TransferLeader { to } => Request::TransferLeader { to: *to },
+            Query::TransferLeader { to } => Request::Admin(AdminRequest::TransferLeader { to: *to }),
         }
     }
 

@@ -8,7 +8,7 @@ use lockstep_wire::lease::DelayView;
 use lockstep_wire::list::{self, ListRows};
 use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
-use lockstep_wire::{CellId, FencingToken, RequestId, Revision, SessionId, SessionName};
+use lockstep_wire::{CellId, FencingToken, Field, RequestId, Revision, SessionId, SessionName};
 
 pub use self::cluster::{ChunkInfo, MemberDetailInfo, MemberInfo, MembersInfo, PolicyInfo, StatusInfo};
 
@@ -242,7 +242,7 @@ impl Diagnosis {
 
     /// Returns the rows.
     pub fn findings(&self) -> Findings<'_> {
-        Findings::read(self.0[0], &mut Reader::new(&self.0[1..])).expect("the page was decoded on arrival")
+        Findings::read(&mut Reader::new(&self.0), "findings").expect("the page was decoded on arrival")
     }
 }
 

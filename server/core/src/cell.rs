@@ -27,7 +27,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SnapshotId};
@@ -478,7 +478,7 @@ impl Cell {
             command.encode(out);
             bytes = out.len() - start;
         })?;
-        if matches!(command, Command::EndSessions { .. }) {
+        if matches!(command, Command::Session(SessionCommand::EndSessions { .. })) {
             self.leader_state.last_end = index;
         }
         Some((index, bytes))

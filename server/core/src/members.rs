@@ -6,11 +6,11 @@ use std::fmt;
 
 use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::mutant;
 use lockstep_wire::peer::MemberIncarnation;
 use lockstep_wire::{
     DecodeResult, FeatureLevel, Incarnation, Levels, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows,
 };
+use lockstep_wire::{Field, mutant};
 
 /// Maximum number of ids that a new member may skip. Gaps arise from changes that only other cells have
 /// applied.
@@ -280,7 +280,7 @@ impl Membership {
 
     /// Decodes the wire representation produced by [`Membership::with_rows`].
     pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<Membership> {
-        Members::read(reader).map(|members| Membership::from_wire(&members))
+        Members::read(reader, "members").map(|members| Membership::from_wire(&members))
     }
 
     /// The highest id ever assigned.

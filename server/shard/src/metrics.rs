@@ -68,7 +68,7 @@ pub struct RequestMetrics {
 
 impl Default for RequestMetrics {
     fn default() -> RequestMetrics {
-        let kinds = Kind::ALL.iter().map(|kind| *kind as u16).chain([UNKNOWN_KIND]);
+        let kinds = Kind::all().map(Kind::code).chain([UNKNOWN_KIND]);
         let outcomes = WAIT_OUTCOMES.into_iter().map(Some).chain([None]);
         RequestMetrics {
             calls: kinds.map(|kind| (kind, CallMetrics::default())).collect(),
@@ -317,7 +317,7 @@ mod tests {
             reply.encode(kind, CellId(0), Correlation(1), &mut frame);
             metrics.on_reply(CellId(0), &frame, RequestTime::At(Time(0)), Time(1));
         }
-        assert_eq!(metrics.requests.calls.len(), Kind::ALL.len() + 1);
+        assert_eq!(metrics.requests.calls.len(), Kind::all().count() + 1);
         assert_eq!(metrics.requests.calls[&UNKNOWN_KIND].replies[Status::Unsupported as usize], 16);
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use lockstep_core::table::{Outcome, Response};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{LogIndex, RequestId, SessionId, Term};
 
@@ -342,18 +342,8 @@ impl EntryCoverage {
             }
         }
         match command {
-            Command::Noop
-            | Command::Members(_)
-            | Command::UpdateClaim(_)
-            | Command::Move(_)
-            | Command::Lease(_)
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod => {}
-            Command::EndHold { .. } => self.set_if(grants > 0, Mark::HoldRevoked),
-            Command::OpenSession { .. } => self.on_open(outcomes),
+            Command::Admin(AdminCommand::EndHold { .. }) => self.set_if(grants > 0, Mark::HoldRevoked),
+            Command::Session(SessionCommand::OpenSession { .. }) => self.on_open(outcomes),
             Command::Acquire(acquire) => {
                 let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
                 // No mark for an acquire that first reaps the holds of ended sessions: full runs rarely reach
@@ -377,26 +367,31 @@ impl EntryCoverage {
                 let response = response_to(outcomes, mutation.session, mutation.request_id);
                 self.set_if(response == Some(Response::Done), Mark::ValueChanged);
             }
-            Command::Tick { .. } => self.set_if(grants > 0, Mark::PromotedByTimer),
-            Command::EndSessions { reason, .. } => {
+            Command::Time(TimeCommand::Tick { .. }) => self.set_if(grants > 0, Mark::PromotedByTimer),
+            Command::Session(SessionCommand::EndSessions { reason, .. }) => {
                 self.set_if(*reason == EndReason::Revoked && !outcomes.is_empty(), Mark::SessionRevoked);
                 self.on_end(term, *reason, outcomes);
             }
-            Command::Reap { .. } => self.on_reap(term, outcomes),
-            Command::SessionsSilent { silences } => {
+            Command::Time(TimeCommand::Reap { .. }) => self.on_reap(term, outcomes),
+            Command::Session(SessionCommand::SessionsSilent { silences }) => {
                 for silence in silences.iter() {
                     self.marks.set(Mark::SilenceLogged);
                     let before = self.silent.insert(silence.session, term);
                     self.set_if(before.is_some_and(|before| before != term), Mark::SilenceContinued);
                 }
             }
-            Command::SessionsReturned { sessions } => {
+            Command::Session(SessionCommand::SessionsReturned { sessions }) => {
                 for session in sessions.iter() {
                     let was_silent = self.silent.remove(&session).is_some();
                     self.set_if(was_silent, Mark::SilentReturned);
                 }
             }
-            Command::Policy(_) | Command::DenyWait { .. } => {}
+            Command::Noop
+            | Command::Members(_)
+            | Command::UpdateClaim(_)
+            | Command::Move(_)
+            | Command::Lease(_)
+            | Command::Admin(_) => {}
         }
     }
 
@@ -515,7 +510,7 @@ mod tests {
 
     #[test]
     fn detects_promotion_by_timer() {
-        let timeout = Command::Tick { elapsed_ms: 100, wall_ms: 0 };
+        let timeout = Command::Time(TimeCommand::Tick { elapsed_ms: 100, wall_ms: 0 });
         let mut coverage = EntryCoverage::default();
         coverage.on_entry(Term(1), Term(1), &timeout, &[]);
         assert_eq!(coverage.marks().count(Mark::PromotedByTimer), 0);
@@ -527,12 +522,19 @@ mod tests {
 
     #[test]
     fn detects_reaping_across_leaders() {
-        let ended =
-            Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[SessionId(5)]) };
+        let ended = Command::Session(SessionCommand::EndSessions {
+            reason: EndReason::Expired,
+            sessions: Rows::Slice(&[SessionId(5)]),
+        });
         for (term, expected) in [(1, 0), (2, 1)] {
             let mut coverage = EntryCoverage::default();
             coverage.on_entry(Term(1), Term(1), &ended, &[Outcome::ReapNeeded]);
-            coverage.on_entry(Term(term), Term(term), &Command::Reap { budget: 4_096 }, &[]);
+            coverage.on_entry(
+                Term(term),
+                Term(term),
+                &Command::Time(TimeCommand::Reap { budget: 4_096 }),
+                &[],
+            );
             assert_eq!(coverage.marks().count(Mark::ReapedByAnotherLeader), expected);
         }
     }

@@ -19,7 +19,7 @@ mod view;
 use std::collections::BTreeMap;
 
 use lockstep_core::table::{Limits, Outcome, Response, RouteRow};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode};
@@ -193,9 +193,15 @@ impl Model {
             // Membership does not affect locks and has its own oracle.
             Command::Noop | Command::Members(_) => {}
             // The feature level has its own oracle too.
-            Command::RaiseLevel(_) => out.push(Outcome::Done),
-            Command::TestMarker => {}
-            Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
+            Command::Admin(AdminCommand::RaiseLevel(_)) => out.push(Outcome::Done),
+            Command::Admin(AdminCommand::TestMarker) => {}
+            Command::Session(SessionCommand::OpenSession {
+                client_id,
+                ttl_ms,
+                nonce,
+                principal,
+                is_proxied,
+            }) => {
                 self.open_session(client_id, *ttl_ms, (*nonce, principal), *is_proxied, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
@@ -207,18 +213,20 @@ impl Model {
                 self.set_value(mutation, *acquire_id, value, &mut out);
             }
             Command::UpdateClaim(update) => self.update_claim(update, &mut out),
-            Command::Policy(_) => {}
+            Command::Admin(AdminCommand::Policy(_)) => {}
             Command::Move(step) => self.move_step(step),
-            Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),
+            Command::Admin(AdminCommand::DenyWait { session, acquire_id }) => {
+                self.deny_wait(*session, *acquire_id, &mut out)
+            }
             Command::Lease(lease) => self.lease(lease, &mut out),
-            Command::RequestRelease(hold) => self.request_release(hold, &mut out),
-            Command::ClearDelay(hold) => self.clear_delay(hold, &mut out),
-            Command::EndSessions { reason, sessions } => {
+            Command::Admin(AdminCommand::RequestRelease(hold)) => self.request_release(hold, &mut out),
+            Command::Admin(AdminCommand::ClearDelay(hold)) => self.clear_delay(hold, &mut out),
+            Command::Session(SessionCommand::EndSessions { reason, sessions }) => {
                 let ids: Vec<SessionId> = sessions.iter().collect();
                 self.end_sessions(*reason, &ids, &mut out);
             }
-            Command::Reap { budget } => self.reap_slice(*budget, &mut out),
-            Command::SessionsSilent { silences } => {
+            Command::Time(TimeCommand::Reap { budget }) => self.reap_slice(*budget, &mut out),
+            Command::Session(SessionCommand::SessionsSilent { silences }) => {
                 for silence in
                     silences.iter().filter(|silence| self.is_live(silence.session)).collect::<Vec<_>>()
                 {
@@ -227,19 +235,21 @@ impl Model {
                     session.silence_ms = silence_ms.min(u64::from(session.ttl_ms));
                 }
             }
-            Command::SessionsReturned { sessions } => {
+            Command::Session(SessionCommand::SessionsReturned { sessions }) => {
                 for id in sessions.iter().filter(|id| self.is_live(*id)).collect::<Vec<_>>() {
                     self.session_mut(id).silence_ms = 0;
                 }
             }
-            Command::EndGracePeriod => {
+            Command::Admin(AdminCommand::EndGracePeriod) => {
                 self.grace_deadline = None;
                 out.push(Outcome::Done);
             }
-            Command::EndHold { session, acquire_id, name, reason } => {
+            Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason }) => {
                 self.revoke(*session, *acquire_id, name, *reason, &mut out);
             }
-            Command::Tick { elapsed_ms, wall_ms } => self.tick(*elapsed_ms, *wall_ms, &mut out),
+            Command::Time(TimeCommand::Tick { elapsed_ms, wall_ms }) => {
+                self.tick(*elapsed_ms, *wall_ms, &mut out)
+            }
         }
         if self.needs_reaping() {
             out.push(Outcome::ReapNeeded);

@@ -14,7 +14,7 @@ use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX, PEER_F
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::peer::{PeerMessage, VoteKind, kind as peer_kind};
 use lockstep_wire::reply::Reply;
-use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
+use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{
     CellId, ClusterId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, Nonce, RequestId, Rows,
@@ -508,8 +508,8 @@ fn garbled(session: SessionId) -> Vec<(u16, Vec<u8>)> {
         Request::List(List { target: ListTarget::Locks { path: "/ls/bad" }, after: b"" }),
         Request::List(List { target: ListTarget::Holders { name: "/ls/bad/one" }, after: &[9; 24] }),
         Request::Status,
-        Request::TransferLeader { to: NodeId(0) },
-        Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 },
+        Request::Admin(AdminRequest::TransferLeader { to: NodeId(0) }),
+        Request::Admin(AdminRequest::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
     ];
     let mut all = Vec::new();
     for request in &requests {

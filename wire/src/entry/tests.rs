@@ -1,12 +1,14 @@
 //! Round-trip, rejection and golden tests for log entry payloads.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::*;
-use crate::lease::{AcquireLease, HoldOptions, LeaseKey};
-use crate::limit::MEMBERS_MAX;
+use crate::lease::{HoldOptions, LeaseAction, LeaseKey};
 use crate::proxy::ClaimAction;
 use crate::request::Mode;
+use crate::rng::Rng;
 use crate::{Incarnation, MemberRow, NodeId};
 
 fn encoded(command: &Command<'_>) -> Vec<u8> {
@@ -19,154 +21,32 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Owned field values for a generated command to borrow.
-#[derive(Clone, Debug)]
-struct Parts {
-    variant: u8,
-    numbers: [u64; 4],
-    short: [u32; 3],
-    permits: u16,
-    is_shared: bool,
-    text: String,
-    value: Vec<u8>,
-    ids: Vec<u64>,
-    nonce: [u8; 16],
+#[test]
+fn every_command_round_trips_and_has_exactly_its_length() {
+    let mut kinds = BTreeSet::new();
+    for seed in 0..5_000 {
+        let mut rng = Rng::new(seed);
+        let command = Command::arbitrary(&mut rng);
+        let mut payload = encoded(&command);
+        kinds.insert(command.kind());
+        assert_eq!(Command::decode(&payload), Ok(command), "seed {seed}");
+
+        let cut = field::arbitrary_count(&mut rng, payload.len() - 1);
+        assert!(matches!(Command::decode(&payload[..cut]), Err(DecodeError::Truncated(_))), "seed {seed}");
+        payload.push(0);
+        assert_eq!(Command::decode(&payload), Err(DecodeError::Trailing { bytes: 1 }), "seed {seed}");
+    }
+    assert_eq!(kinds, (0..=u16::MAX).filter(|kind| Command::kind_name(*kind).is_some()).collect());
 }
 
-fn parts() -> impl Strategy<Value = Parts> {
-    let fixed = (any::<u8>(), any::<[u64; 4]>(), any::<[u32; 3]>(), any::<u16>(), any::<[u8; 16]>());
-    let sized = (
-        any::<bool>(),
-        "[a-zä/]{0,60}",
-        prop::collection::vec(any::<u8>(), 0..80),
-        prop::collection::vec(any::<u64>(), 0..64),
-    );
-    (fixed, sized).prop_map(|((variant, numbers, short, permits, nonce), (is_shared, text, value, ids))| {
-        Parts { variant, numbers, short, permits, is_shared, text, value, ids, nonce }
-    })
-}
-
-fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
-    let seen: Vec<RequestId> = parts.ids.iter().copied().map(RequestId).collect();
-    let sessions: Vec<SessionId> = parts.ids.iter().copied().map(SessionId).collect();
-    let silences: Vec<Silence> =
-        sessions.iter().map(|session| Silence { session: *session, ms: parts.short[1] }).collect();
-    let [session, request_id, acquire_id, last] = parts.numbers;
-    let mutation =
-        Mutation { session: SessionId(session), request_id: RequestId(request_id), seen: Rows::Slice(&seen) };
-    let acquire_id = RequestId(acquire_id);
-    let mut nodes: Vec<u16> =
-        parts.ids.iter().map(|id| u16::from(id.to_le_bytes()[0]) + 1).take(MEMBERS_MAX).collect();
-    nodes.push(7);
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes.truncate(MEMBERS_MAX);
-    let rows: Vec<MemberRow<'_>> = nodes
-        .iter()
-        .enumerate()
-        .map(|(index, node)| MemberRow {
-            node: NodeId(*node),
-            incarnation: Incarnation(parts.nonce),
-            is_voter: index == 0 || parts.is_shared,
-            replaces: NodeId(u16::from(parts.is_shared)),
-            peer_address: &parts.text,
-            client_address: "",
-        })
-        .collect();
-    let hold = HoldId { name: &parts.text, session: SessionId(session), acquire_id };
-    let update =
-        |action| Command::UpdateClaim(UpdateClaim { session: SessionId(session), acquire_id, action });
-    let lease = |action| Command::Lease(Lease { name: &parts.text, key: KeyHash(session, last), action });
-    check(match parts.variant % 24 {
-        21 => update(ClaimAction::Release { name: &parts.text, token: FencingToken(last) }),
-        22 => update(ClaimAction::Cancel),
-        23 => update(ClaimAction::SetValue { version: last, value: &parts.value }),
-        19 => Command::DenyWait { session: SessionId(session), acquire_id },
-        20 => Command::Policy(PolicyPart {
-            id: crate::policy::PolicyId { version: last, checksum: session },
-            offset: parts.short[0],
-            is_last: parts.is_shared,
-            bytes: &parts.value,
-        }),
-        0 => Command::Noop,
-        1 => Command::OpenSession {
-            client_id: &parts.text,
-            ttl_ms: parts.short[0],
-            nonce: Nonce(parts.nonce),
-            principal: &parts.text,
-            is_proxied: parts.is_shared,
-        },
-        2 => Command::Acquire(Acquire {
-            mutation,
-            mode: Mode::from_permits(parts.permits),
-            wait_ms: parts.short[0],
-            options: HoldOptions {
-                lock_delay_ms: parts.short[1],
-                max_hold_ms: parts.short[2],
-                min_hold_ms: 3,
-            },
-            name: &parts.text,
-            value: &parts.value,
-        }),
-        3 => Command::Cancel { mutation, acquire_id },
-        4 => Command::Release { mutation, acquire_id, name: &parts.text, token: FencingToken(last) },
-        5 => Command::RequestRelease(hold),
-        6 => Command::EndSessions {
-            reason: match parts.permits % 3 {
-                0 => EndReason::Expired,
-                1 => EndReason::Closed,
-                _ => EndReason::Revoked,
-            },
-            sessions: Rows::Slice(&sessions),
-        },
-        7 => Command::SessionsSilent { silences: Rows::Slice(&silences) },
-        8 => Command::SessionsReturned { sessions: Rows::Slice(&sessions) },
-        9 => Command::Members(Members {
-            node_max: NodeId(*nodes.last().expect("nodes is not empty")),
-            members: Rows::Slice(&rows),
-        }),
-        10 => Command::EndGracePeriod,
-        11 => Command::SetValue { mutation, acquire_id, value: &parts.value },
-        12 => Command::EndHold {
-            session: SessionId(session),
-            acquire_id,
-            name: &parts.text,
-            reason: EndReason::Revoked,
-        },
-        13 => Command::Tick { elapsed_ms: parts.short[0], wall_ms: last },
-        14 => Command::ClearDelay(hold),
-        15 => lease(LeaseAction::Acquire(AcquireLease::exclusive(&parts.text, parts.short[0]))),
-        16 => lease(LeaseAction::Renew { ttl_ms: parts.short[0] }),
-        17 => lease(LeaseAction::Release),
-        _ => Command::Reap { budget: 4_096 },
-    });
+#[test]
+fn kinds_are_named_after_their_constants() {
+    assert_eq!(Command::kind_name(kind::RENEW_LEASE).unwrap(), "renew-lease");
+    assert_eq!(Command::kind_name(kind::OPEN_PROXIED_SESSION).unwrap(), "open-proxied-session");
+    assert_eq!(Command::kind_name(0x0013), None);
 }
 
 proptest! {
-    #[test]
-    fn command_round_trips(parts in parts()) {
-        with_command(&parts, |command| {
-            assert_eq!(Command::decode(&encoded(&command)), Ok(command));
-        });
-    }
-
-    #[test]
-    fn truncated_payload_is_rejected(parts in parts(), cut in any::<prop::sample::Index>()) {
-        with_command(&parts, |command| {
-            let payload = encoded(&command);
-            assert!(Command::decode(&payload[..cut.index(payload.len())]).is_err());
-        });
-    }
-
-    #[test]
-    fn trailing_bytes_are_rejected(parts in parts()) {
-        with_command(&parts, |command| {
-            let mut payload = encoded(&command);
-            payload.push(0);
-            assert_eq!(Command::decode(&payload), Err(DecodeError::Trailing { bytes: 1 }));
-        });
-    }
-
     #[test]
     fn arbitrary_bytes_do_not_panic(
         kind in 0u16..0x70,
@@ -227,13 +107,13 @@ fn level_2_encoding_is_stable() {
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
-            Command::OpenSession {
+            Command::Session(SessionCommand::OpenSession {
                 client_id: "me",
                 ttl_ms: 10_000,
                 nonce: Nonce([0xab; 16]),
                 principal: "cert:a",
                 is_proxied: false,
-            },
+            }),
             "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
@@ -269,24 +149,27 @@ fn level_2_encoding_is_stable() {
             "02001800".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c",
         ),
         (
-            Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[session]) },
+            Command::Session(SessionCommand::EndSessions {
+                reason: EndReason::Expired,
+                sessions: Rows::Slice(&[session]),
+            }),
             "020021000201002a00000000000000".to_owned(),
         ),
         (
-            Command::OpenSession {
+            Command::Session(SessionCommand::OpenSession {
                 client_id: "",
                 ttl_ms: 1,
                 nonce: Nonce([0xab; 16]),
                 principal: "cert:a",
                 is_proxied: true,
-            },
+            }),
             "02006000000001000000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
             Command::UpdateClaim(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel }),
             "020061002a00000000000000050000000000000002".to_owned(),
         ),
-        (Command::Reap { budget: 4_096 }, "0200220000100000".to_owned()),
+        (Command::Time(TimeCommand::Reap { budget: 4_096 }), "0200220000100000".to_owned()),
         (
             Command::Lease(Lease { action: LeaseAction::Renew { ttl_ms: 1_000 }, ..release }.hashed()),
             "02001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",
@@ -299,15 +182,26 @@ fn level_2_encoding_is_stable() {
                 + "01006f0000" /* owner, value */
                 + "0600636572743a61", /* principal */
         ),
-        (Command::RequestRelease(hold), "02001900".to_owned() + &name + "2a000000000000000500000000000000"),
-        (Command::ClearDelay(hold), "02002300".to_owned() + &name + "2a000000000000000500000000000000"),
-        (Command::DenyWait { session, acquire_id }, "020051002a000000000000000500000000000000".to_owned()),
         (
-            Command::SessionsSilent { silences: Rows::Slice(&[Silence { session, ms: 1_000 }]) },
+            Command::Admin(AdminCommand::RequestRelease(hold)),
+            "02001900".to_owned() + &name + "2a000000000000000500000000000000",
+        ),
+        (
+            Command::Admin(AdminCommand::ClearDelay(hold)),
+            "02002300".to_owned() + &name + "2a000000000000000500000000000000",
+        ),
+        (
+            Command::Admin(AdminCommand::DenyWait { session, acquire_id }),
+            "020051002a000000000000000500000000000000".to_owned(),
+        ),
+        (
+            Command::Session(SessionCommand::SessionsSilent {
+                silences: Rows::Slice(&[Silence { session, ms: 1_000 }]),
+            }),
             "0200250001002a00000000000000e8030000".to_owned(),
         ),
         (
-            Command::SessionsReturned { sessions: Rows::Slice(&[session]) },
+            Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&[session]) }),
             "0200260001002a00000000000000".to_owned(),
         ),
         (
@@ -330,13 +224,21 @@ fn level_2_encoding_is_stable() {
                 + "010070" /* peer address */
                 + "0000", /* client address */
         ),
-        (Command::EndGracePeriod, "02002800".to_owned()),
-        (Command::RaiseLevel(FeatureLevel::TEST), "e8034200".to_owned()),
+        (Command::Admin(AdminCommand::EndGracePeriod), "02002800".to_owned()),
+        (Command::Admin(AdminCommand::RaiseLevel(FeatureLevel::TEST)), "e8034200".to_owned()),
         (
-            Command::EndHold { session, acquire_id, name: "/ls/demo/ab", reason: EndReason::Revoked },
+            Command::Admin(AdminCommand::EndHold {
+                session,
+                acquire_id,
+                name: "/ls/demo/ab",
+                reason: EndReason::Revoked,
+            }),
             "020024002a000000000000000500000000000000".to_owned() + &name + "04",
         ),
-        (Command::Tick { elapsed_ms: 7, wall_ms: 1_000 }, "0200270007000000e803000000000000".to_owned()),
+        (
+            Command::Time(TimeCommand::Tick { elapsed_ms: 7, wall_ms: 1_000 }),
+            "0200270007000000e803000000000000".to_owned(),
+        ),
     ];
     for (command, bytes) in golden {
         assert_eq!(hex(&encoded(&command)), bytes, "{command:?}");

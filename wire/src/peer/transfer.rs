@@ -1,55 +1,30 @@
 //! The messages with which a member relays an operator's leadership transfer to the leader.
 
-use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader};
+use crate::field::{Field, Flagged, Max, arbitrary_text, put_detail};
 use crate::limit::PRINCIPAL_BYTES_MAX;
 use crate::policy::TokenHash;
-use crate::reply::{DETAIL_BYTES_MAX, put_detail};
+use crate::reply::DETAIL_BYTES_MAX;
+use crate::rng::Rng;
 use crate::transport::KeyPrefix;
-use crate::{NodeId, Retry, Status, Term};
+use crate::{NodeId, Status, Term};
 
-/// A client's `TransferLeader` request, with the credentials that the sender has verified.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransferRequest<'a> {
-    /// Matches the [`TransferReply`] to this request.
-    pub id: u64,
-    /// The sender's term. The leader of another term refuses the request.
-    pub term: Term,
-    /// The target, or 0 for any voter.
-    pub to: NodeId,
-    /// The caller's principal. A token takes precedence over it.
-    pub principal: &'a str,
-    /// The hash of the caller's token, if any.
-    pub token: Option<TokenHash>,
-    /// The key of the caller's certificate.
-    pub key: KeyPrefix,
-}
-
-impl<'a> TransferRequest<'a> {
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.id);
-        out.put_u64(self.term.0);
-        out.put_u16(self.to.0);
-        out.put_bytes(self.principal.as_bytes());
-        out.put_u64(self.key.0);
-        out.put_bool(self.token.is_some());
-        if let Some(hash) = self.token {
-            out.put(&hash.0);
-        }
-    }
-
-    pub(super) fn read(reader: &mut Reader<'a>) -> DecodeResult<TransferRequest<'a>> {
-        Ok(TransferRequest {
-            id: reader.u64("id")?,
-            term: Term(reader.u64("term")?),
-            to: NodeId(reader.u16("to")?),
-            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
-            key: KeyPrefix(reader.u64("key")?),
-            token: if reader.bool("has_token")? {
-                Some(TokenHash(reader.take(32, "token")?.try_into().expect("32 bytes were taken")))
-            } else {
-                None
-            },
-        })
+structs! {
+    /// A client's `TransferLeader` request, with the credentials that the sender has verified.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct TransferRequest<'a> {
+        /// Matches the [`TransferReply`] to this request.
+        pub id: u64,
+        /// The sender's term. The leader of another term refuses the request.
+        pub term: Term,
+        /// The target, or 0 for any voter.
+        pub to: NodeId,
+        /// The caller's principal. A token takes precedence over it.
+        pub principal: &'a str as Max<PRINCIPAL_BYTES_MAX>,
+        /// The key of the caller's certificate.
+        pub key: KeyPrefix,
+        /// The hash of the caller's token, if any.
+        pub token: Option<TokenHash> as Flagged,
     }
 }
 
@@ -72,41 +47,49 @@ pub enum TransferOutcome<'a> {
     },
 }
 
-/// The answer to a [`TransferRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransferReply<'a> {
-    /// The id of the request.
-    pub id: u64,
-    /// The outcome to report to the client.
-    pub outcome: TransferOutcome<'a>,
-}
-
-impl<'a> TransferReply<'a> {
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.id);
-        match self.outcome {
+impl<'a> Field<'a> for TransferOutcome<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
             TransferOutcome::Transferred { leader, term } => {
-                out.put_u8(Status::Ok as u8);
-                out.put_u16(leader.0);
-                out.put_u64(term.0);
+                Status::Ok.put(out);
+                leader.put(out);
+                term.put(out);
             }
             TransferOutcome::Rejected { status, detail } => {
-                out.put_u8(status as u8);
+                status.put(out);
                 put_detail(detail, out);
             }
         }
     }
-
-    pub(super) fn read(reader: &mut Reader<'a>) -> DecodeResult<TransferReply<'a>> {
-        let id = reader.u64("id")?;
-        let outcome = match Status::from_code(reader.u8("status")?)? {
+    fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<Self> {
+        Ok(match Status::read(reader, "status")? {
             Status::Ok => TransferOutcome::Transferred {
-                leader: NodeId(reader.u16("leader")?),
-                term: Term(reader.u64("term")?),
+                leader: NodeId::read(reader, "leader")?,
+                term: Term::read(reader, "term")?,
             },
-            status if status.retry() == Retry::Done => return Err(DecodeError::Invalid("status")),
+            status if !status.is_rejection() => return Err(DecodeError::Invalid("status")),
             status => TransferOutcome::Rejected { status, detail: reader.text(DETAIL_BYTES_MAX, "detail")? },
-        };
-        Ok(TransferReply { id, outcome })
+        })
+    }
+    fn arbitrary(rng: &mut Rng) -> Self {
+        if rng.percent(50) {
+            return TransferOutcome::Transferred {
+                leader: NodeId::arbitrary(rng),
+                term: Term::arbitrary(rng),
+            };
+        }
+        let status = Status::arbitrary_rejection(rng);
+        TransferOutcome::Rejected { status, detail: arbitrary_text(rng, DETAIL_BYTES_MAX) }
+    }
+}
+
+structs! {
+    /// The answer to a [`TransferRequest`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct TransferReply<'a> {
+        /// The id of the request.
+        pub id: u64,
+        /// The outcome to report to the client.
+        pub outcome: TransferOutcome<'a>,
     }
 }

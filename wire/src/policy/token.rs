@@ -77,6 +77,8 @@ impl<'a> Delegation<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenHash(pub [u8; 32]);
 
+newtypes!(TokenHash);
+
 impl TokenHash {
     /// Hashes the credentials of a Hello.
     pub fn of(credentials: &[u8]) -> TokenHash {

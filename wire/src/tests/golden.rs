@@ -4,7 +4,9 @@
 //! in other languages.
 
 mod moves;
+mod peers;
 mod proxied;
+mod requests;
 mod transfers;
 
 use std::collections::BTreeSet;
@@ -18,7 +20,7 @@ use crate::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use crate::peer::*;
 use crate::policy::{PolicyId, PolicyPart, PolicyReply, PolicyRequest};
 use crate::reply::*;
-use crate::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
+use crate::request::{Acquire, AdminRequest, Mode, Mutation, Request, SessionProof, kind};
 use crate::watch::{Change, Changes, Watch};
 use crate::*;
 
@@ -103,8 +105,8 @@ fn leases() -> Vec<(&'static str, Message<'static>)> {
         ("release-lease", lease(LeaseAction::Release)),
         ("request-release", Message::Request(Request::RequestRelease(hold))),
         ("clear-delay", Message::Request(Request::ClearDelay(hold))),
-        ("end-grace-period", Message::Request(Request::EndGracePeriod)),
-        ("raise-level", Message::Request(Request::RaiseLevel(FeatureLevel(3)))),
+        ("end-grace-period", Message::Request(Request::Admin(AdminRequest::EndGracePeriod))),
+        ("raise-level", Message::Request(Request::Admin(AdminRequest::RaiseLevel(FeatureLevel(3))))),
         ("acquire-lease-reply", Message::Reply(kind::ACQUIRE_LEASE, Reply::Granted(grant))),
         ("renew-lease-reply", Message::Reply(kind::RENEW_LEASE, Reply::Granted(grant))),
         ("renew-lease-reply.lost", Message::Reply(kind::RENEW_LEASE, lost)),
@@ -116,144 +118,6 @@ fn leases() -> Vec<(&'static str, Message<'static>)> {
         ("get-lock-reply.delayed", Message::Reply(kind::GET_LOCK, Reply::Lock(delayed))),
         ("event.release-requested", Message::Event(Event::ReleaseRequested(hold))),
     ]
-}
-
-fn hellos() -> Vec<(&'static str, Message<'static>)> {
-    let timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
-    let identity = PeerIdentity {
-        node: NodeId(1),
-        to: NodeId(2),
-        shard: 1,
-        incarnation: INCARNATION,
-        cells: 8,
-        shards: 2,
-        timing,
-    };
-    let hello = |role, awaits_leader| {
-        let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
-        let (protocol_min, protocol_max) = (1, 1);
-        Message::Hello(Hello {
-            protocol_min,
-            protocol_max,
-            cluster: CLUSTER,
-            role,
-            awaits_leader,
-            peer_address,
-            credentials: b"",
-        })
-    };
-    let accepted = HelloReply {
-        status: Status::Ok,
-        detail: "",
-        protocol: 1,
-        node: NodeId(2),
-        cluster: CLUSTER,
-        incarnation: identity.incarnation,
-        ttl_ms_min: 1_000,
-        ttl_ms_max: 60_000,
-        leader: NodeId(1),
-        leader_address: ADDRESS,
-        cells: 8,
-        timing,
-        lineage: LINEAGE,
-        members: Rows::Slice(MEMBER_ADDRESSES),
-    };
-    vec![
-        ("hello.client", hello(Role::Client, false)),
-        ("hello.client-awaiting-leader", hello(Role::Client, true)),
-        ("hello.proxy", hello(Role::Proxy, false)),
-        ("hello.proxy-awaiting-leader", hello(Role::Proxy, true)),
-        ("hello.peer-control", hello(Role::PeerControl(identity), false)),
-        ("hello.peer-bulk", hello(Role::PeerBulk(identity), false)),
-        ("hello-reply.accepted", Message::HelloReply(accepted)),
-        (
-            "hello-reply.wrong-cell",
-            Message::HelloReply(HelloReply {
-                status: Status::WrongCell,
-                detail: "there is no cell 9",
-                leader: NodeId(0),
-                leader_address: "",
-                ..accepted
-            }),
-        ),
-    ]
-}
-
-fn requests() -> Vec<(&'static str, Message<'static>)> {
-    let shared = Acquire {
-        mode: Mode::Permits(4),
-        wait_ms: 0,
-        name: "/ls/demo/ä",
-        options: HoldOptions { lock_delay_ms: 5_000, max_hold_ms: 60_000, min_hold_ms: 3 },
-        value: b"",
-        ..ACQUIRE
-    };
-    let acquire_id = RequestId(6);
-    [
-        ("open-session", Request::OpenSession { client_id: "host-1/42", ttl_ms: 10_000, nonce: NONCE }),
-        (
-            "attach-sessions",
-            Request::AttachSessions(Rows::Slice(&[SessionProof { session: SESSION, nonce: NONCE }])),
-        ),
-        ("keep-alive", Request::KeepAlive(Rows::Slice(&[SESSION, SessionId(43)]))),
-        ("close-session", Request::CloseSession { session: SESSION }),
-        ("acquire.exclusive", Request::Acquire(ACQUIRE)),
-        ("acquire.permits-try", Request::Acquire(shared)),
-        ("cancel", Request::Cancel { mutation: MUTATION, acquire_id }),
-        ("release", Request::Release { mutation: MUTATION, acquire_id, name: NAME, token: TOKEN }),
-        ("set-value", Request::SetValue { mutation: MUTATION, acquire_id, value: b"host-2" }),
-        ("check-token", Request::CheckToken { name: NAME, token: TOKEN, session: SessionId(0) }),
-        ("get-lock", Request::GetLock { name: NAME }),
-        ("get-session", Request::GetSession { session: SESSION }),
-        ("list.locks", Request::List(List { target: ListTarget::Locks { path: "/ls/demo" }, after: b"" })),
-        ("list.holders", Request::List(List { target: ListTarget::Holders { name: NAME }, after: b"" })),
-        ("list.waiters", Request::List(List { target: ListTarget::Waiters { name: NAME }, after: b"place" })),
-        ("list.sessions", Request::List(List { target: ListTarget::Sessions, after: b"" })),
-        ("list.claims", Request::List(List { target: ListTarget::Claims { session: SESSION }, after: b"" })),
-        ("list.blocked", diagnose(Topic::Blocked { path: "/ls/demo" })),
-        ("list.history", diagnose(Topic::History { name: NAME })),
-        ("list.overview", diagnose(Topic::Overview { path: "" })),
-        ("revoke", Request::Revoke { name: NAME, session: SESSION, acquire_id }),
-        ("end-session", Request::EndSession { session: SESSION }),
-        ("status", Request::Status),
-        ("members", Request::Members),
-        (
-            "apply-policy",
-            Request::Policy(PolicyRequest::Apply(PolicyPart::split(3, POLICY.encoded).next().unwrap())),
-        ),
-        ("get-policy", Request::Policy(PolicyRequest::Get)),
-        ("who-am-i", Request::Policy(PolicyRequest::WhoAmI)),
-        ("surviving-holds", Request::Policy(PolicyRequest::SurvivingHolds { after: "/ls/a/b" })),
-        (
-            "add-learner",
-            Request::ChangeMembers(MemberChange::AddLearner {
-                node: NodeId(6),
-                incarnation: INCARNATION,
-                peer_address: "127.0.0.1:7506",
-                client_address: "127.0.0.1:7406",
-            }),
-        ),
-        ("promote", Request::ChangeMembers(MemberChange::Promote { node: NodeId(6), replaces: NodeId(3) })),
-        ("remove", Request::ChangeMembers(MemberChange::Remove { node: NodeId(3) })),
-        (
-            "set-addresses",
-            Request::ChangeMembers(MemberChange::SetAddresses {
-                node: NodeId(2),
-                peer_address: "127.0.0.1:7512",
-                client_address: "127.0.0.1:7412",
-            }),
-        ),
-        ("transfer-leader", Request::TransferLeader { to: NodeId(3) }),
-        ("save-snapshot.begin", Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
-        ("save-snapshot.chunk", Request::SaveSnapshot { snapshot: BACKUP_CHUNK.snapshot, chunk: 2 }),
-        (
-            "watch",
-            Request::Watch(Watch { path: NAME, is_prefix: false, since: Revision(0), at_least: REVISION }),
-        ),
-        ("unwatch", Request::Unwatch { watch: CORRELATION }),
-    ]
-    .map(|(name, request)| (name, Message::Request(request)))
-    .to_vec()
 }
 
 const ATTACHED: &[Attached] = &[
@@ -592,123 +456,17 @@ fn events() -> Vec<(&'static str, Message<'static>)> {
     .to_vec()
 }
 
-fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
-    let term = Term(4);
-    let fresh = CellHello {
-        incarnation: INCARNATION,
-        members_hash: 0xabcd,
-        bootstrap_id: None,
-        is_bootstrapped: false,
-        levels: Levels { min: FeatureLevel(2), max: FeatureLevel(3) },
-    };
-    let append = Append {
-        term,
-        prev_index: LogIndex(90),
-        prev_term: Term(3),
-        committed: LogIndex(89),
-        entries: Rows::Slice(&[
-            EntryRow { term: Term(3), payload: b"first" },
-            EntryRow { term: Term(4), payload: b"" },
-        ]),
-    };
-    let manifest = Manifest {
-        bootstrap_id: BOOTSTRAP_ID,
-        members: Rows::Slice(&[
-            MemberIncarnation { node: NodeId(1), incarnation: INCARNATION },
-            MemberIncarnation { node: NodeId(2), incarnation: Incarnation([0xee; 16]) },
-        ]),
-    };
-    let (last_index, last_term) = (LogIndex(97), term);
-    let snapshot = SnapshotId { index: LogIndex(80), term: Term(3) };
-    let chunk = SnapshotChunk { term, snapshot, chunk: 2, is_last: true, bytes: b"the end" };
-    let reply = |outcome| PeerMessage::SnapshotReply(SnapshotReply { term, snapshot, outcome });
-    let conflict =
-        AppendOutcome::Conflict { prev_index: LogIndex(90), hint: LogIndex(80), hint_term: Term(2) };
-    [
-        ("peer.cell-hello.not-bootstrapped", PeerMessage::CellHello(fresh)),
-        (
-            "peer.cell-hello.bootstrapped",
-            PeerMessage::CellHello(CellHello {
-                bootstrap_id: Some(BOOTSTRAP_ID),
-                is_bootstrapped: true,
-                ..fresh
-            }),
-        ),
-        ("peer.rejected", PeerMessage::Rejected { reason: PeerRejection::IncarnationMismatch }),
-        ("peer.manifest", PeerMessage::Manifest(manifest)),
-        ("peer.manifest-stored", PeerMessage::ManifestStored { bootstrap_id: BOOTSTRAP_ID }),
-        ("peer.bootstrapped", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
-        (
-            "peer.vote",
-            PeerMessage::Vote { vote_kind: VoteKind::PreVote, term: Term(5), last_index, last_term },
-        ),
-        (
-            "peer.vote-reply",
-            PeerMessage::VoteReply { vote_kind: VoteKind::Vote, term: Term(5), is_granted: true },
-        ),
-        ("peer.timeout-now", PeerMessage::TimeoutNow { term, is_requested: true }),
-        ("peer.append", PeerMessage::Append(append)),
-        (
-            "peer.append-reply.durable",
-            PeerMessage::AppendReply { term, outcome: AppendOutcome::Durable { through: LogIndex(92) } },
-        ),
-        ("peer.append-reply.conflict", PeerMessage::AppendReply { term, outcome: conflict }),
-        ("peer.snapshot-chunk", PeerMessage::SnapshotChunk(chunk)),
-        ("peer.snapshot-reply.need-chunk", reply(SnapshotOutcome::NeedChunk { chunk: 3 })),
-        ("peer.snapshot-reply.installed", reply(SnapshotOutcome::Installed)),
-        ("peer.snapshot-reply.rejected", reply(SnapshotOutcome::Rejected)),
-        ("peer.snapshot-reply.missing", reply(SnapshotOutcome::Missing)),
-        ("peer.digest", PeerMessage::Digest { index: LogIndex(4096), digest: 0xfeed }),
-        ("peer.digest-mismatch", PeerMessage::DigestMismatch { index: LogIndex(4096), digest: 0xbeef }),
-    ]
-    .map(|(name, message)| (name, Message::Peer(message)))
-    .to_vec()
-}
-
-const HEARTBEATS: &[Heartbeat] = &[
-    Heartbeat {
-        cell: CellId(0),
-        kind: HeartbeatKind::Request,
-        term: Term(4),
-        round: RoundId(1_000),
-        committed: LogIndex(96),
-        leader_commit: LogIndex(98),
-        is_low_on_space: false,
-        declines_leadership: false,
-    },
-    Heartbeat {
-        cell: CellId(1),
-        kind: HeartbeatKind::Response,
-        term: Term(9),
-        round: RoundId(3),
-        committed: LogIndex(0),
-        leader_commit: LogIndex(0),
-        is_low_on_space: true,
-        declines_leadership: true,
-    },
-    Heartbeat {
-        cell: CellId(2),
-        kind: HeartbeatKind::HigherTerm,
-        term: Term(6),
-        round: RoundId(2),
-        committed: LogIndex(0),
-        leader_commit: LogIndex(0),
-        is_low_on_space: false,
-        declines_leadership: false,
-    },
-];
-
 /// Returns all samples with their labels.
 pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     let replies = session_replies().into_iter().chain(read_replies()).chain(pages());
-    let mut all = hellos();
-    all.extend(requests());
+    let mut all = requests::hellos();
+    all.extend(requests::requests());
     all.extend(replies.map(|(name, request_kind, reply)| (name, Message::Reply(request_kind, reply))));
     all.extend(events());
     all.extend(leases());
     all.extend(proxied::samples());
-    all.extend(peer_messages());
-    all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
+    all.extend(peers::peer_messages());
+    all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(peers::HEARTBEATS))));
     all.extend(moves::samples());
     all.extend(transfers::samples());
     all

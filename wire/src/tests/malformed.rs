@@ -379,9 +379,10 @@ proptest! {
 
     #[test]
     fn mutated_messages_decode_canonically_or_fail(
-        message in super::round_trip::message(),
+        seed in any::<u64>(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
+        let message = super::round_trip::message(&mut rng::Rng::new(seed));
         with_frame(&message.encode(), |frame| {
             let mut body = frame.body.to_vec();
             if !body.is_empty() {

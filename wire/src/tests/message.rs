@@ -1,87 +1,21 @@
 //! A test-only enum over all protocol messages.
 
+use crate::field::Variants;
 use crate::frame::{self, Assembler, Frame, Header};
 use crate::hello::{Hello, HelloReply};
 use crate::peer::{self, Heartbeat, PeerMessage};
 use crate::reply::{Event, Reply};
-use crate::request::{self, Request};
-use crate::{CellId, Correlation, DecodeError, DecodeResult, Rows};
+use crate::request::{self, Kind, Request};
+use crate::{CellId, Correlation, DecodeResult, Rows};
 
 pub(super) const CELL: CellId = CellId(3);
 pub(super) const CORRELATION: Correlation = Correlation(0x0102_0304_0506_0708);
 const HELLO_REPLY: u16 = request::kind::HELLO | request::kind::REPLY;
 
-/// All `PeerMessage` kinds. Heartbeats are separate.
-pub(super) const PEER_KINDS: [u16; 17] = [
-    peer::kind::CELL_HELLO,
-    peer::kind::REJECTED,
-    peer::kind::MANIFEST,
-    peer::kind::MANIFEST_STORED,
-    peer::kind::BOOTSTRAPPED,
-    peer::kind::VOTE,
-    peer::kind::VOTE_REPLY,
-    peer::kind::TIMEOUT_NOW,
-    peer::kind::TRANSFER,
-    peer::kind::TRANSFER_REPLY,
-    peer::kind::APPEND,
-    peer::kind::APPEND_REPLY,
-    peer::kind::SNAPSHOT_CHUNK,
-    peer::kind::SNAPSHOT_REPLY,
-    peer::kind::DIGEST,
-    peer::kind::DIGEST_MISMATCH,
-    peer::kind::MOVE,
-];
-
-pub(super) const REQUEST_KINDS: [u16; 42] = [
-    request::kind::OPEN_SESSION,
-    request::kind::ATTACH_SESSIONS,
-    request::kind::KEEP_ALIVE,
-    request::kind::CLOSE_SESSION,
-    request::kind::END_SESSION,
-    request::kind::ACQUIRE,
-    request::kind::CANCEL,
-    request::kind::RELEASE,
-    request::kind::SET_VALUE,
-    request::kind::CHECK_TOKEN,
-    request::kind::GET_LOCK,
-    request::kind::LIST,
-    request::kind::GET_SESSION,
-    request::kind::WATCH,
-    request::kind::UNWATCH,
-    request::kind::REVOKE,
-    request::kind::ACQUIRE_LEASE,
-    request::kind::RENEW_LEASE,
-    request::kind::RELEASE_LEASE,
-    request::kind::REQUEST_RELEASE,
-    request::kind::CLEAR_DELAY,
-    request::kind::END_GRACE_PERIOD,
-    request::kind::RAISE_LEVEL,
-    request::kind::MOVE_NAMESPACE,
-    request::kind::ABORT_MOVE,
-    request::kind::GET_NAMESPACE,
-    request::kind::LIST_NAMESPACES,
-    request::kind::STATUS,
-    request::kind::MEMBERS,
-    request::kind::ADD_LEARNER,
-    request::kind::PROMOTE,
-    request::kind::REMOVE,
-    request::kind::TRANSFER_LEADER,
-    request::kind::SET_ADDRESSES,
-    request::kind::APPLY_POLICY,
-    request::kind::GET_POLICY,
-    request::kind::WHO_AM_I,
-    request::kind::SURVIVING_HOLDS,
-    request::kind::SAVE_SNAPSHOT,
-    request::kind::PROXIED,
-    request::kind::PROXIED_KEEP_ALIVE,
-    request::kind::UPDATE_CLAIM,
-];
-
 pub(super) fn all_kinds() -> Vec<u16> {
     let mut kinds = vec![request::kind::HELLO, HELLO_REPLY, request::kind::EVENT, peer::kind::HEARTBEATS];
-    kinds.extend(REQUEST_KINDS);
-    kinds.extend(REQUEST_KINDS.map(|kind| kind | request::kind::REPLY));
-    kinds.extend(PEER_KINDS);
+    kinds.extend(Kind::all().flat_map(|kind| [kind.code(), kind.code() | request::kind::REPLY]));
+    kinds.extend((0..request::kind::REPLY).filter(|kind| PeerMessage::name_of(*kind).is_some()));
     kinds
 }
 
@@ -108,9 +42,8 @@ impl<'a> Message<'a> {
             kind if kind & request::kind::REPLY != 0 => {
                 Message::Reply(kind & !request::kind::REPLY, Reply::decode(frame)?)
             }
-            kind if REQUEST_KINDS.contains(&kind) => Message::Request(Request::decode(frame)?),
-            kind if PEER_KINDS.contains(&kind) => Message::Peer(PeerMessage::decode(frame)?),
-            kind => return Err(DecodeError::UnknownKind(kind)),
+            kind if Kind::from_code(kind).is_ok() => Message::Request(Request::decode(frame)?),
+            _ => Message::Peer(PeerMessage::decode(frame)?),
         })
     }
 

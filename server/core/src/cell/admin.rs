@@ -5,7 +5,7 @@ pub(super) mod moves;
 pub(super) mod policy;
 pub(super) mod transfer;
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Kind;
@@ -98,7 +98,13 @@ impl Cell {
         } else if !level.is_known() {
             self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), fx);
         } else {
-            self.admit_sessionless(call, Admission::Release, &Command::RaiseLevel(level), now, fx);
+            self.admit_sessionless(
+                call,
+                Admission::Release,
+                &Command::Admin(AdminCommand::RaiseLevel(level)),
+                now,
+                fx,
+            );
         }
     }
 
@@ -165,7 +171,7 @@ impl Cell {
             connection: None,
             principal,
             principal_id: subject.id,
-            action: Kind::TransferLeader,
+            action: Kind::from_code(kind::TRANSFER_LEADER).expect("the kind is declared"),
             outcome,
             detail: format!("{detail} (relayed by node {from})"),
         }))));

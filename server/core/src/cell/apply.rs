@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::limit::MEMBERS_MAX;
@@ -67,7 +67,7 @@ impl ApplyState {
 
     /// Records the slots of the sessions that `command` ends, because applying it may reap their records.
     fn record_ending_slots(&mut self, table: &Table, command: &Command<'_>) {
-        if let Command::EndSessions { sessions, .. } = command {
+        if let Command::Session(SessionCommand::EndSessions { sessions, .. }) = command {
             let live = sessions.iter().filter_map(|id| Some((id, table.session(id).ok()?.slot())));
             self.ending.extend(live);
         }
@@ -123,7 +123,7 @@ impl Cell {
                     move_result = Some((super::admin::moves::encode(step), self.table.check_move(step)));
                 }
                 self.table.apply(index, &command, &mut self.apply.outcomes);
-                if let Command::Policy(part) = &command {
+                if let Command::Admin(AdminCommand::Policy(part)) = &command {
                     policy_result = Some((self.table.has_policy_part(part), part.is_last));
                     work += (part.offset as usize + part.bytes.len()) / POLICY_BYTES_PER_UNIT;
                 }
@@ -336,7 +336,7 @@ impl Cell {
 
 /// Extends the timers of returned sessions by a full TTL, whether or not a call is pending.
 fn extend_returned(table: &Table, command: &Command<'_>, timers: &mut SessionTimers) {
-    if let Command::SessionsReturned { sessions } = command {
+    if let Command::Session(SessionCommand::SessionsReturned { sessions }) = command {
         for session in sessions.iter().filter_map(|id| table.session(id).ok()) {
             timers.extend(session.slot(), Span::from_ms(u64::from(session.ttl_ms())));
         }
@@ -350,29 +350,13 @@ fn unreported_records(table: &Table) -> usize {
 
 /// Number of sessions listed in a batch command. Its outcomes are counted separately.
 fn session_count(command: &Command<'_>) -> usize {
+    let Command::Session(command) = command else { return 0 };
     match command {
-        Command::SessionsSilent { silences } => silences.len(),
-        Command::SessionsReturned { sessions } | Command::EndSessions { sessions, .. } => sessions.len(),
-        Command::Noop
-        | Command::OpenSession { .. }
-        | Command::Acquire(_)
-        | Command::Release { .. }
-        | Command::Cancel { .. }
-        | Command::SetValue { .. }
-        | Command::UpdateClaim(_)
-        | Command::Lease(_)
-        | Command::RequestRelease(_)
-        | Command::ClearDelay(_)
-        | Command::Reap { .. }
-        | Command::EndHold { .. }
-        | Command::Tick { .. }
-        | Command::RaiseLevel(_)
-        | Command::TestMarker
-        | Command::EndGracePeriod
-        | Command::Move(_)
-        | Command::Policy(_)
-        | Command::DenyWait { .. }
-        | Command::Members(_) => 0,
+        SessionCommand::OpenSession { .. } => 0,
+        SessionCommand::SessionsSilent { silences } => silences.len(),
+        SessionCommand::SessionsReturned { sessions } | SessionCommand::EndSessions { sessions, .. } => {
+            sessions.len()
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Changes of leadership, and the schedule of the work that a leader does on its own.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, TimeCommand};
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Status};
@@ -161,7 +161,8 @@ impl Cell {
         if self.table.needs_reaping() && self.leader_state.reaping.is_none() {
             // An entry is never split, and every cell of the shard may apply one in the same iteration.
             let budget = u32::try_from(self.config.apply_per_iteration / 2).unwrap_or(u32::MAX);
-            self.leader_state.reaping = self.propose_or_back_off(&Command::Reap { budget }, now, fx);
+            self.leader_state.reaping =
+                self.propose_or_back_off(&Command::Time(TimeCommand::Reap { budget }), now, fx);
         }
         self.check_timers(now, fx);
     }

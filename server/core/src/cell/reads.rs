@@ -9,7 +9,7 @@ pub(super) mod view;
 
 use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::list::{List, ListTarget};
-use lockstep_wire::routing_name;
+use lockstep_wire::{Field, routing_name};
 
 use super::Cell;
 use super::calls::Call;

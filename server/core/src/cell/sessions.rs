@@ -8,7 +8,7 @@ mod expiry;
 mod laggards;
 pub(super) mod timers;
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::reply::{Attached, EndReason, Event, KeptAlive, Reply};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{LogIndex, Rows, SessionId, Status, mutant};
@@ -53,14 +53,17 @@ impl Cell {
         self.timers.park_undrained(skipped, &self.table, &self.attachments, fx);
         for _ in 0..EXPIRY_ENTRIES_MAX {
             let Some(batch) = self.timers.poll_expired_batch(&self.table) else { break };
-            let command =
-                Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&batch.rows) };
+            let command = Command::Session(SessionCommand::EndSessions {
+                reason: EndReason::Expired,
+                sessions: Rows::Slice(&batch.rows),
+            });
             let index = self.propose_or_back_off(&command, now, fx);
             self.timers.finish_expired_batch(batch, index, &mut self.counts.expiry_delays);
         }
         for _ in 0..SILENCE_ENTRIES_MAX {
             let Some(batch) = self.timers.poll_silent_batch(&self.table) else { break };
-            let command = Command::SessionsSilent { silences: Rows::Slice(&batch.rows) };
+            let command =
+                Command::Session(SessionCommand::SessionsSilent { silences: Rows::Slice(&batch.rows) });
             let index = self.propose_or_back_off(&command, now, fx);
             self.timers.finish_silent_batch(batch, index, &self.table);
         }
@@ -244,7 +247,7 @@ impl Cell {
             return;
         }
         // The proposal fails during a leadership transfer. The next leader then logs the return.
-        let command = Command::SessionsReturned { sessions: Rows::Slice(&ids) };
+        let command = Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&ids) });
         if let Some(index) = self.propose(&command, now, fx) {
             returning.iter().for_each(|(_, slot)| self.timers.on_return_proposed(*slot, index));
         }

@@ -4,7 +4,7 @@
 //! - A tick covers only time after this leader's election that no other tick covers.
 //! - No command is appended while `TICK_MS` or more are unlogged.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::limit::TICK_MS;
 use lockstep_wire::{FeatureLevel, LogIndex, mutant};
 
@@ -74,7 +74,9 @@ impl Cell {
     pub(crate) fn propose_tick(&mut self, now: Time, fx: &mut Effects) -> Option<()> {
         let elapsed_ms = u32::try_from(self.unlogged().ms()).unwrap_or(u32::MAX);
         let wall_ms = self.wall_ms(now);
-        let index = self.raft.propose(now, fx, |out| Command::Tick { elapsed_ms, wall_ms }.encode(out))?;
+        let index = self
+            .raft
+            .propose(now, fx, |out| Command::Time(TimeCommand::Tick { elapsed_ms, wall_ms }).encode(out))?;
         // The fraction of a millisecond carries over to the next tick.
         let until = Time(self.timers.stall_corrected_now().0 - self.unlogged().0 % Span::from_ms(1).0);
         self.last_tick = LastTick { index, until, wall_ms };
@@ -88,7 +90,7 @@ impl Cell {
         let level = self.table.level();
         mutant!(LeaderWritesOwnLevel, level = self.config.levels.max);
         if level >= FeatureLevel::TEST {
-            self.raft.propose(now, fx, |out| Command::TestMarker.encode(out));
+            self.raft.propose(now, fx, |out| Command::Admin(AdminCommand::TestMarker).encode(out));
         }
     }
 

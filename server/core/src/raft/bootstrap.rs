@@ -12,9 +12,9 @@
 //! A node that joins later is not in the manifest. It stores the manifest to bind itself to the cell, and
 //! becomes a member through the log.
 
-use lockstep_wire::mutant;
 use lockstep_wire::peer::{CellHello, Manifest, MemberIncarnation, PeerMessage, PeerRejection};
 use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, Rows, Term};
+use lockstep_wire::{Field, mutant};
 
 use super::durability::Deferred;
 use super::origin::hash;

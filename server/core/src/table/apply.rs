@@ -1,6 +1,6 @@
 //! Dispatches log entries to the table's state transitions (`docs/reference/semantics.md`).
 
-use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, Silence, TimeCommand};
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::PrincipalId;
@@ -27,9 +27,6 @@ impl Table {
             Command::Noop => {
                 mutant!(WindowLostAtFailover, { self.forget_windows() });
             }
-            Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
-                out.push(self.open_session(client_id, *ttl_ms, *nonce, principal, *is_proxied));
-            }
             Command::Acquire(acquire) => self.apply_acquire(acquire, out),
             Command::Cancel { mutation, acquire_id } => self.apply_cancel(mutation, *acquire_id, out),
             Command::Release { mutation, acquire_id, name, token } => {
@@ -41,48 +38,61 @@ impl Table {
             }
             Command::UpdateClaim(update) => self.apply_update(update, out),
             Command::Lease(lease) => self.apply_lease(lease, out),
-            Command::RequestRelease(hold) => self.apply_request_release(*hold, out),
-            Command::ClearDelay(hold) => self.apply_clear_delay(*hold, out),
-            Command::EndSessions { reason, sessions } => {
-                self.apply_end_sessions(*reason, sessions.iter(), out);
+            Command::Move(step) => self.apply_move(step),
+            Command::Members(members) => self.set_members(Membership::from_wire(members)),
+            Command::Session(command) => self.apply_session_command(command, out),
+            Command::Time(TimeCommand::Reap { budget }) => self.reap_slice(*budget, out),
+            Command::Time(TimeCommand::Tick { elapsed_ms, wall_ms }) => {
+                self.apply_tick(*elapsed_ms, *wall_ms, out);
             }
-            Command::Reap { budget } => self.reap_slice(*budget, out),
-            Command::EndHold { session, acquire_id, name, reason } => {
-                self.apply_end_hold(
-                    HoldId { name, session: *session, acquire_id: *acquire_id },
-                    *reason,
-                    out,
-                );
+            Command::Admin(command) => self.apply_admin_command(command, out),
+        }
+        if self.needs_reaping() {
+            out.push(Outcome::ReapNeeded);
+        }
+    }
+
+    fn apply_session_command(&mut self, command: &SessionCommand<'_>, out: &mut Outcomes) {
+        match *command {
+            SessionCommand::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
+                out.push(self.open_session(client_id, ttl_ms, nonce, principal, is_proxied));
             }
-            Command::Tick { elapsed_ms, wall_ms } => self.apply_tick(*elapsed_ms, *wall_ms, out),
-            Command::SessionsSilent { silences } => {
+            SessionCommand::EndSessions { reason, sessions } => {
+                self.apply_end_sessions(reason, sessions.iter(), out);
+            }
+            SessionCommand::SessionsSilent { silences } => {
                 for silence in silences.iter() {
                     self.add_silence(silence);
                 }
             }
-            Command::SessionsReturned { sessions } => {
+            SessionCommand::SessionsReturned { sessions } => {
                 for session in sessions.iter() {
                     if let Ok(slot) = self.live_session(session) {
                         self.set_silence(slot, 0);
                     }
                 }
             }
-            Command::Policy(part) => self.update_policy(|policy| policy.apply(part)),
-            Command::DenyWait { session, acquire_id } => self.apply_deny_wait(*session, *acquire_id, out),
-            Command::Move(step) => self.apply_move(step),
-            Command::Members(members) => self.set_members(Membership::from_wire(members)),
-            Command::RaiseLevel(level) => {
-                self.raise_level(*level);
+        }
+    }
+
+    fn apply_admin_command(&mut self, command: &AdminCommand<'_>, out: &mut Outcomes) {
+        match *command {
+            AdminCommand::RequestRelease(hold) => self.apply_request_release(hold, out),
+            AdminCommand::ClearDelay(hold) => self.apply_clear_delay(hold, out),
+            AdminCommand::EndHold { session, acquire_id, name, reason } => {
+                self.apply_end_hold(HoldId { name, session, acquire_id }, reason, out);
+            }
+            AdminCommand::Policy(part) => self.update_policy(|policy| policy.apply(&part)),
+            AdminCommand::DenyWait { session, acquire_id } => self.apply_deny_wait(session, acquire_id, out),
+            AdminCommand::RaiseLevel(level) => {
+                self.raise_level(level);
                 out.push(Outcome::Done);
             }
-            Command::TestMarker => self.count_test_marker(),
-            Command::EndGracePeriod => {
+            AdminCommand::TestMarker => self.count_test_marker(),
+            AdminCommand::EndGracePeriod => {
                 self.end_grace_period();
                 out.push(Outcome::Done);
             }
-        }
-        if self.needs_reaping() {
-            out.push(Outcome::ReapNeeded);
         }
     }
 
@@ -124,31 +134,22 @@ impl Table {
                 self.peek_admit(mutation, validation, set_value_fingerprint(*acquire_id, value))
             }
             Command::Noop
-            | Command::OpenSession { .. }
             | Command::UpdateClaim(_)
             | Command::Lease(_)
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::EndSessions { .. }
-            | Command::Reap { .. }
-            | Command::EndHold { .. }
-            | Command::Tick { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
             | Command::Move(_)
-            | Command::Policy(_)
-            | Command::DenyWait { .. }
-            | Command::Members(_) => None,
+            | Command::Members(_)
+            | Command::Session(_)
+            | Command::Time(_)
+            | Command::Admin(_) => None,
         }
     }
 
     /// Runs the stateless checks on a command. Returns the rejection, or `None` if it is valid.
     pub fn validate(&self, command: &Command<'_>) -> Option<Response> {
         let validation = match command {
-            Command::OpenSession { client_id, .. } => self.validate_client_id(client_id),
+            Command::Session(SessionCommand::OpenSession { client_id, .. }) => {
+                self.validate_client_id(client_id)
+            }
             Command::UpdateClaim(update) => self.validate_update(update),
             Command::Lease(lease) => self.validate_lease(lease),
             Command::Acquire(acquire) => {
@@ -160,21 +161,11 @@ impl Table {
             Command::SetValue { mutation, acquire_id, value } => check_request_id(mutation.request_id)
                 .and_then(|()| self.validate_set_value(mutation, *acquire_id, value)),
             Command::Noop
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::EndSessions { .. }
-            | Command::Reap { .. }
-            | Command::EndHold { .. }
-            | Command::Tick { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
+            | Command::Session(_)
             | Command::Move(_)
-            | Command::Policy(_)
-            | Command::DenyWait { .. }
-            | Command::Members(_) => Ok(()),
+            | Command::Members(_)
+            | Command::Time(_)
+            | Command::Admin(_) => Ok(()),
         };
         validation.err()
     }

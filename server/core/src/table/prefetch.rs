@@ -52,25 +52,14 @@ impl<'a> Target<'a> {
                 Some(Target { session: SessionId(0), acquire_id: None, name: lease.name })
             }
             Command::Noop
-            | Command::OpenSession { .. }
             | Command::Cancel { .. }
             | Command::SetValue { .. }
             | Command::UpdateClaim(_)
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::EndSessions { .. }
-            | Command::Reap { .. }
-            | Command::EndHold { .. }
-            | Command::Tick { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
             | Command::Move(_)
-            | Command::Policy(_)
-            | Command::DenyWait { .. }
-            | Command::Members(_) => None,
+            | Command::Members(_)
+            | Command::Session(_)
+            | Command::Time(_)
+            | Command::Admin(_) => None,
         }
     }
 }

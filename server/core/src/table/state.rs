@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
-use lockstep_wire::{Epoch, FeatureLevel, FencingToken, LogIndex, Nonce, RequestId, SessionId, mutant};
+use lockstep_wire::{
+    Epoch, FeatureLevel, FencingToken, Field, LogIndex, Nonce, RequestId, SessionId, mutant,
+};
 
 use super::collections::name_map::NameMap;
 use super::collections::slab::Slab;

@@ -5,15 +5,15 @@
 
 use std::sync::OnceLock;
 
-use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::entry::Command;
 use lockstep_wire::frame::{Assembler, Frame, HEADER_BYTES, Header};
 use lockstep_wire::hello::{Hello, HelloReply};
-use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{self, PeerMessage};
-use lockstep_wire::reply::{EndReason, Event, Reply};
-use lockstep_wire::request::{self, Acquire, Mode, Mutation, Request};
-use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, RequestId, Rows, SessionId};
+use lockstep_wire::reply::{Event, Reply};
+use lockstep_wire::request::{self, Request};
+use lockstep_wire::rng::Rng;
+use lockstep_wire::{CellId, Correlation};
 
 use super::mutate::mutate;
 use crate::random::RngStream;
@@ -22,6 +22,8 @@ use crate::random::RngStream;
 const GOLDEN: &str = include_str!("../../../../wire/golden.txt");
 /// Maximum number of frames per stream.
 const FRAMES_MAX: u64 = 5;
+/// Number of entries to mutate, which is enough for several of every kind.
+const PAYLOADS: usize = 1_000;
 
 /// The frames in the golden file, including their headers.
 pub(super) fn examples() -> &'static [Vec<u8>] {
@@ -142,7 +144,7 @@ fn round_trip(frame: &Frame<'_>) -> Option<Vec<u8>> {
 pub(super) fn entries(rng: &mut RngStream) -> Result<(), String> {
     let examples = payloads();
     let mut payload = examples[rng.index(examples.len())].clone();
-    mutate(&mut payload, &examples, rng);
+    mutate(&mut payload, examples, rng);
     let Ok(command) = Command::decode(&payload) else { return Ok(()) };
     let mut reencoded = Vec::new();
     command.encode(&mut reencoded);
@@ -152,55 +154,14 @@ pub(super) fn entries(rng: &mut RngStream) -> Result<(), String> {
     Ok(())
 }
 
-fn payloads() -> Vec<Vec<u8>> {
-    let mutation =
-        Mutation { session: SessionId(7), request_id: RequestId(9), seen: Rows::Slice(&[RequestId(8)]) };
-    let acquire = Acquire {
-        mutation,
-        mode: Mode::Permits(3),
-        wait_ms: 1_000,
-        options: HoldOptions::NONE,
-        name: "/ls/demo/job",
-        value: b"host",
-    };
-    let commands = [
-        Command::Noop,
-        Command::OpenSession {
-            client_id: "host",
-            ttl_ms: 10_000,
-            nonce: Nonce([5; 16]),
-            principal: Default::default(),
-            is_proxied: false,
-        },
-        Command::Acquire(acquire),
-        Command::Cancel { mutation, acquire_id: RequestId(6) },
-        Command::Release { mutation, acquire_id: RequestId(6), name: "/ls/demo/job", token: FencingToken(4) },
-        Command::SetValue { mutation, acquire_id: RequestId(6), value: b"host" },
-        Command::Tick { elapsed_ms: 100, wall_ms: 1 },
-        Command::Lease(Lease {
-            name: "/ls/demo/job",
-            key: KeyHash(1, 2),
-            action: LeaseAction::Acquire(AcquireLease::exclusive("host", 1_000)),
-        }),
-        Command::ClearDelay(HoldId { name: "/ls/demo/job", session: SessionId(7), acquire_id: RequestId(3) }),
-        Command::EndSessions {
-            reason: EndReason::Expired,
-            sessions: Rows::Slice(&[SessionId(7), SessionId(9)]),
-        },
-        Command::Reap { budget: 4_096 },
-        Command::SessionsSilent {
-            silences: Rows::Slice(&[
-                Silence { session: SessionId(7), ms: 2_000 },
-                Silence { session: SessionId(9), ms: 500 },
-            ]),
-        },
-        Command::SessionsReturned { sessions: Rows::Slice(&[SessionId(7)]) },
-        Command::EndGracePeriod,
-    ];
-    let payload = |command: &Command<'_>| {
-        let mut out = Vec::new();
-        command.encode(&mut out);
-        out
-    };
-    commands.iter().map(payload).collect()
+fn payloads() -> &'static [Vec<u8>] {
+    static EXAMPLES: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
+    EXAMPLES.get_or_init(|| {
+        let mut rng = Rng::new(0);
+        let mut payloads = vec![Vec::new(); PAYLOADS];
+        for payload in &mut payloads {
+            Command::arbitrary(&mut rng).encode(payload);
+        }
+        payloads
+    })
 }

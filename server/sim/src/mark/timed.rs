@@ -2,7 +2,7 @@
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::RequestId;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::limit::LEASE_MS_MAX;
 use lockstep_wire::reply::EndReason;
@@ -33,8 +33,8 @@ pub(super) fn mark_of(command: &Command<'_>, outcome: &Outcome, term_start: u64)
             }
             (_, _) => return None,
         },
-        (Outcome::Done, Command::ClearDelay(_)) => Mark::DelayCleared,
-        (Outcome::ReapNeeded, Command::Tick { .. }) => Mark::TickLeftWork,
+        (Outcome::Done, Command::Admin(AdminCommand::ClearDelay(_))) => Mark::DelayCleared,
+        (Outcome::ReapNeeded, Command::Time(TimeCommand::Tick { .. })) => Mark::TickLeftWork,
         (_, _) => return None,
     })
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use lockstep_core::table::Table;
 use lockstep_wire::SessionId;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 
 use super::{Verdict, violated};
 
@@ -55,7 +55,7 @@ impl Rules {
     /// Fails if a tenant lacked the permission, or its usage grew beyond a quota.
     pub fn on_entry(&self, command: &Command<'_>, before: &Table, after: &Table) -> Verdict {
         let tenant = match command {
-            Command::OpenSession { client_id, .. } => client_id,
+            Command::Session(SessionCommand::OpenSession { client_id, .. }) => client_id,
             Command::Acquire(acquire) => client_of(before, acquire.mutation.session),
             _ => "",
         };

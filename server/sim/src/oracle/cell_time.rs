@@ -3,7 +3,7 @@
 //! The check covers the interval from every command to every later tick. It therefore holds for a timer of
 //! any length, whether or not the run started one.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, TimeCommand};
 
 use super::{Verdict, violated};
 
@@ -28,7 +28,7 @@ impl CellTime {
     pub fn on_entry(&mut self, appended: u64, command: &Command<'_>) -> Verdict {
         let unlogged_max = match command {
             Command::Noop | Command::Members(_) => return Ok(()),
-            Command::Tick { elapsed_ms, .. } => {
+            Command::Time(TimeCommand::Tick { elapsed_ms, .. }) => {
                 self.now += i128::from(*elapsed_ms) * MS;
                 MS
             }
@@ -52,8 +52,9 @@ mod tests {
     fn tick_may_include_100_ms_from_before_a_command() {
         for (elapsed_ms, is_valid) in [(2_101, true), (2_102, false)] {
             let mut time = CellTime::default();
-            time.on_entry(5_000_000_000, &Command::Reap { budget: 4_096 }).unwrap();
-            let verdict = time.on_entry(7_000_000_000, &Command::Tick { elapsed_ms, wall_ms: 0 });
+            time.on_entry(5_000_000_000, &Command::Time(TimeCommand::Reap { budget: 4_096 })).unwrap();
+            let verdict =
+                time.on_entry(7_000_000_000, &Command::Time(TimeCommand::Tick { elapsed_ms, wall_ms: 0 }));
             assert_eq!(verdict.is_ok(), is_valid);
         }
     }

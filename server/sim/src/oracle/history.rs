@@ -465,6 +465,7 @@ fn session_index(session: SessionId) -> LogIndex {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_wire::entry::{SessionCommand, TimeCommand};
     use lockstep_wire::reply::EndReason;
     use lockstep_wire::request::Mutation;
     use lockstep_wire::{Nonce, Rows};
@@ -476,13 +477,13 @@ mod tests {
     const NAME: &str = "/ls/test/n";
 
     fn open(nonce: u8) -> Command<'static> {
-        Command::OpenSession {
+        Command::Session(SessionCommand::OpenSession {
             client_id: "c",
             ttl_ms: 1_000,
             nonce: Nonce([nonce; 16]),
             principal: Default::default(),
             is_proxied: false,
-        }
+        })
     }
 
     fn acquire(session: SessionId, value: &[u8]) -> Command<'_> {
@@ -501,8 +502,11 @@ mod tests {
 
     /// Session one acquires (entry 3), session two waits (4), and the expiry of one promotes two (5).
     fn handoff_log() -> ReplicaLog {
-        let end = Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[ONE]) };
-        let reap = Command::Reap { budget: 4_096 };
+        let end = Command::Session(SessionCommand::EndSessions {
+            reason: EndReason::Expired,
+            sessions: Rows::Slice(&[ONE]),
+        });
+        let reap = Command::Time(TimeCommand::Reap { budget: 4_096 });
         log(&[open(1), open(2), acquire(ONE, &Tag(11).value()), acquire(TWO, &Tag(12).value()), end, reap])
     }
 

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::table::{Outcome, Response, Table};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::lease::{KeyHash, Lease, LeaseAction};
 use lockstep_wire::{FencingToken, LogIndex, RequestId, SessionId};
 
@@ -129,7 +129,7 @@ impl Leases {
                     }
                     *outcome = reply(id, response);
                 }
-                (Outcome::HoldEnded { .. }, Command::RequestRelease(_)) => {
+                (Outcome::HoldEnded { .. }, Command::Admin(AdminCommand::RequestRelease(_))) => {
                     return violated(RELEASE_REQUESTS, format!("{command:?} caused {outcome:?}"));
                 }
                 (&Outcome::HoldEnded { session, acquire_id: RequestId::LEASE, .. }, _) => {

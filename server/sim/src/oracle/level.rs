@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::{FeatureLevel, Levels, NodeId};
 
 use super::{Verdict, violated};
@@ -62,7 +62,7 @@ impl Versions {
         active: FeatureLevel,
         mut members: impl Iterator<Item = NodeId>,
     ) -> Verdict {
-        let Command::RaiseLevel(level) = command else {
+        let Command::Admin(AdminCommand::RaiseLevel(level)) = command else {
             let is_active = command.level() <= active;
             return if is_active {
                 Ok(())

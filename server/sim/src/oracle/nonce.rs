@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_core::table::Outcome;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::{LogIndex, Nonce, SessionId, Status};
 
 use super::{Verdict, violated};
@@ -48,7 +48,10 @@ impl Nonces {
     pub fn on_entry(&mut self, index: LogIndex, command: &Command<'_>, outcomes: &[Outcome]) -> Verdict {
         for outcome in outcomes {
             match (command, outcome) {
-                (Command::OpenSession { client_id, nonce, .. }, Outcome::Opened { session, is_new, .. }) => {
+                (
+                    Command::Session(SessionCommand::OpenSession { client_id, nonce, .. }),
+                    Outcome::Opened { session, is_new, .. },
+                ) => {
                     let opener = Opener { nonce: *nonce, client_id: (*client_id).to_owned() };
                     self.on_opened(index, *session, *is_new, opener)?;
                 }
@@ -132,13 +135,13 @@ mod tests {
         (nonce, client_id): (Nonce, &str),
         opened: (u64, bool),
     ) -> Verdict {
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::OpenSession {
             client_id,
             ttl_ms: 1_000,
             nonce,
             principal: Default::default(),
             is_proxied: false,
-        };
+        });
         let (session, is_new) = (SessionId(opened.0), opened.1);
         nonces.on_entry(LogIndex(index), &command, &[Outcome::Opened { session, ttl_ms: 1_000, is_new }])
     }

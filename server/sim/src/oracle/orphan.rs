@@ -129,6 +129,7 @@ impl Orphans {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_wire::entry::TimeCommand;
     use lockstep_wire::reply::EndReason;
     use lockstep_wire::request::{Acquire, Mutation};
     use lockstep_wire::{RequestId, Rows};
@@ -168,7 +169,7 @@ mod tests {
         orphans.on_entry(&acquire(1, "n"), &[queued(1)]).unwrap();
         orphans.on_entry(&acquire(2, "m"), &[queued(2)]).unwrap();
         let ended = Outcome::WaitEnded { session: SESSION, acquire_id: RequestId(1) };
-        orphans.on_entry(&Command::Reap { budget: 4_096 }, &[ended]).unwrap();
+        orphans.on_entry(&Command::Time(TimeCommand::Reap { budget: 4_096 }), &[ended]).unwrap();
         assert_eq!(orphans.claims().collect::<Vec<_>>(), [((SESSION, RequestId(2)), "m")]);
         let ended = Outcome::SessionEnded {
             session: SESSION,
@@ -176,7 +177,7 @@ mod tests {
             released_total: 0,
             released: Vec::new(),
         };
-        orphans.on_entry(&Command::Reap { budget: 4_096 }, &[ended]).unwrap();
+        orphans.on_entry(&Command::Time(TimeCommand::Reap { budget: 4_096 }), &[ended]).unwrap();
         assert_eq!(orphans.claims().count(), 0);
     }
 }

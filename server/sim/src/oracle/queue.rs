@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::table::{Outcome, Response};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::limit::TICK_MS;
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::Grant;
@@ -132,12 +132,12 @@ impl Queues {
             _ => None,
         };
         match command {
-            Command::EndGracePeriod => self.grace_end_ms = 0,
-            Command::Tick { elapsed_ms, .. } => {
+            Command::Admin(AdminCommand::EndGracePeriod) => self.grace_end_ms = 0,
+            Command::Time(TimeCommand::Tick { elapsed_ms, .. }) => {
                 self.cell_ms += u64::from(*elapsed_ms);
                 self.end_delays(None);
             }
-            Command::ClearDelay(hold) if outcomes.contains(&Outcome::Done) => {
+            Command::Admin(AdminCommand::ClearDelay(hold)) if outcomes.contains(&Outcome::Done) => {
                 self.end_delays(Some((hold.session, hold.acquire_id)))
             }
             _ => {}
@@ -458,7 +458,7 @@ mod tests {
     }
 
     fn apply(queues: &mut Queues, index: u64, outcomes: &[Outcome]) -> Verdict {
-        queues.on_entry(LogIndex(index), &Command::Reap { budget: 4_096 }, outcomes)
+        queues.on_entry(LogIndex(index), &Command::Time(TimeCommand::Reap { budget: 4_096 }), outcomes)
     }
 
     #[test]
@@ -565,7 +565,7 @@ mod tests {
         for (token, is_valid) in [(5, false), (1 << 48 | 4, true)] {
             let mut queues = queue(&[]);
             queues.on_restored(60_000);
-            queues.on_entry(LogIndex(3), &Command::EndGracePeriod, &[]).unwrap();
+            queues.on_entry(LogIndex(3), &Command::Admin(AdminCommand::EndGracePeriod), &[]).unwrap();
             let granted = acquire(&mut queues, 4, 9, Mode::Exclusive, granted(token, token));
             assert_eq!(granted.is_ok(), is_valid, "token {token}");
         }

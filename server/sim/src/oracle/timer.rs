@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use lockstep_core::table::{Outcome, Response, Table};
 use lockstep_wire::RequestId;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::request::{Acquire, Mode};
@@ -153,14 +153,14 @@ impl Timers {
     pub fn on_entry(&mut self, time: EntryTime, entry: &Unified<'_>, table: &Table) -> Verdict {
         self.start.time = time;
         match entry.command {
-            Command::Tick { .. } => self.last_tick = time.appended,
-            Command::Reap { .. } => self.start.excused += time.committed - time.appended,
+            Command::Time(TimeCommand::Tick { .. }) => self.last_tick = time.appended,
+            Command::Time(TimeCommand::Reap { .. }) => self.start.excused += time.committed - time.appended,
             Command::Noop if self.last_full >= Some(self.last_tick) => {
                 self.start.excused += time.appended.saturating_sub(self.last_tick);
                 self.last_tick = time.appended;
             }
-            Command::EndGracePeriod => self.grace = None,
-            Command::ClearDelay(hold) if entry.outcomes.contains(&Outcome::Done) => {
+            Command::Admin(AdminCommand::EndGracePeriod) => self.grace = None,
+            Command::Admin(AdminCommand::ClearDelay(hold)) if entry.outcomes.contains(&Outcome::Done) => {
                 self.claims.remove(&(hold.session, hold.acquire_id));
             }
             _ => {}

@@ -258,24 +258,13 @@ impl Model {
                 (*mutation, self.validate_set_value(mutation, *acquire_id, value), content)
             }
             Command::Noop
-            | Command::OpenSession { .. }
             | Command::UpdateClaim(_)
             | Command::Lease(_)
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::EndSessions { .. }
-            | Command::Reap { .. }
-            | Command::EndHold { .. }
-            | Command::Tick { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
             | Command::Move(_)
-            | Command::Policy(_)
-            | Command::DenyWait { .. }
-            | Command::Members(_) => return None,
+            | Command::Members(_)
+            | Command::Session(_)
+            | Command::Time(_)
+            | Command::Admin(_) => return None,
         };
         if let Some(rejection) = self.early_rejection(&mutation, validation_error) {
             return Some(rejection);

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::table::{Outcome, Response, Table};
 use lockstep_core::{Cell, RecordHead};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, Nonce, SessionId, Term};
@@ -394,7 +394,7 @@ impl Checkers {
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
                 let command = Command::decode(payload).expect("the entry was just decoded");
                 self.ownership.on_entry(id, &command, self.cells[&id].tables.table())?;
-                if let Command::RaiseLevel(_) = command {
+                if let Command::Admin(AdminCommand::RaiseLevel(_)) = command {
                     self.versions.on_raised();
                     self.hit(Mark::LevelRaised);
                 }

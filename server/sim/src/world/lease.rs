@@ -3,7 +3,7 @@
 //! A renewal counts from when its reply is emitted, on the server's clock.
 
 use lockstep_core::Cell;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::reply::{EndReason, Reply};
@@ -61,7 +61,8 @@ impl SimulatedHost<'_, '_> {
 
     /// Checks an appended expiry entry. Followers only replicate the decision, so they are skipped.
     pub(super) fn check_expiry(&mut self, cell: &Cell, id: CellId, payload: &[u8]) {
-        let Ok(Command::EndSessions { reason: EndReason::Expired, sessions }) = Command::decode(payload)
+        let Ok(Command::Session(SessionCommand::EndSessions { reason: EndReason::Expired, sessions })) =
+            Command::decode(payload)
         else {
             return;
         };

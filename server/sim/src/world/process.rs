@@ -12,7 +12,7 @@ use lockstep_shard::{
 use lockstep_wal::disk::{DiskDone, DiskError, ShardId};
 use lockstep_wal::memory::Completion;
 use lockstep_wal::{Failure, Inspection, RecoveryError, lock_directory};
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Correlation, Levels, NodeId};
 
@@ -285,7 +285,7 @@ impl Process {
         let was_transferring = std::mem::take(&mut self.host_state.transferring);
         let led = self.cells().iter().filter(|(_, cell)| cell.raft().is_leader());
         for cell in led.map(|(cell, _)| *cell).collect::<Vec<_>>() {
-            let request = Request::TransferLeader { to: to.unwrap_or_default() };
+            let request = Request::Admin(AdminRequest::TransferLeader { to: to.unwrap_or_default() });
             self.request(cell, (TRANSFER_CONNECTION, Correlation(1)), request, now, env);
         }
         let transferring = self.cells().iter().filter(|(_, cell)| cell.raft().is_transferring());

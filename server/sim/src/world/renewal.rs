@@ -28,8 +28,6 @@ pub(super) fn kept_alive_by(
         | Request::Lease(_)
         | Request::RequestRelease(_)
         | Request::ClearDelay(_)
-        | Request::RaiseLevel(_)
-        | Request::EndGracePeriod
         | Request::Cancel { .. }
         | Request::Release { .. }
         | Request::SetValue { .. }
@@ -46,8 +44,7 @@ pub(super) fn kept_alive_by(
         | Request::Namespace(_)
         | Request::Policy(_)
         | Request::ChangeMembers(_)
-        | Request::TransferLeader { .. }
-        | Request::SaveSnapshot { .. } => Vec::new(),
+        | Request::Admin(_) => Vec::new(),
     }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::core::Listing;
-use lockstep_wire::entry::{self, Command};
+use lockstep_wire::entry::{self, AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::{Assembler, Frame};
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
@@ -353,15 +353,12 @@ impl Checkers {
             | Request::Proxied(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
-            | Request::RaiseLevel(_)
-            | Request::EndGracePeriod
             | Request::Status
             | Request::Members
             | Request::Namespace(_)
             | Request::Policy(_)
             | Request::ChangeMembers(_)
-            | Request::TransferLeader { .. }
-            | Request::SaveSnapshot { .. } => Pending::Other,
+            | Request::Admin(_) => Pending::Other,
         }
     }
 
@@ -382,7 +379,7 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
     let mutation =
         |mutation: &Mutation<'_>, content| vec![Operation::Mutation { request: key(mutation), content }];
     match command {
-        Command::OpenSession { client_id, ttl_ms, nonce, .. } => {
+        Command::Session(SessionCommand::OpenSession { client_id, ttl_ms, nonce, .. }) => {
             let request = Request::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce };
             vec![Operation::Open { nonce: *nonce, content: hash_request(&request) }]
         }
@@ -394,30 +391,29 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         Command::SetValue { mutation: own, acquire_id, value } => {
             mutation(own, hash_set_value(*acquire_id, value))
         }
-        Command::EndSessions { reason: EndReason::Closed, sessions } => {
+        Command::Session(SessionCommand::EndSessions { reason: EndReason::Closed, sessions }) => {
             sessions.iter().map(Operation::Close).collect()
         }
-        Command::EndSessions { reason: EndReason::Revoked, sessions } => {
+        Command::Session(SessionCommand::EndSessions { reason: EndReason::Revoked, sessions }) => {
             sessions.iter().map(Operation::End).collect()
         }
-        Command::EndHold { session, acquire_id, .. } => vec![Operation::Revoke((*session, *acquire_id))],
-        Command::RequestRelease(hold) => vec![Operation::RequestRelease((hold.session, hold.acquire_id))],
-        Command::ClearDelay(hold) => vec![Operation::ClearDelay((hold.session, hold.acquire_id))],
+        Command::Admin(AdminCommand::EndHold { session, acquire_id, .. }) => {
+            vec![Operation::Revoke((*session, *acquire_id))]
+        }
+        Command::Admin(AdminCommand::RequestRelease(hold)) => {
+            vec![Operation::RequestRelease((hold.session, hold.acquire_id))]
+        }
+        Command::Admin(AdminCommand::ClearDelay(hold)) => {
+            vec![Operation::ClearDelay((hold.session, hold.acquire_id))]
+        }
         Command::UpdateClaim(update) => vec![Operation::Update(hash_debug(update))],
         Command::Lease(lease) => vec![Operation::Lease(lease.key, command.kind())],
         Command::Noop
-        | Command::EndSessions { .. }
-        | Command::Reap { .. }
-        | Command::Tick { .. }
-        | Command::SessionsSilent { .. }
-        | Command::SessionsReturned { .. }
-        | Command::RaiseLevel(_)
-        | Command::TestMarker
-        | Command::EndGracePeriod
         | Command::Move(_)
-        | Command::Policy(_)
-        | Command::DenyWait { .. }
-        | Command::Members(_) => Vec::new(),
+        | Command::Members(_)
+        | Command::Session(_)
+        | Command::Time(_)
+        | Command::Admin(_) => Vec::new(),
     }
 }
 

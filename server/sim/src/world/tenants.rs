@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use lockstep_core::table::{Outcomes, Table};
 use lockstep_core::{ConnectionId, Input, Time};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::policy::{
@@ -216,18 +216,18 @@ impl Tenants {
         let command = match request {
             Request::OpenSession { client_id, ttl_ms, nonce } => {
                 let principal = if client_id == ANONYMOUS { "" } else { client_id };
-                Command::OpenSession {
+                Command::Session(SessionCommand::OpenSession {
                     client_id,
                     ttl_ms,
                     nonce: nonce.hashed(PrincipalId::of(principal)),
                     principal,
                     is_proxied: false,
-                }
+                })
             }
-            Request::CloseSession { ref session } => Command::EndSessions {
+            Request::CloseSession { ref session } => Command::Session(SessionCommand::EndSessions {
                 reason: EndReason::Closed,
                 sessions: Rows::Slice(std::slice::from_ref(session)),
-            },
+            }),
             Request::Acquire(acquire) => Command::Acquire(acquire),
             _ => Command::Noop,
         };
@@ -280,7 +280,7 @@ impl Tenants {
         {
             let command = Command::decode(payload).expect("committed entries were decoded before");
             after.apply(index, &command, &mut Outcomes::new());
-            if let Command::Policy(PolicyPart { id, is_last: true, .. }) = command {
+            if let Command::Admin(AdminCommand::Policy(PolicyPart { id, is_last: true, .. })) = command {
                 rules = self.rules.get(&id.version);
             }
             if let Some(rules) = rules {

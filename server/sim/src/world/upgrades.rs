@@ -7,7 +7,7 @@ use lockstep_core::{Cell, ConnectionId, Time};
 use lockstep_shard::find_unsupported_level;
 use lockstep_wal::Superblock;
 use lockstep_wire::entry::Command;
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::{CellId, Correlation, FeatureLevel, Levels, NodeId};
 
 use super::World;
@@ -64,7 +64,10 @@ impl World {
         let last = process.cells()[&cell].raft().last_index();
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
-        let (call, request) = ((UPGRADE_CONNECTION, Correlation(1)), Request::RaiseLevel(FeatureLevel::TEST));
+        let (call, request) = (
+            (UPGRADE_CONNECTION, Correlation(1)),
+            Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST)),
+        );
         process.request(cell, call, request, Time(state.clock.read(now)), &mut env);
         let is_proposed = process.cells()[&cell].raft().last_index() > last;
         state.schedule_iteration(now, &mut fabric.schedule);

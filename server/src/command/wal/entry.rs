@@ -2,7 +2,7 @@
 //! included.
 
 use lockstep_inspect::timestamp::rfc3339;
-use lockstep_wire::entry::{Command, kind};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::lease::{KeyHash, Lease, LeaseAction};
 use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::request::Mutation;
@@ -13,46 +13,18 @@ use serde_json::{Map, Value, json};
 pub(super) const UNREADABLE: u16 = u16::MAX;
 
 /// Returns the display name of a command kind.
-pub(super) fn name(code: u16) -> &'static str {
-    match code {
-        kind::NOOP => "noop",
-        kind::OPEN_SESSION => "open-session",
-        kind::OPEN_PROXIED_SESSION => "open-proxied-session",
-        kind::UPDATE_CLAIM => "update-claim",
-        kind::ACQUIRE => "acquire",
-        kind::CANCEL => "cancel",
-        kind::RELEASE => "release",
-        kind::SET_VALUE => "set-value",
-        kind::ACQUIRE_LEASE => "acquire-lease",
-        kind::RENEW_LEASE => "renew-lease",
-        kind::RELEASE_LEASE => "release-lease",
-        kind::REQUEST_RELEASE => "request-release",
-        kind::CLEAR_DELAY => "clear-delay",
-        kind::END_SESSIONS => "end-sessions",
-        kind::REAP => "reap",
-        kind::SESSIONS_SILENT => "sessions-silent",
-        kind::SESSIONS_RETURNED => "sessions-returned",
-        kind::MEMBERS => "members",
-        kind::RAISE_LEVEL => "raise-level",
-        kind::TEST_MARKER => "test-marker",
-        kind::POLICY => "policy",
-        kind::MOVE => "move",
-        kind::DENY_WAIT => "deny-wait",
-        kind::END_GRACE_PERIOD => "end-grace-period",
-        kind::END_HOLD => "end-hold",
-        kind::TICK => "tick",
-        _ => "unreadable",
-    }
+pub(super) fn name(code: u16) -> String {
+    Command::kind_name(code).unwrap_or_else(|| "unreadable".to_owned())
 }
 
 /// Returns a command's fields, with 64-bit integers as strings.
 pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> {
     let session_name = |id: SessionId| SessionName { cell, id }.to_string();
     let fields = match command {
-        Command::Reap { budget } => json!({ "budget": budget }),
-        Command::Noop | Command::EndGracePeriod | Command::TestMarker => json!({}),
-        Command::RaiseLevel(level) => json!({ "level": level.0 }),
-        Command::OpenSession { client_id, ttl_ms, principal, .. } => {
+        Command::Time(TimeCommand::Reap { budget }) => json!({ "budget": budget }),
+        Command::Noop | Command::Admin(AdminCommand::EndGracePeriod | AdminCommand::TestMarker) => json!({}),
+        Command::Admin(AdminCommand::RaiseLevel(level)) => json!({ "level": level.0 }),
+        Command::Session(SessionCommand::OpenSession { client_id, ttl_ms, principal, .. }) => {
             json!({ "client_id": client_id, "principal": principal, "ttl_ms": ttl_ms })
         }
         Command::Acquire(acquire) => with_mutation(
@@ -97,28 +69,29 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             fields
         }
         Command::Lease(lease) => lease_fields(lease),
-        Command::RequestRelease(hold) | Command::ClearDelay(hold) => json!({
+        Command::Admin(AdminCommand::RequestRelease(hold))
+        | Command::Admin(AdminCommand::ClearDelay(hold)) => json!({
             "session": session_name(hold.session),
             "acquire_id": hold.acquire_id.to_string(),
             "name": hold.name,
         }),
-        Command::EndSessions { reason, sessions } => {
+        Command::Session(SessionCommand::EndSessions { reason, sessions }) => {
             json!({ "reason": reason.name(), "sessions": strings(sessions.iter().map(session_name)) })
         }
-        Command::EndHold { session, acquire_id, name, reason } => json!({
+        Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason }) => json!({
             "session": session_name(*session),
             "acquire_id": acquire_id.to_string(),
             "name": name,
             "reason": reason.name(),
         }),
-        Command::Tick { elapsed_ms, wall_ms } => {
+        Command::Time(TimeCommand::Tick { elapsed_ms, wall_ms }) => {
             json!({ "elapsed_ms": elapsed_ms, "wall_clock": rfc3339(*wall_ms) })
         }
-        Command::SessionsSilent { silences } => json!({
+        Command::Session(SessionCommand::SessionsSilent { silences }) => json!({
             "sessions": strings(silences.iter().map(|silence| session_name(silence.session))),
             "silent_ms": silences.iter().map(|silence| silence.ms).collect::<Vec<_>>(),
         }),
-        Command::SessionsReturned { sessions } => {
+        Command::Session(SessionCommand::SessionsReturned { sessions }) => {
             json!({ "sessions": strings(sessions.iter().map(session_name)) })
         }
         Command::Move(step) => json!({
@@ -129,13 +102,13 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             "generation": step.to.generation.0.to_string(),
             "started": step.started.to_string(),
         }),
-        Command::Policy(part) => json!({
+        Command::Admin(AdminCommand::Policy(part)) => json!({
             "version": part.id.version.to_string(),
             "offset": part.offset,
             "bytes": part.bytes.len(),
             "last": part.is_last,
         }),
-        Command::DenyWait { session, acquire_id } => {
+        Command::Admin(AdminCommand::DenyWait { session, acquire_id }) => {
             json!({ "session": session_name(*session), "acquire_id": acquire_id.to_string() })
         }
         Command::Members(members) => {
@@ -221,13 +194,13 @@ mod tests {
 
     #[test]
     fn session_nonce_is_never_printed() {
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::OpenSession {
             client_id: "alpha 7",
             ttl_ms: 9_000,
             nonce: Nonce([0xab; 16]),
             principal: "cert:a",
             is_proxied: false,
-        };
+        });
         let fields = fields(CellId(0), &command);
         assert_eq!(line(&fields), "  client_id \"alpha 7\"  principal cert:a  ttl_ms 9000");
         assert_eq!(
@@ -254,11 +227,5 @@ mod tests {
                       session 5:1152921504606846976  wait_ms 250";
         assert_eq!(line(&fields(CellId(5), &command)), expected);
         assert_eq!(name(command.kind()), "acquire");
-    }
-
-    #[test]
-    fn every_command_kind_has_a_name() {
-        let names: std::collections::BTreeSet<_> = (0..=0x60).map(name).collect();
-        assert_eq!(names.len(), 24, "expected 23 commands plus the fallback: {names:?}");
     }
 }

@@ -96,8 +96,8 @@ fn describe_cell(id: CellId, cell: &CellSummary) -> String {
     text
 }
 
-fn counts(by_name: &BTreeMap<&'static str, u64>) -> String {
-    let all: Vec<String> = by_name.iter().map(|(name, count)| format!("{name} {count}")).collect();
+fn counts(by_name: &BTreeMap<impl AsRef<str>, u64>) -> String {
+    let all: Vec<String> = by_name.iter().map(|(name, count)| format!("{} {count}", name.as_ref())).collect();
     all.join(", ")
 }
 

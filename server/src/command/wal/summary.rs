@@ -48,7 +48,7 @@ pub(super) struct ListedEntry {
     pub(super) index: LogIndex,
     pub(super) term: Term,
     pub(super) lsn: Lsn,
-    pub(super) command: &'static str,
+    pub(super) command: String,
     pub(super) fields: Map<String, Value>,
 }
 
@@ -77,12 +77,12 @@ impl CellSummary {
     }
 
     /// Counts live entries by command kind.
-    pub(super) fn commands(&self) -> BTreeMap<&'static str, u64> {
-        let mut commands = BTreeMap::new();
+    pub(super) fn commands(&self) -> BTreeMap<String, u64> {
+        let mut counts = BTreeMap::new();
         for (_, kind) in &self.entries {
-            *commands.entry(entry::name(*kind)).or_default() += 1;
+            *counts.entry(*kind).or_default() += 1;
         }
-        commands
+        counts.into_iter().map(|(kind, count)| (entry::name(kind), count)).collect()
     }
 
     fn truncate(&mut self, from: LogIndex) {
@@ -195,7 +195,7 @@ mod tests {
             Some(EntryRange { first: LogIndex(1), last: LogIndex(2), last_term: Term(2) })
         );
         assert_eq!(cell.hard_state, Some((Term(2), None)));
-        assert_eq!(cell.commands(), BTreeMap::from([("noop", 2)]));
+        assert_eq!(cell.commands(), BTreeMap::from([("noop".to_owned(), 2)]));
         assert_eq!(cell.records, BTreeMap::from([("entry", 4), ("hard-state", 2), ("truncate", 1)]));
         assert_eq!(cell.unreadable, None, "the bad entry was truncated");
         assert_eq!(
@@ -209,7 +209,7 @@ mod tests {
         let cell =
             summarize(&[(RecordKind::Entry, 1, 9, b"rubbish"), (RecordKind::Entry, 1, 10, b"too")], 10);
         assert_eq!(cell.unreadable.as_ref().map(|(index, _)| *index), Some(LogIndex(9)));
-        assert_eq!(cell.commands(), BTreeMap::from([("unreadable", 2)]));
+        assert_eq!(cell.commands(), BTreeMap::from([("unreadable".to_owned(), 2)]));
         assert_eq!(cell.listed.len(), 1);
     }
 }

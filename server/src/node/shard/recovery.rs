@@ -130,7 +130,7 @@ mod tests {
     use lockstep_wal::layout::SEGMENT_BYTES_MIN;
     use lockstep_wal::memory::MemoryDisk;
     use lockstep_wal::{SnapshotId, Superblock, format};
-    use lockstep_wire::entry::Command;
+    use lockstep_wire::entry::{Command, SessionCommand};
     use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
     use lockstep_wire::request::{Acquire, Mutation};
     use lockstep_wire::{ClusterId, Epoch, Incarnation, NodeId, Nonce, RequestId, Rows, SessionId, Term};
@@ -145,13 +145,13 @@ mod tests {
         let mut apply = |command: &Command<'_>| table.apply(table.applied().next(), command, &mut Vec::new());
         for number in 1..=sessions {
             let nonce = Nonce(u128::from(number).to_le_bytes());
-            apply(&Command::OpenSession {
+            apply(&Command::Session(SessionCommand::OpenSession {
                 client_id: "loaded",
                 ttl_ms: 9_000,
                 nonce,
                 principal: Default::default(),
                 is_proxied: false,
-            });
+            }));
             let session = SessionId(3 * number - 2);
             for (request_id, name) in [(1, format!("/ls/own/{number}")), (2, "/ls/own/1".to_owned())] {
                 let mutation =

@@ -10,7 +10,7 @@ use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, Principal, PrincipalId, namespace_of};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
-use lockstep_wire::request::{Mutation, Request};
+use lockstep_wire::request::{AdminRequest, Mutation, Request};
 use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{RequestId, SessionId, Status, mutant};
 
@@ -120,12 +120,9 @@ impl<'a> Authorizer<'a> {
                 Need::Nothing
             }
             Request::Lease(lease) => Need::On(Permission::Lock, lease.name),
-            Request::EndGracePeriod
+            Request::Admin(_)
             | Request::Namespace(_)
             | Request::ChangeMembers(_)
-            | Request::RaiseLevel(_)
-            | Request::TransferLeader { .. }
-            | Request::SaveSnapshot { .. }
             | Request::Policy(
                 PolicyRequest::Apply(_) | PolicyRequest::Get | PolicyRequest::SurvivingHolds { .. },
             ) => Need::ClusterAdmin,
@@ -260,21 +257,25 @@ impl<'a> Authorizer<'a> {
     /// log entry.
     pub(crate) fn audit_detail(&self, request: &Request<'_>, is_logged: bool) -> Option<String> {
         let detail = match request {
-            Request::TransferLeader { to } => describe_target(*to),
-            Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
+            Request::Admin(AdminRequest::TransferLeader { to }) => describe_target(*to),
+            Request::Admin(AdminRequest::SaveSnapshot { chunk: 0, .. }) => "backup".to_owned(),
             _ if !is_logged => return None,
             Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
             Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
                 format!("{}, held by session {}", hold.name, hold.session)
             }
-            Request::EndGracePeriod => format!("{} ms early", self.table.grace_left_ms()),
+            Request::Admin(AdminRequest::EndGracePeriod) => {
+                format!("{} ms early", self.table.grace_left_ms())
+            }
             Request::Namespace(NamespaceRequest::Move { namespace, target, .. }) => {
                 format!("{namespace} to cell {target}")
             }
             Request::Namespace(NamespaceRequest::Abort { namespace }) => (*namespace).to_owned(),
             Request::EndSession { session } => format!("session {session}"),
             Request::ChangeMembers(change) => describe_change(change),
-            Request::RaiseLevel(level) => format!("from level {} to {level}", self.table.level()),
+            Request::Admin(AdminRequest::RaiseLevel(level)) => {
+                format!("from level {} to {level}", self.table.level())
+            }
             Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),
             _ => return None,
         };

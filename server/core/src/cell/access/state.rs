@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::entry::{Command, kind};
+use lockstep_wire::entry::{AdminCommand, Command, kind};
 use lockstep_wire::transport::KeyPrefix;
 use lockstep_wire::{LogIndex, RecordKind};
 
@@ -63,7 +63,7 @@ impl Access {
             self.logged_policies.retain(|index| *index < head.index);
         } else if head.kind == RecordKind::Entry
             && payload.get(2..4) == Some(&kind::POLICY.to_le_bytes())
-            && matches!(Command::decode(payload), Ok(Command::Policy(part)) if part.is_last)
+            && matches!(Command::decode(payload), Ok(Command::Admin(AdminCommand::Policy(part))) if part.is_last)
         {
             self.logged_policies.push(head.index);
         }

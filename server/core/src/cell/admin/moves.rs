@@ -12,7 +12,7 @@ use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::route::{AbortReason, MoveAction, MoveStep, NamespaceRequest, Route, RouteState};
-use lockstep_wire::{CellId, LogIndex, Name, NodeId, RequestId, Row, Status, mutant, validate_namespace};
+use lockstep_wire::{CellId, Field, LogIndex, Name, NodeId, RequestId, Status, mutant, validate_namespace};
 
 use crate::cell::Cell;
 use crate::cell::admission::request::Admission;
@@ -227,7 +227,7 @@ impl Cell {
         let next =
             |(namespace, row)| Some(encode(&self.step_of(namespace, row, self.next_action(namespace, row)?)));
         for encoded in self.table.moves().filter_map(next).collect::<Vec<_>>() {
-            let step = MoveStep::read(&mut Reader::new(&encoded)).expect("the step was just encoded");
+            let step = MoveStep::read(&mut Reader::new(&encoded), "step").expect("the step was just encoded");
             if step.recipient() == self.config.cell {
                 self.propose_step(&step, now, fx);
             } else if !self.leader_state.steps.sent.contains_key(&encoded) {
@@ -260,7 +260,7 @@ impl Cell {
 
     /// Handles a step from another cell on this node.
     pub(crate) fn on_relayed_step(&mut self, encoded: &[u8], now: Time, fx: &mut Effects) {
-        let step = MoveStep::read(&mut Reader::new(encoded)).expect("a cell encoded the step");
+        let step = MoveStep::read(&mut Reader::new(encoded), "step").expect("a cell encoded the step");
         match self.raft.leader() {
             Some(leader) if leader == self.config.node => self.propose_step(&step, now, fx),
             Some(leader) => fx.send(leader, Lane::Control, self.config.cell, &PeerMessage::Move(step)),
@@ -299,7 +299,7 @@ impl Cell {
         result: Result<(), MoveRefusal>,
         fx: &mut Effects,
     ) {
-        let step = MoveStep::read(&mut Reader::new(encoded)).expect("the step was just encoded");
+        let step = MoveStep::read(&mut Reader::new(encoded), "step").expect("the step was just encoded");
         if result.is_ok() && step.action == MoveAction::HandOff {
             self.watches.wake_namespace(step.namespace);
         }

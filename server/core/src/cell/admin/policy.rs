@@ -1,6 +1,6 @@
 //! Serves policy requests, and ends the waits that a policy no longer permits.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::policy::{Policy, PolicyReply, PolicyRequest, Principal};
@@ -46,7 +46,9 @@ impl Cell {
         match request {
             PolicyRequest::Apply(part) => {
                 // An operator must be able to lock out a tenant that has filled the cell.
-                if let Some(index) = self.admit(call, Admission::Release, &Command::Policy(part), now, fx) {
+                if let Some(index) =
+                    self.admit(call, Admission::Release, &Command::Admin(AdminCommand::Policy(part)), now, fx)
+                {
                     self.calls.add_by_entry(Proposed { index, call });
                 }
             }
@@ -99,7 +101,9 @@ impl Cell {
             if let Some((session, acquire_id)) = wait
                 && self.authorizer().is_denied_wait(session, acquire_id)
             {
-                let Some(index) = self.propose(&Command::DenyWait { session, acquire_id }, now, fx) else {
+                let Some(index) =
+                    self.propose(&Command::Admin(AdminCommand::DenyWait { session, acquire_id }), now, fx)
+                else {
                     return;
                 };
                 self.leader_state.sweep.last_proposed = index;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::lease::{AcquireLease, KeyHash, Lease, LeaseAction};
 use lockstep_wire::limit::QUEUED_LEASE_MS;
 use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
@@ -216,7 +216,7 @@ impl Cell {
         let (meters, mut charge) = (&self.leader_state.meters, Charge::default());
         // The lock whose namespace pays for the entry. Without one, the principal pays.
         let name = match *command {
-            Command::OpenSession { nonce, .. } => {
+            Command::Session(SessionCommand::OpenSession { nonce, .. }) => {
                 let principal = call.subject.id;
                 let limit = self.authorizer().principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
                 let used =
@@ -274,23 +274,11 @@ impl Cell {
                 }
             }
             // A busy namespace must not block its admin.
-            Command::EndHold { .. }
-            | Command::RequestRelease(_)
-            | Command::ClearDelay(_)
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
-            | Command::Move(_)
-            | Command::Policy(_) => None,
+            Command::Admin(_) | Command::Move(_) => None,
             // A session is ended at most once, and the other entries are the leader's own.
-            Command::EndSessions { .. }
-            | Command::Noop
-            | Command::DenyWait { .. }
-            | Command::Reap { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::Tick { .. }
-            | Command::Members(_) => return Ok(charge),
+            Command::Session(_) | Command::Noop | Command::Members(_) | Command::Time(_) => {
+                return Ok(charge);
+            }
         };
         let namespace = name.map(namespace_of);
         let (account, limit) = match namespace.map(|namespace| policy.quotas(namespace)) {

@@ -5,12 +5,12 @@
 //! - Keep-alives are never shed under load (`docs/design/shard.md`).
 //! - A request that frees resources is never rejected for lack of disk space.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::Header;
 use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
-use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
+use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, RoundId, Rows, SessionId, Status};
 
 use super::lease_requests::validate_durations;
@@ -69,7 +69,7 @@ impl Cell {
         }
         if let Request::Proxied(proxied) = request {
             self.on_proxied(call, proxied, now, fx);
-        } else if let Request::TransferLeader { to } = request
+        } else if let Request::Admin(AdminRequest::TransferLeader { to }) = request
             && !self.raft.is_leader()
         {
             self.relay_transfer(call, *to, now, fx);
@@ -126,8 +126,10 @@ impl Cell {
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
-            Request::RaiseLevel(level) => self.on_raise_level(call, *level, now, fx),
-            Request::TransferLeader { to } => self.on_transfer(Requester::Client(call), *to, now, fx),
+            Request::Admin(AdminRequest::RaiseLevel(level)) => self.on_raise_level(call, *level, now, fx),
+            Request::Admin(AdminRequest::TransferLeader { to }) => {
+                self.on_transfer(Requester::Client(call), *to, now, fx)
+            }
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
             Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
             Request::UpdateClaim(update) => self.on_update(call, update, now, fx),
@@ -140,8 +142,13 @@ impl Cell {
                 let (owner, is_proxied) = (call.subject.id, call.subject.is_relayed());
                 let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
                 let principal = &self.authorizer().logged_name(call, relayed);
-                let command =
-                    Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal, is_proxied };
+                let command = Command::Session(SessionCommand::OpenSession {
+                    client_id,
+                    ttl_ms: *ttl_ms,
+                    nonce,
+                    principal,
+                    is_proxied,
+                });
                 if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
@@ -162,27 +169,24 @@ impl Cell {
                     return;
                 }
                 let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
-                let command = Command::EndHold { session, acquire_id, name, reason };
+                let command = Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason });
                 self.admit_sessionless(call, Admission::Release, &command, now, fx);
             }
             Request::RequestRelease(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
-                    self.admit_sessionless(
-                        call,
-                        Admission::Release,
-                        &Command::RequestRelease(*hold),
-                        now,
-                        fx,
-                    );
+                    let command = Command::Admin(AdminCommand::RequestRelease(*hold));
+                    self.admit_sessionless(call, Admission::Release, &command, now, fx);
                 }
             }
             Request::ClearDelay(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
-                    self.admit_sessionless(call, Admission::Release, &Command::ClearDelay(*hold), now, fx);
+                    let command = Command::Admin(AdminCommand::ClearDelay(*hold));
+                    self.admit_sessionless(call, Admission::Release, &command, now, fx);
                 }
             }
-            Request::EndGracePeriod => {
-                self.admit_sessionless(call, Admission::Release, &Command::EndGracePeriod, now, fx);
+            Request::Admin(AdminRequest::EndGracePeriod) => {
+                let command = Command::Admin(AdminCommand::EndGracePeriod);
+                self.admit_sessionless(call, Admission::Release, &command, now, fx);
             }
             Request::Lease(lease) => {
                 let principal = self.authorizer().logged_name(call, relayed);
@@ -217,7 +221,9 @@ impl Cell {
             Request::GetSession { session } => {
                 self.enqueue_query(call, Query::Session(*session), fx);
             }
-            Request::SaveSnapshot { snapshot, chunk } => self.on_save(call, *snapshot, *chunk, now, fx),
+            Request::Admin(AdminRequest::SaveSnapshot { snapshot, chunk }) => {
+                self.on_save(call, *snapshot, *chunk, now, fx)
+            }
         }
     }
 
@@ -434,7 +440,7 @@ impl Cell {
         }
         let frees = admission == Admission::Release && !self.would_bloat_window(command);
         mutant!(ReleaseRejectedForSpace, frees = false);
-        let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
+        let is_duplicate = if let Command::Session(SessionCommand::OpenSession { nonce, .. }) = command {
             self.table.session_by_nonce(nonce).is_some()
         } else if let Command::Lease(lease) = command {
             self.table.knows_key(lease.key)
@@ -528,7 +534,8 @@ impl Cell {
             return self.enqueue_query_after(index, call, Query::Gone(session), fx);
         }
         let sessions = [session];
-        let command = Command::EndSessions { reason, sessions: Rows::Slice(&sessions) };
+        let command =
+            Command::Session(SessionCommand::EndSessions { reason, sessions: Rows::Slice(&sessions) });
         if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
             self.timers.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });

@@ -9,7 +9,7 @@ use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use lockstep_wire::reply::{HolderView, Reply};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status};
+use lockstep_wire::{DecodeResult, FencingToken, Field, LogIndex, RequestId, Rows, SessionId, Status};
 
 use super::view::Views;
 use crate::cell::access::authentication::Subject;
@@ -233,7 +233,7 @@ fn readable_locks<'t>(
 }
 
 pub(crate) fn decode(encoded: &[u8]) -> List<'_> {
-    List::read(&mut Reader::new(encoded)).expect("the request was decoded on arrival")
+    List::read(&mut Reader::new(encoded), "list").expect("the request was decoded on arrival")
 }
 
 /// Identifies the last hold returned. The token alone is not enough, since one entry can grant several holds.

@@ -1,6 +1,6 @@
 //! Online and offline backups.
 
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::{LogIndex, SnapshotId};
 
 use super::harness::Harness;
@@ -12,7 +12,7 @@ use crate::{ConnectionId, Input};
 const NAME: &str = "/ls/a/b";
 
 fn save(snapshot: SnapshotId, chunk: u32) -> Request<'static> {
-    Request::SaveSnapshot { snapshot, chunk }
+    Request::Admin(AdminRequest::SaveSnapshot { snapshot, chunk })
 }
 
 fn begin() -> Request<'static> {
@@ -135,7 +135,9 @@ fn step_down_fails_pending_saves() {
     harness.advance(2_000);
     let (to, now) = (harness.connect(harness.leader()), harness.leader());
     assert!(
-        harness.call(to, Request::TransferLeader { to: lockstep_wire::NodeId(leader) })[0].starts_with("OK")
+        harness.call(to, Request::Admin(AdminRequest::TransferLeader { to: lockstep_wire::NodeId(leader) }))
+            [0]
+        .starts_with("OK")
     );
     assert_ne!(now, leader);
     harness.take_replies(idle);

@@ -1,7 +1,7 @@
 //! Raising the feature level, with members of two versions.
 
 use lockstep_wire::peer::PeerMessage;
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::{Epoch, FeatureLevel, Levels, MemberChange, NodeId, SnapshotChunk};
 
 use super::harness::Harness;
@@ -9,7 +9,7 @@ use crate::Input;
 
 const OLD: Levels = Levels::RELEASED;
 const NEW: Levels = Levels::WITH_TEST;
-const RAISE: Request<'static> = Request::RaiseLevel(FeatureLevel::TEST);
+const RAISE: Request<'static> = Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST));
 
 impl Harness {
     fn restart_as(&mut self, node: u16, levels: Levels) {
@@ -57,7 +57,11 @@ fn formats_change_only_after_every_member_is_upgraded_and_the_level_is_raised() 
     assert!(harness.call_leader(RAISE).contains(&format!("node {last} is unreachable")));
     harness.start(last);
     harness.advance(6_000);
-    assert!(harness.call_leader(Request::RaiseLevel(FeatureLevel(999))).starts_with("INVALID"));
+    assert!(
+        harness
+            .call_leader(Request::Admin(AdminRequest::RaiseLevel(FeatureLevel(999))))
+            .starts_with("INVALID")
+    );
     assert_eq!(harness.count(last, "marker"), 0);
 
     assert_eq!([(); 2].map(|()| harness.call_leader(RAISE)), ["OK"; 2]);

@@ -8,7 +8,7 @@ mod quotas;
 
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::policy::{Permission, Policy, PolicyPart, PolicyRequest, PrincipalId, Quotas, TokenHash};
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport};
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Epoch, Revision, SessionId, Status};
@@ -404,7 +404,7 @@ fn leader_authorizes_and_audits_a_relayed_transfer() {
         let (leader, follower) = (harness.leader(), harness.follower());
         harness.step(leader, Input::DenyList(&[key_of("stolen")]));
         let connection = harness.hello(follower, principal).unwrap();
-        let transfer = Request::TransferLeader { to: lockstep_wire::NodeId(follower) };
+        let transfer = Request::Admin(AdminRequest::TransferLeader { to: lockstep_wire::NodeId(follower) });
         assert_eq!(harness.status_of(connection, transfer), status, "{principal}");
         assert_eq!(harness.leader(), if status == "OK" { follower } else { leader });
         let audit = harness.reports(leader).iter().rev().find_map(|report| match report {

@@ -1,6 +1,6 @@
 //! Restoring a cell from a backup: invalidated state, the grace period and mismatched members.
 
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Epoch, FencingToken, NodeId, Revision, SessionId, SnapshotId, Term};
 
@@ -185,9 +185,9 @@ fn grace_period_can_be_ended_early() {
     let mut harness = serving(&backup(), 1);
     let (client, session) = new_client(&mut harness);
     harness.call(client, acquire(session, 1, NAME, 90_000));
-    let replies = harness.call(client, Request::EndGracePeriod);
+    let replies = harness.call(client, Request::Admin(AdminRequest::EndGracePeriod));
     assert!(replies[0] == "OK" && replies[1].starts_with("OK token"), "{replies:?}");
-    assert_eq!(harness.call(client, Request::EndGracePeriod), ["OK"]);
+    assert_eq!(harness.call(client, Request::Admin(AdminRequest::EndGracePeriod)), ["OK"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Taking snapshots under load, restarting from them, and installing them on lagging followers.
 
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::{
@@ -589,13 +589,13 @@ fn invalid_snapshot_messages_have_no_effect() {
 #[test]
 fn index_mismatch_leaves_state_in_loader() {
     let mut table = Table::new(Epoch(0), Limits::default());
-    let open = Command::OpenSession {
+    let open = Command::Session(SessionCommand::OpenSession {
         client_id: "c",
         ttl_ms: 9_000,
         nonce: Nonce([7; 16]),
         principal: Default::default(),
         is_proxied: false,
-    };
+    });
     table.apply(LogIndex(1), &open, &mut Vec::new());
     let mut bytes = Vec::new();
     table.begin_snapshot();

@@ -1,6 +1,6 @@
 //! Behavior when disks are low on space (`docs/design/wal.md`).
 
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::{NodeId, SessionId};
 
 use super::harness::Harness;
@@ -175,11 +175,11 @@ fn transfer_to_full_disk_is_rejected() {
     let (leader, full) = (harness.leader(), harness.follower());
     let a = harness.connect(leader);
     set_low_space(&mut harness, &[full], true);
-    let replies = harness.call(a, Request::TransferLeader { to: NodeId(full) });
+    let replies = harness.call(a, Request::Admin(AdminRequest::TransferLeader { to: NodeId(full) }));
     assert!(replies[0].starts_with(&format!("NO_QUORUM (the disk of node {full} is full")), "{replies:?}");
     assert_eq!(harness.leader(), leader);
     set_low_space(&mut harness, &[full], false);
-    let replies = harness.call(a, Request::TransferLeader { to: NodeId(full) });
+    let replies = harness.call(a, Request::Admin(AdminRequest::TransferLeader { to: NodeId(full) }));
     assert!(replies[0].starts_with(&format!("OK leader {full}")), "{replies:?}");
 }
 
@@ -191,7 +191,7 @@ fn untargeted_transfer_picks_member_with_space() {
     let other = (1..=3).find(|node| *node != leader && *node != full).unwrap();
     set_low_space(&mut harness, &[full], true);
     let a = harness.connect(leader);
-    let replies = harness.call(a, Request::TransferLeader { to: NodeId(0) });
+    let replies = harness.call(a, Request::Admin(AdminRequest::TransferLeader { to: NodeId(0) }));
     assert!(replies.iter().all(|line| line.starts_with("OK")), "{replies:?}");
     harness.advance(100);
     assert_eq!(harness.leader(), other);

@@ -1,7 +1,7 @@
 //! What nodes tell clients while leadership changes.
 
 use lockstep_wire::NodeId;
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 
 use super::harness::Harness;
 use crate::Input;
@@ -38,7 +38,7 @@ fn transfer_redirects_to_its_target() {
     let (old, new) = (harness.leader(), harness.follower());
     let connection = harness.connect(old);
     harness.hold_disk(new);
-    harness.call(connection, Request::TransferLeader { to: NodeId(new) });
+    harness.call(connection, Request::Admin(AdminRequest::TransferLeader { to: NodeId(new) }));
     let address = format!("node{new}:4600");
     assert_eq!(harness.cell(old).redirect(), (NodeId(0), address.as_str()));
     assert!(expects_leader(&harness, old) && expects_leader(&harness, new));

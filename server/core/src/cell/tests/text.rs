@@ -2,15 +2,14 @@
 
 use lockstep_wire::Rows;
 use lockstep_wire::diagnosis::{BlockedRow, Findings};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::list::{ListRows, LockRow};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::watch::Change;
 
 pub(super) fn command(command: &Command<'_>) -> String {
     match command {
-        Command::Noop => "noop".to_owned(),
-        Command::OpenSession { client_id, .. } => format!("open {client_id}"),
+        Command::Session(SessionCommand::OpenSession { client_id, .. }) => format!("open {client_id}"),
         Command::Acquire(acquire) => {
             format!("acquire {}/{}", acquire.mutation.session, acquire.mutation.request_id)
         }
@@ -21,25 +20,31 @@ pub(super) fn command(command: &Command<'_>) -> String {
         }
         Command::UpdateClaim(update) => format!("update {}/{}", update.session, update.acquire_id),
         Command::Lease(lease) => format!("lease {}", lease.name),
-        Command::RequestRelease(hold) => format!("request release {}", hold.name),
-        Command::ClearDelay(hold) => format!("clear delay {}", hold.name),
-        Command::EndSessions { reason, sessions } => {
+        Command::Admin(AdminCommand::RequestRelease(hold)) => format!("request release {}", hold.name),
+        Command::Admin(AdminCommand::ClearDelay(hold)) => format!("clear delay {}", hold.name),
+        Command::Session(SessionCommand::EndSessions { reason, sessions }) => {
             format!("end {} {}", reason.name(), sessions.len())
         }
-        Command::Reap { .. } => "reap".to_owned(),
-        Command::SessionsSilent { silences } => format!("silent {}", silences.len()),
-        Command::SessionsReturned { sessions } => format!("returned {}", sessions.len()),
-        Command::Policy(part) => format!("policy {}", part.id.version),
+
+        Command::Session(SessionCommand::SessionsSilent { silences }) => format!("silent {}", silences.len()),
+        Command::Session(SessionCommand::SessionsReturned { sessions }) => {
+            format!("returned {}", sessions.len())
+        }
+        Command::Admin(AdminCommand::Policy(part)) => format!("policy {}", part.id.version),
         Command::Move(step) => format!("move {} {:?}", step.namespace, step.action),
-        Command::DenyWait { session, acquire_id } => format!("deny-wait {session}/{acquire_id}"),
+        Command::Admin(AdminCommand::DenyWait { session, acquire_id }) => {
+            format!("deny-wait {session}/{acquire_id}")
+        }
         Command::Members(members) => format!("members {}", members.members.len()),
-        Command::EndGracePeriod => "end grace period".to_owned(),
-        Command::RaiseLevel(level) => format!("raise {level}"),
-        Command::TestMarker => "marker".to_owned(),
-        Command::EndHold { session, acquire_id, reason, .. } => {
+
+        Command::Admin(AdminCommand::RaiseLevel(level)) => format!("raise {level}"),
+        Command::Admin(AdminCommand::TestMarker) => "marker".to_owned(),
+        Command::Admin(AdminCommand::EndHold { session, acquire_id, reason, .. }) => {
             format!("end hold {session}/{acquire_id} {}", reason.name())
         }
-        Command::Tick { .. } => "tick".to_owned(),
+        Command::Noop | Command::Time(_) | Command::Admin(_) => {
+            Command::kind_name(command.kind()).expect("the kind is declared").replace('-', " ")
+        }
     }
 }
 

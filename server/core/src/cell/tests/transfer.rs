@@ -1,7 +1,7 @@
 //! Operator-requested leadership transfers.
 
 use lockstep_wire::NodeId;
-use lockstep_wire::request::Request;
+use lockstep_wire::request::{AdminRequest, Request};
 
 use super::harness::Harness;
 use super::requests::{acquire, token};
@@ -9,7 +9,7 @@ use super::requests::{acquire, token};
 const NAME: &str = "/ls/a/b";
 
 fn transfer(to: u16) -> Request<'static> {
-    Request::TransferLeader { to: NodeId(to) }
+    Request::Admin(AdminRequest::TransferLeader { to: NodeId(to) })
 }
 
 #[test]

@@ -4,7 +4,9 @@ use lockstep_wire::peer::{
     Append, CellHello, EntryRow, Heartbeat, HeartbeatKind, Manifest, MemberIncarnation, PeerMessage,
     PeerRejection, kind,
 };
-use lockstep_wire::{BootstrapId, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term};
+use lockstep_wire::{
+    BootstrapId, Field, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term,
+};
 
 use super::super::{Raft, RaftConfig, Restored, Urgency};
 use super::cluster::{CELL, Cluster};

@@ -1,7 +1,7 @@
 //! Predicts the work of entries that touch a lock with many records, for admission control.
 
 use lockstep_wire::LogIndex;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::proxy::UpdateClaim;
 
@@ -41,13 +41,15 @@ impl Table {
                 LeaseAction::Release => (named(lease.name), false),
                 LeaseAction::Renew { .. } => (None, false),
             },
-            Command::Release { name, .. } | Command::EndHold { name, .. } => (named(name), false),
-            Command::ClearDelay(hold) => (named(hold.name), false),
+            Command::Release { name, .. } | Command::Admin(AdminCommand::EndHold { name, .. }) => {
+                (named(name), false)
+            }
+            Command::Admin(AdminCommand::ClearDelay(hold)) => (named(hold.name), false),
             Command::Cancel { mutation, acquire_id } => (claimed(mutation.session, *acquire_id), false),
             Command::UpdateClaim(UpdateClaim { session, acquire_id, .. }) => {
                 (claimed(*session, *acquire_id), false)
             }
-            Command::EndSessions { sessions, .. } => {
+            Command::Session(SessionCommand::EndSessions { sessions, .. }) => {
                 let claims = sessions.iter().filter_map(session).flat_map(|session| &session.claims);
                 let reaped = claims.take(INLINE_BUDGET as usize);
                 return Cost {

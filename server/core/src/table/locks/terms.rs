@@ -6,7 +6,7 @@
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::lease::{HoldOptions, KeyHash};
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, PRINCIPAL_BYTES_MAX};
-use lockstep_wire::{DecodeResult, Row, mutant};
+use lockstep_wire::{DecodeResult, Field, mutant};
 
 use crate::table::digest::{self, Fact};
 use crate::table::time::timers::deadline;
@@ -62,7 +62,7 @@ pub(crate) struct LeaseTerms {
 impl LeaseTerms {
     fn read(reader: &mut Reader<'_>) -> DecodeResult<LeaseTerms> {
         Ok(LeaseTerms {
-            key: KeyHash::read(reader)?,
+            key: KeyHash::read(reader, "key")?,
             owner: Box::from(reader.text(CLIENT_ID_BYTES_MAX, "owner")?),
             principal: Box::from(reader.text(PRINCIPAL_BYTES_MAX, "principal")?),
             ttl_ms: reader.u32("ttl_ms")?,
@@ -227,7 +227,7 @@ impl Terms {
             return Ok(None);
         }
         Ok(Some(Terms {
-            options: HoldOptions::read(reader)?,
+            options: HoldOptions::read(reader, "options")?,
             granted_ms: reader.u64("granted_ms")?,
             is_release_requested: reader.bool("is_release_requested")?,
             value_version: reader.u64("value_version")?,

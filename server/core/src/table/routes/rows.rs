@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::route::{Route, RouteState};
-use lockstep_wire::{DecodeError, DecodeResult, LogIndex, Revision, Row, validate_namespace};
+use lockstep_wire::{DecodeError, DecodeResult, Field, LogIndex, Revision, validate_namespace};
 
 use crate::table::digest::{self, Fact};
 
@@ -25,11 +25,11 @@ pub struct RouteRow {
 
 impl RouteRow {
     fn put(&self, namespace: &str, out: &mut Vec<u8>) {
-        namespace.put(out);
+        out.put_bytes(namespace.as_bytes());
         self.route.put(out);
         self.state.put(out);
         out.put_u64(self.adopted.0);
-        self.sweep.as_deref().unwrap_or_default().put(out);
+        out.put_bytes(self.sweep.as_deref().unwrap_or_default().as_bytes());
     }
 
     pub(in crate::table) fn fact(&self, namespace: &str) -> u64 {
@@ -101,8 +101,8 @@ impl Routes {
                 return Err(DecodeError::Invalid("namespace"));
             }
             let row = RouteRow {
-                route: Route::read(reader)?,
-                state: RouteState::read(reader)?,
+                route: Route::read(reader, "route")?,
+                state: RouteState::read(reader, "state")?,
                 adopted: Revision(reader.u64("adopted")?),
                 sweep: Some(reader.text(NAME_BYTES_MAX, "sweep")?).filter(|it| !it.is_empty()).map(Arc::from),
             };

@@ -13,7 +13,8 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::route::Route;
 use lockstep_wire::{
-    DecodeError, DecodeResult, Epoch, FeatureLevel, FencingToken, LogIndex, Nonce, RequestId, Row, SessionId,
+    DecodeError, DecodeResult, Epoch, FeatureLevel, FencingToken, Field, LogIndex, Nonce, RequestId,
+    SessionId,
 };
 
 use crate::members::Membership;
@@ -211,7 +212,7 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     let principal = PrincipalId::of(principal_name);
     let silence_ms = reader.u32("silence_ms")?;
     let highest = RequestId(reader.u64("highest")?);
-    let ended = if reader.bool("ended")? { Some(EndReason::read(reader)?) } else { None };
+    let ended = if reader.bool("ended")? { Some(EndReason::read(reader, "reason")?) } else { None };
     let reap_seq = if ended.is_some() { reader.u64("reap_seq")? } else { 0 };
     let gaps_len = usize::from(reader.u16("gaps")?);
     if gaps_len > REQUEST_WINDOW_MAX {
@@ -273,12 +274,13 @@ fn read_retained(reader: &mut Reader<'_>) -> DecodeResult<Retained> {
     let result = match reader.u8("kind")? {
         1 => FinalResult::TimedOut,
         2 => FinalResult::Cancelled,
-        3 => {
-            FinalResult::Lost { token: FencingToken(reader.u64("token")?), reason: EndReason::read(reader)? }
-        }
+        3 => FinalResult::Lost {
+            token: FencingToken(reader.u64("token")?),
+            reason: EndReason::read(reader, "reason")?,
+        },
         4 => FinalResult::Done,
         5 => FinalResult::StaleToken,
-        6 => FinalResult::Moved(Route::read(reader)?),
+        6 => FinalResult::Moved(Route::read(reader, "route")?),
         _ => return Err(DecodeError::Invalid("kind")),
     };
     Ok(Retained { id, fingerprint, result })
@@ -341,7 +343,7 @@ impl<'a> HoldItem<'a> {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
             fingerprint: reader.u64("fingerprint")?,
-            mode: Mode::read(reader)?,
+            mode: Mode::read(reader, "mode")?,
             grant_info: GrantInfo {
                 token: FencingToken(reader.u64("token")?),
                 fence: FencingToken(reader.u64("fence")?),
@@ -381,7 +383,7 @@ impl<'a> WaitItem<'a> {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
             fingerprint: reader.u64("fingerprint")?,
-            mode: Mode::read(reader)?,
+            mode: Mode::read(reader, "mode")?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             timeout_ms: reader.u64("timeout_ms")?,
             position: reader.u32("position")?,

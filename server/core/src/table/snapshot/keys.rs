@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::{DecodeResult, FencingToken, Row};
+use lockstep_wire::{DecodeResult, FencingToken, Field};
 
 use super::item::put_item;
 use crate::table::state::{EndedKey, Table};
@@ -60,11 +60,11 @@ pub(super) fn read_ended_key(item: &[u8]) -> DecodeResult<EndedKey> {
     let reader = &mut Reader::new(item);
     let ended = EndedKey {
         seq: reader.u64("key_seq")?,
-        key: KeyHash::read(reader)?,
+        key: KeyHash::read(reader, "key")?,
         namespace_hash: reader.u64("namespace_hash")?,
         due_ms: reader.u64("due_ms")?,
         token: FencingToken(reader.u64("token")?),
-        reason: EndReason::read(reader)?,
+        reason: EndReason::read(reader, "reason")?,
     };
     reader.finish()?;
     Ok(ended)

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, Silence, TimeCommand};
 use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -173,13 +173,13 @@ impl Harness {
         match step {
             Step::Open { nonce } => {
                 let (client_id, nonce) = ("client", Nonce([*nonce; 16]));
-                self.apply(&Command::OpenSession {
+                self.apply(&Command::Session(SessionCommand::OpenSession {
                     client_id,
                     ttl_ms: 5_000,
                     nonce,
                     principal: Default::default(),
                     is_proxied: false,
-                });
+                }));
             }
             Step::Acquire { client, id, name, value, permits, wait_ms, seen } => {
                 let session = self.session(*client);
@@ -225,7 +225,7 @@ impl Harness {
                 self.request(&Command::SetValue { mutation, acquire_id, value: &[*value] });
             }
             Step::Tick { elapsed_ms } => {
-                drop(self.apply(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: 0 }))
+                drop(self.apply(&Command::Time(TimeCommand::Tick { elapsed_ms: *elapsed_ms, wall_ms: 0 })))
             }
             Step::Lease { name, key, action } => {
                 let lease = Lease { name: NAMES[*name], key: LeaseKey(&[*key]), action: *action };
@@ -234,31 +234,38 @@ impl Harness {
             Step::RequestRelease => {
                 if let Some(last) = self.table.lock(NAMES[0]).holders().last() {
                     let hold = HoldId { name: NAMES[0], session: last.session, acquire_id: last.acquire_id };
-                    self.apply(&Command::RequestRelease(hold));
+                    self.apply(&Command::Admin(AdminCommand::RequestRelease(hold)));
                 }
             }
             Step::ClearDelay => {
                 if let Some(last) = self.table.lock(NAMES[0]).delays().last() {
                     let hold = HoldId { name: NAMES[0], session: last.session, acquire_id: last.acquire_id };
-                    self.apply(&Command::ClearDelay(hold));
+                    self.apply(&Command::Admin(AdminCommand::ClearDelay(hold)));
                 }
             }
             Step::End { client, is_closed } => {
                 let reason = if *is_closed { EndReason::Closed } else { EndReason::Expired };
                 let ids: Vec<SessionId> = client.iter().map(|client| self.session(*client)).collect();
-                self.apply(&Command::EndSessions { reason, sessions: Rows::Slice(&ids) });
+                self.apply(&Command::Session(SessionCommand::EndSessions {
+                    reason,
+                    sessions: Rows::Slice(&ids),
+                }));
             }
             Step::Silent { client, ms } => {
                 let silences = [Silence { session: self.session(*client), ms: *ms }];
-                self.apply(&Command::SessionsSilent { silences: Rows::Slice(&silences) });
+                self.apply(&Command::Session(SessionCommand::SessionsSilent {
+                    silences: Rows::Slice(&silences),
+                }));
             }
             Step::Returned { client } => {
                 let sessions = [self.session(*client)];
-                self.apply(&Command::SessionsReturned { sessions: Rows::Slice(&sessions) });
+                self.apply(&Command::Session(SessionCommand::SessionsReturned {
+                    sessions: Rows::Slice(&sessions),
+                }));
             }
-            Step::Reap => drop(self.apply(&Command::Reap { budget: 4_096 })),
+            Step::Reap => drop(self.apply(&Command::Time(TimeCommand::Reap { budget: 4_096 }))),
             Step::Noop => drop(self.apply(&Command::Noop)),
-            Step::EndGracePeriod => drop(self.apply(&Command::EndGracePeriod)),
+            Step::EndGracePeriod => drop(self.apply(&Command::Admin(AdminCommand::EndGracePeriod))),
         }
     }
 
@@ -399,7 +406,10 @@ impl Harness {
     /// Expires and reaps all sessions, then checks that the table is empty.
     fn expire_and_reap_all(&mut self) {
         let sessions = self.sessions.clone();
-        self.apply(&Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&sessions) });
+        self.apply(&Command::Session(SessionCommand::EndSessions {
+            reason: EndReason::Expired,
+            sessions: Rows::Slice(&sessions),
+        }));
         for name in NAMES {
             assert!(
                 self.table.lock(name).holders().all(|holder| holder.acquire_id == RequestId::LEASE),
@@ -408,7 +418,7 @@ impl Harness {
         }
         for _ in 0..1_000 {
             if self.table.needs_reaping() {
-                self.apply(&Command::Reap { budget: 4_096 });
+                self.apply(&Command::Time(TimeCommand::Reap { budget: 4_096 }));
             } else if self.table.next_deadline_ms().is_some() {
                 self.step(&Step::Tick { elapsed_ms: 1_000 });
             }

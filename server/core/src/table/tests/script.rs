@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, Silence, TimeCommand};
 use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -127,13 +127,13 @@ impl Script {
                 let secret = line.options.get("nonce").copied().unwrap_or(name);
                 nonce[..secret.len()].copy_from_slice(secret.as_bytes());
                 let ttl_ms = u32::try_from(line.number("ttl")).unwrap();
-                let command = Command::OpenSession {
+                let command = Command::Session(SessionCommand::OpenSession {
                     client_id: name,
                     ttl_ms,
                     nonce: Nonce(nonce),
                     principal: line.options.get("principal").filter(|it| **it != "0").unwrap_or(&""),
                     is_proxied: false,
-                };
+                });
                 self.table.apply(index, &command, &mut out);
                 if let [Outcome::Opened { session, .. }, ..] = out[..] {
                     self.sessions.insert(name.to_owned(), session);
@@ -142,7 +142,7 @@ impl Script {
             ["tick", ms] => {
                 self.table.apply(
                     index,
-                    &Command::Tick { elapsed_ms: ms.parse().unwrap(), wall_ms: 0 },
+                    &Command::Time(TimeCommand::Tick { elapsed_ms: ms.parse().unwrap(), wall_ms: 0 }),
                     &mut out,
                 );
             }
@@ -164,20 +164,24 @@ impl Script {
             [verb @ ("request-release" | "clear"), name, id, lock] => {
                 let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
                 let hold = HoldId { name: &format!("/ls/t/{lock}"), session, acquire_id };
-                let command =
-                    if verb == "clear" { Command::ClearDelay(hold) } else { Command::RequestRelease(hold) };
+                let command = if verb == "clear" {
+                    Command::Admin(AdminCommand::ClearDelay(hold))
+                } else {
+                    Command::Admin(AdminCommand::RequestRelease(hold))
+                };
                 self.table.apply(index, &command, &mut out);
             }
             ["revoke", name, id, lock] => {
                 let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
                 let (name, reason) = (format!("/ls/t/{lock}"), EndReason::Revoked);
-                let command = Command::EndHold { session, acquire_id, name: &name, reason };
+                let command =
+                    Command::Admin(AdminCommand::EndHold { session, acquire_id, name: &name, reason });
                 self.table.apply(index, &command, &mut out);
             }
             ["clock", ms] => {
                 self.table.apply(
                     index,
-                    &Command::Tick { elapsed_ms: 0, wall_ms: ms.parse().unwrap() },
+                    &Command::Time(TimeCommand::Tick { elapsed_ms: 0, wall_ms: ms.parse().unwrap() }),
                     &mut out,
                 );
             }
@@ -189,21 +193,29 @@ impl Script {
                 };
                 let ids: Vec<SessionId> = names.iter().map(|name| self.id(name)).collect();
                 let sessions = Rows::Slice(&ids);
-                self.table.apply(index, &Command::EndSessions { reason, sessions }, &mut out);
+                self.table.apply(
+                    index,
+                    &Command::Session(SessionCommand::EndSessions { reason, sessions }),
+                    &mut out,
+                );
             }
             ["silent", ms, ref names @ ..] => {
                 let silence = |name: &&str| Silence { session: self.id(name), ms: ms.parse().unwrap() };
                 let silences: Vec<Silence> = names.iter().map(silence).collect();
-                let command = Command::SessionsSilent { silences: Rows::Slice(&silences) };
+                let command =
+                    Command::Session(SessionCommand::SessionsSilent { silences: Rows::Slice(&silences) });
                 self.table.apply(index, &command, &mut out);
             }
             ["returned", ref names @ ..] => {
                 let ids: Vec<SessionId> = names.iter().map(|name| self.id(name)).collect();
-                let command = Command::SessionsReturned { sessions: Rows::Slice(&ids) };
+                let command =
+                    Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&ids) });
                 self.table.apply(index, &command, &mut out);
             }
-            ["end-grace"] => self.table.apply(index, &Command::EndGracePeriod, &mut out),
-            ["reap"] => self.table.apply(index, &Command::Reap { budget: 4_096 }, &mut out),
+            ["end-grace"] => self.table.apply(index, &Command::Admin(AdminCommand::EndGracePeriod), &mut out),
+            ["reap"] => {
+                self.table.apply(index, &Command::Time(TimeCommand::Reap { budget: 4_096 }), &mut out)
+            }
             ["noop"] => self.table.apply(index, &Command::Noop, &mut out),
             _ => {
                 out = self.request(line, |table, command| {

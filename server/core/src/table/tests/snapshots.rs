@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use expect_test::expect;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::peer::MemberIncarnation;
 use lockstep_wire::reply::EndReason;
@@ -43,13 +43,13 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
     let mut table = Table::new(Epoch(0), limits);
     for number in 1..=sessions {
         let nonce = Nonce(u128::from(number).to_le_bytes());
-        let open = Command::OpenSession {
+        let open = Command::Session(SessionCommand::OpenSession {
             client_id: "c",
             ttl_ms: 9_000,
             nonce,
             principal: Default::default(),
             is_proxied: false,
-        };
+        });
         table.apply(LogIndex(2 * number - 1), &open, &mut Vec::new());
         let acquire = Command::Acquire(Acquire {
             mutation: Mutation {
@@ -105,7 +105,10 @@ fn partial_load_is_freed_incrementally() {
     let mut table = table_with_limits_and_holds(small_budget(), 5_000);
     let sessions: Vec<SessionId> = (1..=5_000).map(|number| SessionId(2 * number - 1)).collect();
     for (batch, index) in sessions.chunks(1_000).zip(10_001..) {
-        let end = Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(batch) };
+        let end = Command::Session(SessionCommand::EndSessions {
+            reason: EndReason::Expired,
+            sessions: Rows::Slice(batch),
+        });
         table.apply(LogIndex(index), &end, &mut Vec::new());
     }
     let bytes = snapshot(&mut table);

@@ -1,6 +1,6 @@
 //! Owned copies of commands.
 
-use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, Silence, TimeCommand};
 use lockstep_wire::lease::{HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::EndReason;
@@ -103,16 +103,16 @@ impl OwnedCommand {
         }
         match self {
             OwnedCommand::Noop => f(&Command::Noop),
-            OwnedCommand::Reap(budget) => f(&Command::Reap { budget: *budget }),
-            OwnedCommand::EndGracePeriod => f(&Command::EndGracePeriod),
-            OwnedCommand::Revoke { session, acquire_id, name } => f(&Command::EndHold {
+            OwnedCommand::Reap(budget) => f(&Command::Time(TimeCommand::Reap { budget: *budget })),
+            OwnedCommand::EndGracePeriod => f(&Command::Admin(AdminCommand::EndGracePeriod)),
+            OwnedCommand::Revoke { session, acquire_id, name } => f(&Command::Admin(AdminCommand::EndHold {
                 session: *session,
                 acquire_id: *acquire_id,
                 name,
                 reason: EndReason::Revoked,
-            }),
+            })),
             OwnedCommand::Tick { elapsed_ms, wall_ms } => {
-                f(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: *wall_ms })
+                f(&Command::Time(TimeCommand::Tick { elapsed_ms: *elapsed_ms, wall_ms: *wall_ms }))
             }
             OwnedCommand::Update(update) => f(&Command::UpdateClaim(*update)),
             &OwnedCommand::ProxiedRelease { session, acquire_id, ref name, token } => {
@@ -122,13 +122,15 @@ impl OwnedCommand {
                     action: ClaimAction::Release { name, token },
                 }))
             }
-            OwnedCommand::Open { client_id, ttl_ms, nonce, is_proxied } => f(&Command::OpenSession {
-                client_id,
-                ttl_ms: *ttl_ms,
-                nonce: *nonce,
-                principal: ["", "cert:a", "token:b"][usize::from(nonce.0[0] % 3)],
-                is_proxied: *is_proxied,
-            }),
+            OwnedCommand::Open { client_id, ttl_ms, nonce, is_proxied } => {
+                f(&Command::Session(SessionCommand::OpenSession {
+                    client_id,
+                    ttl_ms: *ttl_ms,
+                    nonce: *nonce,
+                    principal: ["", "cert:a", "token:b"][usize::from(nonce.0[0] % 3)],
+                    is_proxied: *is_proxied,
+                }))
+            }
             OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {
                 mutation: mutation(acquire.session, acquire.request_id, &acquire.seen),
                 mode: acquire.mode,
@@ -161,19 +163,30 @@ impl OwnedCommand {
                 f(&Command::Lease(Lease { name, key: *key, action: *action }.with_principal(principal)))
             }
             OwnedCommand::RequestRelease { session, acquire_id, name } => {
-                f(&Command::RequestRelease(HoldId { name, session: *session, acquire_id: *acquire_id }))
+                f(&Command::Admin(AdminCommand::RequestRelease(HoldId {
+                    name,
+                    session: *session,
+                    acquire_id: *acquire_id,
+                })))
             }
             OwnedCommand::ClearDelay { session, acquire_id, name } => {
-                f(&Command::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id }))
+                f(&Command::Admin(AdminCommand::ClearDelay(HoldId {
+                    name,
+                    session: *session,
+                    acquire_id: *acquire_id,
+                })))
             }
             OwnedCommand::EndSessions { reason, sessions } => {
-                f(&Command::EndSessions { reason: *reason, sessions: Rows::Slice(sessions) })
+                f(&Command::Session(SessionCommand::EndSessions {
+                    reason: *reason,
+                    sessions: Rows::Slice(sessions),
+                }))
             }
             OwnedCommand::Silent { silences } => {
-                f(&Command::SessionsSilent { silences: Rows::Slice(silences) })
+                f(&Command::Session(SessionCommand::SessionsSilent { silences: Rows::Slice(silences) }))
             }
             OwnedCommand::Returned { sessions } => {
-                f(&Command::SessionsReturned { sessions: Rows::Slice(sessions) })
+                f(&Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(sessions) }))
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use lockstep_core::Cell;
 use lockstep_core::table::{Outcome, Table};
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::lease::{HoldId, Lease};
 use lockstep_wire::{CellId, FencingToken, LogIndex, NodeId, SessionId, Term};
 
@@ -100,7 +100,7 @@ impl CellCheckers {
         }
         let appended = self.appended.remove(&(index, term)).expect("a committed entry was appended");
         match command {
-            Command::Tick { .. } | Command::Reap { .. } => self.timers.check_all(&self.leadership)?,
+            Command::Time(_) => self.timers.check_all(&self.leadership)?,
             Command::Noop => self.coverage.on_term_started(position),
             _ => {}
         }
@@ -131,29 +131,22 @@ impl CellCheckers {
     /// Names whose holders or waiters a command may have changed.
     fn affected_names(&self, command: &Command<'_>) -> Vec<String> {
         match command {
-            Command::Noop
-            | Command::OpenSession { .. }
-            | Command::SessionsSilent { .. }
-            | Command::SessionsReturned { .. }
-            | Command::RaiseLevel(_)
-            | Command::TestMarker
-            | Command::EndGracePeriod
-            | Command::Policy(_)
-            | Command::Move(_)
-            | Command::RequestRelease(_)
-            | Command::Members(_) => Vec::new(),
             Command::Acquire(acquire) => vec![acquire.name.to_owned()],
             Command::Lease(Lease { name, .. })
-            | Command::ClearDelay(HoldId { name, .. })
+            | Command::Admin(AdminCommand::ClearDelay(HoldId { name, .. }))
             | Command::Release { name, .. }
-            | Command::EndHold { name, .. } => vec![(*name).to_owned()],
+            | Command::Admin(AdminCommand::EndHold { name, .. }) => vec![(*name).to_owned()],
             Command::Cancel { .. }
             | Command::SetValue { .. }
             | Command::UpdateClaim(_)
-            | Command::Tick { .. }
-            | Command::EndSessions { .. }
-            | Command::DenyWait { .. }
-            | Command::Reap { .. } => self.reads.names().map(str::to_owned).collect(),
+            | Command::Session(SessionCommand::EndSessions { .. })
+            | Command::Admin(AdminCommand::DenyWait { .. })
+            | Command::Time(_) => self.reads.names().map(str::to_owned).collect(),
+            Command::Noop
+            | Command::Move(_)
+            | Command::Members(_)
+            | Command::Session(_)
+            | Command::Admin(_) => Vec::new(),
         }
     }
 

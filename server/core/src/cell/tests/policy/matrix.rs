@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::lease::{HoldId, LeaseAction};
-use lockstep_wire::proxy::{ClaimAction, Identity, Proxied, RELAYED_KINDS, UpdateClaim};
-use lockstep_wire::request::{Kind, SessionProof};
+use lockstep_wire::proxy::{ClaimAction, Identity, Proxied, UpdateClaim};
+use lockstep_wire::request::{AdminRequest, Kind, SessionProof};
 use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{
     Correlation, FeatureLevel, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
@@ -108,8 +108,8 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("aC", Request::RequestRelease(HoldId { name, session: own, acquire_id })),
         ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
         ("aC", Request::Revoke { name, session: own, acquire_id }),
-        ("C", Request::EndGracePeriod),
-        ("C", Request::RaiseLevel(FeatureLevel::FIRST)),
+        ("C", Request::Admin(AdminRequest::EndGracePeriod)),
+        ("C", Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::FIRST))),
         (
             "C",
             Request::Namespace(NamespaceRequest::Move {
@@ -136,14 +136,14 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("C", Request::ChangeMembers(MemberChange::Promote { node, replaces: NodeId(0) })),
         ("C", Request::ChangeMembers(MemberChange::Remove { node })),
         ("C", Request::ChangeMembers(MemberChange::SetAddresses { node, peer_address, client_address })),
-        ("C", Request::TransferLeader { to: node }),
-        ("C", Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
+        ("C", Request::Admin(AdminRequest::TransferLeader { to: node })),
+        ("C", Request::Admin(AdminRequest::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 })),
         ("C", upload(PolicyPart::split(3, &encoded).next().unwrap())),
         ("C", Request::Policy(PolicyRequest::Get)),
         ("C", Request::Policy(PolicyRequest::SurvivingHolds { after: "" })),
     ];
     let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
-    assert_eq!(kinds, Kind::ALL.iter().map(|kind| *kind as u16).collect(), "every kind needs a case");
+    assert_eq!(kinds, Kind::all().map(Kind::code).collect(), "every kind needs a case");
     for (allowed, request) in cases {
         for (class, principal) in PRINCIPALS {
             let (mut harness, connection, _) = prepare(principal);
@@ -198,7 +198,11 @@ fn relayed_requests_have_only_the_grants_of_their_caller() {
         ("la", lease(name, ONE, LeaseAction::Release)),
     ];
     let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
-    assert_eq!(kinds, RELAYED_KINDS.iter().map(|kind| *kind as u16).collect(), "every kind needs a case");
+    assert_eq!(
+        kinds,
+        Kind::all().filter(|kind| kind.is_relayed()).map(Kind::code).collect(),
+        "every kind needs a case"
+    );
     for (allowed, request) in cases {
         for (class, principal) in PRINCIPALS.into_iter().filter(|(_, name)| *name != "node:2") {
             let (mut harness, proxy, _) = prepare_relayed(principal);

@@ -2,7 +2,7 @@
 
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, UpdateClaim};
-use lockstep_wire::request::{Acquire, Mode, SessionProof};
+use lockstep_wire::request::{Acquire, AdminRequest, Mode, SessionProof};
 use lockstep_wire::{FencingToken, RequestId, Rows};
 
 use super::*;
@@ -98,7 +98,7 @@ fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
             for caller in ["anonymous", SHOP, "cert:pay"] {
                 letters += &harness.relay(proxy, caller, 0, Request::GetLock { name: JOB })[..1];
             }
-            for own in [Request::Status, Request::EndGracePeriod, open(1, 1_000)] {
+            for own in [Request::Status, Request::Admin(AdminRequest::EndGracePeriod), open(1, 1_000)] {
                 assert_eq!(harness.status_of(proxy, own), "DENIED");
             }
         }
