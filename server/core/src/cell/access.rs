@@ -9,7 +9,7 @@ pub(super) mod state;
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::policy::{Principal, PrincipalId};
-use lockstep_wire::request::{Kind, Request};
+use lockstep_wire::request::{Kind, Need, Request};
 use lockstep_wire::transport::Transport;
 
 use super::Cell;
@@ -19,7 +19,7 @@ use crate::hello::HelloRejection;
 use crate::round_robin::Source;
 
 use authentication::Credentials;
-use authorization::{Decision, Denial, Need, OUT_OF_DATE};
+use authorization::{Decision, Denial, OUT_OF_DATE};
 use state::Authorizer;
 
 impl Cell {

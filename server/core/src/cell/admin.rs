@@ -8,12 +8,12 @@ pub(super) mod transfer;
 use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::reply::Reply;
-use lockstep_wire::request::Kind;
+use lockstep_wire::request::{Kind, Need, kind};
 use lockstep_wire::{FeatureLevel, Incarnation, MemberChange, NodeId, Status};
 
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
-use super::access::authorization::{Need, OUT_OF_DATE};
+use super::access::authorization::OUT_OF_DATE;
 use super::admission::request::Admission;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;

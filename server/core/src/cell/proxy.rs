@@ -7,12 +7,12 @@
 use lockstep_wire::entry::Command;
 use lockstep_wire::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
 use lockstep_wire::reply::Reply;
-use lockstep_wire::request::{Request, SessionProof};
+use lockstep_wire::request::{Need, Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
 
 use super::Cell;
 use super::access::authentication::{Authority, Subject, Via};
-use super::access::authorization::{Need, OUT_OF_DATE};
+use super::access::authorization::OUT_OF_DATE;
 use super::admission::request::{Admission, QUERIES_MAX, UNATTACHED_KEEP_ALIVES_MAX};
 use super::calls::Call;
 use super::reads::query::Query;

@@ -15,12 +15,11 @@ pub(crate) mod state;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 use lockstep_wire::reply::Reply;
-use lockstep_wire::request::kind;
+use lockstep_wire::request::{Need, kind};
 use lockstep_wire::watch::{Changes, Watch};
 use lockstep_wire::{Correlation, Name, Rows, routing_name};
 
 use super::Cell;
-use super::access::authorization::Need;
 use super::admission::quota::{Excess, Quota};
 use super::calls::Call;
 use crate::effect::{ConnectionId, Effects, RequestTime};

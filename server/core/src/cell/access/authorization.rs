@@ -1,16 +1,14 @@
-//! The permission that each request needs, and the audit events (`docs/design/access.md`).
+//! Permission checks, and the audit events (`docs/design/access.md`).
 //!
 //! Invariants:
 //! - A client's entry is authorized by the last policy before it in the log.
 //! - State is sent to a reader only if the policy at that revision permits it.
 //! - No reply reveals whether a session is live, except to its owner and to those who may read all sessions.
 
-use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::lease::LeaseAction;
-use lockstep_wire::list::ListTarget;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, Principal, PrincipalId, namespace_of};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
-use lockstep_wire::request::{AdminRequest, Mutation, Request};
+use lockstep_wire::request::{AdminRequest, Mutation, Need, Request};
 use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{RequestId, SessionId, Status, mutant};
 
@@ -22,43 +20,6 @@ use crate::cell::calls::Call;
 use crate::table::{Response, SessionRef};
 
 pub(crate) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
-
-/// A condition for executing a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need<'a> {
-    /// The request only frees the caller's own resources.
-    Nothing,
-    ValidCredentials,
-    /// `lock` in at least one namespace.
-    LockAnywhere,
-    /// A permission in the namespace of this lock name or path.
-    On(Permission, &'a str),
-    /// `cluster_admin`, if the session is visible and belongs to another principal.
-    EndSession(SessionId),
-    /// The secret of a proxied session, which no permission replaces.
-    SessionSecret,
-    ClusterAdmin,
-}
-
-impl<'a> Need<'a> {
-    pub(crate) fn for_list(target: ListTarget<'a>) -> Need<'a> {
-        match target {
-            // The rows are filtered.
-            ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => {
-                Need::ValidCredentials
-            }
-            ListTarget::Locks { path: name }
-            | ListTarget::Holders { name }
-            | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
-            ListTarget::Diagnosis(Topic::Blocked { path: "" } | Topic::Overview { path: "" }) => {
-                Need::ValidCredentials
-            }
-            ListTarget::Diagnosis(
-                Topic::Blocked { path } | Topic::Overview { path } | Topic::History { name: path },
-            ) => Need::On(Permission::Read, path),
-        }
-    }
-}
 
 /// Whether a request may proceed.
 #[derive(Clone, Copy, Debug)]
@@ -78,54 +39,26 @@ pub(crate) struct Denial {
 }
 
 impl<'a> Authorizer<'a> {
-    #[deny(clippy::wildcard_enum_match_arm)]
+    /// Returns what the request's declaration requires, refined where that depends on the lock table.
     fn need(&self, subject: Subject, request: &Request<'a>) -> Need<'a> {
         match *request {
-            Request::Release { .. }
-            | Request::Cancel { .. }
-            | Request::UpdateClaim(UpdateClaim {
-                action: ClaimAction::Release { .. } | ClaimAction::Cancel,
-                ..
-            })
-            | Request::CloseSession { .. }
-            | Request::Unwatch { .. } => Need::Nothing,
-            // Each caller is authorized separately.
-            Request::Proxied(_) | Request::ProxiedKeepAlive(_) => Need::Nothing,
-            Request::AttachSessions(_)
-            | Request::KeepAlive(_)
-            | Request::GetSession { .. }
-            | Request::Status
-            | Request::Members
-            | Request::Policy(PolicyRequest::WhoAmI) => Need::ValidCredentials,
-            Request::OpenSession { .. } => Need::LockAnywhere,
-            Request::Acquire(acquire) => Need::On(Permission::Lock, acquire.name),
             Request::SetValue { mutation: Mutation { session, .. }, acquire_id, .. }
-            | Request::UpdateClaim(UpdateClaim { session, acquire_id, .. }) => {
+            | Request::UpdateClaim(UpdateClaim {
+                session,
+                acquire_id,
+                action: ClaimAction::SetValue { .. },
+            }) => {
                 // A denial must not reveal the namespace of another principal's claim.
                 let claim = self.table.owned_claim(session, acquire_id).filter(|it| it.owner == subject.id);
-                claim.map_or(Need::LockAnywhere, |claim| Need::On(Permission::Lock, claim.name))
+                claim.map_or(request.need(), |claim| Need::On(Permission::Lock, claim.name))
             }
-            Request::CheckToken { name, .. } | Request::GetLock { name } => Need::On(Permission::Read, name),
-            Request::Watch(watch) => Need::On(Permission::Read, watch.path),
-            Request::List(list) => Need::for_list(list.target),
-            Request::EndSession { session } => Need::EndSession(session),
-            Request::Revoke { name, .. } => Need::On(Permission::Admin, name),
-            Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
-                Need::On(Permission::Admin, hold.name)
-            }
-            // Releasing an unknown key adds state to the namespace.
+            // Releasing a known key adds no state.
             Request::Lease(lease)
                 if lease.action == LeaseAction::Release && self.table.knows_key(lease.hashed().key) =>
             {
                 Need::Nothing
             }
-            Request::Lease(lease) => Need::On(Permission::Lock, lease.name),
-            Request::Admin(_)
-            | Request::Namespace(_)
-            | Request::ChangeMembers(_)
-            | Request::Policy(
-                PolicyRequest::Apply(_) | PolicyRequest::Get | PolicyRequest::SurvivingHolds { .. },
-            ) => Need::ClusterAdmin,
+            _ => request.need(),
         }
     }
 

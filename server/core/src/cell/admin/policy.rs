@@ -5,11 +5,11 @@ use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::policy::{Policy, PolicyReply, PolicyRequest, Principal};
 use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Rows, Status, mutant};
 
 use crate::cell::Cell;
 use crate::cell::access::authentication::Authority;
-use crate::cell::access::authorization::Need;
 use crate::cell::admission::quota::Meters;
 use crate::cell::admission::request::{Admission, BACKLOG_MAX};
 use crate::cell::calls::{Call, Proposed};

@@ -10,11 +10,11 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::lease::{AcquireLease, HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::limit::{LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN, LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::policy::Permission;
+use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Status, mutant};
 
 use super::request::Admission;
 use crate::cell::Cell;
-use crate::cell::access::authorization::Need;
 use crate::cell::apply::send_response;
 use crate::cell::calls::{Call, Proposed};
 use crate::effect::{Effects, RequestTime};

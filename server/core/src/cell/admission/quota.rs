@@ -12,11 +12,10 @@ use lockstep_wire::limit::QUEUED_LEASE_MS;
 use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::{Rejection, Reply};
-use lockstep_wire::request::Mutation;
+use lockstep_wire::request::{Mutation, Need};
 use lockstep_wire::{LogIndex, RequestId, SessionId, Status, mutant};
 
 use crate::cell::Cell;
-use crate::cell::access::authorization::Need;
 use crate::cell::calls::Call;
 use crate::effect::{AuditOutcome, Effects};
 use crate::table::{Tally, key_of};

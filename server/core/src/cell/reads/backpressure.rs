@@ -12,11 +12,11 @@ use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::{Permission, PrincipalId};
+use lockstep_wire::request::Need;
 
 use super::list;
 use super::query::Query;
 use crate::cell::Cell;
-use crate::cell::access::authorization::Need;
 use crate::cell::calls::Call;
 use crate::effect::{ConnectionId, Effect, Effects};
 use crate::round_robin::{RoundRobin, Source};
