@@ -1,7 +1,7 @@
 //! End-to-end tests of the binary, with real processes, files, sockets and signals.
 //!
 //! The simulator covers hardware faults such as torn writes and clock skew. Slow tests are in
-//! `tests/nightly`.
+//! `tests/stress`.
 
 mod backends;
 mod backup;
