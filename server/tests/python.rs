@@ -16,8 +16,9 @@ mod support;
 #[path = "python/tls.rs"]
 mod tls;
 
+use support::cli::{Cli, await_stdout, expect_exit};
 use support::cluster::Cluster;
-use support::process::{Process, Signal, run};
+use support::process::{Process, Signal};
 use support::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
@@ -59,20 +60,8 @@ fn fence(process: &mut Process) -> u64 {
     line(process, &format!("acquired {NAME}, fence ")).parse().expect("a fence is a number")
 }
 
-/// Returns the output of `lockstep get`.
 fn get(cluster: &Cluster) -> String {
-    let (status, stdout, stderr) = run(["get", "--endpoints", &endpoints(cluster), NAME]);
-    assert!(status.success(), "{stderr}");
-    stdout
-}
-
-/// Acquires and releases a lock with the CLI, and returns the token.
-fn acquire_and_release(cluster: &Cluster, name: &str) -> u64 {
-    let script = "echo $LOCKSTEP_TOKEN";
-    let (status, stdout, stderr) =
-        run(["lock", "--endpoints", &endpoints(cluster), name, "--", "sh", "-c", script]);
-    assert!(status.success(), "{stderr}");
-    stdout.trim().parse().expect("a token is a number")
+    Cli::of(cluster).ok(&format!("get {NAME}"))
 }
 
 #[test]
@@ -81,24 +70,21 @@ fn lock_passes_between_python_and_cli() {
     let mut first = python(&cluster, "lock", NAME, &[]);
     let before = fence(&mut first);
 
-    let script = "echo $LOCKSTEP_FENCE; exec sleep 600";
-    let all = endpoints(&cluster);
-    let other = Process::start(["lock", "--endpoints", &all, NAME, "--", "sh", "-c", script]);
-    wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("  waiter ").then_some(()));
+    let cli = Cli::of(&cluster);
+    let other = cli.spawn(&format!("lock {NAME} -- sh -c echo $LOCKSTEP_FENCE; exec sleep 600"));
+    cli.await_count(NAME, "waiters_total", 1);
     assert_eq!(other.stdout(), "");
-    let tried =
-        python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("the process exits");
-    assert_eq!(tried.code(), Some(75));
+    expect_exit(python(&cluster, "lock", NAME, &["--wait", "0"]), 75, "");
     first.signal(Signal::TERM);
     // Well below the 10 s TTL, so the lock was released and did not expire.
     let between = wait_until("the other client has the lock", Duration::from_secs(5), || {
         other.stdout().trim().parse().ok()
     });
-    assert_eq!(first.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
+    expect_exit(first, 143, "");
     assert!(before < between, "{before}, {between}");
 
     let mut last = python(&cluster, "lock", NAME, &[]);
-    wait_until("Python waits", WAIT_TIMEOUT, || get(&cluster).contains("  waiter ").then_some(()));
+    cli.await_count(NAME, "waiters_total", 1);
     assert_eq!(last.stdout(), "");
     other.signal(Signal::TERM);
     assert!(between < fence(&mut last));
@@ -112,11 +98,10 @@ fn python_works_across_a_raise_of_the_feature_level() {
     cluster.leader(CELL);
     let mut holder = python(&cluster, "lock", NAME, &[]);
     let before = fence(&mut holder);
-    let (status, _, stderr) = run(["upgrade", "--to", "1000", "--endpoints", &endpoints(&cluster)]);
-    assert!(status.success(), "{stderr}");
+    Cli::of(&cluster).ok("upgrade --to 1000");
     let mut waiter = python(&cluster, "lock", NAME, &[]);
     holder.signal(Signal::TERM);
-    assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
+    expect_exit(holder, 143, "");
     assert!(before < fence(&mut waiter));
 }
 
@@ -137,7 +122,7 @@ fn python_keeps_its_lock_when_the_leader_is_killed() {
     let held = get(&cluster);
     assert!(held.contains(&format!("fence {fence} ")), "{held}");
     holder.signal(Signal::TERM);
-    assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
+    expect_exit(holder, 143, "");
     assert!(get(&cluster).contains("free"), "{}", get(&cluster));
 }
 
@@ -164,8 +149,7 @@ check.assertRaises(Lost, second.acquire, "b", 600)
     let cluster = Cluster::start(1);
     let mut command = interpreter();
     command.args(["-c", SCRIPT, &endpoints(&cluster), NAME]);
-    let mut script = Process::spawn(command);
-    assert!(script.wait(WAIT_TIMEOUT).expect("the process exits").success(), "{}", script.stderr());
+    expect_exit(Process::spawn(command), 0, "");
 }
 
 #[test]
@@ -195,7 +179,8 @@ fn python_watch_sees_each_change_once_across_failover() {
     let mut expected = String::new();
     for round in 0..9 {
         let name = format!("/ls/python/{}", round % 2);
-        let token = acquire_and_release(&cluster, &name);
+        let token = Cli::of(&cluster).ok(&format!("lock {name} -- printenv LOCKSTEP_TOKEN"));
+        let token = token.trim();
         expected += &format!("{name}: token {token} taken\n{name}: token {token} has ended: released\n");
         if round == 4 {
             // The watcher initially connects to the leader.
@@ -221,15 +206,11 @@ fn python_campaigns_and_observes_leader() {
     let old = fence(&mut first);
     let mut second = python(&cluster, "elect", NAME, &["--value", "b:80"]);
     let leads = |address: &str, fence: u64| format!("({address}), fence {fence}\n");
-    wait_until("the standby observes the leader", WAIT_TIMEOUT, || {
-        second.stdout().contains(&leads("a:80", old)).then_some(())
-    });
+    await_stdout(&second, &leads("a:80", old));
     first.kill();
     let new = fence(&mut second);
     assert!(new > old);
-    wait_until("the new leader observes itself", WAIT_TIMEOUT, || {
-        second.stdout().contains(&leads("b:80", new)).then_some(())
-    });
+    await_stdout(&second, &leads("b:80", new));
     assert!(get(&cluster).contains(&format!("fence {new} ")));
 }
 
@@ -258,8 +239,7 @@ check.assertRaises(Lost, lambda: hold.fence)
     let mut cluster = Cluster::start(1);
     let mut command = interpreter();
     command.args(["-c", SCRIPT, &endpoints(&cluster), NAME, &cluster.process(0).id().to_string()]);
-    let mut script = Process::spawn(command);
-    assert!(script.wait(WAIT_TIMEOUT).expect("the process exits").success(), "{}", script.stderr());
+    expect_exit(Process::spawn(command), 0, "");
 }
 
 #[test]

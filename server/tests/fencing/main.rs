@@ -20,10 +20,10 @@ use lockstep_client::Client;
 use lockstep_client::session::Hold;
 use lockstep_wire::{CellId, cell_of};
 
+use support::cli::Cli;
 use support::connection::leader;
 use support::dev::start_dev;
 use support::load::client_config;
-use support::moves::expect;
 use support::process::{Process, Signal};
 use support::{WAIT_TIMEOUT, directory, wait_until};
 
@@ -172,7 +172,11 @@ fn check_moved_namespace(shell: &Shell<'_>) {
     });
     shell.run(previous, "balance=3; record && write").unwrap();
     for cell in [other, home] {
-        expect(&endpoints, &format!("namespace move bank --to-cell {cell}"), 0, "moved");
+        Cli::new(data.path()).at(&endpoints).expect(
+            &format!("namespace move bank --to-cell {cell}"),
+            0,
+            "moved",
+        );
         let (_hold, fence) = acquire(&endpoint, Duration::from_secs(2));
         assert!(applied(other) * 10 < previous, "the target's log is not much shorter");
         shell.run(fence, "balance=4; record && write").unwrap();

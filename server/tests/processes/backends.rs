@@ -7,12 +7,13 @@ use lockstep_ring::probe;
 use lockstep_wire::CellId;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
+use crate::cli::{Cli, await_stderr};
 use crate::cluster::Cluster;
-use crate::commands::run_cli;
 use crate::dev::kill_and_verify;
 use crate::load::Load;
-use crate::process::{Process, SINGLE_CELL, layout, run};
-use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
+use crate::nodes::configure;
+use crate::process::{Process, SINGLE_CELL, layout};
+use crate::{PROGRAM, directory};
 
 /// Runs `test` on a thread whose child processes get `errno` from every io_uring system call.
 fn without_io_uring(errno: i32, test: impl FnOnce() + Send) {
@@ -34,7 +35,7 @@ fn without_io_uring(errno: i32, test: impl FnOnce() + Send) {
 
 /// Returns a node's log once it is serving.
 fn startup_log(node: &Process) -> String {
-    wait_until("the node serves", WAIT_TIMEOUT, || Some(node.stderr()).filter(|log| log.contains(" io=")))
+    await_stderr(node, " io=")
 }
 
 /// Without replication, durability depends on the disk alone.
@@ -76,18 +77,14 @@ fn seccomp_filter_is_diagnosed_and_only_auto_falls_back() {
         let cause = if is_disabled && errno == libc::EPERM { "io_uring_disabled" } else { "seccomp filter" };
         without_io_uring(errno, || {
             let cluster = Cluster::format(1, SINGLE_CELL, "io = \"uring\"");
-            let serve = ["serve", "--config", cluster.nodes[0].config.to_str().expect("UTF-8")];
-            let (status, _, stderr) = run(serve.iter().chain(&["--io", "uring"]));
-            assert!(status.code() == Some(78) && stderr.contains(cause), "{stderr}");
+            let cli = Cli::of(&cluster);
+            cli.fails("serve --config node-1.toml --io uring", 78, cause);
 
             // The environment overrides the configuration.
-            let mut command = Command::new(PROGRAM);
-            command.args(serve).env("LOCKSTEP_IO", "auto");
-            let node = Process::spawn(command);
+            let node = cli.with_env("LOCKSTEP_IO", "auto").spawn("serve --config node-1.toml");
             let log = startup_log(&node);
             assert!(log.contains(cause) && log.matches("using the epoll backend").count() == 1, "{log}");
-            let (_, stdout, _) = run_cli(&cluster.endpoints(), &["status"]);
-            assert!(stdout.contains("I/O backend: epoll"), "{stdout}");
+            cli.prints("status", "I/O backend: epoll");
         });
     }
 }
@@ -110,21 +107,18 @@ fn assert_serves_with_warning(mount: &str, warning: &str) {
     if !in_namespace("true").output().is_ok_and(|output| output.status.success()) {
         return skip(format!("`mount {mount}` is not permitted"));
     }
-    let cluster = Cluster::format(1, SINGLE_CELL, "");
-    let mut spec = cluster.nodes[0].clone();
-    spec.data = "mount/data".into();
-    let config = crate::cluster::config(&spec, &cluster.nodes, "");
-    std::fs::write(&spec.config, config).expect("write file");
+    let mut cluster = Cluster::format(1, SINGLE_CELL, "");
+    cluster.nodes[0].data = "mount/data".into();
+    configure(&cluster, 0, "");
     without_io_uring(libc::ENOSYS, || {
         let mut command = in_namespace(
             "\"$0\" check-host mount && \"$0\" format --data mount/data --node 1 --cells 1 --segment-mib 1 && \
              \"$0\" wal verify mount/data && exec \"$0\" serve --config \"$2\"",
         );
-        command.arg(&spec.config);
+        command.arg(&cluster.nodes[0].config);
         let node = Process::spawn(command);
         assert!(startup_log(&node).contains(warning));
-        let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
-        assert_eq!(code, Some(0), "{stderr}");
+        Cli::of(&cluster).ok("lock /ls/a/b -- true");
         assert!(node.stdout().contains(warning), "{}", node.stdout());
     });
 }

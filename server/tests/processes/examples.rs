@@ -1,19 +1,15 @@
-//! Runs the programs in `client/examples` against `lockstep dev`.
+//! Runs the programs in `client/examples`.
 
 use std::path::Path;
-use std::process::Command;
 
-use lockstep_wire::CellId;
-
-use crate::connection::leader;
-use crate::dev::start_dev;
-use crate::{PROGRAM, WAIT_TIMEOUT, directory};
+use crate::PROGRAM;
+use crate::cli::{Cli, expect_exit};
+use crate::cluster::Cluster;
+use crate::process::Process;
 
 #[test]
 fn client_examples_run() {
-    let directory = directory();
-    let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    drop(leader(&endpoints, CellId(0), WAIT_TIMEOUT));
+    let cluster = Cluster::start(1);
     let examples = Path::new(PROGRAM).with_file_name("examples");
     for (name, expected) in [
         ("worker", "job 3: UPDATE jobs"),
@@ -22,11 +18,11 @@ fn client_examples_run() {
         ("encoders", "on encoder 2 with fence"),
         ("import", "200 lines imported"),
     ] {
-        let mut command = Command::new(examples.join(name));
-        let output = command.env("LOCKSTEP_ENDPOINTS", endpoints[0].to_string()).output();
-        let output =
-            output.expect("example not built; run `cargo test --workspace` or `cargo build --examples`");
-        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(output.status.success() && stdout.contains(expected), "{name}: {stdout}{stderr}");
+        let example = examples.join(name);
+        assert!(
+            example.exists(),
+            "example not built; run `cargo test --workspace` or `cargo build --examples`"
+        );
+        expect_exit(Process::spawn(Cli::of(&cluster).command(example)), 0, expected);
     }
 }

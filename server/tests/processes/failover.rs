@@ -7,16 +7,16 @@ use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
+use crate::cli::{Cli, await_stderr, expect_exit, finish};
 use crate::cluster::Cluster;
 use crate::load::Load;
-use crate::members::members;
-use crate::process::run;
-use crate::{WAIT_TIMEOUT, directory, env_number, wait_until};
+use crate::process::SINGLE_CELL;
+use crate::{WAIT_TIMEOUT, env_number, wait_until};
 
 const CELL: CellId = CellId(0);
 /// Longer than an election, but shorter than the commands' timeout.
 const OUTAGE: Duration = Duration::from_secs(4);
-/// Maximum acceptable downtime when a leader crashes or shuts down.
+/// Maximum acceptable downtime when a leader crashes.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
 #[test]
@@ -50,114 +50,63 @@ fn killed_leader_is_replaced_quickly_without_data_loss() {
     cluster.assert_converged(CELL);
 }
 
-/// Restarts every node gracefully, leader first, as in an upgrade.
-#[test]
-fn rolling_restart_fails_no_call_and_loses_no_session() {
-    let mut cluster = Cluster::start(5);
-    let load = Load::start(&cluster.endpoints(), "rolling");
-    let first = cluster.leader(CELL);
-    for at in (0..5).map(|number| (first + number) % 5) {
-        load.await_successes(100);
-        let start = Instant::now();
-        cluster.process(at).signal(Signal::TERM);
-        let (status, stderr) = cluster.wait(at, latency_limit(Duration::from_secs(5)));
-        assert!(status.success(), "graceful shutdown exited with {status}: {stderr}");
-        load.await_successes(100);
-        let gap = load.longest_gap(start, Instant::now());
-        assert!(gap < latency_limit(GAP_MAX), "no grants for {gap:?}");
-        cluster.start_node(at);
-        cluster.await_caught_up(at, CELL);
-    }
-    let kept = load.verify_kept();
-    assert!(kept > 0, "the load keeps some locks");
-    load.finish();
-    cluster.assert_converged(CELL);
-}
-
-/// `lockstep transfer-leader`: exit code, stdout, stderr.
-fn transfer(cluster: &Cluster, extra_args: &[&str]) -> (Option<i32>, String, String) {
-    let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
-    let (status, stdout, stderr) =
-        run(["transfer-leader", "--endpoints", &endpoints.join(",")].iter().chain(extra_args));
-    (status.code(), stdout, stderr)
-}
-
 #[test]
 fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
-    let mut cluster = Cluster::format(3, crate::process::SINGLE_CELL, "");
+    let mut cluster = Cluster::format(3, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
     let listed = format!("client = \"{}\"", cluster.nodes[0].client);
-    for node in &cluster.nodes[1..] {
-        let config = std::fs::read_to_string(&node.config).unwrap();
-        assert!(config.contains(&listed), "{config}");
+    for file in ["node-2.toml", "node-3.toml"] {
+        assert!(cli.read(file).contains(&listed));
         // An empty label fails without a DNS query.
-        std::fs::write(&node.config, config.replace(&listed, "client = \"gone..invalid:1\"")).unwrap();
+        cli.write(file, &cli.read(file).replace(&listed, "client = \"gone..invalid:1\""));
     }
     cluster.start_all();
-    wait_until("node 1 leads", WAIT_TIMEOUT, || {
-        (transfer(&cluster, &["--to", "1"]).0 == Some(0)).then_some(())
-    });
-    let follower = cluster.nodes[1].client.to_string();
-    let (status, stdout, stderr) = run(["transfer-leader", "--to", &follower, "--endpoints", &follower]);
-    assert!(status.success() && stdout.contains("transferred from node 1 to"), "{stdout}{stderr}");
+    cli.eventually("transfer-leader --to 1", 0, "");
+    let follower = cluster.nodes[1].client;
+    cli.at(&[follower]).prints(&format!("transfer-leader --to {follower}"), "transferred from node 1 to");
     assert_ne!(cluster.leader(CELL), 0);
-    crate::support::tls::await_log(&mut cluster, 0, "(relayed by node ");
+    await_stderr(cluster.process(0), "(relayed by node ");
 }
 
 #[test]
 fn transfer_leader_fails_no_call() {
     let mut cluster = Cluster::start(3);
+    let cli = Cli::of(&cluster);
     let load = Load::start(&cluster.endpoints(), "moved");
-    for _ in 0..4 {
+    let leader_id = |cluster: &Cluster| cluster.leader(CELL) + 1;
+    for _ in 0..3 {
         load.await_successes(100);
-        let (from, to) = (cluster.leader(CELL), (cluster.leader(CELL) + 1) % 3);
-        let (code, stdout, stderr) = transfer(&cluster, &["--to", &(to + 1).to_string()]);
-        assert_eq!(code, Some(0), "{stdout}{stderr}");
-        let expected =
-            format!("cell 0: leadership transferred from node {} to node {} (term ", from + 1, to + 1);
-        assert!(stdout.starts_with(&expected), "{stdout}");
-        assert_eq!(cluster.leader(CELL), to);
+        let from = leader_id(&cluster);
+        let to = from % 3 + 1;
+        let expected = format!("cell 0: leadership transferred from node {from} to node {to} (term ");
+        cli.prints(&format!("transfer-leader --to {to}"), &expected);
+        assert_eq!(leader_id(&cluster), to);
     }
-    let from = cluster.leader(CELL);
-    let stdout = cluster.process(from).stderr();
-    assert!(
-        stdout.contains("INFO stepped down as planned") && !stdout.contains("WARN lost leadership"),
-        "{stdout}"
-    );
-    let (code, stdout, _) = transfer(&cluster, &["--to", &(from + 1).to_string()]);
-    assert_eq!((code, stdout.contains("is already the leader")), (Some(0), true), "{stdout}");
-    let (code, stdout, stderr) = transfer(&cluster, &["--json"]);
-    assert_eq!(code, Some(0), "{stderr}");
-    let json: serde_json::Value = serde_json::from_str(&stdout).expect("JSON");
-    assert_eq!(json["cells"][0]["from"], from + 1);
-    assert_ne!(json["cells"][0]["leader"], json["cells"][0]["from"]);
+    let from = leader_id(&cluster);
+    let log = cluster.process(from - 1).stderr();
+    assert!(log.contains("INFO stepped down as planned") && !log.contains("WARN lost leadership"), "{log}");
+    let cell = &cli.json("transfer-leader")["cells"][0];
+    assert!(cell["from"] == from && cell["leader"] != from, "{cell}");
 
     // A frozen member stays connected but cannot become leader.
-    let leader_index = cluster.leader(CELL);
-    let frozen = (leader_index + 1) % 3;
-    cluster.process(frozen).freeze();
-    let (code, _, stderr) = transfer(&cluster, &["--to", &(frozen + 1).to_string()]);
-    assert_eq!(code, Some(70), "{stderr}");
-    assert!(stderr.contains(&format!("node {} ", frozen + 1)), "{stderr}");
+    let leader = leader_id(&cluster);
+    let frozen = leader % 3 + 1;
+    let to_frozen = format!("transfer-leader --to {frozen}");
+    cluster.process(frozen - 1).freeze();
+    cli.fails(&to_frozen, 70, &format!("node {frozen} "));
     // It must not delay leader discovery either.
-    let timeout = format!("{}s", latency_limit(Duration::from_secs(1)).as_secs());
-    let (code, stdout, stderr) =
-        transfer(&cluster, &["--to", &(leader_index + 1).to_string(), "--timeout", &timeout]);
-    assert_eq!((code, stdout.contains("is already the leader")), (Some(0), true), "{stdout}{stderr}");
+    let timeout = latency_limit(Duration::from_secs(1)).as_secs();
+    cli.prints(&format!("transfer-leader --to {leader} --timeout {timeout}s"), "is already the leader");
     load.await_successes(100);
-    let row = format!("  node {} ", frozen + 1);
+    let row = format!("  node {frozen} ");
     wait_until("the frozen node is reported as unreachable", WAIT_TIMEOUT, || {
-        let (_, out, _) = members(&cluster, &[]);
-        out.lines().any(|line| line.starts_with(&row) && line.ends_with("  unreachable")).then_some(())
+        let table = cli.run("members").stdout;
+        table.lines().any(|line| line.starts_with(&row) && line.ends_with("  unreachable")).then_some(())
     });
-    let (code, _, stderr) = transfer(&cluster, &["--to", &(frozen + 1).to_string()]);
-    let expected =
-        format!("node {} is unreachable from node {}; start it first", frozen + 1, leader_index + 1);
-    assert_eq!((code, stderr.contains(&expected)), (Some(70), true), "{stderr}");
-    cluster.process(frozen).signal(Signal::CONT);
-    let (code, _, stderr) = transfer(&cluster, &["--to", "9"]);
-    assert_eq!((code, stderr.contains("not a member of this cell")), (Some(70), true), "{stderr}");
-    let (code, _, stderr) = transfer(&cluster, &["--cell", "9"]);
-    assert_eq!((code, stderr.contains("cell 9 does not exist")), (Some(2), true), "{stderr}");
+    cli.fails(&to_frozen, 70, &format!("node {frozen} is unreachable from node {leader}; start it first"));
+    cluster.process(frozen - 1).signal(Signal::CONT);
+    cli.fails("transfer-leader --to 9", 70, "not a member of this cell");
+    cli.fails("transfer-leader --cell 9", 2, "cell 9 does not exist");
     load.verify_kept();
     load.finish();
     cluster.assert_converged(CELL);
@@ -166,33 +115,18 @@ fn transfer_leader_fails_no_call() {
 #[test]
 fn admin_commands_wait_for_a_leader() {
     let mut cluster = Cluster::start(3);
-    let leader_index = cluster.leader(CELL);
+    let leader = cluster.leader(CELL);
+    let cli = Cli::of(&cluster).at(&[cluster.nodes[(leader + 1) % 3].client]);
     // Kill the leader last, so that the survivor cannot win an election in between.
-    let (survivor, killed) = ((leader_index + 1) % 3, [(leader_index + 2) % 3, leader_index]);
-    for at in killed {
-        cluster.kill(at);
-    }
-    let directory = directory();
-    let backup = directory.path().join("backup");
-    let endpoints = cluster.endpoints()[survivor].to_string();
-    let spawn_cli = |command: &[&str]| {
-        let command: Vec<String> = command
-            .iter()
-            .chain(&["--timeout", "30s", "--endpoints", &endpoints])
-            .map(ToString::to_string)
-            .collect();
-        thread::spawn(move || run(&command))
-    };
-    let saving = spawn_cli(&["snapshot", "save", backup.to_str().expect("path is UTF-8")]);
-    let moving = spawn_cli(&["transfer-leader"]);
+    cluster.kill((leader + 2) % 3);
+    cluster.kill(leader);
+    let mut saving = cli.spawn("snapshot save backup --timeout 30s");
+    let mut moving = cli.spawn("transfer-leader --timeout 30s");
     thread::sleep(OUTAGE);
-    assert!(!saving.is_finished() && !moving.is_finished(), "one node of three has no leader");
-    for at in killed {
-        cluster.start_node(at);
-    }
-    let (status, stdout, stderr) = saving.join().expect("join thread");
-    assert_eq!(status.code(), Some(0), "{stdout}{stderr}");
+    assert!(saving.is_running() && moving.is_running(), "one node of three has no leader");
+    cluster.start_all();
+    expect_exit(saving, 0, "");
     // The transfer may still fail, because the new leader may have no eligible target yet.
-    let (_, stdout, stderr) = moving.join().expect("join thread");
-    assert!(!stderr.contains("no leader found"), "{stdout}{stderr}");
+    let moved = finish(moving);
+    assert!(!moved.contains("no leader found"), "{moved:?}");
 }

@@ -9,12 +9,12 @@ use std::path::Path;
 
 use lockstep_wire::CellId;
 
-use crate::cluster::{Cluster, config};
-use crate::connection::leader;
-use crate::policy::expect;
+use crate::cli::{Cli, await_stderr, number};
+use crate::cluster::Cluster;
+use crate::nodes::configure;
+use crate::policy::user;
 use crate::process::layout;
 use crate::worker::Worker;
-use crate::{WAIT_TIMEOUT, wait_until};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/level-2.txt");
 const ROW_BYTES: usize = 48;
@@ -51,53 +51,43 @@ fn unpack(text: &str, directory: &Path) {
 
 /// Starts the only node, with the admin whose token hash is in the file `root.hash`.
 fn start(cluster: &mut Cluster) {
-    let root = fs::read_to_string(cluster.directory.path().join("root.hash")).unwrap();
-    let node = &cluster.nodes[0];
-    fs::write(&node.config, config(node, &cluster.nodes, &format!("admins = ['{}']", root.trim()))).unwrap();
+    configure(cluster, 0, &format!("admins = ['{}']", Cli::of(cluster).read("root.hash").trim()));
     cluster.start_node(0);
-    wait_until("the node listens", WAIT_TIMEOUT, || {
-        std::net::TcpStream::connect(cluster.nodes[0].client).ok()
-    });
+    await_stderr(cluster.process(0), "serving");
 }
 
 /// Builds a directory with snapshots and later entries, and returns the archive.
 fn generate() -> String {
     let mut cluster = Cluster::format(1, layout(2, 2), "");
-    let directory = cluster.directory.path().to_owned();
-    let [root, shop] =
-        ["root", "shop"].map(|name| expect(&cluster, "", &format!("token create {name}"), 0, ""));
-    fs::write(directory.join("root.hash"), root).unwrap();
-    let policy = format!("[principals.'token:shop']\ntokens = ['{}']\n", shop.trim());
-    fs::write(directory.join("policy.toml"), policy + "[namespaces.shop]\nlock = ['token:shop']").unwrap();
+    let cli = Cli::of(&cluster);
+    cli.write("root.hash", &cli.ok("token create root"));
+    let policy = format!("[principals.'token:shop']\ntokens = ['{}']\n", cli.ok("token create shop").trim());
+    cli.write("policy.toml", &(policy + "[namespaces.shop]\nlock = ['token:shop']"));
 
     // The worker has no token, so it runs before the node has an admin.
     cluster.start_node(0);
-    let mut connection = leader(&cluster.endpoints(), CellId(0), WAIT_TIMEOUT);
-    let name = format!("/ls/{}/worker", lockstep_wire::namespace_in_cell("jobs", CellId(0), 2));
-    let mut worker = Worker::new(CellId(0), &name);
-    worker.open_or_attach(&mut connection).unwrap();
-    (0..3).for_each(|_| worker.step(&mut connection).unwrap());
+    Worker::start(&cluster, CellId(0), 3);
     cluster.kill(0);
 
     start(&mut cluster);
-    let run = |user, line: &str| expect(&cluster, user, line, 0, "");
-    run("root", &format!("namespace move shop --to-cell {}", moved_to()));
-    run("root", "policy apply policy.toml");
+    let (root, shop) = (user(&cluster, "root"), user(&cluster, "shop"));
+    root.ok(&format!("namespace move shop --to-cell {}", moved_to()));
+    root.ok("policy apply policy.toml");
     for round in ["early", "late"] {
         let acquire = |name, options| {
             let key = format!("--key-file {round}-{name}.key --owner {round}");
-            run("shop", &format!("lease acquire /ls/shop/{round}-{name} --ttl 24h {key} {options}"))
+            shop.ok(&format!("lease acquire /ls/shop/{round}-{name} --ttl 24h {key} {options}"))
         };
         acquire("held", "--value 10.0.0.1 --lock-delay 5s");
         acquire("slot", "--permits 3");
         acquire("delayed", "--min-hold 12h");
-        run("shop", &format!("lease release --key-file {round}-delayed.key"));
+        shop.ok(&format!("lease release --key-file {round}-delayed.key"));
         if round == "early" {
-            run("root", "snapshot save online.backup");
+            root.ok("snapshot save online.backup");
         }
     }
     cluster.kill(0);
-    expect(&cluster, "", "snapshot save golden.backup --data data-1", 0, "");
+    cli.ok("snapshot save golden.backup --data data-1");
 
     let data = fs::read_dir(&cluster.nodes[0].data).unwrap();
     let mut names: Vec<String> =
@@ -106,7 +96,7 @@ fn generate() -> String {
     names.extend(
         ["golden.backup", "root", "root.hash", "shop", "early-held.key", "late-held.key"].map(String::from),
     );
-    pack(&directory, &names)
+    pack(cluster.directory.path(), &names)
 }
 
 /// The cell that does not own the namespace `shop` by default.
@@ -115,15 +105,13 @@ fn moved_to() -> u16 {
 }
 
 /// Acquires a new lease, which shows that the policy and the route were kept. Returns its token.
-fn acquire(cluster: &Cluster) -> u64 {
-    let line = "lease acquire /ls/shop/new --ttl 1m --key-file new.key --wait 20s --json";
-    let grant: serde_json::Value =
-        serde_json::from_str(expect(cluster, "shop", line, 0, "").lines().next().unwrap()).unwrap();
-    expect(cluster, "shop", "get /ls/shop/new", 0, &format!("lease {}:", moved_to()));
-    expect(cluster, "shop", "upgrade --to 2", 0, "cells 0 and 1: level 2");
-    expect(cluster, "shop", "get /ls/other/lock", 77, "lacks the `read` permission");
-    fs::remove_file(cluster.directory.path().join("new.key")).unwrap();
-    grant["token"].as_str().unwrap().parse().unwrap()
+fn acquire(shop: &Cli) -> u64 {
+    let grant = shop.json("lease acquire /ls/shop/new --ttl 1m --key-file new.key --wait 20s");
+    shop.prints("get /ls/shop/new", &format!("lease {}:", moved_to()));
+    shop.prints("upgrade --to 2", "cells 0 and 1: level 2");
+    shop.fails("get /ls/other/lock", 77, "lacks the `read` permission");
+    fs::remove_file(shop.path("new.key")).unwrap();
+    number(&grant["token"])
 }
 
 #[test]
@@ -132,34 +120,28 @@ fn directory_and_backup_of_the_first_release_still_work() {
         fs::write(GOLDEN, generate()).unwrap();
     }
     let mut cluster = Cluster::format(1, layout(2, 2), "");
-    let (directory, data) = (cluster.directory.path().to_owned(), cluster.nodes[0].data.clone());
-    fs::remove_dir_all(&data).unwrap();
-    unpack(&fs::read_to_string(GOLDEN).unwrap(), &directory);
+    let (cli, shop) = (Cli::of(&cluster), user(&cluster, "shop"));
+    cluster.wipe();
+    unpack(&fs::read_to_string(GOLDEN).unwrap(), cluster.directory.path());
 
     // This pins the replay of entries, the digest, and the encoding of snapshots and backups.
-    expect(&cluster, "", "snapshot save replayed.backup --data data-1", 0, "");
+    cli.ok("snapshot save replayed.backup --data data-1");
     let [golden, replayed] =
-        ["golden.backup", "replayed.backup"].map(|name| fs::read(directory.join(name)).unwrap());
+        ["golden.backup", "replayed.backup"].map(|name| fs::read(cli.path(name)).unwrap());
     assert!(golden == replayed, "the replayed state or its encoding has changed");
 
     start(&mut cluster);
     for round in ["early", "late"] {
-        expect(&cluster, "shop", &format!("lease renew --key-file {round}-held.key"), 0, "LOCKSTEP_FENCE");
-        expect(&cluster, "shop", &format!("get /ls/shop/{round}-held"), 0, "10.0.0.1");
-        expect(&cluster, "shop", &format!("get /ls/shop/{round}-delayed --json"), 0, r#""delays_total":1"#);
+        shop.prints(&format!("lease renew --key-file {round}-held.key"), "LOCKSTEP_FENCE");
+        shop.prints(&format!("get /ls/shop/{round}-held"), "10.0.0.1");
+        assert_eq!(shop.json(&format!("get /ls/shop/{round}-delayed"))["delays_total"], 1);
     }
-    assert_eq!(acquire(&cluster) >> 48, 0);
+    assert_eq!(acquire(&shop) >> 48, 0);
     let log = cluster.kill(0);
     assert!(!log.contains("falling back"), "a snapshot was not loaded: {log}");
 
-    fs::remove_dir_all(&data).unwrap();
-    expect(
-        &cluster,
-        "",
-        "restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s golden.backup",
-        0,
-        "",
-    );
+    cluster.wipe();
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s golden.backup");
     start(&mut cluster);
-    assert_eq!(acquire(&cluster) >> 48, 7);
+    assert_eq!(acquire(&shop) >> 48, 7);
 }

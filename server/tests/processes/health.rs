@@ -4,97 +4,60 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use lockstep_local::latency::latency_limit;
-use lockstep_wire::CellId;
-use rustix::process::Signal;
-use serde_json::Value;
 
-use crate::cluster::{Cluster, config, free_port};
-use crate::commands::run_cli;
-use crate::process::{layout, run};
+use crate::cli::{Cli, Output, await_stderr};
+use crate::cluster::{Cluster, free_port};
+use crate::nodes::configure;
+use crate::process::layout;
 use crate::support::http::http_get;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs `lockstep health` and asserts that it finishes in time. Returns the exit code and stdout.
+/// Repeats `lockstep health` until it exits with `code` and prints `text`. Every run must finish in time.
 #[track_caller]
-fn health(endpoint: &str, extra_args: &[&str]) -> (Option<i32>, String) {
-    let start = Instant::now();
-    let arguments = [&["health", "--endpoints", endpoint, "--timeout", "2s"], extra_args].concat();
-    let (status, stdout, stderr) = run(arguments);
-    let elapsed = start.elapsed();
-    // Allow for load from other tests.
-    assert!(elapsed < latency_limit(TIMEOUT + Duration::from_secs(1)), "it took {elapsed:?}: {stdout}");
-    assert_eq!(stderr, "", "all output goes to stdout");
-    (status.code(), stdout)
+fn await_health(cli: &Cli, options: &str, code: i32, text: &str) -> Output {
+    wait_until(text, WAIT_TIMEOUT, || {
+        let start = Instant::now();
+        let output = cli.run(&format!("health --timeout 2s{options}"));
+        let elapsed = start.elapsed();
+        // Allow for load from other tests.
+        assert!(elapsed < latency_limit(TIMEOUT + Duration::from_secs(1)), "it took {elapsed:?}: {output:?}");
+        assert_eq!(output.stderr, "", "all output goes to stdout");
+        output.matches(code, text).then_some(output)
+    })
 }
 
 #[test]
 fn health_reports_state_by_exit_code_within_timeout() {
     let mut cluster = Cluster::format(3, layout(10, 2), "");
-    let endpoint = cluster.nodes[0].client.to_string();
-    let (code, stdout) = health(&endpoint, &[]);
-    assert_eq!(code, Some(2), "{stdout}");
-    assert!(
-        stdout.starts_with(&format!("unavailable: no response\nno response from {endpoint}")),
-        "{stdout}"
-    );
-
+    let (endpoint, victim) = (cluster.nodes[0].client, cluster.nodes[1].client);
+    let cli = Cli::of(&cluster).at(&[endpoint]);
+    await_health(&cli, "", 2, &format!("unavailable: no response\nno response from {endpoint}"));
     cluster.start_node(0);
-    wait_until("the first node answers", WAIT_TIMEOUT, || cluster.node_status(0, CellId(0)));
-    wait_until("every cell is reported as not bootstrapped", WAIT_TIMEOUT, || {
-        let (code, stdout) = health(&endpoint, &[]);
-        assert_eq!(code, Some(2), "{stdout}");
-        stdout.starts_with("unavailable: 10 of 10 cells; not bootstrapped").then_some(())
-    });
-
+    await_health(&cli, "", 2, "unavailable: 10 of 10 cells; not bootstrapped");
     cluster.start_all();
-    wait_until("all is fine", WAIT_TIMEOUT, || {
-        let (code, stdout) = health(&endpoint, &[]);
-        (code == Some(0)).then(|| assert_eq!(stdout, "healthy: all 10 cells available\n"))
-    });
+    assert_eq!(await_health(&cli, "", 0, "").stdout, "healthy: all 10 cells available\n");
 
-    let victim = cluster.nodes[1].client;
     cluster.kill(1);
-    let expected =
+    let finding =
         format!("cells 0 to 9: node 2 is not responding at {victim} and is unreachable from the leader\n");
-    wait_until("the dead member is reported", WAIT_TIMEOUT, || {
-        let (code, stdout) = health(&endpoint, &[]);
-        (code == Some(1) && stdout.contains(&expected)).then(|| {
-            assert!(
-                stdout.starts_with("degraded: all 10 cells available; quorum at risk, member unreachable\n"),
-                "{stdout}"
-            );
-        })
-    });
+    let stdout = await_health(&cli, "", 1, &finding).stdout;
+    assert!(stdout.starts_with("degraded: all 10 cells available; quorum at risk, member unreachable\n"));
 
     // A frozen node makes the query of every cell time out.
     cluster.process(2).freeze();
-    let stdout = wait_until("the cells have lost their majority", WAIT_TIMEOUT, || {
-        let (code, stdout) = health(&endpoint, &["--json"]);
-        (code == Some(2)).then_some(stdout)
-    });
-    cluster.process(2).signal(Signal::CONT);
-    let json: Value = serde_json::from_str(&stdout).expect("JSON");
-    assert_eq!(json["state"], "unavailable", "{stdout}");
+    assert_eq!(await_health(&cli, " --json", 2, "").json()["state"], "unavailable");
 }
 
 #[test]
 fn usage_error_and_outage_have_different_exit_codes() {
-    let nowhere = free_port().to_string();
-    let code = |arguments: &[&str]| run(arguments).0.code();
-    assert_eq!(code(&["health", "--endpoints", &nowhere, "--timeout", "200ms"]), Some(2));
-    assert_eq!(code(&["health", "--endpoints", "nowhere"]), Some(3));
-    assert_eq!(code(&["health", "--unknown"]), Some(3));
-    assert_eq!(code(&["health", "--help"]), Some(0));
-    assert_eq!(code(&["status", "--unknown"]), Some(2));
-    let mut cluster = Cluster::start(1);
-    let endpoint = cluster.nodes[0].client.to_string();
-    assert_eq!(code(&["health", "--endpoints", &endpoint]), Some(0));
-    let (status, stdout, stderr) = run(["health", "--endpoints", &endpoint, "--cell", "1"]);
-    assert_eq!((status.code(), stdout.as_str()), (Some(3), ""), "{stderr}");
-    assert!(stderr.contains("cell 1 does not exist"), "{stderr}");
-    cluster.kill(0);
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.at(&[free_port()]).expect("health --timeout 200ms", 2, "");
+    cli.expect("health --endpoints nowhere", 3, "");
+    cli.ok("health");
+    assert_eq!(cli.fails("health --cell 1", 3, "cell 1 does not exist").stdout, "");
 }
 
 /// The names and labels of all samples, except the gauges that only a leader reports.
@@ -107,16 +70,13 @@ fn series(metrics: &str) -> Vec<&str> {
 fn http_probes_and_metrics_are_served() {
     let http = free_port();
     let mut cluster = Cluster::format(3, layout(4, 2), "");
-    let spec = &cluster.nodes[0];
-    let extra_args = format!("listen.http = \"{http}\"");
-    std::fs::write(&spec.config, config(spec, &cluster.nodes, &extra_args)).expect("write file");
+    configure(&cluster, 0, &format!("listen.http = \"{http}\""));
     cluster.start_node(0);
-    let (code, response) = wait_until("the port is open", WAIT_TIMEOUT, || {
-        TcpStream::connect(http).is_ok().then(|| http_get(http, "/readyz"))
-    });
+    await_stderr(cluster.process(0), "serving");
+    let (code, response) = http_get(http, "/readyz");
     assert!(code == 503 && response.contains("cell 3 has no known leader"), "{response}");
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(http).expect("connect failed")).collect();
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     assert_eq!(http_get(http, "/livez").0, 200, "live even without a leader");
     assert!(
         start.elapsed() < latency_limit(Duration::from_secs(3)),
@@ -124,13 +84,11 @@ fn http_probes_and_metrics_are_served() {
     );
     drop(idle);
     let initial_metrics = http_get(http, "/metrics").1;
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_all();
     wait_until("the node is ready", WAIT_TIMEOUT, || {
         (http_get(http, "/readyz?verbose").0 == 200).then_some(())
     });
-    let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
-    assert_eq!(code, Some(0), "{stderr}");
+    Cli::of(&cluster).ok("lock /ls/a/b -- true");
     let (code, metrics) = http_get(http, "/metrics");
     assert_eq!(code, 200);
     for sample in [

@@ -1,6 +1,6 @@
 //! End-to-end tests of the binary, with real processes, files, sockets and signals.
 //!
-//! The simulator covers hardware faults such as torn writes and clock skew. Slow tests are in
+//! The simulator covers hardware faults such as torn writes and clock skew. Long runs are in
 //! `tests/stress`.
 
 mod backends;
@@ -31,20 +31,16 @@ mod restart;
 mod shards;
 mod snapshot;
 mod snapshot_command;
-mod space;
 mod startup_errors;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;
 mod unattended;
-// Other builds lack the test level.
-#[cfg(debug_assertions)]
-mod upgrade;
 mod wal;
 mod watchers;
 mod watching;
 
 use support::{
-    PROGRAM, WAIT_TIMEOUT, cluster, connection, dev, directory, env_number, filler, load, log, process,
-    wait_until, worker,
+    PROGRAM, WAIT_TIMEOUT, block_on, cli, cluster, connection, dev, directory, env_number, load, log, nodes,
+    process, session, wait_until, worker,
 };

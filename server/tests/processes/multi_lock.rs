@@ -7,24 +7,19 @@ use std::time::Duration;
 use lockstep_client::{Client, Error};
 use tokio::task::JoinSet;
 
+use crate::WAIT_TIMEOUT;
+use crate::cli::{Cli, await_stdout, expect_exit};
 use crate::cluster::Cluster;
-use crate::commands::{run_cli, spawn_cli};
 use crate::load::client_config;
+use crate::nodes::start_cluster;
 use crate::process::layout;
-use crate::{WAIT_TIMEOUT, wait_until};
 
 const FIRST: &str = "/ls/a/account";
 const SECOND: &str = "/ls/d/account";
 
-fn two_cells() -> Cluster {
-    let mut cluster = Cluster::format(1, layout(2, 1), "");
-    cluster.start_all();
-    cluster
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_locking_the_same_two_locks_are_serialized() {
-    let cluster = two_cells();
+    let cluster = start_cluster(1, layout(2, 1));
     let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
     assert_ne!(client.cell(FIRST).await, client.cell(SECOND).await);
     let (mut tasks, is_taken) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
@@ -45,47 +40,37 @@ async fn tasks_locking_the_same_two_locks_are_serialized() {
 
 #[test]
 fn command_holds_all_locks_or_none_and_stops_on_loss() {
-    let cluster = two_cells();
-    let endpoints = cluster.endpoints();
-    let is_free = |name| run_cli(&endpoints, &["lock", name, "--wait", "5s", "--", "true"]).0 == Some(0);
+    let cluster = start_cluster(1, layout(2, 1));
+    let cli = Cli::of(&cluster);
     let script = "echo $LOCKSTEP_LOCK $LOCKSTEP_LOCK_2 $LOCKSTEP_TOKEN_1; sleep 600";
-    let mut both = spawn_cli(&endpoints, &["lock", SECOND, FIRST, "--ttl", "60s", "--", "sh", "-c", script]);
-    let stdout = wait_until("the command runs", WAIT_TIMEOUT, || {
-        Some(both.stdout()).filter(|stdout| stdout.contains('\n'))
-    });
-    let expected: Vec<&str> = stdout.split_whitespace().collect();
-    assert_eq!(expected[..2], [SECOND, FIRST]);
+    let both = cli.spawn(&format!("lock {SECOND} {FIRST} --ttl 60s -- sh -c {script}"));
+    let stdout = await_stdout(&both, "\n");
+    let printed: Vec<&str> = stdout.split_whitespace().collect();
+    assert_eq!(printed[..2], [SECOND, FIRST]);
 
-    let earlier = "/ls/a/abacus";
-    let (code, _, stderr) =
-        run_cli(&endpoints, &["lock", SECOND, earlier, "--try", "--ttl", "60s", "--", "true"]);
-    assert_eq!(code, Some(75), "{stderr}");
-    assert!(is_free(earlier));
+    cli.expect(&format!("lock {SECOND} /ls/a/abacus --try --ttl 60s -- true"), 75, "");
+    cli.ok("lock /ls/a/abacus --wait 5s -- true");
 
-    assert_eq!(run_cli(&endpoints, &["revoke", SECOND, expected[2], "--force"]).0, Some(0));
-    assert_eq!(both.wait(WAIT_TIMEOUT).expect("the command is stopped").code(), Some(76));
-    assert!(is_free(FIRST));
+    cli.ok(&format!("revoke {SECOND} {} --force", printed[2]));
+    expect_exit(both, 76, "");
+    cli.ok(&format!("lock {FIRST} --wait 5s -- true"));
 }
 
 #[tokio::test]
 async fn semaphore_tokens_need_a_session_of_the_same_cell() {
-    let cluster = two_cells();
+    let cluster = start_cluster(1, layout(2, 1));
     let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
     let guard = client.locks([FIRST, SECOND]).permits(2).acquire().await.expect("the locks");
     let token = guard.token_of(FIRST).expect("the lock is held").to_string();
     let [session, foreign] =
         [FIRST, SECOND].map(|name| guard.session_of(name).expect("the lock is held").to_string());
-    for (args, expected) in [
-        (&["check", FIRST, &token][..], 2),
-        (&["revoke", FIRST, &token, "--force"], 2),
-        (&["check", FIRST, &token, "--session", &foreign], 1),
-        (&["check", FIRST, &token, "--session", &session], 0),
-        (&["revoke", FIRST, &token, "--force", "--session", &session], 0),
-        (&["check", FIRST, &token, "--session", &session], 1),
-    ] {
-        let (code, stdout, stderr) = run_cli(&cluster.endpoints(), args);
-        assert_eq!(code, Some(expected), "{args:?}: {stdout}{stderr}");
-    }
+    let cli = Cli::of(&cluster);
+    cli.expect(&format!("check {FIRST} {token}"), 2, "");
+    cli.expect(&format!("revoke {FIRST} {token} --force"), 2, "");
+    cli.expect(&format!("check {FIRST} {token} --session {foreign}"), 1, "");
+    cli.ok(&format!("check {FIRST} {token} --session {session}"));
+    cli.ok(&format!("revoke {FIRST} {token} --force --session {session}"));
+    cli.expect(&format!("check {FIRST} {token} --session {session}"), 1, "");
 }
 
 #[tokio::test]

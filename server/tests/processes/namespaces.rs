@@ -11,19 +11,18 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::route::AbortReason;
 use lockstep_wire::{CellId, RequestId, Status};
 
+use crate::WAIT_TIMEOUT;
+use crate::cli::{Cli, await_stderr, expect_exit};
 use crate::cluster::Cluster;
 use crate::load::client_config;
-use crate::process::{layout, run};
-use crate::support::moves::{expect, move_under_load, spawn};
-use crate::{WAIT_TIMEOUT, wait_until};
+use crate::nodes::start_cluster;
+use crate::process::layout;
 
 const JOB: &str = "/ls/pay/job";
 const TTL: Duration = Duration::from_secs(60);
 
 async fn start() -> (Cluster, Client) {
-    let mut cluster = Cluster::format(1, layout(2, 2), "");
-    cluster.start_all();
-    (0..2).for_each(|cell| _ = cluster.leader(CellId(cell)));
+    let cluster = start_cluster(1, layout(2, 2));
     let client = connect(&cluster).await;
     (cluster, client)
 }
@@ -36,27 +35,22 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(WAIT_TIMEOUT, future).await.expect("timed out")
 }
 
-#[test]
-fn clients_follow_repeated_moves_without_errors() {
-    move_under_load(3, 4, false);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn move_finishes_after_its_command_is_killed() {
     let (cluster, client) = start().await;
-    let (endpoints, stale) = (cluster.endpoints(), connect(&cluster).await);
+    let (cli, stale) = (Cli::of(&cluster), connect(&cluster).await);
     let (mut observer, session) = (stale.observe(JOB), client.open_session(JOB, TTL).await.unwrap());
     let hold = session.acquire(JOB).await.unwrap();
     let before = hold.token().unwrap();
     while within(observer.next()).await.unwrap().is_none() {}
     let waiter = tokio::spawn(async move { client.lock(JOB).acquire().await });
 
-    expect(&endpoints, "namespace move pay --to-cell 1 --dry-run", 0, JOB);
+    cli.expect("namespace move pay --to-cell 1 --dry-run", 0, JOB);
     assert!(!hold.is_release_requested());
-    let mut command = spawn(&endpoints, "namespace move pay --to-cell 1");
+    let mut command = cli.spawn("namespace move pay --to-cell 1");
     within(hold.release_requested()).await;
     command.kill();
-    expect(&endpoints, "namespace list", 0, "draining for a move to cell 1");
+    cli.expect("namespace list", 0, "draining for a move to cell 1");
     let trying = stale.lock("/ls/pay/free");
     let trying = tokio::spawn(async move {
         loop {
@@ -82,32 +76,32 @@ async fn move_finishes_after_its_command_is_killed() {
     assert!(!old.is_current);
     let lease = connect(&cluster).await.lock("/ls/pay/lease").lease(TTL).acquire().await.unwrap();
     connect(&cluster).await.release_lease(lease.name(), lease.key()).await.unwrap();
-    expect(&endpoints, "list /ls/pay", 0, JOB);
-    expect(&endpoints, "namespace move pay --to-cell 1", 0, "already in cell 1");
+    cli.expect("list /ls/pay", 0, JOB);
+    cli.expect("namespace move pay --to-cell 1", 0, "already in cell 1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn move_that_cannot_drain_names_the_cause_and_loses_no_hold() {
     let (cluster, client) = start().await;
-    let (endpoints, guard) = (cluster.endpoints(), client.lock(JOB).acquire().await.unwrap());
-    expect(&endpoints, "namespace move pay --to-cell 2", 2, "cell 2 does not exist");
-    expect(&endpoints, "namespace abort pay", 70, "is not being moved");
+    let (cli, guard) = (Cli::of(&cluster), client.lock(JOB).acquire().await.unwrap());
+    cli.expect("namespace move pay --to-cell 2", 2, "cell 2 does not exist");
+    cli.expect("namespace abort pay", 70, "is not being moved");
 
     let lease = client.lock("/ls/pay/deploy").lease(TTL).owner("pipeline").acquire().await.unwrap();
-    expect(&endpoints, "namespace move pay --to-cell 1", 70, r#"the lease of "pipeline" on /ls/pay/deploy"#);
+    cli.expect("namespace move pay --to-cell 1", 70, r#"the lease of "pipeline" on /ls/pay/deploy"#);
     assert!(!guard.is_release_requested());
     lease.release().await.unwrap();
 
-    let output = expect(&endpoints, "namespace move pay --to-cell 1 --drain-timeout 200ms", 70, "still held");
-    assert!(output.contains(JOB) && output.contains(client.id()), "{output}");
+    let output = cli.expect("namespace move pay --to-cell 1 --drain-timeout 200ms", 70, "still held");
+    assert!(output.contains(JOB) && output.contains(client.id()), "{output:?}");
 
-    let mut command = spawn(&endpoints, "namespace move pay --to-cell 1");
-    wait_until("the move starts", WAIT_TIMEOUT, || command.stderr().contains("moving").then_some(()));
+    let command = cli.spawn("namespace move pay --to-cell 1");
+    await_stderr(&command, "moving");
     let skipped = client.lock("/ls/pay/free");
     let skipped = tokio::spawn(async move { skipped.acquire().await });
     within(async { while client.namespace(CellId(0), "pay").await.unwrap().waits == 0 {} }).await;
-    expect(&endpoints, "namespace abort pay", 0, "stays in cell 0");
-    assert_eq!(command.wait(WAIT_TIMEOUT).unwrap().code(), Some(70));
+    cli.expect("namespace abort pay", 0, "stays in cell 0");
+    expect_exit(command, 70, "");
     assert!(within(skipped).await.unwrap().unwrap().is_held());
     assert!(client.check(JOB, guard.token().unwrap(), None).await.unwrap().is_current);
 }
@@ -130,33 +124,26 @@ async fn target_refuses_a_move_from_a_cell_with_another_policy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn waiting_command_follows_a_move() {
     let (cluster, client) = start().await;
-    let (endpoints, guard) = (cluster.endpoints(), client.lock(JOB).acquire().await.unwrap());
-    let line = ["lock", "--endpoints", &endpoints[0].to_string(), JOB, "--", "true"].map(String::from);
-    let mut command = crate::process::Process::start(line);
+    let (cli, guard) = (Cli::of(&cluster), client.lock(JOB).acquire().await.unwrap());
+    let command = cli.spawn("lock /ls/pay/job -- true");
     within(async { while client.get(JOB).await.unwrap().waiters.is_empty() {} }).await;
     client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
     guard.release().await.unwrap();
-    assert!(command.wait(WAIT_TIMEOUT).unwrap().success(), "{}", command.stderr());
-    assert!(command.stderr().contains("was moved to another cell"));
+    expect_exit(command, 0, "was moved to another cell");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn restore_gives_every_cell_the_newest_route() {
-    let (cluster, client) = start().await;
-    let (endpoints, backup) = (cluster.endpoints(), cluster.directory.path().join("backup"));
-    expect(&endpoints, "namespace move pay --to-cell 1", 0, "moved");
+    let (mut cluster, client) = start().await;
+    let cli = Cli::of(&cluster);
+    cli.expect("namespace move pay --to-cell 1", 0, "moved");
     let before = client.lock(JOB).acquire().await.unwrap().token().unwrap();
     // The cell that gave the namespace away has no backup.
-    expect(&endpoints, &format!("snapshot save {} --cell 1", backup.display()), 0, "");
-
-    let mut restored = Cluster::format(1, layout(2, 2), "");
-    restored.wipe();
-    let (config, backup) = (restored.nodes[0].config.display(), backup.display());
-    let (status, _, stderr) =
-        run(format!("restore --config {config} --segment-mib 1 --epoch 1 --grace 0s {backup}").split(' '));
-    assert!(status.success(), "{stderr}");
-    restored.start_all();
-    let client = connect(&restored).await;
+    cli.ok("snapshot save backup --cell 1");
+    cluster.wipe();
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s backup");
+    cluster.start_all();
+    let client = connect(&cluster).await;
     assert!(within(client.lock(JOB).acquire()).await.unwrap().token().unwrap() > before);
     assert_eq!(client.cell(JOB).await, Ok(CellId(1)));
     assert_eq!(client.namespace(CellId(0), "pay").await.unwrap().state, RouteState::Foreign);
@@ -218,16 +205,8 @@ async fn proxies_follow_a_move() {
     proxy.close_session(caller, &old).await.unwrap();
 
     // Proxies that have not seen the move.
-    assert!(
-        new_proxy()
-            .watch(caller, JOB, false, Some(cursor))
-            .next()
-            .await
-            .unwrap()
-            .unwrap()
-            .batch
-            .is_initial_state
-    );
+    let resumed = new_proxy().watch(caller, JOB, false, Some(cursor)).next().await;
+    assert!(resumed.unwrap().unwrap().batch.is_initial_state);
     assert_eq!(new_proxy().release_lease(caller, JOB, &key).await, Ok(LeaseRelease::Released));
     let new = new_proxy().open_session(caller, "pay", "test", 60_000).await.unwrap().session;
     let new = new.expose().parse().unwrap();

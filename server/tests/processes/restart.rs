@@ -21,11 +21,8 @@ fn cluster_shuts_down_gracefully_and_restarts() {
     for signal in [Signal::TERM, Signal::INT] {
         let (mut process, endpoints) = start_dev(&data, &["--replicas", "3"]);
         let mut connection = leader(&endpoints, CELL, WAIT_TIMEOUT);
-        worker.open_or_attach(&mut connection).expect("the session exists");
         worker.verify(&mut connection);
-        for _ in 0..10 {
-            worker.step(&mut connection).expect("the cell grants");
-        }
+        worker.work(&mut connection, 10);
         process.signal(signal);
         let status = process.wait(latency_limit(Duration::from_secs(5))).expect("the process exits");
         assert!(status.success(), "{status}: {}", process.stderr());

@@ -6,11 +6,12 @@ use lockstep_wire::ClusterId;
 use lockstep_wire::hello::Role;
 
 use super::*;
+use crate::support::cli::await_stderr;
 use crate::support::cluster::free_port;
 use crate::support::connection::hello;
 use crate::support::http::http_get;
 use crate::support::process::SINGLE_CELL;
-use crate::support::tls::{self, await_log, read, replace, run_as};
+use crate::support::tls::{self, cli_as, read, replace};
 
 /// Runs a shell script in the certificate directory and returns all output.
 #[track_caller]
@@ -108,12 +109,12 @@ fn certificates_from_a_company_ca_get_roles_by_name() {
     }
     cluster.start_all();
     assert_python_locks(&cluster);
-    assert!(run_as(&cluster, "admin", "status").1.contains("has no role"));
+    assert!(cli_as(&cluster, "admin").run("status").contains("has no role"));
     let status = "status --tls-node-names db-*.corp";
-    assert!(run_as(&cluster, "printer", status).1.contains("wrong role"));
+    assert!(cli_as(&cluster, "printer").run(status).contains("wrong role"));
 
     let hash = "openssl x509 -in admin.crt -noout -pubkey | openssl pkey -pubin -outform der | sha256sum";
     replace(&cluster.tls_file("denied"), &format!("spki-sha256:{}", &shell(&cluster, hash)[..64]));
-    await_log(&mut cluster, 0, "denied=1");
-    assert!(run_as(&cluster, "admin", status).1.contains("deny-list"));
+    await_stderr(cluster.process(0), "denied=1");
+    assert!(cli_as(&cluster, "admin").run(status).contains("deny-list"));
 }

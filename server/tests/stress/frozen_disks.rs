@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use lockstep_wire::CellId;
 
-use crate::cluster::{Cluster, SEGMENT_MIB, config, free_port};
+use crate::cluster::{Cluster, SEGMENT_MIB, free_port};
+use crate::nodes::configure;
 use crate::process::{SINGLE_CELL, format, run};
 use crate::support::http::http_get;
 use crate::{directory, wait_until};
@@ -76,7 +77,7 @@ fn frozen_disks_of_an_idle_cluster_are_reported() {
         let node = &cluster.nodes[index];
         format(&node.data, node.id, Some(&cluster.id), SINGLE_CELL, SEGMENT_MIB);
         let extra = format!("listen.http = \"{}\"\ntiming.rebalance_delay_ms = 0", http[index]);
-        std::fs::write(&node.config, config(node, &cluster.nodes, &extra)).unwrap();
+        configure(&cluster, index, &extra);
     }
     cluster.start_all();
     let endpoint = cluster.nodes[0].client.to_string();

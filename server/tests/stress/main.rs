@@ -1,5 +1,6 @@
-//! Slow process tests: chaos runs and repeated kills. `.ci/nightly` runs them. The fast tests are in
-//! `tests/processes`.
+//! Long process tests under load and faults, which `cargo test` omits.
+//!
+//! `.ci/run` runs the module `short`, and `.ci/nightly` runs the others.
 //!
 //! Run `chaos` in its own process: it starts the client's shared I/O thread inside a network namespace.
 
@@ -7,10 +8,13 @@ mod chaos;
 mod frozen_disks;
 mod kills;
 mod leases;
-mod namespaces;
+mod moves;
+mod short;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 mod tls;
 
-use support::{WAIT_TIMEOUT, cluster, dev, directory, env_number, load, log, process, wait_until};
+use support::{
+    WAIT_TIMEOUT, cli, cluster, connection, dev, directory, env_number, load, log, nodes, process, wait_until,
+};

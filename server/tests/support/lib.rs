@@ -2,12 +2,14 @@
 //!
 //! Every wait must have a timeout.
 
+pub(crate) mod cli;
 pub(crate) mod dev;
 pub(crate) mod filler;
 pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod log;
-pub(crate) mod moves;
+pub(crate) mod nodes;
+pub(crate) mod session;
 pub(crate) mod tls;
 pub(crate) mod worker;
 
@@ -19,6 +21,10 @@ pub(crate) use lockstep_local::{WAIT_TIMEOUT, cluster, connection, directory, pr
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_lockstep");
+
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+}
 
 /// Reads a numeric test parameter from the environment.
 pub(crate) fn env_number(variable: &str) -> Option<u64> {

@@ -1,4 +1,4 @@
-//! Helpers to force WAL recycling and to wait for log messages.
+//! Forces a node to recycle its WAL.
 
 use std::io;
 use std::path::Path;
@@ -9,9 +9,9 @@ use lockstep_wal::layout::{LIVE_SEGMENTS_MAX, SPARE_SEGMENTS};
 use lockstep_wire::CellId;
 
 use super::cluster::Cluster;
-use super::connection::leader;
 use super::filler::Filler;
-use super::{WAIT_TIMEOUT, wait_until};
+use super::nodes::connect;
+use super::wait_until;
 
 const CELL: CellId = CellId(0);
 const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -40,15 +40,9 @@ pub(crate) fn recycle_wal(cluster: &Cluster, at: usize) {
 }
 
 fn fill(cluster: &Cluster, is_done: impl Fn() -> bool) -> io::Result<()> {
-    let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT), CELL)?;
+    let mut filler = Filler::new(connect(cluster, CELL), CELL)?;
     while !is_done() {
         filler.fill()?;
     }
     filler.finish()
-}
-
-/// Waits until a node's stderr contains `expected`.
-#[track_caller]
-pub(crate) fn await_log_message(cluster: &mut Cluster, at: usize, expected: &str) {
-    wait_until(expected, WAIT_TIMEOUT, || cluster.process(at).stderr().contains(expected).then_some(()));
 }

@@ -9,9 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof};
-use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, Retry, Rows, SessionId, Status};
+use lockstep_wire::{
+    CellId, FencingToken, Nonce, RequestId, Retry, Rows, SessionId, Status, namespace_in_cell,
+};
 
+use super::cluster::Cluster;
 use super::connection::Connection;
+use super::nodes::connect;
 
 /// Longer than any pause in a test.
 const TTL_MS: u32 = 60_000;
@@ -86,6 +90,24 @@ impl Worker {
         }
     }
 
+    /// Opens a session and takes `steps` steps. Use it once per cell.
+    #[track_caller]
+    pub(crate) fn start(cluster: &Cluster, cell: CellId, steps: usize) -> Worker {
+        let namespace = namespace_in_cell("jobs", cell, cluster.layout.cells);
+        let mut worker = Worker::new(cell, &format!("/ls/{namespace}/worker"));
+        worker.work(&mut connect(cluster, cell), steps);
+        worker
+    }
+
+    /// Opens or attaches the session and takes `steps` steps, all of which must succeed.
+    #[track_caller]
+    pub(crate) fn work(&mut self, connection: &mut Connection, steps: usize) {
+        self.open_or_attach(connection).expect("the session is attached");
+        for _ in 0..steps {
+            self.step(connection).expect("the cell grants");
+        }
+    }
+
     /// Returns the number of acknowledged requests.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.ack_count.load(Ordering::Relaxed)
@@ -102,7 +124,7 @@ impl Worker {
 
     /// Opens or attaches the session, then resends any pending request. An interrupted open is deduplicated
     /// by its nonce.
-    pub(crate) fn open_or_attach(&mut self, connection: &mut Connection) -> io::Result<()> {
+    fn open_or_attach(&mut self, connection: &mut Connection) -> io::Result<()> {
         match self.session {
             Some(session) => self.attach(connection, session)?,
             None => {

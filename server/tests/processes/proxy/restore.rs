@@ -4,26 +4,23 @@ use lockstep_client::Error;
 use lockstep_wire::CellId;
 
 use super::*;
+use crate::cli::Cli;
 use crate::cluster::Cluster;
-use crate::commands::{run_cli, spawn_cli};
 use crate::load::client_config;
-use crate::process::run;
 
 #[tokio::test]
 async fn running_client_and_proxy_follow_only_a_restore_to_a_higher_epoch() {
     let mut cluster = Cluster::start(1);
     let endpoints = cluster.endpoints();
-    let mut process = spawn_cli(&endpoints, &["proxy", "--listen", "127.0.0.1:0"]);
+    let cli = Cli::of(&cluster);
+    let mut process = cli.spawn("proxy --listen 127.0.0.1:0");
     let proxy = Caller::of(&mut process);
     let client = lockstep_client::Client::connect(client_config(&endpoints)).await.unwrap();
-    let backup = cluster.directory.path().join("backup").display().to_string();
-    assert_eq!(run_cli(&endpoints, &["snapshot", "save", &backup]).0, Some(0));
+    cli.ok("snapshot save backup");
     for (epoch, is_followed) in [(2, true), (2, false), (1, false), (3, true)] {
         cluster.wipe();
         until(async || proxy.get("/readyz").await.0 == 503).await;
-        let config = cluster.nodes[0].config.display();
-        let line = format!("restore --config {config} --segment-mib 1 --epoch {epoch} --grace 0s {backup}");
-        assert!(run(line.split(' ')).0.success());
+        cli.ok(&format!("restore --config node-1.toml --segment-mib 1 --epoch {epoch} --grace 0s backup"));
         cluster.start_all();
         cluster.leader(CellId(0));
         let read = client.get(LOCK).await.map(drop);

@@ -14,7 +14,7 @@ use tonic::Code;
 use super::{Caller, LOCK, acquire, get_lock, open, post_head, reason, run, start_proxy, until};
 use crate::cluster::Cluster;
 use crate::process::{self, SINGLE_CELL};
-use crate::support::tls::{read, replace, run_as};
+use crate::support::tls::{cli_as, read, replace};
 
 /// An ordinary TLS client, which checks the CA and the host name but knows no roles.
 fn with_tls(caller: &Caller, cluster: &Cluster, name: Option<&str>) -> Caller {
@@ -55,8 +55,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
             token.hash()
         ),
     );
-    let (code, output) = run_as(&cluster, "admin", &format!("policy apply {}", policy.display()));
-    assert_eq!(code, Some(0), "{output}");
+    cli_as(&cluster, "admin").ok(&format!("policy apply {}", policy.display()));
 
     let (endpoint, flags) = (cluster.nodes[0].client.to_string(), cluster.tls_flags("edge").join(" "));
     let (_process, separate) =

@@ -5,24 +5,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use lockstep_wire::{CellId, namespace_in_cell};
+use lockstep_client::Client;
+use lockstep_wire::{CellId, FeatureLevel, namespace_in_cell};
 use serde_json::{Value, json};
 
+use crate::cli::{Cli, await_stderr};
 use crate::cluster::Cluster;
-use crate::load::Load;
-use crate::policy::expect;
-use crate::process::{Signal, layout};
+use crate::load::{Load, client_config};
+use crate::nodes::{start_cluster, stop};
+use crate::process::layout;
+use crate::support::block_on;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELLS: [CellId; 2] = [CellId(0), CellId(1)];
 const REFUSAL: &str = "uses feature level 1000, but this version supports only level 2; nothing was changed";
-
-fn stop(cluster: &mut Cluster, index: usize) -> String {
-    cluster.process(index).signal(Signal::TERM);
-    let (status, log) = cluster.wait(index, WAIT_TIMEOUT);
-    assert!(status.success(), "{log}");
-    log
-}
 
 fn restart(cluster: &mut Cluster, loads: &[Load], index: usize, start: fn(&mut Cluster, usize)) {
     stop(cluster, index);
@@ -32,9 +28,9 @@ fn restart(cluster: &mut Cluster, loads: &[Load], index: usize, start: fn(&mut C
 }
 
 /// Returns the cells' levels and the newest level that every member supports.
-fn levels(cluster: &Cluster) -> Value {
+fn levels(cli: &Cli) -> Value {
     wait_until("every member is reachable", WAIT_TIMEOUT, || {
-        let shown: Value = serde_json::from_str(&expect(cluster, "", "upgrade --json", 0, "")).unwrap();
+        let shown = cli.json("upgrade");
         let levels = json!([shown["cells"][0]["level"], shown["cells"][1]["level"], shown["available"]]);
         shown["available"].is_number().then_some(levels)
     })
@@ -59,38 +55,36 @@ fn assert_refused(cluster: &mut Cluster, index: usize) {
 
 #[test]
 fn upgrade_rollback_and_raise_lose_no_lock() {
-    let mut cluster = Cluster::format(3, layout(2, 2), "");
-    cluster.start_all();
-    CELLS.iter().for_each(|cell| _ = cluster.leader(*cell));
+    let mut cluster = start_cluster(3, layout(2, 2));
+    let cli = Cli::of(&cluster).at(&[cluster.nodes[0].client]);
     let loads = CELLS.map(|cell| Load::start(&cluster.endpoints(), &namespace_in_cell("up", cell, 2)));
     loads.iter().for_each(|load| load.await_successes(400));
 
     (0..2).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
-    assert_eq!(levels(&cluster), json!([2, 2, 2]));
-    expect(&cluster, "", "upgrade --to 1000", 70, "node 3 supports only level 2; upgrade it first");
+    assert_eq!(levels(&cli), json!([2, 2, 2]));
+    cli.expect("upgrade --to 1000", 70, "node 3 supports only level 2; upgrade it first");
     restart(&mut cluster, &loads, 2, Cluster::start_next_version);
-    assert_eq!(levels(&cluster), json!([2, 2, 1000]));
+    assert_eq!(levels(&cli), json!([2, 2, 1000]));
     // The old version must load snapshots that the new one wrote.
-    expect(&cluster, "", "snapshot save before", 0, "");
+    cli.ok("snapshot save before");
 
     (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_node));
-    assert_eq!(levels(&cluster), json!([2, 2, 2]));
+    assert_eq!(levels(&cli), json!([2, 2, 2]));
     (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
-    assert_eq!(levels(&cluster), json!([2, 2, 1000]));
-    expect(&cluster, "", "upgrade", 0, "run `lockstep upgrade --to 1000`");
+    assert_eq!(levels(&cli), json!([2, 2, 1000]));
+    cli.expect("upgrade", 0, "run `lockstep upgrade --to 1000`");
 
     // As after an interrupted command, one cell is raised already.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let client = lockstep_client::Client::connect(crate::load::client_config(&cluster.endpoints())).await;
-        client.unwrap().raise_level(CELLS[1], lockstep_wire::FeatureLevel::TEST).await.unwrap();
+    block_on(async {
+        let client = Client::connect(client_config(&cluster.endpoints())).await.unwrap();
+        client.raise_level(CELLS[1], FeatureLevel::TEST).await.unwrap();
     });
     let moved = format!("namespace move {} --to-cell 1", namespace_in_cell("up", CELLS[0], 2));
-    expect(&cluster, "", &moved, 70, "different feature levels");
-    expect(&cluster, "", "upgrade --to 1000 --json", 0, r#""raised":[0]"#);
-    expect(&cluster, "", "upgrade --to 1000", 0, "cells 0 and 1: level 1000");
-    expect(&cluster, "", "upgrade --to 2", 70, "cannot be lowered");
-    expect(&cluster, "", "snapshot save after", 0, "");
+    cli.expect(&moved, 70, "different feature levels");
+    cli.expect("upgrade --to 1000 --json", 0, r#""raised":[0]"#);
+    cli.expect("upgrade --to 1000", 0, "cells 0 and 1: level 1000");
+    cli.expect("upgrade --to 2", 70, "cannot be lowered");
+    cli.ok("snapshot save after");
 
     let mut logs = String::new();
     for index in 0..3 {
@@ -103,11 +97,9 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     assert_eq!(logs.matches("from level 2 to 1000").count(), 2, "each raise is audited: {logs}");
 
     let joiner = cluster.add_node("");
-    wait_until("the old node is rejected", WAIT_TIMEOUT, || {
-        cluster.process(joiner).stderr().contains("does not support the cell's feature level").then_some(())
-    });
+    await_stderr(cluster.process(joiner), "does not support the cell's feature level");
     let add = format!("members add {}", cluster.nodes[joiner].client);
-    expect(&cluster, "", &add, 70, "node 4 supports only level 2");
+    cli.expect(&add, 70, "node 4 supports only level 2");
     cluster.kill(joiner);
 
     for load in loads {
@@ -118,12 +110,6 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     CELLS.iter().for_each(|cell| cluster.assert_converged(*cell));
 
     cluster.wipe();
-    expect(
-        &cluster,
-        "",
-        "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s after",
-        70,
-        REFUSAL,
-    );
-    expect(&cluster, "", "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s before", 0, "");
+    cli.expect("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s after", 70, REFUSAL);
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s before");
 }

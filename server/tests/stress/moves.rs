@@ -1,7 +1,6 @@
 //! Moves a namespace with the CLI while clients use it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -10,27 +9,17 @@ use lockstep_client::{Client, Error};
 use lockstep_wire::{CellId, FencingToken, cell_of};
 use tokio::runtime::Runtime;
 
-use super::cluster::Cluster;
-use super::load::client_config;
-use super::process::{Process, layout};
-use super::{WAIT_TIMEOUT, wait_until};
+use crate::cli::{Cli, expect_exit};
+use crate::load::client_config;
+use crate::nodes::start_cluster;
+use crate::process::layout;
+use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELLS: u16 = 3;
 
-/// Starts `lockstep LINE` against a cluster.
-pub(crate) fn spawn(endpoints: &[SocketAddr], line: &str) -> Process {
-    let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
-    Process::start(line.split(' ').chain(["--endpoints", &endpoints.join(",")]))
-}
-
-/// Runs `lockstep LINE`, and checks its exit code and that its output contains `text`.
-#[track_caller]
-pub(crate) fn expect(endpoints: &[SocketAddr], line: &str, code: i32, text: &str) -> String {
-    let mut process = spawn(endpoints, line);
-    let status = process.wait(2 * WAIT_TIMEOUT).expect("the command ends");
-    let output = process.stdout() + &process.stderr();
-    assert!(status.code() == Some(code) && output.contains(text), "{line}: {status}: {output}");
-    output
+#[test]
+fn namespace_moves_ten_times_while_leaders_are_killed() {
+    move_under_load(5, 10, true);
 }
 
 /// What the holders of all clients have seen.
@@ -87,14 +76,14 @@ async fn contend(
 /// Moves the namespace `pay` around three cells on two shards, under contention from sessions and leases. No call
 /// may fail, holds must not overlap, and tokens must increase.
 pub(crate) fn move_under_load(nodes: u16, moves: u16, kills_leaders: bool) {
-    let mut cluster = Cluster::format(nodes, layout(CELLS, 2), "");
-    cluster.start_all();
-    (0..CELLS).for_each(|cell| _ = cluster.leader(CellId(cell)));
-    let (endpoints, history, runtime) =
-        (cluster.endpoints(), Arc::new(History::default()), Runtime::new().unwrap());
+    let mut cluster = start_cluster(nodes, layout(CELLS, 2));
+    let cli = Cli::of(&cluster);
+    let history = Arc::new(History::default());
+    let runtime = Runtime::new().unwrap();
     let mut tasks = Vec::new();
     for _ in 0..2 {
-        let client = runtime.block_on(Client::connect(client_config(&endpoints))).expect("a client");
+        let client =
+            runtime.block_on(Client::connect(client_config(&cluster.endpoints()))).expect("a client");
         for (namespace, task) in (0..4).map(|task| ("pay", task)).chain([("shop", 0)]) {
             tasks.push(runtime.spawn(contend(client.clone(), Arc::clone(&history), namespace, task)));
         }
@@ -111,15 +100,14 @@ pub(crate) fn move_under_load(nodes: u16, moves: u16, kills_leaders: bool) {
         }
         let target = CellId((source.0 + 1 + round / 2 % 2) % CELLS);
         let victim = kills_leaders.then(|| cluster.leader(if round % 2 == 0 { source } else { target }));
-        let mut command = spawn(&endpoints, &format!("namespace move pay --to-cell {target}"));
+        let mut command = cli.spawn(&format!("namespace move pay --to-cell {target}"));
         if let Some(victim) = victim {
             wait_until("the move starts", WAIT_TIMEOUT, || {
                 (command.stderr().contains("moving") || !command.is_running()).then_some(())
             });
             cluster.kill(victim);
         }
-        let status = command.wait(2 * WAIT_TIMEOUT).expect("the move ends");
-        assert!(status.success(), "move {round}: {}", command.stderr());
+        expect_exit(command, 0, "");
         victim.into_iter().for_each(|victim| cluster.start_node(victim));
         source = target;
     }
@@ -127,7 +115,7 @@ pub(crate) fn move_under_load(nodes: u16, moves: u16, kills_leaders: bool) {
     for task in tasks {
         runtime.block_on(task).expect("the history is clean").expect("no call fails");
     }
-    expect(&endpoints, "namespace list --json", 0, &format!(r#""moves":"{moves}""#));
+    cli.prints("namespace list --json", &format!(r#""moves":"{moves}""#));
     (0..CELLS).for_each(|cell| cluster.assert_converged(CellId(cell)));
     let pauses = history.pauses.lock().unwrap();
     println!("longest pause: {:?} when moved, {:?} otherwise", pauses["pay"].1, pauses["shop"].1);

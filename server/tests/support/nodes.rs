@@ -1,0 +1,52 @@
+//! Starts, stops and reconfigures the nodes of a cluster.
+
+use lockstep_wire::CellId;
+
+use super::WAIT_TIMEOUT;
+use super::cluster::{Cluster, SEGMENT_MIB, config};
+use super::connection::{Connection, leader};
+use super::process::{Layout, Signal, format};
+
+/// Starts a cluster, and waits until every cell has a leader.
+#[track_caller]
+pub(crate) fn start_cluster(nodes: u16, layout: Layout) -> Cluster {
+    let mut cluster = Cluster::format(nodes, layout, "");
+    cluster.start_all();
+    for cell in 0..layout.cells {
+        cluster.leader(CellId(cell));
+    }
+    cluster
+}
+
+/// Connects to the leader of a cell, once it serves.
+#[track_caller]
+pub(crate) fn connect(cluster: &Cluster, cell: CellId) -> Connection {
+    leader(&cluster.endpoints(), cell, WAIT_TIMEOUT)
+}
+
+/// Rewrites a node's configuration from `cluster.nodes`.
+pub(crate) fn configure(cluster: &Cluster, index: usize, extra_config: &str) {
+    let node = &cluster.nodes[index];
+    std::fs::write(&node.config, config(node, &cluster.nodes, extra_config)).expect("write file");
+}
+
+/// Replaces a node's data directory with an empty one of the same cluster.
+pub(crate) fn reformat(cluster: &Cluster, index: usize, layout: Layout) {
+    let node = &cluster.nodes[index];
+    std::fs::remove_dir_all(&node.data).expect("remove directory");
+    format(&node.data, node.id, Some(&cluster.id), layout, SEGMENT_MIB);
+}
+
+/// Stops a node gracefully and returns its log.
+#[track_caller]
+pub(crate) fn stop(cluster: &mut Cluster, index: usize) -> String {
+    cluster.process(index).signal(Signal::TERM);
+    let (status, log) = cluster.wait(index, WAIT_TIMEOUT);
+    assert!(status.success(), "{status}: {log}");
+    log
+}
+
+/// Kills every running node.
+pub(crate) fn kill_all(cluster: &mut Cluster) {
+    cluster.processes.fill_with(|| None);
+}
