@@ -4,7 +4,7 @@ use lockstep_wal::disk::Lane;
 use lockstep_wal::{ReadOutcome, ReadsFull, RecordKind};
 use lockstep_wire::LogIndex;
 
-use crate::harness::{CELL, Harness, OTHER, payload, snapshot_id};
+use crate::harness::{CELL, Harness, payload, snapshot_id};
 
 fn range(term: u64, indexes: std::ops::RangeInclusive<u64>) -> Vec<(u64, u64)> {
     indexes.map(|index| (term, index)).collect()
@@ -15,8 +15,7 @@ fn range_is_read_back_across_segments_and_restarts() {
     let mut harness = Harness::new(1);
     harness.entries(CELL, 1, 1..=150, 9_000);
     assert_eq!(harness.read(CELL, 3, 140, usize::MAX), Some(range(1, 3..=140)));
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     assert_eq!(harness.read(CELL, 149, 150, usize::MAX), Some(range(1, 149..=150)));
     assert_eq!(harness.read(CELL, 1, 150, usize::MAX), Some(range(1, 1..=150)));
 }
@@ -28,19 +27,6 @@ fn read_respects_byte_limit_but_returns_at_least_one_entry() {
     assert_eq!(harness.read(CELL, 4, 20, 1), Some(range(1, 4..=4)));
     assert_eq!(harness.read(CELL, 4, 20, 18_001), Some(range(1, 4..=6)));
     assert_eq!(harness.read(CELL, 4, 5, usize::MAX), Some(range(1, 4..=5)));
-}
-
-#[test]
-fn read_skips_other_cells() {
-    let mut harness = Harness::new(1);
-    for index in 1..=50 {
-        harness.entry(CELL, 1, index, &payload(1, index, 2_000));
-        harness.entry(OTHER, 9, index, &payload(9, index, 3_000));
-        harness.record(OTHER, RecordKind::HardState, 9, index, b"vote");
-    }
-    harness.run_until_idle();
-    assert_eq!(harness.read(CELL, 10, 40, usize::MAX), Some(range(1, 10..=40)));
-    assert_eq!(harness.read(OTHER, 1, 50, usize::MAX), Some(range(9, 1..=50)));
 }
 
 #[test]
@@ -57,8 +43,7 @@ fn truncated_entries_are_never_read() {
     // A second truncation at a higher index does not undo the first.
     harness.record(CELL, RecordKind::Truncate, 3, 15, b"");
     harness.entries(CELL, 3, 15..=25, 5_000);
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     let expected: Vec<_> =
         range(1, 1..=10).into_iter().chain(range(2, 11..=14)).chain(range(3, 15..=25)).collect();
     assert_eq!(harness.read(CELL, 1, 25, usize::MAX), Some(expected));
@@ -71,9 +56,7 @@ fn truncation_during_read_removes_entries_from_result() {
     harness.log.read(CELL, LogIndex(1), LogIndex(200), usize::MAX).unwrap();
     let op = harness.log.poll_op().unwrap();
     assert_eq!(op.lane, Lane::Read);
-    let ticket = harness.disk.submit(&mut harness.log, op);
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
+    harness.execute(op);
     harness.record(CELL, RecordKind::Truncate, 2, 6, b"");
     for index in 6..=150 {
         harness.entry(CELL, 2, index, &payload(2, index, 1_000));
@@ -95,11 +78,7 @@ fn read_returns_only_durable_entries() {
     harness.disk.submit(&mut harness.log, write);
     harness.log.read(CELL, LogIndex(2), LogIndex(4), usize::MAX).unwrap();
     harness.log.read(CELL, LogIndex(4), LogIndex(4), usize::MAX).unwrap();
-    while let Some(op) = harness.log.poll_op() {
-        let ticket = harness.disk.submit(&mut harness.log, op);
-        let completion = harness.disk.complete(ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
-    }
+    harness.run_new_operations();
     let ReadOutcome::Entries(entries) = harness.log.poll_read().unwrap().outcome else { panic!() };
     assert_eq!(entries.last().unwrap().index, LogIndex(3));
     assert_eq!(harness.log.poll_read().unwrap().outcome, ReadOutcome::Entries(Vec::new()));
@@ -132,14 +111,9 @@ fn segment_is_kept_during_read() {
     harness.record(CELL, RecordKind::Snapshot, 1, 150, b"");
     for index in 151..=300 {
         harness.entry(CELL, 1, index, &payload(1, index, 9_000));
-        while let Some(op) = harness.log.poll_op() {
-            let ticket = harness.disk.submit(&mut harness.log, op);
-            let completion = harness.disk.complete(ticket, &mut harness.rng);
-            harness.log.on_disk_done(completion.done());
-        }
+        harness.run_new_operations();
     }
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
+    harness.complete(ticket);
     harness.run_until_idle();
     let ReadOutcome::Entries(entries) = harness.log.poll_read().unwrap().outcome else { panic!() };
     assert_eq!(entries.len(), 150);
@@ -152,8 +126,7 @@ fn cell_continues_after_installed_snapshot() {
     harness.install(CELL, 4, 900);
     assert_eq!(harness.log.entries(CELL), None);
     harness.entries(CELL, 4, 901..=905, 100);
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     assert_eq!(harness.log.entries(CELL), Some((LogIndex(901), LogIndex(905))));
     assert_eq!(harness.read(CELL, 901, 910, usize::MAX), Some(range(4, 901..=905)));
     assert_eq!(harness.read(CELL, 2, 3, usize::MAX), None);

@@ -22,8 +22,9 @@ fn rotated() -> Harness {
 #[test]
 fn corrupt_batch_is_reported_with_its_location() {
     let (mut batches, mut headers) = (0, 0);
+    let intact = rotated();
     for seed in 1..=60 {
-        let mut harness = rotated();
+        let mut harness = intact.fork(1);
         let corruption =
             harness.disk.corrupt_log(SHARD, &mut Rng::new(seed)).expect("the log has batches to corrupt");
         match (corruption.extent, harness.reopen()) {
@@ -44,15 +45,7 @@ fn corrupt_batch_is_reported_with_its_location() {
 
 /// Returns the contents of all files.
 fn image(harness: &mut Harness) -> Vec<(FileName, Vec<u8>)> {
-    let files = harness.disk.list().unwrap();
-    files
-        .into_iter()
-        .map(|(file, bytes)| {
-            let mut content = vec![0; usize::try_from(bytes).unwrap()];
-            harness.disk.read(file, 0, &mut content).unwrap();
-            (file, content)
-        })
-        .collect()
+    harness.files().into_iter().map(|file| (file, harness.content(file))).collect()
 }
 
 /// Asserts that recovery and inspection fail with the same error, and that recovery modifies nothing.
@@ -96,7 +89,7 @@ fn flipped_bit_anywhere_in_a_middle_segment_is_rejected() {
     let harness = rotated();
     for block in [0, 1, 2, 5, 40, 121, 122, 123] {
         for within in [0, 9, 13, 25, 60, 73, 90, 2_000, 4_095] {
-            let mut harness = Harness { disk: harness.disk.clone(), ..Harness::new(1) };
+            let mut harness = harness.fork(1);
             let offset = block * BLOCK_BYTES as u64 + within;
             if offset >= harness.log_end(2) {
                 continue;
@@ -169,7 +162,7 @@ fn forged_header_in_torn_batch_is_ignored() {
     header[24] += 2;
     for (salt, should_fail) in [(header[40] ^ 0x5a, false), (header[40], true)] {
         header[40] = salt;
-        let mut torn = Harness { disk: harness.disk.clone(), rng: Rng::new(1), ..Harness::new(1) };
+        let mut torn = harness.fork(1);
         torn.disk.corrupt(segment(1), FIRST_BATCH + 2 * 8_192 + 200, 0x01);
         torn.disk.write_durable(segment(1), FIRST_BATCH + 2 * 8_192 + 4_096, &header).unwrap();
         assert_eq!(torn.reopen().is_err(), should_fail);
@@ -186,25 +179,20 @@ fn damaged_seal_before_written_segment_is_corruption() {
 }
 
 #[test]
-fn bad_header_after_seal_is_rejected() {
-    let mut harness = rotated();
-    harness.disk.corrupt(segment(3), 17, 0x01);
-    assert_eq!(assert_recovery_fails(&mut harness), RecoveryError::BadSegmentHeader { file: segment(3) });
-}
-
-#[test]
-fn first_segment_without_a_header_is_rejected() {
-    let mut harness = rotated();
-    harness.disk.corrupt(segment(1), 17, 0x01);
-    assert_eq!(assert_recovery_fails(&mut harness), RecoveryError::BadSegmentHeader { file: segment(1) });
+fn bad_header_of_a_used_segment_is_rejected() {
+    for file in [segment(1), segment(3)] {
+        let mut harness = rotated();
+        harness.disk.corrupt(file, 17, 0x01);
+        assert_eq!(assert_recovery_fails(&mut harness), RecoveryError::BadSegmentHeader { file });
+    }
 }
 
 #[test]
 fn any_missing_segment_is_rejected() {
     let harness = rotated();
-    let newest = Harness { disk: harness.disk.clone(), ..Harness::new(1) }.inspect().unwrap().newest;
+    let newest = harness.fork(1).inspect().unwrap().newest;
     for missing in [SegmentSequence(1), SegmentSequence(2), newest] {
-        let mut harness = Harness { disk: harness.disk.clone(), ..Harness::new(1) };
+        let mut harness = harness.fork(1);
         let file = FileName::Segment { shard: SHARD, sequence: missing };
         harness.disk.remove(file).unwrap();
         assert_eq!(assert_recovery_fails(&mut harness), RecoveryError::SegmentMissing { file }, "{missing}");
@@ -331,7 +319,7 @@ fn corruption_found_by_read_stops_the_log() {
 fn corruption_never_silently_loses_or_changes_entries() {
     let harness = rotated();
     for seed in 0..150 {
-        let mut harness = Harness { disk: harness.disk.clone(), ..Harness::new(seed) };
+        let mut harness = harness.fork(seed);
         harness.disk.corrupt_any_segment(&mut harness.rng).unwrap();
         // Flips in a spare or past the tail are harmless. A flip in the last batch looks like a torn write.
         if let Ok(recovered) = harness.reopen() {
@@ -345,8 +333,7 @@ fn corruption_never_silently_loses_or_changes_entries() {
 impl Harness {
     /// End offset of the batches in a sealed segment.
     fn log_end(&mut self, sequence: u64) -> u64 {
-        let mut content = vec![0; usize::try_from(SEGMENT_BYTES_MIN).unwrap()];
-        self.disk.read(segment(sequence), 0, &mut content).unwrap();
+        let content = self.content(segment(sequence));
         let last =
             content.rchunks(BLOCK_BYTES).position(|block| block.iter().any(|byte| *byte != 0)).unwrap();
         SEGMENT_BYTES_MIN - (last * BLOCK_BYTES) as u64

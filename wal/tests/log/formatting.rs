@@ -7,13 +7,7 @@ use lockstep_wal::{Log, RecoveryError, Superblock, format, lock_directory};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Incarnation, LogIndex, NodeId};
 
-use crate::harness::{CELL, Harness, SHARD, segment, superblock};
-
-fn formatted() -> MemoryDisk {
-    let mut disk = MemoryDisk::new();
-    format(&mut disk, &superblock()).unwrap();
-    disk
-}
+use crate::harness::{CELL, Harness, SHARD, formatted, segment, superblock};
 
 #[test]
 fn formatted_directory_returns_its_superblock() {

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use lockstep_wal::disk::{FileName, SegmentSequence, ShardId};
-use lockstep_wal::layout::SEGMENT_BYTES_MIN;
-use lockstep_wal::memory::MemoryDisk;
+use lockstep_wal::disk::{DiskOp, FileName, Lane, SegmentSequence, ShardId, StorageRead};
+use lockstep_wal::layout::{SEGMENT_BYTES_MIN, UNCOVERED_ENTRIES_MAX};
+use lockstep_wal::memory::{MemoryDisk, Ticket};
 use lockstep_wal::{
-    Inspection, Log, Lsn, ReadOutcome, Record, RecordKind, RecoveryError, SnapshotDone, SnapshotId,
-    SnapshotOutcome, Superblock, format, inspect, lock_directory,
+    Inspection, Log, Lsn, ReadOutcome, Record, RecordKind, RecoveryError, SnapshotDone, SnapshotFileError,
+    SnapshotId, SnapshotOutcome, Superblock, format, inspect, load_snapshot, lock_directory,
 };
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::rng::Rng;
@@ -50,6 +50,12 @@ pub(crate) fn superblock() -> Superblock {
     }
 }
 
+pub(crate) fn formatted() -> MemoryDisk {
+    let mut disk = MemoryDisk::new();
+    format(&mut disk, &superblock()).expect("an empty disk can be formatted");
+    disk
+}
+
 pub(crate) fn segment(sequence: u64) -> FileName {
     FileName::Segment { shard: SHARD, sequence: SegmentSequence(sequence) }
 }
@@ -63,11 +69,15 @@ pub(crate) struct Harness {
 
 impl Harness {
     pub(crate) fn new(seed: u64) -> Harness {
-        let mut disk = MemoryDisk::new();
-        format(&mut disk, &superblock()).expect("an empty disk can be formatted");
+        let mut disk = formatted();
         let superblock = lock_directory(&mut disk).expect("lock directory");
         let (log, _) = Log::open(&mut disk, &superblock, SHARD, 1, &mut |_, _| {}).expect("a new log opens");
         Harness { disk, rng: Rng::new(seed), log, starts: 1 }
+    }
+
+    /// Copies the disk. Call [`Harness::reopen`] before using the copy's log.
+    pub(crate) fn fork(&self, seed: u64) -> Harness {
+        Harness { disk: self.disk.clone(), ..Harness::new(seed) }
     }
 
     /// Appends an entry without running any I/O.
@@ -144,6 +154,65 @@ impl Harness {
         assert_eq!(self.log.failure(), None);
     }
 
+    /// Puts every operation that the log wants in flight.
+    pub(crate) fn submit_all(&mut self) {
+        while let Some(op) = self.log.poll_op() {
+            self.disk.submit(&mut self.log, op);
+        }
+    }
+
+    pub(crate) fn complete(&mut self, ticket: Ticket) {
+        let completion = self.disk.complete(ticket, &mut self.rng);
+        self.log.on_disk_done(completion.done());
+    }
+
+    pub(crate) fn execute(&mut self, op: DiskOp) {
+        let ticket = self.disk.submit(&mut self.log, op);
+        self.complete(ticket);
+    }
+
+    /// Runs until idle, while the operations that are already in flight stall.
+    pub(crate) fn run_new_operations(&mut self) {
+        while let Some(op) = self.log.poll_op() {
+            self.execute(op);
+        }
+    }
+
+    /// Completes the oldest operation. Returns `false` if there is none.
+    pub(crate) fn step(&mut self) -> bool {
+        self.submit_all();
+        let oldest = self.disk.pending().next();
+        oldest.map(|(ticket, _)| self.complete(ticket)).is_some()
+    }
+
+    /// Completes the operation of one lane. Returns `false` if there is none.
+    pub(crate) fn step_lane(&mut self, lane: Lane) -> bool {
+        self.submit_all();
+        let found = self.disk.pending().find(|(_, op)| op.lane == lane);
+        found.map(|(ticket, _)| self.complete(ticket)).is_some()
+    }
+
+    /// Completes a random operation, if there is one.
+    pub(crate) fn step_randomly(&mut self, rng: &mut Rng) {
+        self.submit_all();
+        let pending: Vec<Ticket> = self.disk.pending().map(|(ticket, _)| ticket).collect();
+        if !pending.is_empty() {
+            self.complete(pending[usize::try_from(rng.below(pending.len() as u64)).unwrap()]);
+        }
+    }
+
+    /// Runs one lane until idle while the others stall.
+    pub(crate) fn run_lane(&mut self, lane: Lane) {
+        while self.step_lane(lane) {}
+    }
+
+    /// Loses power, recovers, and returns the records.
+    #[track_caller]
+    pub(crate) fn power_cycle(&mut self) -> Vec<(Lsn, OwnedRecord)> {
+        self.disk.lose_power(&mut self.rng);
+        self.reopen().expect("recovery succeeds")
+    }
+
     /// Recovers the log from disk and returns its records.
     pub(crate) fn reopen(&mut self) -> Result<Vec<(Lsn, OwnedRecord)>, RecoveryError> {
         let mut recovered = Vec::new();
@@ -161,6 +230,35 @@ impl Harness {
 
     pub(crate) fn inspect(&mut self) -> Result<Inspection, RecoveryError> {
         inspect(&mut self.disk, &superblock(), SHARD, &mut |_, _| {})
+    }
+
+    pub(crate) fn files(&mut self) -> Vec<FileName> {
+        self.disk.list().unwrap().into_iter().map(|(file, _)| file).collect()
+    }
+
+    /// Includes the snapshots that are being written.
+    pub(crate) fn snapshot_files(&mut self) -> Vec<FileName> {
+        let mut files = self.files();
+        files.retain(|file| matches!(file, FileName::Snapshot { .. } | FileName::SnapshotStaging { .. }));
+        files
+    }
+
+    pub(crate) fn content(&mut self, file: FileName) -> Vec<u8> {
+        let (_, bytes) = self.disk.list().unwrap().into_iter().find(|(found, _)| *found == file).unwrap();
+        let mut content = vec![0; usize::try_from(bytes).unwrap()];
+        self.disk.read(file, 0, &mut content).unwrap();
+        content
+    }
+
+    pub(crate) fn load(&mut self, cell: CellId, id: SnapshotId) -> Result<Vec<u8>, SnapshotFileError> {
+        let mut stream = Vec::new();
+        load_snapshot(&mut self.disk, cell, id, &mut |chunk| stream.extend_from_slice(chunk))?;
+        Ok(stream)
+    }
+
+    /// The cell that most needs a snapshot.
+    pub(crate) fn snapshot_due(&self) -> Option<CellId> {
+        self.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next()
     }
 
     /// Runs a read to completion. Returns `(term, index)` pairs, or `None` if the entries were compacted.
@@ -200,7 +298,11 @@ pub(crate) fn chunks(stream: &[u8]) -> Vec<&[u8]> {
 /// Generates a distinct payload for each `(term, index)`.
 pub(crate) fn payload(term: u64, index: u64, bytes: usize) -> Vec<u8> {
     let mut rng = Rng::new(term.wrapping_mul(1_000_003) ^ index);
-    std::iter::repeat_with(|| rng.next_u64().to_le_bytes()).flatten().take(bytes).collect()
+    // Copying is much faster than generating. The period is prime, so that neighbouring blocks differ.
+    let pattern: Vec<u8> = (0..251).map(|_| rng.next_u64().to_le_bytes()[0]).collect();
+    let mut payload = pattern.repeat(bytes.div_ceil(pattern.len()));
+    payload.truncate(bytes);
+    payload
 }
 
 /// The indexes of a cell's entries, in order of appearance.

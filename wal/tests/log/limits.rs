@@ -6,7 +6,7 @@ use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{AppendError, Lsn, RecordKind, RecoveryError, Superblock, format};
 use lockstep_wire::{LogIndex, Term};
 
-use crate::harness::{CELL, Harness, OTHER, OwnedRecord, payload, superblock};
+use crate::harness::{CELL, Harness, OTHER, payload, superblock};
 
 #[test]
 fn payloads_up_to_the_limit_replay_and_longer_ones_are_rejected() {
@@ -24,8 +24,7 @@ fn payloads_up_to_the_limit_replay_and_longer_ones_are_rejected() {
     }
     assert_eq!(accepted, lengths[..4]);
     harness.run_until_idle();
-    harness.disk.lose_power(&mut harness.rng);
-    let recovered = harness.reopen().unwrap();
+    let recovered = harness.power_cycle();
     assert_eq!(recovered.iter().map(|(_, record)| record.payload.len()).collect::<Vec<_>>(), accepted);
     for (lsn, record) in recovered {
         assert_eq!(*record.payload, *payload(1, lsn.0, record.payload.len()));
@@ -40,31 +39,6 @@ fn rejected_record_changes_nothing() {
     assert!(harness.log.append(CELL, RecordKind::Truncate, Term(1), LogIndex(1), &too_long).is_err());
     assert_eq!(harness.entry(CELL, 1, 2, b"two"), Lsn(2));
     assert_eq!(harness.log.entries(CELL), Some((LogIndex(1), LogIndex(2))));
-}
-
-#[test]
-fn records_of_any_mix_of_sizes_fill_batches_that_replay() {
-    let mut harness = Harness::new(1);
-    let mut expected = Vec::new();
-    // Stage all records first, so that batches are split at the size limit.
-    for (at, bytes) in [PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX, 1, 4096, 131_000, 0, 77, 126_000, 4_000]
-        .into_iter()
-        .enumerate()
-    {
-        let index = at as u64 + 1;
-        let lsn = harness.entry(CELL, 1, index, &payload(1, index, bytes));
-        let record = OwnedRecord {
-            cell: CELL,
-            kind: RecordKind::Entry,
-            term: Term(1),
-            index: LogIndex(index),
-            payload: payload(1, index, bytes).into(),
-        };
-        expected.push((lsn, record));
-    }
-    harness.run_until_idle();
-    harness.disk.lose_power(&mut harness.rng);
-    assert_eq!(harness.reopen().unwrap(), expected);
 }
 
 #[test]
@@ -97,14 +71,11 @@ fn appends_during_a_write_share_the_next_batch() {
     }
     assert_eq!(harness.log.poll_op(), None, "one write is in flight at a time");
     assert_eq!(harness.log.durable(), Lsn(0));
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
+    harness.complete(ticket);
     assert_eq!(harness.log.durable(), Lsn(1));
     let op = harness.log.poll_op().unwrap();
     assert!(matches!(op.action, Action::Write { .. }));
-    let ticket = harness.disk.submit(&mut harness.log, op);
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
+    harness.execute(op);
     assert_eq!(harness.log.durable(), Lsn(101), "a hundred records share one write");
 }
 

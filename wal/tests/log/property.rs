@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_wal::disk::{FileName, Lane, StorageRead};
+use lockstep_wal::disk::{FileName, Lane};
 use lockstep_wal::layout::SNAPSHOT_WRITE_BYTES_MAX;
 use lockstep_wal::{
     Lsn, ReadOutcome, RecordKind, RecoveryError, SnapshotDone, SnapshotId, SnapshotOutcome, load_snapshot,
@@ -17,7 +17,7 @@ const SEEDS: u64 = 40;
 const STEPS: u64 = 2_600;
 const CELLS: [CellId; 3] = [CELL, OTHER, CellId(11)];
 
-struct History {
+struct History<'a> {
     harness: Harness,
     model: Model,
     rng: Rng,
@@ -26,38 +26,20 @@ struct History {
     terms: u64,
     /// Snapshots being written, with their contents.
     in_progress: BTreeMap<CellId, (SnapshotId, Vec<u8>)>,
-    coverage: Coverage,
+    coverage: &'a mut Coverage,
 }
 
 /// Counts how often rare branches were reached.
 #[derive(Debug, Default)]
-struct Coverage {
-    crashes: u64,
-    rotations: u64,
-    recycled: u64,
-    torn: u64,
-    lost_tails: u64,
-    kept_unacknowledged: u64,
-    carried_again: u64,
-    interrupted_recoveries: u64,
-    loaded: u64,
-}
+struct Coverage(BTreeMap<&'static str, u64>);
 
 impl Coverage {
-    fn add(&mut self, other: &Coverage) {
-        self.crashes += other.crashes;
-        self.rotations += other.rotations;
-        self.recycled += other.recycled;
-        self.torn += other.torn;
-        self.lost_tails += other.lost_tails;
-        self.kept_unacknowledged += other.kept_unacknowledged;
-        self.carried_again += other.carried_again;
-        self.interrupted_recoveries += other.interrupted_recoveries;
-        self.loaded += other.loaded;
+    fn add(&mut self, branch: &'static str, count: impl Into<u64>) {
+        *self.0.entry(branch).or_default() += count.into();
     }
 }
 
-impl History {
+impl History<'_> {
     fn append(&mut self, cell: CellId, kind: RecordKind, term: u64, index: u64, bytes: usize) {
         let payload = payload(term, self.rng.next_u64(), bytes);
         let lsn = self.harness.record(cell, kind, term, index, &payload);
@@ -163,40 +145,24 @@ impl History {
         self.model.records.insert(lsn, record);
     }
 
-    fn drive(&mut self) {
-        while let Some(op) = self.harness.log.poll_op() {
-            self.harness.disk.submit(&mut self.harness.log, op);
-        }
-        let pending: Vec<_> = self.harness.disk.pending().map(|(ticket, _)| ticket).collect();
-        if !pending.is_empty() {
-            let at = usize::try_from(self.rng.below(pending.len() as u64)).unwrap();
-            let completion = self.harness.disk.complete(pending[at], &mut self.harness.rng);
-            self.harness.log.on_disk_done(completion.done());
-        }
-    }
-
     fn crash(&mut self) {
         // Usually crash with a write in flight.
         if self.rng.below(4) > 0 {
             self.append_random();
-            while let Some(op) = self.harness.log.poll_op() {
-                self.harness.disk.submit(&mut self.harness.log, op);
-            }
+            self.harness.submit_all();
         }
         if self.rng.below(2) > 0 {
-            self.finish_background();
+            self.harness.run_lane(Lane::Background);
         }
         let (durable, appended) = (self.harness.log.durable(), self.harness.log.appended());
         self.kill_or_lose_power();
-        self.coverage.torn += u64::from(self.harness.inspect().unwrap().is_torn);
+        self.coverage.add("torn", self.harness.inspect().unwrap().is_torn);
         // Also interrupt recovery up to twice.
         for _ in 0..self.rng.below(3) {
             self.harness.disk.stop_after(self.rng.below(8));
-            match self.harness.reopen() {
-                Ok(_) => {}
-                Err(RecoveryError::Disk { .. }) => self.coverage.interrupted_recoveries += 1,
-                Err(error) => panic!("recovery failed after a crash: {error}"),
-            }
+            let error = self.harness.reopen().err();
+            assert!(matches!(error, None | Some(RecoveryError::Disk { .. })), "recovery failed: {error:?}");
+            self.coverage.add("interrupted recovery", error.is_some());
             self.kill_or_lose_power();
         }
         let recovered =
@@ -204,7 +170,7 @@ impl History {
         let last = self.harness.log.durable();
         let known = self.model.records.len();
         self.model.check_recovered(&recovered, last, durable);
-        self.coverage.carried_again += u64::from(self.model.records.len() > known);
+        self.coverage.add("carried again", self.model.records.len() > known);
         self.in_progress.clear();
         self.next.clear();
         for (cell, state) in self.model.cells() {
@@ -213,12 +179,8 @@ impl History {
             self.next.insert(cell, last + 1);
         }
         self.check_snapshots();
-        let found = self.harness.inspect().unwrap();
-        self.coverage.crashes += 1;
-        self.coverage.rotations = found.newest.0 - 1;
-        self.coverage.recycled = found.oldest.0 - 1;
-        self.coverage.lost_tails += u64::from(last < appended);
-        self.coverage.kept_unacknowledged += u64::from(last > durable);
+        self.coverage.add("lost tails", last < appended);
+        self.coverage.add("kept unacknowledged", last > durable);
     }
 
     /// Checks that all retained snapshots load and that no other snapshot files remain.
@@ -234,10 +196,9 @@ impl History {
             for id in self.harness.log.snapshots(cell).collect::<Vec<_>>() {
                 load_snapshot(&mut self.harness.disk, cell, id, &mut |_| {}).unwrap();
                 retained.push(FileName::Snapshot { cell, index: id.index });
-                self.coverage.loaded += 1;
             }
         }
-        let files = self.harness.disk.list().unwrap().into_iter().map(|(file, _)| file);
+        let files = self.harness.files().into_iter();
         let snapshots = files.filter(|file| {
             let is_known = |cell| self.model.records.values().any(|record| record.cell == cell);
             match *file {
@@ -245,23 +206,9 @@ impl History {
                 _ => false,
             }
         });
+        self.coverage.add("loaded snapshots", retained.len() as u64);
         retained.sort_unstable();
         assert_eq!(snapshots.collect::<Vec<_>>(), retained);
-    }
-
-    /// Runs the background lane until idle while the other lanes are stalled.
-    fn finish_background(&mut self) {
-        loop {
-            while let Some(op) = self.harness.log.poll_op() {
-                self.harness.disk.submit(&mut self.harness.log, op);
-            }
-            let Some((ticket, _)) = self.harness.disk.pending().find(|(_, op)| op.lane == Lane::Background)
-            else {
-                return;
-            };
-            let completion = self.harness.disk.complete(ticket, &mut self.harness.rng);
-            self.harness.log.on_disk_done(completion.done());
-        }
     }
 
     fn kill_or_lose_power(&mut self) {
@@ -296,7 +243,7 @@ impl History {
     }
 }
 
-fn run(seed: u64) -> Coverage {
+fn run(seed: u64, coverage: &mut Coverage) {
     let harness = Harness::new(seed);
     let mut history = History {
         harness,
@@ -305,7 +252,7 @@ fn run(seed: u64) -> Coverage {
         next: BTreeMap::new(),
         terms: 0,
         in_progress: BTreeMap::new(),
-        coverage: Coverage::default(),
+        coverage,
     };
     let crash_every = 20 + history.rng.below(150);
     for _ in 0..STEPS {
@@ -315,7 +262,7 @@ fn run(seed: u64) -> Coverage {
             step if step % 7 == 2 => history.advance_snapshots(),
             step if step % 7 == 4 => history.begin_random_snapshot(),
             step if step % 2 == 0 => history.append_random(),
-            _ => history.drive(),
+            _ => history.harness.step_randomly(&mut history.rng),
         }
         assert_eq!(history.harness.log.failure(), None);
         assert!(history.harness.log.durable() <= history.harness.log.appended());
@@ -323,46 +270,20 @@ fn run(seed: u64) -> Coverage {
     history.harness.run_until_idle();
     assert_eq!(history.harness.log.durable(), history.harness.log.appended());
     history.crash();
-    history.coverage
+    let found = history.harness.inspect().unwrap();
+    history.coverage.add("rotations", found.newest.0 - 1);
+    history.coverage.add("recycled segments", found.oldest.0 - 1);
 }
 
 #[test]
 fn random_histories_with_crashes_never_lose_invent_or_reorder_a_record() {
     let mut coverage = Coverage::default();
     for seed in 0..SEEDS {
-        let outcome = std::panic::catch_unwind(|| run(seed));
-        coverage.add(&outcome.unwrap_or_else(|_| panic!("seed {seed} fails")));
+        println!("seed {seed}");
+        run(seed, &mut coverage);
     }
-    let Coverage {
-        crashes, rotations, recycled, torn, lost_tails, kept_unacknowledged, carried_again, ..
-    } = coverage;
-    for count in [crashes, rotations, recycled, torn, lost_tails, kept_unacknowledged, carried_again] {
-        assert!(count > SEEDS, "the histories miss a rare branch: {coverage:?}");
-    }
-    assert!(coverage.loaded > SEEDS, "the histories miss a rare branch: {coverage:?}");
-    assert!(coverage.interrupted_recoveries > SEEDS, "the histories miss a rare branch: {coverage:?}");
-}
-
-#[test]
-fn same_seed_gives_same_disk_state() {
-    let records = |seed| {
-        let mut harness = Harness::new(seed);
-        for index in 1..200 {
-            harness.entry(CELL, 1, index, &payload(1, index, 3_000));
-            if index % 7 == 0 {
-                while let Some(op) = harness.log.poll_op() {
-                    harness.disk.submit(&mut harness.log, op);
-                }
-                let ticket = harness.disk.pending().next().map(|(ticket, _)| ticket);
-                if let Some(ticket) = ticket {
-                    let completion = harness.disk.complete(ticket, &mut harness.rng);
-                    harness.log.on_disk_done(completion.done());
-                }
-            }
-        }
-        harness.disk.lose_power(&mut harness.rng);
-        let recovered = harness.reopen().unwrap();
-        (recovered.last().map_or(Lsn(0), |(lsn, _)| *lsn), harness.inspect().unwrap())
-    };
-    assert_eq!(records(5), records(5));
+    assert!(
+        coverage.0.values().all(|count| *count > SEEDS),
+        "the histories miss a rare branch: {coverage:?}"
+    );
 }

@@ -1,14 +1,13 @@
 //! Restoring a cell is atomic, wherever it is interrupted.
 
-use lockstep_wal::disk::{DiskError, FileName, StorageRead};
+use lockstep_wal::disk::{DiskError, FileName};
 use lockstep_wal::layout::SNAPSHOT_WRITE_BYTES_MAX;
 use lockstep_wal::memory::MemoryDisk;
-use lockstep_wal::{Failure, Log, RecordKind, SnapshotId, encode_snapshot_chunk, format, lock_directory};
+use lockstep_wal::{Failure, Log, RecordKind, SnapshotId, encode_snapshot_chunk, lock_directory};
 use lockstep_wire::CellId;
 use lockstep_wire::rng::Rng;
 
-use crate::harness::{CELL, Harness, OTHER, OwnedRecord, SHARD, chunks, payload, snapshot_id, superblock};
-use crate::snapshot::load;
+use crate::harness::{CELL, Harness, OTHER, OwnedRecord, SHARD, chunks, formatted, payload, snapshot_id};
 
 fn stream(id: SnapshotId) -> Vec<u8> {
     payload(id.term.0, id.index.0, SNAPSHOT_WRITE_BYTES_MAX + 77)
@@ -28,22 +27,11 @@ fn restore(disk: &mut MemoryDisk, cell: CellId, id: SnapshotId) -> Result<(), St
     outcome.map_err(|failure| failure.to_string())
 }
 
-fn formatted() -> MemoryDisk {
-    let mut disk = MemoryDisk::new();
-    format(&mut disk, &superblock()).unwrap();
-    disk
-}
-
 /// Opens the log on `disk` and returns its records.
 fn open_harness(disk: MemoryDisk) -> (Harness, Vec<OwnedRecord>) {
     let mut harness = Harness { disk, ..Harness::new(1) };
     let recovered = harness.reopen().expect("recovery succeeds");
     (harness, recovered.into_iter().map(|(_, recovered)| recovered).collect())
-}
-
-fn snapshot_files(harness: &mut Harness) -> Vec<FileName> {
-    let files = harness.disk.list().unwrap().into_iter().map(|(file, _)| file);
-    files.filter(|file| matches!(file, FileName::Snapshot { .. })).collect()
 }
 
 #[test]
@@ -66,7 +54,7 @@ fn restored_cell_continues_after_its_snapshot() {
     ];
     assert_eq!(kinds, expected);
     assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [id]);
-    assert_eq!(load(&mut harness, CELL, id), Ok(stream(id)));
+    assert_eq!(harness.load(CELL, id), Ok(stream(id)));
     harness.entries(CELL, 7, 4_001..=4_003, 100);
     harness.reopen().unwrap();
     assert_eq!(harness.read(CELL, 4_001, 4_003, 10_000), Some(vec![(7, 4_001), (7, 4_002), (7, 4_003)]));
@@ -86,7 +74,7 @@ fn interrupted_restore_is_complete_or_retryable() {
             // The last write may be durable even if the restore did not report success.
             [_, _] => {
                 restored += 1;
-                assert_eq!(load(&mut interrupted, CELL, first), Ok(stream(first)), "after {changes} changes");
+                assert_eq!(interrupted.load(CELL, first), Ok(stream(first)), "after {changes} changes");
             }
             [] => {
                 assert!(
@@ -97,10 +85,10 @@ fn interrupted_restore_is_complete_or_retryable() {
                 let mut disk = interrupted.disk;
                 restore(&mut disk, CELL, second).unwrap();
                 let (mut retried, _) = open_harness(disk);
-                assert_eq!(load(&mut retried, CELL, second), Ok(stream(second)));
+                assert_eq!(retried.load(CELL, second), Ok(stream(second)));
                 // Recovery removes the files of the first attempt.
                 let file = FileName::Snapshot { cell: CELL, index: second.index };
-                assert_eq!(snapshot_files(&mut retried), [file], "after {changes} changes");
+                assert_eq!(retried.snapshot_files(), [file], "after {changes} changes");
             }
             _ => panic!("partial restore after {changes} changes: {recovered:?}"),
         }
@@ -120,7 +108,7 @@ fn restore_on_full_disk_fails_without_records() {
         Failure::Disk { file: Some(FileName::SnapshotStaging { cell: CELL }), error: DiskError::NoSpace };
     assert_eq!(restore(&mut disk, CELL, snapshot_id(7, 4_000)), Err(full.to_string()));
     let (mut harness, recovered) = open_harness(disk);
-    assert_eq!((recovered, snapshot_files(&mut harness)), (vec![], vec![]));
+    assert_eq!((recovered, harness.snapshot_files()), (vec![], vec![]));
 }
 
 /// Backups use the snapshot file format.
@@ -129,14 +117,7 @@ fn encoded_chunks_match_snapshot_file() {
     let id = snapshot_id(7, 4_000);
     let mut disk = formatted();
     restore(&mut disk, CELL, id).unwrap();
-    let (file, bytes) = *disk
-        .list()
-        .unwrap()
-        .iter()
-        .find(|(file, _)| matches!(file, FileName::Snapshot { .. }))
-        .expect("a snapshot was written");
-    let mut written = vec![0; usize::try_from(bytes).unwrap()];
-    disk.read(file, 0, &mut written).unwrap();
+    let written = open_harness(disk).0.content(FileName::Snapshot { cell: CELL, index: id.index });
     let stream = stream(id);
     let (chunks, mut encoded) = (chunks(&stream), Vec::new());
     for (chunk, bytes) in (0..).zip(&chunks) {

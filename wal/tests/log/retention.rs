@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use lockstep_wal::RecordKind;
-use lockstep_wal::disk::{FileName, Lane, StorageRead};
+use lockstep_wal::disk::{FileName, Lane};
 use lockstep_wal::layout::{
     LIVE_SEGMENTS_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_FILES_MAX, SNAPSHOT_SEGMENTS, SPARE_SEGMENTS,
     UNCOVERED_ENTRIES_MAX,
@@ -14,7 +14,6 @@ use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, LogIndex};
 
 use crate::harness::{CELL, Harness, OTHER, payload, snapshot_id};
-use crate::snapshot::load;
 
 /// Appends entries until the log has rotated `segments` times. Returns the next index.
 fn fill_segments(harness: &mut Harness, cell: CellId, from: u64, segments: u64) -> u64 {
@@ -39,14 +38,13 @@ fn entries_after_previous_snapshot_are_retained() {
     for _ in 0..2 {
         let older = snapshot_id(1, 12);
         assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [snapshot_id(1, 20), older]);
-        assert_eq!(load(&mut harness, CELL, older), Ok(payload(1, 12, 100)));
+        assert_eq!(harness.load(CELL, older), Ok(payload(1, 12, 100)));
         let (first, last) = harness.log.entries(CELL).unwrap();
         assert!(
             first > LogIndex(1) && first <= LogIndex(13) && last.next() == LogIndex(next),
             "{first} to {last}"
         );
-        harness.disk.lose_power(&mut harness.rng);
-        harness.reopen().unwrap();
+        harness.power_cycle();
     }
 }
 
@@ -56,9 +54,7 @@ fn nothing_is_released_before_snapshot_record_is_durable() {
     let next = fill_segments(&mut harness, CELL, 1, 2 * SNAPSHOT_SEGMENTS + 2);
     harness.snapshot(CELL, 1, next - 1);
     // Submit the commit without completing it.
-    while let Some(op) = harness.log.poll_op() {
-        harness.disk.submit(&mut harness.log, op);
-    }
+    harness.submit_all();
     assert_eq!(harness.log.entries(CELL), Some((LogIndex(1), LogIndex(next - 1))));
     assert_eq!(harness.log.snapshots(CELL).next(), None);
     harness.run_until_idle();
@@ -77,7 +73,7 @@ fn staged_truncation_releases_nothing() {
     harness.snapshot(OTHER, 1, next - 1);
     harness.snapshot(CELL, 1, 4);
     harness.run_until_idle();
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), Some(CELL));
+    assert_eq!(harness.snapshot_due(), Some(CELL));
     // Stage several segments' worth of batches before the truncation.
     for index in next..next + 12 {
         harness.entry(OTHER, 1, index, &[7; 120_000]);
@@ -86,13 +82,10 @@ fn staged_truncation_releases_nothing() {
     let last = harness.entry(CELL, 2, 5, b"in its place");
     let mut crashes = 0;
     while harness.log.durable() < last {
-        while let Some(op) = harness.log.poll_op() {
-            harness.disk.submit(&mut harness.log, op);
-        }
+        harness.submit_all();
         for seed in 0..4 {
-            let mut crashed = Harness { disk: harness.disk.clone(), rng: Rng::new(seed), ..Harness::new(1) };
-            crashed.disk.lose_power(&mut crashed.rng);
-            let recovered = crashed.reopen().unwrap();
+            let mut crashed = harness.fork(seed);
+            let recovered = crashed.power_cycle();
             let is_truncated = recovered.last().is_some_and(|(lsn, _)| *lsn >= last);
             let found = crashed.log.entries(CELL).unwrap();
             assert!(found.0 <= LogIndex(5), "{found:?}");
@@ -102,8 +95,7 @@ fn staged_truncation_releases_nothing() {
         // Complete background operations before the next commit.
         let ops: Vec<_> = harness.disk.pending().collect();
         let (ticket, _) = ops.iter().find(|(_, op)| op.lane != Lane::Commit).or(ops.first()).unwrap();
-        let completion = harness.disk.complete(*ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
+        harness.complete(*ticket);
     }
     assert!(crashes > 40, "{crashes} crashes");
 }
@@ -121,25 +113,23 @@ fn idle_cell_drops_previous_snapshot_to_free_segments() {
         next = fill_segments(&mut harness, CELL, next, 1);
         harness.snapshot(CELL, 1, next - 1);
         harness.run_until_idle();
-        if harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next() == Some(OTHER) {
+        if harness.snapshot_due() == Some(OTHER) {
             harness.snapshot(OTHER, 1, 9);
             harness.run_until_idle();
         }
     }
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     assert_eq!(harness.log.entries(OTHER), None);
     for _ in 0..2 {
         assert_eq!(harness.log.snapshots(OTHER).collect::<Vec<_>>(), [snapshot_id(1, 9)]);
-        let files = harness.disk.list().unwrap().into_iter().map(|(file, _)| file);
+        let files = harness.files().into_iter();
         let left: Vec<_> =
             files.filter(|file| matches!(file, FileName::Snapshot { cell: OTHER, .. })).collect();
         assert_eq!(left, [FileName::Snapshot { cell: OTHER, index: LogIndex(9) }]);
-        harness.disk.lose_power(&mut harness.rng);
-        harness.reopen().unwrap();
+        harness.power_cycle();
     }
     harness.entries(OTHER, 2, 10..=12, 100);
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     assert_eq!(harness.log.entries(OTHER), Some((LogIndex(10), LogIndex(12))));
 }
 
@@ -161,7 +151,7 @@ fn with_damaged_snapshot() -> Harness {
         harness.snapshot(CELL, 1, last);
     }
     harness.run_until_idle();
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     harness.log.mark_snapshot_damaged(CELL, snapshot_id(1, 8));
     harness
 }
@@ -170,10 +160,9 @@ fn with_damaged_snapshot() -> Harness {
 fn damaged_snapshot_releases_nothing() {
     let mut harness = with_damaged_snapshot();
     let next = fill_covered_segments(&mut harness, OTHER, 1, 2 * SNAPSHOT_SEGMENTS + 4);
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     assert_eq!(harness.log.entries(CELL), Some((LogIndex(1), LogIndex(8))));
-    assert_eq!(load(&mut harness, CELL, snapshot_id(1, 4)), Ok(payload(1, 4, 100)));
+    assert_eq!(harness.load(CELL, snapshot_id(1, 4)), Ok(payload(1, 4, 100)));
     harness.log.mark_snapshot_damaged(CELL, snapshot_id(1, 8));
     harness.snapshot(CELL, 1, 8);
     fill_covered_segments(&mut harness, OTHER, next, 1);
@@ -194,18 +183,16 @@ fn replacing_damaged_snapshot_retains_the_previous_one() {
     assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).collect::<Vec<_>>(), [CELL]);
     harness.entries(CELL, 1, 9..=11, 100);
     harness.log.begin_snapshot(CELL, snapshot_id(1, 11));
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     harness.snapshot(CELL, 1, 11);
     harness.run_until_idle();
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     for _ in 0..2 {
         let kept = [snapshot_id(1, 11), snapshot_id(1, 4)];
         assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), kept);
-        let files = harness.disk.list().unwrap().into_iter().map(|(file, _)| file);
-        let left: Vec<_> = files.filter(|file| matches!(file, FileName::Snapshot { .. })).collect();
+        let left = harness.snapshot_files();
         assert_eq!(left, [4, 11].map(|index| FileName::Snapshot { cell: CELL, index: LogIndex(index) }));
-        harness.disk.lose_power(&mut harness.rng);
-        harness.reopen().unwrap();
+        harness.power_cycle();
     }
 }
 
@@ -216,22 +203,19 @@ fn corrupt_chunk_read_makes_snapshot_due() {
     harness.snapshot(CELL, 1, 8);
     harness.run_until_idle();
     fill_covered_segments(&mut harness, OTHER, 1, 2 * SNAPSHOT_SEGMENTS + 4);
-    assert_eq!(
-        (harness.log.entries(CELL), harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next()),
-        (None, None)
-    );
+    assert_eq!((harness.log.entries(CELL), harness.snapshot_due()), (None, None));
     harness.disk.corrupt(FileName::Snapshot { cell: CELL, index: LogIndex(8) }, 77, 1);
     harness.log.read_snapshot(CELL, snapshot_id(1, 8), 0).unwrap();
     harness.run_until_idle();
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), Some(CELL));
+    assert_eq!(harness.snapshot_due(), Some(CELL));
     harness.entries(CELL, 1, 9..=10, 100);
     harness.log.begin_snapshot(OTHER, snapshot_id(1, 1));
     let used: Vec<_> = harness.log.snapshot_budgets_used(5).collect();
     assert_eq!(used, [(OTHER, 0)], "compacted entries do not use the budget");
     harness.snapshot(CELL, 1, 8);
     harness.run_until_idle();
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
-    assert_eq!(load(&mut harness, CELL, snapshot_id(1, 8)), Ok(payload(1, 8, 100)));
+    assert_eq!(harness.snapshot_due(), None);
+    assert_eq!(harness.load(CELL, snapshot_id(1, 8)), Ok(payload(1, 8, 100)));
 }
 
 #[test]
@@ -239,18 +223,14 @@ fn old_uncovered_entry_makes_snapshot_due_until_started() {
     let mut harness = Harness::new(1);
     harness.entries(OTHER, 1, 1..=1, 100);
     let next = fill_segments(&mut harness, CELL, 1, SNAPSHOT_SEGMENTS - 1);
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     fill_segments(&mut harness, CELL, next, 1);
-    assert_eq!(
-        harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(),
-        Some(OTHER),
-        "the cell with the oldest entry comes first"
-    );
+    assert_eq!(harness.snapshot_due(), Some(OTHER), "the cell with the oldest entry comes first");
     harness.log.begin_snapshot(OTHER, snapshot_id(1, 1));
     harness.log.begin_snapshot(CELL, snapshot_id(1, next - 1));
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), None);
+    assert_eq!(harness.snapshot_due(), None);
     harness.log.abandon_snapshot(OTHER);
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), Some(OTHER));
+    assert_eq!(harness.snapshot_due(), Some(OTHER));
 }
 
 #[test]
@@ -289,8 +269,7 @@ fn largest_cell_is_due_when_entry_limit_is_exceeded() {
         [(CELL, 1_000_000 * beyond / entries_max)],
         "the budget is another entries_max entries"
     );
-    harness.disk.lose_power(&mut harness.rng);
-    harness.reopen().unwrap();
+    harness.power_cycle();
     assert_eq!(harness.log.snapshots_due(entries_max).next(), Some(OTHER), "recovered entries are counted");
     append(&mut harness, CELL, half + 3..=entries_max + 2);
     append(&mut harness, OTHER, entries_max + 1..=entries_max + 1);
@@ -363,7 +342,7 @@ impl Workload {
     }
 
     fn take_due_snapshots(&mut self) {
-        let due = self.harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next();
+        let due = self.harness.snapshot_due();
         if let Some(cell) = due {
             let within = self.rng.below(SEGMENT_BYTES_MIN);
             let due = *self.due.entry(cell).or_insert(self.appended + within);
@@ -387,19 +366,13 @@ impl Workload {
     /// Completes operations in random order until all appended records are durable.
     fn drive(&mut self) {
         while self.harness.log.durable() < self.harness.log.appended() {
-            while let Some(op) = self.harness.log.poll_op() {
-                self.harness.disk.submit(&mut self.harness.log, op);
-            }
-            let pending: Vec<_> = self.harness.disk.pending().map(|(ticket, _)| ticket).collect();
-            let at = usize::try_from(self.rng.below(pending.len() as u64)).unwrap();
-            let completion = self.harness.disk.complete(pending[at], &mut self.harness.rng);
-            self.harness.log.on_disk_done(completion.done());
+            self.harness.step_randomly(&mut self.rng);
         }
         assert_eq!(self.harness.log.failure(), None);
     }
 
     fn check(&mut self) {
-        let files: Vec<_> = self.harness.disk.list().unwrap().into_iter().map(|(file, _)| file).collect();
+        let files = self.harness.files();
         let segments = files.iter().filter(|file| matches!(file, FileName::Segment { .. })).count() as u64;
         assert!(segments <= LIVE_SEGMENTS_MAX + 1, "{segments} segments");
         for owner in self.next.keys() {
@@ -437,8 +410,7 @@ fn run_workload(seed: u64) -> u64 {
         workload.drive();
         workload.check();
         if workload.rng.below(60) == 0 {
-            workload.harness.disk.lose_power(&mut workload.harness.rng);
-            workload.harness.reopen().unwrap();
+            workload.harness.power_cycle();
             workload.writing.clear();
         }
     }

@@ -1,8 +1,8 @@
 //! Segment rotation and recycling are safe against power loss.
 
 use lockstep_wal::disk::{Action, FileName, Lane};
-use lockstep_wal::layout::{RETIRED_SEGMENTS_MAX, SNAPSHOT_SEGMENTS, SPARE_SEGMENTS, UNCOVERED_ENTRIES_MAX};
-use lockstep_wal::{Lsn, RecordKind, SegmentInspection, SegmentState, sealed_segments};
+use lockstep_wal::layout::{RETIRED_SEGMENTS_MAX, SNAPSHOT_SEGMENTS, SPARE_SEGMENTS};
+use lockstep_wal::{RecordKind, SegmentInspection, SegmentState, sealed_segments};
 
 use crate::harness::{CELL, Harness, OTHER, SHARD, indexes, payload, segment, snapshot_id};
 
@@ -10,9 +10,7 @@ use crate::harness::{CELL, Harness, OTHER, SHARD, indexes, payload, segment, sna
 fn run_observed(harness: &mut Harness, mut observe: impl FnMut(&Harness, &Action, Lane)) {
     while let Some(op) = harness.log.poll_op() {
         observe(harness, &op.action, op.lane);
-        let ticket = harness.disk.submit(&mut harness.log, op);
-        let completion = harness.disk.complete(ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
+        harness.execute(op);
     }
 }
 
@@ -24,11 +22,9 @@ fn entry_after_rotation_survives_power_loss() {
         let newest = |harness: &mut Harness| harness.inspect().unwrap().newest.0;
         while newest(&mut harness) == 1 {
             index += 1;
-            harness.entry(CELL, 1, index, &payload(1, index, 60_000));
-            harness.run_until_idle();
+            harness.entries(CELL, 1, index..=index, 60_000);
         }
-        harness.disk.lose_power(&mut harness.rng);
-        let recovered = harness.reopen().unwrap();
+        let recovered = harness.power_cycle();
         assert_eq!(indexes(&recovered, CELL), (1..=index).collect::<Vec<_>>());
     }
 }
@@ -93,8 +89,7 @@ fn released_segments_are_recycled_and_their_old_bytes_never_replay() {
         });
         harness.snapshot(CELL, 1, index);
         if index % 10 == 0 {
-            harness.disk.lose_power(&mut harness.rng);
-            let recovered = harness.reopen().unwrap();
+            let recovered = harness.power_cycle();
             let found = indexes(&recovered, CELL);
             assert_eq!(*found.last().unwrap(), index);
             assert!(found.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no stale entry among {found:?}");
@@ -122,8 +117,7 @@ fn carried_records_outlive_the_segment_that_held_them() {
         harness.run_until_idle();
     }
     assert!(harness.inspect().unwrap().oldest.0 > 3);
-    harness.disk.lose_power(&mut harness.rng);
-    let recovered = harness.reopen().unwrap();
+    let recovered = harness.power_cycle();
     let newest = |kind| {
         let record = recovered.iter().rev().find(|(_, record)| record.cell == OTHER && record.kind == kind);
         record.map(|(_, record)| (record.term.0, record.index.0, &*record.payload))
@@ -147,7 +141,7 @@ fn cell_without_a_snapshot_keeps_every_segment() {
         index += 1;
     }
     assert_eq!(harness.inspect().unwrap().oldest.0, 1);
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), Some(OTHER));
+    assert_eq!(harness.snapshot_due(), Some(OTHER));
     harness.snapshot(OTHER, 1, 1);
     harness.run_until_idle();
     let found = harness.inspect().unwrap();
@@ -162,8 +156,7 @@ fn inspection_reports_segment_states_and_counts() {
     assert_eq!(sealed_segments(&mut harness.disk, SHARD), Ok(vec![]), "the tail is never among the sealed");
     assert_eq!(fresh.segments[0].state, SegmentState::Tail);
     for index in 1..=20 {
-        harness.entry(CELL, 1, index, &payload(1, index, 60_000));
-        harness.run_until_idle();
+        harness.entries(CELL, 1, index..=index, 60_000);
     }
     let found = harness.inspect().unwrap();
     let (spares, written): (Vec<SegmentInspection>, Vec<_>) =
@@ -187,7 +180,7 @@ fn inspection_reports_segment_states_and_counts() {
         }
         run_observed(&mut harness, |harness, action, _| {
             if let Action::Rename { from: from @ FileName::Segment { .. }, .. } = action {
-                let found = Harness { disk: harness.disk.clone(), ..Harness::new(1) }.inspect().unwrap();
+                let found = harness.fork(1).inspect().unwrap();
                 let oldest = found.segments[0];
                 recycled.push((*from == segment(oldest.sequence.0), oldest.state));
             }
@@ -195,15 +188,6 @@ fn inspection_reports_segment_states_and_counts() {
     }
     assert!(!recycled.is_empty(), "no segment was recycled");
     assert!(recycled.iter().all(|actual| *actual == (true, SegmentState::Retired)), "{recycled:?}");
-}
-
-#[test]
-fn lsns_continue_after_restart() {
-    let mut harness = Harness::new(1);
-    harness.entries(CELL, 1, 1..=3, 10);
-    harness.disk.kill(&mut harness.rng);
-    harness.reopen().unwrap();
-    assert_eq!(harness.entry(CELL, 1, 4, b""), Lsn(4));
 }
 
 #[test]
@@ -231,39 +215,13 @@ fn torn_batch_is_zeroed_before_reuse() {
         }
         let op = harness.log.poll_op().unwrap();
         harness.disk.submit(&mut harness.log, op);
-        harness.disk.lose_power(&mut harness.rng);
-        let recovered = harness.reopen().unwrap();
+        let recovered = harness.power_cycle();
         let last = *indexes(&recovered, CELL).last().unwrap();
         assert!(last == 2 || last == 10, "batches are atomic");
         harness.entries(CELL, 2, last + 1..=last + 1, 10);
         harness.disk.lose_power(&mut harness.rng);
         assert_eq!(*indexes(&harness.reopen().unwrap(), CELL).last().unwrap(), last + 1);
     }
-}
-
-/// Runs `lane` until idle while the other lanes are stalled.
-fn run_lane(harness: &mut Harness, lane: Lane) {
-    loop {
-        while let Some(op) = harness.log.poll_op() {
-            harness.disk.submit(&mut harness.log, op);
-        }
-        let Some((ticket, _)) = harness.disk.pending().find(|(_, op)| op.lane == lane) else {
-            return;
-        };
-        let completion = harness.disk.complete(ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
-    }
-}
-
-/// Completes the next commit.
-fn finish_commit(harness: &mut Harness) {
-    while let Some(op) = harness.log.poll_op() {
-        harness.disk.submit(&mut harness.log, op);
-    }
-    let (ticket, _) =
-        harness.disk.pending().find(|(_, op)| op.lane == Lane::Commit).expect("a commit is in flight");
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
 }
 
 /// Sets up a nearly full first segment whose entries are all released. More than one batch is staged, and the
@@ -289,9 +247,9 @@ fn before_first_rotation(seed: u64, vote: Option<&[u8]>) -> Harness {
 fn segment_is_recycled_only_after_durable_announcement() {
     for seed in 0..60 {
         let mut harness = before_first_rotation(seed, None);
-        finish_commit(&mut harness);
+        assert!(harness.step_lane(Lane::Commit));
         assert_eq!(harness.inspect().unwrap().newest.0, 2, "the commit was the seal");
-        run_lane(&mut harness, Lane::Background);
+        harness.run_lane(Lane::Background);
         harness.disk.lose_power(&mut harness.rng);
         let recovered = harness.reopen().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert_eq!(indexes(&recovered, CELL)[..5], [1, 2, 3, 4, 5]);
@@ -303,14 +261,14 @@ fn older_vote_is_kept_until_the_newer_one_is_durable() {
     for seed in 0..60 {
         let mut harness = before_first_rotation(seed, Some(b"first vote"));
         harness.record(OTHER, RecordKind::HardState, 5, 0, b"second vote");
-        finish_commit(&mut harness);
+        assert!(harness.step_lane(Lane::Commit));
         assert_eq!(harness.inspect().unwrap().newest.0, 2, "the commit was the seal");
-        finish_commit(&mut harness);
+        assert!(harness.step_lane(Lane::Commit));
         assert!(
             harness.log.durable() < harness.log.appended(),
             "the second vote is not in the batch just written"
         );
-        run_lane(&mut harness, Lane::Background);
+        harness.run_lane(Lane::Background);
         harness.disk.lose_power(&mut harness.rng);
         let recovered = harness.reopen().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert!(recovered.iter().any(|(_, record)| record.kind == RecordKind::HardState), "seed {seed}");

@@ -1,49 +1,17 @@
 //! Snapshot replacement is atomic: the old snapshot stays in effect until the new one is recorded.
 
-use lockstep_wal::disk::{Action, DiskError, FileName, Lane, StorageRead};
+use lockstep_wal::disk::{Action, DiskError, FileName, Lane};
 use lockstep_wal::layout::{BATCH_BYTES_MAX, SNAPSHOT_STRIDE_BYTES, SNAPSHOT_WRITE_BYTES_MAX};
 use lockstep_wal::memory::Fault;
-use lockstep_wal::{
-    Failure, Lsn, RecordKind, SnapshotDone, SnapshotFileError, SnapshotId, SnapshotOutcome, load_snapshot,
-};
+use lockstep_wal::{Failure, Lsn, RecordKind, SnapshotDone, SnapshotId, SnapshotOutcome};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, LogIndex};
 
 use crate::harness::{CELL, Harness, OTHER, OwnedRecord, chunks, indexes, payload, snapshot_id};
 
-/// Completes the oldest pending operation. Returns `false` if there is none.
-fn step(harness: &mut Harness) -> bool {
-    while let Some(op) = harness.log.poll_op() {
-        harness.disk.submit(&mut harness.log, op);
-    }
-    let Some((ticket, _)) = harness.disk.pending().next() else {
-        return false;
-    };
-    let completion = harness.disk.complete(ticket, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
-    true
-}
-
-fn snapshot_files(harness: &mut Harness) -> Vec<FileName> {
-    let files = harness.disk.list().unwrap().into_iter().map(|(file, _)| file);
-    files
-        .filter(|file| matches!(file, FileName::Snapshot { .. } | FileName::SnapshotStaging { .. }))
-        .collect()
-}
-
 fn file(cell: CellId, index: u64) -> FileName {
     FileName::Snapshot { cell, index: LogIndex(index) }
-}
-
-pub(crate) fn load(
-    harness: &mut Harness,
-    cell: CellId,
-    id: SnapshotId,
-) -> Result<Vec<u8>, SnapshotFileError> {
-    let mut stream = Vec::new();
-    load_snapshot(&mut harness.disk, cell, id, &mut |chunk| stream.extend_from_slice(chunk))?;
-    Ok(stream)
 }
 
 /// Snapshot contents for `id`, large enough to need three writes.
@@ -82,7 +50,7 @@ impl Replacement {
         let chunks = chunks(&stream);
         for _ in 0..operations {
             self.advance(&chunks);
-            if !step(&mut self.harness) {
+            if !self.harness.step() {
                 return false;
             }
         }
@@ -122,7 +90,7 @@ impl Replacement {
             "a durable snapshot record was lost"
         );
         for id in &retained {
-            assert_eq!(load(&mut self.harness, CELL, *id), Ok(stream(*id)));
+            assert_eq!(self.harness.load(CELL, *id), Ok(stream(*id)));
         }
         let expected: &[SnapshotId] = match (is_new, self.is_installed) {
             (false, _) => &[self.old],
@@ -132,7 +100,7 @@ impl Replacement {
         assert_eq!(retained, expected);
         let mut files: Vec<_> = retained.iter().map(|id| file(CELL, id.index.0)).collect();
         files.sort_unstable();
-        assert_eq!(snapshot_files(&mut self.harness), files, "nothing else is left");
+        assert_eq!(self.harness.snapshot_files(), files, "nothing else is left");
         let entries = if is_new && self.is_installed { None } else { Some((LogIndex(1), LogIndex(9))) };
         assert_eq!(self.harness.log.entries(CELL), entries);
         assert_eq!(indexes(&recovered, CELL), (1..=9).collect::<Vec<_>>());
@@ -151,9 +119,7 @@ fn crash_at_any_operation_leaves_the_old_snapshot_or_the_new_one() {
                 let mut history = Replacement::new(seed, is_installed);
                 has_more = history.run(operations);
                 // Crash with the next operations in flight.
-                while let Some(op) = history.harness.log.poll_op() {
-                    history.harness.disk.submit(&mut history.harness.log, op);
-                }
+                history.harness.submit_all();
                 let durable = history.harness.log.durable();
                 if seed % 3 == 0 {
                     history.harness.disk.kill(&mut history.harness.rng);
@@ -206,12 +172,10 @@ fn old_snapshot_is_removed_only_after_new_record_is_durable() {
             assert_eq!((removed_file, op.lane), (file(CELL, 2), Lane::Snapshot));
             removed += 1;
         }
-        let ticket = harness.disk.submit(&mut harness.log, op);
-        let completion = harness.disk.complete(ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
+        harness.execute(op);
     }
     assert_eq!(removed, 1);
-    assert_eq!(snapshot_files(&mut harness), [file(CELL, 4), file(CELL, 6)]);
+    assert_eq!(harness.snapshot_files(), [file(CELL, 4), file(CELL, 6)]);
 }
 
 #[test]
@@ -230,10 +194,10 @@ fn truncation_and_snapshot_record_always_share_a_batch() {
         let truncation = harness.record(CELL, RecordKind::Truncate, 2, 1, b"");
         let record_lsn = harness.record(CELL, RecordKind::Snapshot, 2, 50, b"");
         while harness.log.durable() < record_lsn {
-            assert!(step(&mut harness));
+            assert!(harness.step());
             assert_ne!(harness.log.durable(), truncation, "{left} bytes were left");
             is_split[usize::from(harness.log.durable() >= record_lsn)] += 1;
-            let mut later = Harness { disk: harness.disk.clone(), ..Harness::new(1) };
+            let mut later = harness.fork(1);
             later.disk.lose_power(&mut Rng::new(left));
             later.reopen().unwrap();
             let newest = later.log.snapshots(CELL).next();
@@ -270,11 +234,11 @@ fn full_disk_aborts_snapshot_without_failing_log() {
         }
         assert_eq!(outcomes.last(), Some(&SnapshotOutcome::NoSpace));
         assert_eq!(outcomes.len(), expected_events, "{outcomes:?}");
-        assert_eq!((snapshot_files(&mut harness), harness.disk.used_bytes()), (vec![], used));
+        assert_eq!((harness.snapshot_files(), harness.disk.used_bytes()), (vec![], used));
         harness.entries(CELL, 1, 4..=4, 100);
         harness.disk.set_capacity(u64::MAX);
         harness.write_snapshot(CELL, id, &stream);
-        assert_eq!(snapshot_files(&mut harness), [file(CELL, 3)]);
+        assert_eq!(harness.snapshot_files(), [file(CELL, 3)]);
     }
 }
 
@@ -305,7 +269,7 @@ fn abandoned_staging_file_is_removed_not_truncated() {
     }
     harness.run_until_idle();
     let file = FileName::SnapshotStaging { cell: CELL };
-    assert_eq!(snapshot_files(&mut harness), [file]);
+    assert_eq!(harness.snapshot_files(), [file]);
     assert_eq!(harness.disk.used_bytes(), used + SNAPSHOT_WRITE_BYTES_MAX as u64);
     harness.log.abandon_snapshot(CELL);
     harness.log.begin_snapshot(CELL, snapshot_id(1, 9));
@@ -316,7 +280,7 @@ fn abandoned_staging_file_is_removed_not_truncated() {
             actions.extend((op.lane == Lane::Snapshot && !is_synced).then_some(op.action));
             harness.disk.submit(&mut harness.log, op);
         }
-        assert!(step(&mut harness), "{actions:?}");
+        assert!(harness.step(), "{actions:?}");
     }
     assert_eq!(actions, [Action::Remove { file }, Action::Create { file }]);
 }
@@ -332,25 +296,20 @@ fn abandoned_snapshot_leaves_no_files_or_events() {
             harness.log.begin_snapshot(CELL, snapshot_id(1, 6));
             harness.log.write_snapshot(CELL, 0, true, b"abandoned");
             for _ in 0..operations {
-                step(&mut harness);
+                harness.step();
             }
             // Put the next operation in flight.
-            while let Some(op) = harness.log.poll_op() {
-                harness.disk.submit(&mut harness.log, op);
-            }
+            harness.submit_all();
             if restarts {
                 // Alternate between the same index and a new one.
                 harness.write_snapshot(CELL, snapshot_id(1, 6 + operations % 2), b"written");
-                assert_eq!(
-                    load(&mut harness, CELL, snapshot_id(1, 6 + operations % 2)),
-                    Ok(b"written".to_vec())
-                );
-                assert_eq!(snapshot_files(&mut harness), [file(CELL, 2), file(CELL, 6 + operations % 2)]);
+                assert_eq!(harness.load(CELL, snapshot_id(1, 6 + operations % 2)), Ok(b"written".to_vec()));
+                assert_eq!(harness.snapshot_files(), [file(CELL, 2), file(CELL, 6 + operations % 2)]);
             } else {
                 harness.log.abandon_snapshot(CELL);
                 harness.run_until_idle();
                 assert_eq!(harness.log.poll_snapshot(), None);
-                assert_eq!(snapshot_files(&mut harness), [file(CELL, 2)], "after {operations} operations");
+                assert_eq!(harness.snapshot_files(), [file(CELL, 2)], "after {operations} operations");
             }
         }
     }
@@ -381,7 +340,7 @@ fn cells_are_served_round_robin() {
             }
             harness.disk.submit(&mut harness.log, op);
         }
-        assert!(step(&mut harness), "{written:?}");
+        assert!(harness.step(), "{written:?}");
     }
     let expected: Vec<_> = (0..4).flat_map(|write| cells.map(|cell| (cell, write))).collect();
     assert_eq!(written, expected);
@@ -433,11 +392,11 @@ fn recovery_removes_only_its_own_unrecorded_snapshots() {
     harness.disk.kill(&mut harness.rng);
     harness.reopen().unwrap();
     // This log has no records of the other cell, so it assumes that another shard owns the file.
-    assert_eq!(snapshot_files(&mut harness), [file(CELL, 2), file(CELL, 4), staging]);
+    assert_eq!(harness.snapshot_files(), [file(CELL, 2), file(CELL, 4), staging]);
     harness.entries(OTHER, 1, 1..=1, 100);
     harness.disk.kill(&mut harness.rng);
     harness.reopen().unwrap();
-    assert_eq!(snapshot_files(&mut harness), [file(CELL, 2), file(CELL, 4)]);
+    assert_eq!(harness.snapshot_files(), [file(CELL, 2), file(CELL, 4)]);
 }
 
 #[test]
@@ -448,9 +407,9 @@ fn damaged_snapshot_can_be_rewritten() {
     harness.run_until_idle();
     harness.disk.corrupt(file(CELL, 3), 77, 1);
     let id = snapshot_id(1, 3);
-    assert!(load(&mut harness, CELL, id).is_err());
+    assert!(harness.load(CELL, id).is_err());
     harness.write_snapshot(CELL, id, &stream(id));
-    assert_eq!(load(&mut harness, CELL, id), Ok(stream(id)));
+    assert_eq!(harness.load(CELL, id), Ok(stream(id)));
     harness.record(CELL, RecordKind::Snapshot, 1, 3, b"");
     harness.run_until_idle();
     assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [id]);
@@ -464,8 +423,7 @@ fn snapshot_record_contains_previous_snapshot() {
         harness.snapshot(CELL, 7, index);
     }
     harness.run_until_idle();
-    harness.disk.lose_power(&mut harness.rng);
-    let recovered = harness.reopen().unwrap();
+    let recovered = harness.power_cycle();
     let snapshot_records = recovered.iter().filter(|(_, record)| record.kind == RecordKind::Snapshot);
     let payloads: Vec<_> =
         snapshot_records.map(|(_, OwnedRecord { payload, .. })| (payload[0], payload[8])).collect();

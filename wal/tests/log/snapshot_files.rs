@@ -1,6 +1,6 @@
 //! Tests of snapshot file encoding, verification and reads.
 
-use lockstep_wal::disk::{FileName, Storage, StorageRead};
+use lockstep_wal::disk::{FileName, Storage};
 use lockstep_wal::layout::{BLOCK_BYTES, SNAPSHOT_HEADER_BYTES, SNAPSHOT_STRIDE_BYTES};
 use lockstep_wal::memory::Fault;
 use lockstep_wal::{
@@ -10,7 +10,6 @@ use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, LogIndex, Term};
 
 use crate::harness::{CELL, Harness, OTHER, payload, snapshot_id};
-use crate::snapshot::load;
 
 const FILE: FileName = FileName::Snapshot { cell: CELL, index: LogIndex(3) };
 
@@ -28,13 +27,6 @@ fn with_snapshot(bytes: usize) -> Harness {
     harness
 }
 
-fn content(harness: &mut Harness, file: FileName) -> Vec<u8> {
-    let (_, bytes) = harness.disk.list().unwrap().into_iter().find(|(found, _)| *found == file).unwrap();
-    let mut content = vec![0; usize::try_from(bytes).unwrap()];
-    harness.disk.read(file, 0, &mut content).unwrap();
-    content
-}
-
 /// Creates or replaces `file`.
 fn write_file(harness: &mut Harness, file: FileName, content: &[u8]) {
     let _ = harness.disk.remove(file);
@@ -45,7 +37,7 @@ fn write_file(harness: &mut Harness, file: FileName, content: &[u8]) {
 #[test]
 fn snapshot_encoding_is_stable() {
     let mut harness = with_snapshot(SNAPSHOT_CHUNK_BYTES_MAX + 5);
-    let content = content(&mut harness, FILE);
+    let content = harness.content(FILE);
     assert_eq!(content.len(), SNAPSHOT_STRIDE_BYTES + BLOCK_BYTES);
     let stream = payload(1, 3, SNAPSHOT_CHUNK_BYTES_MAX + 5);
     let header = |chunk: usize| &content[chunk * SNAPSHOT_STRIDE_BYTES..][..SNAPSHOT_HEADER_BYTES];
@@ -72,11 +64,10 @@ fn snapshot_file_is_canonical_and_round_trips() {
     let full = SNAPSHOT_CHUNK_BYTES_MAX;
     for bytes in [0, 1, BLOCK_BYTES - SNAPSHOT_HEADER_BYTES, full - 1, full, full + 1, 2 * full, 300_000] {
         let (mut harness, mut other) = (with_snapshot(bytes), with_snapshot(bytes));
-        assert_eq!(load(&mut harness, CELL, id()), Ok(payload(1, 3, bytes)), "{bytes} bytes");
-        assert!(content(&mut harness, FILE) == content(&mut other, FILE));
-        harness.disk.lose_power(&mut harness.rng);
-        harness.reopen().unwrap();
-        assert_eq!(load(&mut harness, CELL, id()), Ok(payload(1, 3, bytes)), "{bytes} bytes");
+        assert_eq!(harness.load(CELL, id()), Ok(payload(1, 3, bytes)), "{bytes} bytes");
+        assert!(harness.content(FILE) == other.content(FILE));
+        harness.power_cycle();
+        assert_eq!(harness.load(CELL, id()), Ok(payload(1, 3, bytes)), "{bytes} bytes");
     }
 }
 
@@ -86,11 +77,11 @@ fn bit_flip_is_reported_with_its_location() {
     let headers = (0..SNAPSHOT_HEADER_BYTES).chain(SNAPSHOT_STRIDE_BYTES..SNAPSHOT_STRIDE_BYTES + 64);
     let rest = (0..SNAPSHOT_STRIDE_BYTES + BLOCK_BYTES).step_by(1_237);
     for at in headers.chain(rest) {
-        let mut harness = Harness { disk: harness.disk.clone(), ..Harness::new(1) };
+        let mut harness = harness.fork(1);
         harness.disk.corrupt(FILE, at as u64, 1 << (at % 8));
         let offset = (at - at % SNAPSHOT_STRIDE_BYTES) as u64;
         let bytes = (SNAPSHOT_STRIDE_BYTES + BLOCK_BYTES) as u64;
-        match load(&mut harness, CELL, id()) {
+        match harness.load(CELL, id()) {
             Err(SnapshotFileError::Damaged { file: FILE, offset: actual }) => {
                 assert_eq!(actual, offset, "{at}")
             }
@@ -106,35 +97,35 @@ fn bit_flip_is_reported_with_its_location() {
 #[test]
 fn missing_truncated_and_foreign_files_are_distinguished() {
     let mut harness = with_snapshot(300_000);
-    let intact = content(&mut harness, FILE);
+    let intact = harness.content(FILE);
     for blocks in 0..intact.len() / BLOCK_BYTES {
         let bytes = blocks * BLOCK_BYTES;
         write_file(&mut harness, FILE, &intact[..bytes]);
         let error = SnapshotFileError::Truncated { file: FILE, bytes: bytes as u64 };
-        assert_eq!(load(&mut harness, CELL, id()), Err(error));
+        assert_eq!(harness.load(CELL, id()), Err(error));
         assert!(error.to_string().contains("cell-00003.00000000000000000003.snapshot"));
     }
     let mut longer = intact.clone();
     longer.resize(intact.len() + BLOCK_BYTES, 0);
     write_file(&mut harness, FILE, &longer);
     let offset = 2 * SNAPSHOT_STRIDE_BYTES as u64;
-    assert_eq!(load(&mut harness, CELL, id()), Err(SnapshotFileError::Damaged { file: FILE, offset }));
+    assert_eq!(harness.load(CELL, id()), Err(SnapshotFileError::Damaged { file: FILE, offset }));
     // A valid chunk at the wrong position.
     let mut swapped = intact.clone();
     swapped.copy_within(0..SNAPSHOT_STRIDE_BYTES, SNAPSHOT_STRIDE_BYTES);
     write_file(&mut harness, FILE, &swapped);
     let offset = SNAPSHOT_STRIDE_BYTES as u64;
-    assert_eq!(load(&mut harness, CELL, id()), Err(SnapshotFileError::Damaged { file: FILE, offset }));
+    assert_eq!(harness.load(CELL, id()), Err(SnapshotFileError::Damaged { file: FILE, offset }));
     write_file(&mut harness, FILE, &intact);
     let others = [(OTHER, id()), (CELL, snapshot_id(1, 4)), (CELL, snapshot_id(2, 3))];
     for (cell, other) in others {
         let file = FileName::Snapshot { cell, index: other.index };
         write_file(&mut harness, file, &intact);
         let error = SnapshotFileError::Foreign { file, cell: CELL, id: id() };
-        assert_eq!(load(&mut harness, cell, other), Err(error));
+        assert_eq!(harness.load(cell, other), Err(error));
     }
     harness.disk.remove(FILE).unwrap();
-    assert_eq!(load(&mut harness, CELL, id()), Err(SnapshotFileError::Missing { file: FILE }));
+    assert_eq!(harness.load(CELL, id()), Err(SnapshotFileError::Missing { file: FILE }));
 }
 
 fn inspect(harness: &mut Harness, index: u64) -> (Result<SnapshotInspection, SnapshotFileError>, Vec<u8>) {
@@ -150,7 +141,7 @@ fn inspect_reads_term_from_file() {
         let id = snapshot_id(term, 3);
         harness.entries(CELL, term, 1..=5, 100);
         harness.write_snapshot(CELL, id, &payload(term, 3, 300_000));
-        let bytes = content(&mut harness, FILE).len() as u64;
+        let bytes = harness.content(FILE).len() as u64;
         let found = SnapshotInspection { id, bytes, chunks: 3 };
         assert_eq!(inspect(&mut harness, 3), (Ok(found), payload(term, 3, 300_000)));
     }
@@ -158,7 +149,7 @@ fn inspect_reads_term_from_file() {
     let (mut harness, mut other) = (with_snapshot(300_000), Harness::new(1));
     other.entries(CELL, 2, 1..=5, 100);
     other.write_snapshot(CELL, snapshot_id(2, 3), &payload(1, 3, 300_000));
-    let (intact, foreign) = (content(&mut harness, FILE), content(&mut other, FILE));
+    let (intact, foreign) = (harness.content(FILE), other.content(FILE));
     let mixed = [&intact[..SNAPSHOT_STRIDE_BYTES], &foreign[SNAPSHOT_STRIDE_BYTES..]].concat();
     write_file(&mut harness, FILE, &mixed);
     let error = SnapshotFileError::Foreign { file: FILE, cell: CELL, id: snapshot_id(2, 3) };
@@ -178,7 +169,7 @@ fn newest_snapshot_is_listed_even_if_file_is_missing() {
     harness.disk.remove(FILE).unwrap();
     harness.reopen().unwrap();
     assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [id()]);
-    assert_eq!(load(&mut harness, CELL, id()), Err(SnapshotFileError::Missing { file: FILE }));
+    assert_eq!(harness.load(CELL, id()), Err(SnapshotFileError::Missing { file: FILE }));
     assert_eq!(read(&mut harness, CELL, id(), 0), ReadOutcome::SnapshotUnavailable);
 }
 
@@ -213,8 +204,7 @@ fn retained_snapshot_is_readable_by_chunk() {
         let other = SnapshotId { term: Term(9), ..id() };
         assert_eq!(read(&mut harness, CELL, other, 0), ReadOutcome::SnapshotUnavailable);
         assert_eq!(read(&mut harness, OTHER, id(), 0), ReadOutcome::SnapshotUnavailable);
-        harness.disk.lose_power(&mut harness.rng);
-        harness.reopen().unwrap();
+        harness.power_cycle();
     }
     harness.write_snapshot(CELL, snapshot_id(1, 5), b"complete, without a mark");
     assert_eq!(read(&mut harness, CELL, snapshot_id(1, 5), 0), ReadOutcome::SnapshotUnavailable);
@@ -242,22 +232,16 @@ fn snapshot_file_is_kept_during_read() {
     let op = harness.log.poll_op().unwrap();
     let reading = harness.disk.submit(&mut harness.log, op);
     let record_lsn = harness.record(CELL, RecordKind::Snapshot, 1, 5, b"");
-    while let Some(op) = harness.log.poll_op() {
-        let ticket = harness.disk.submit(&mut harness.log, op);
-        let completion = harness.disk.complete(ticket, &mut harness.rng);
-        harness.log.on_disk_done(completion.done());
-    }
+    harness.run_new_operations();
     assert!(harness.log.durable() >= record_lsn);
-    let exists = |harness: &mut Harness| harness.disk.list().unwrap().iter().any(|(file, _)| *file == FILE);
-    assert!(exists(&mut harness));
+    assert!(harness.files().contains(&FILE));
     // The snapshot is no longer available to new reads.
     harness.log.read_snapshot(CELL, id(), 0).unwrap();
-    let completion = harness.disk.complete(reading, &mut harness.rng);
-    harness.log.on_disk_done(completion.done());
+    harness.complete(reading);
     let done = harness.log.poll_read().unwrap();
     assert_eq!(done.id, read_id);
     assert_eq!(done.outcome, ReadOutcome::Chunk { payload: payload(1, 3, 10), is_last: true });
     harness.run_until_idle();
     assert_eq!(harness.log.poll_read().unwrap().outcome, ReadOutcome::SnapshotUnavailable);
-    assert!(!exists(&mut harness));
+    assert!(!harness.files().contains(&FILE));
 }

@@ -1,8 +1,8 @@
 //! A full disk is recoverable. Other disk errors are fatal.
 
 use lockstep_wal::RecoveryError;
-use lockstep_wal::disk::DiskError;
-use lockstep_wal::layout::{SEGMENT_BYTES_MIN, SPARE_SEGMENTS, UNCOVERED_ENTRIES_MAX};
+use lockstep_wal::disk::{DiskError, Storage};
+use lockstep_wal::layout::{SEGMENT_BYTES_MIN, SPARE_SEGMENTS};
 use lockstep_wal::memory::{Fault, MemoryDisk};
 use lockstep_wal::{AppendError, Failure, Lsn, RecordKind, format};
 use lockstep_wire::{LogIndex, Term};
@@ -69,7 +69,7 @@ fn releasing_entries_clears_low_space() {
 
 /// Takes a snapshot if one is due, as the server does.
 fn snapshot_if_due(harness: &mut Harness, last: u64) {
-    if harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next().is_some() {
+    if harness.snapshot_due().is_some() {
         harness.snapshot(CELL, 1, last);
         harness.run_until_idle();
     }
@@ -83,8 +83,7 @@ fn small_disk_is_never_filled_by_the_log_alone() {
         harness.reopen().unwrap();
         let mut used = 0;
         for index in 1..=30 * segments {
-            harness.entry(CELL, 1, index, &payload(1, index, 60_000));
-            harness.run_until_idle();
+            harness.entries(CELL, 1, index..=index, 60_000);
             assert!(!harness.log.is_low_on_space(), "{segments} segments, entry {index}");
             snapshot_if_due(&mut harness, index);
             used = used.max(harness.log.disk_bytes().0 / SEGMENT_BYTES_MIN);
@@ -100,7 +99,7 @@ fn full_log_resumes_after_snapshot() {
     // Simulate another process using up the space after startup.
     harness.disk.set_capacity(capacity_for(8));
     let next = fill(&mut harness, 1, |harness| harness.log.is_low_on_space());
-    assert_eq!(harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next(), Some(CELL));
+    assert_eq!(harness.snapshot_due(), Some(CELL));
     harness.snapshot(CELL, 1, next - 1);
     harness.run_until_idle();
     assert!(!harness.log.is_low_on_space());
@@ -112,9 +111,7 @@ fn full_log_resumes_after_snapshot() {
     }
     harness.disk.set_capacity(u64::MAX);
     harness.log.update_free_space(u64::MAX);
-    fill(&mut harness, next + 200, |harness| {
-        harness.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next().is_some()
-    });
+    fill(&mut harness, next + 200, |harness| harness.snapshot_due().is_some());
     assert!(harness.log.disk_bytes().0 > 8 * SEGMENT_BYTES_MIN, "the full snapshot interval is restored");
 }
 
@@ -123,7 +120,6 @@ fn partial_segment_is_removed_on_full_disk() {
     let mut harness = Harness::new(1);
     harness.disk.set_capacity(capacity_for(4) + SEGMENT_BYTES_MIN / 2);
     fill(&mut harness, 1, |harness| harness.log.is_low_on_space());
-    use lockstep_wal::disk::Storage;
     assert!(harness.disk.free_bytes().unwrap() >= SEGMENT_BYTES_MIN / 2);
 }
 
@@ -134,8 +130,7 @@ fn recovery_succeeds_on_full_disk() {
         harness.disk.set_capacity(capacity_for(4));
         fill(&mut harness, 1, |harness| harness.log.staged_bytes() > 0);
         let durable = harness.log.durable();
-        harness.disk.lose_power(&mut harness.rng);
-        let recovered = harness.reopen().unwrap();
+        let recovered = harness.power_cycle();
         assert_eq!(indexes(&recovered, CELL), (1..=durable.0).collect::<Vec<_>>());
         harness.entry(CELL, 2, durable.0 + 1, &payload(2, 1, 120_000));
         harness.run_until_idle();
