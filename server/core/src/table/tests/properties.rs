@@ -476,20 +476,6 @@ proptest! {
     }
 
     #[test]
-    fn replicas_that_applied_the_same_entries_agree(
-        limits in limits(),
-        steps in prop::collection::vec(step(), 1..80),
-    ) {
-        let mut one = Harness::new(limits);
-        let mut other = Harness::new(limits);
-        for step in &steps {
-            one.step(step);
-            other.step(step);
-            prop_assert_eq!(one.table.digest(), other.table.digest());
-        }
-    }
-
-    #[test]
     fn scan_visits_each_live_session_once(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..80),

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use expect_test::Expect;
 use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, Silence, TimeCommand};
 use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::reply::EndReason;
@@ -34,6 +35,14 @@ pub(super) fn run(limits: Limits, script: &str) -> String {
     let mut run = Script::new(limits);
     run.lines(script);
     run.trace
+}
+
+/// Returns the script that produced a trace, by dropping the indented outcomes.
+pub(super) fn commands(trace: &Expect) -> String {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let lines = || trace.data().lines().filter(|line| !line.trim().is_empty());
+    let margin = lines().map(indent).min();
+    lines().filter(|line| Some(indent(line)) == margin).collect::<Vec<_>>().join("\n")
 }
 
 /// A line split into words and `key=value` options.

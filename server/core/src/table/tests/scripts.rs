@@ -1,4 +1,7 @@
 //! Scripted tests for the rules in `docs/reference/semantics.md`.
+//!
+//! A transcript is both the script and its expected result: each command is followed by its indented outcomes.
+//! To add a command, write its line and run the test with `UPDATE_EXPECT=1`.
 
 mod fairness;
 mod leases;
@@ -9,13 +12,13 @@ mod sessions;
 
 use expect_test::Expect;
 
-use super::script::run;
+use super::script::{commands, run};
 use crate::table::Limits;
 
-fn check(script: &str, trace: Expect) {
-    check_with(Limits::default(), script, trace);
+fn check(transcript: Expect) {
+    check_with(Limits::default(), transcript);
 }
 
-fn check_with(limits: Limits, script: &str, trace: Expect) {
-    trace.assert_eq(&run(limits, script));
+fn check_with(limits: Limits, transcript: Expect) {
+    transcript.assert_eq(&run(limits, &commands(&transcript)));
 }

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 
 use super::invariants::assert_invariants;
 use super::properties::{Harness, Step, limits, step};
-use super::script::Script;
+use super::script::{Script, commands};
 use crate::members::Membership;
 use crate::table::digest;
 use crate::table::{Limits, SnapshotError, Table, TableLoader};
@@ -423,27 +423,7 @@ fn snapshot_excludes_changes_at_any_offset() {
         let (unchanged, mut bytes) = (script.trace.len(), Vec::new());
         script.table.begin_snapshot();
         write_slice(&mut script.table, &mut bytes, slice);
-        script.lines(
-            "
-            open E ttl=9000
-            E acquire 1 another x
-            E acquire 2 lent x wait=9
-            B release 11 of=5 lent token=15
-            B release 12 of=6 lent token=15 seen=6,7,8,9,10
-            returned B
-            reap
-            reap
-            reap
-            reap
-            E acquire 3 own x
-            E acquire 4 lost x
-            E release 5 of=4 lost token=37
-            close C
-            reap
-            reap
-            reap
-            ",
-        );
+        script.lines(&commands(&changes));
         while !write_slice(&mut script.table, &mut bytes, 7) {}
         assert!(bytes == expected, "table modified after {slice} bytes");
         if slice == 0 {
