@@ -7,6 +7,7 @@ mod bootstrap;
 mod cluster;
 mod election;
 mod impostors;
+mod member;
 mod membership;
 mod oracle;
 mod replication;

@@ -151,8 +151,7 @@ fn bootstrap_survives_a_crash_at_any_point() {
 #[test]
 fn wiped_member_is_rejected_and_never_votes() {
     let mut cluster = Cluster::serving(3, 4);
-    let leader = cluster.serving_leader().unwrap();
-    let wiped = NodeId(if leader.0 == 3 { 2 } else { 3 });
+    let (leader, [_, wiped]) = cluster.roles();
     cluster.wipe(wiped);
     cluster.run_for(Span::from_ms(10));
     cluster.begin_trace();
@@ -335,9 +334,7 @@ fn second_manifest_is_rejected() {
         .collect();
     let second = Manifest { bootstrap_id: BootstrapId([9; 16]), members: Rows::Slice(&members) };
     cluster.begin_trace();
-    cluster.step(NodeId(2), |raft, now, fx| {
-        raft.on_message(NodeId(1), &PeerMessage::Manifest(second), now, fx);
-    });
+    cluster.deliver(NodeId(1), NodeId(2), &PeerMessage::Manifest(second));
     let trace = cluster.end_trace();
     assert!(trace.contains("2>1  rejected BootstrapMismatch") && !trace.contains("log"), "{trace}");
 }
@@ -345,8 +342,7 @@ fn second_manifest_is_rejected() {
 #[test]
 fn messages_without_handshake_are_ignored() {
     let mut cluster = Cluster::serving(3, 8);
-    let leader = cluster.serving_leader().unwrap();
-    let follower = NodeId(if leader.0 == 2 { 3 } else { 2 });
+    let (_, [follower, _]) = cluster.roles();
     let vote = PeerMessage::Vote {
         vote_kind: VoteKind::Transfer,
         term: Term(99),
@@ -357,7 +353,7 @@ fn messages_without_handshake_are_ignored() {
     cluster.run_for(Span::from_ms(1));
     cluster.begin_trace();
     for unknown in [NodeId(1), NodeId(77)] {
-        cluster.step(follower, |raft, now, fx| raft.on_message(unknown, &vote, now, fx));
+        cluster.deliver(unknown, follower, &vote);
         assert!(!cluster.raft(follower.0).accepts(unknown));
     }
     assert_eq!(cluster.end_trace(), "");
@@ -376,9 +372,7 @@ fn different_member_list_is_rejected() {
         levels: Levels::RELEASED,
     };
     cluster.begin_trace();
-    cluster.step(NodeId(1), |raft, now, fx| {
-        raft.on_message(NodeId(3), &PeerMessage::CellHello(hello), now, fx);
-    });
+    cluster.deliver(NodeId(3), NodeId(1), &PeerMessage::CellHello(hello));
     assert!(cluster.end_trace().contains("1>3  rejected MembersMismatch"));
     assert!(!cluster.raft(1).accepts(NodeId(3)));
     // After bootstrap, the configured member list no longer matters.

@@ -10,16 +10,16 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{
-    BootstrapId, CellId, FeatureLevel, Incarnation, Levels, LogIndex, NodeId, RoundId, Term,
-};
+use lockstep_wire::{BootstrapId, CellId, FeatureLevel, Levels, LogIndex, NodeId, RoundId, Term};
 
 use super::super::{Raft, RaftConfig, RaftEvent, Restored, Urgency};
+use super::member::{Disk, Member};
 use super::oracle::Oracle;
 use super::trace::{describe, describe_heartbeat, describe_record};
-use crate::{AppendId, Effect, Effects, LogRead, RecordHead, RecordKind, Report, Span, Time};
+use crate::{AppendId, Effect, Effects, LogRead, RecordKind, Report, Span, Time};
 
 pub(super) const CELL: CellId = CellId(7);
+pub(super) const SECOND: Span = Span::from_ms(1_000);
 pub(super) const HEARTBEAT: Span = Span::from_ms(50);
 pub(super) const ELECTION_MIN: Span = Span::from_ms(500);
 pub(super) const ELECTION_MAX: Span = Span::from_ms(1_000);
@@ -53,57 +53,6 @@ impl Event {
             | Event::LinkDown { node, .. } => *node,
         }
     }
-}
-
-/// A member's disk and, while it is running, its Raft node.
-pub(super) struct Member {
-    pub(super) node: NodeId,
-    pub(super) raft: Option<Raft>,
-    pub(super) incarnation: Incarnation,
-    pub(super) disk_delay: Span,
-    pub(super) is_disk_stuck: bool,
-    pub(super) reports: BTreeSet<String>,
-    pub(super) has_stopped: bool,
-    /// The process is suspended and its events are queued until this time.
-    pub(super) paused_until: Time,
-    pub(super) log_reads: usize,
-    generation: u64,
-    pub(super) records: Vec<(RecordHead, Vec<u8>)>,
-    pub(super) records_durable: usize,
-    disk_free_at: Time,
-    /// The log that results from replaying the durable records.
-    pub(super) disk_log: Vec<(Term, Vec<u8>)>,
-    pub(super) applied: u64,
-    pub(super) rounds: BTreeMap<RoundId, LogIndex>,
-}
-
-impl Member {
-    fn new(node: u16) -> Member {
-        Member {
-            node: NodeId(node),
-            raft: None,
-            incarnation: Incarnation([u8::try_from(node).unwrap(); 16]),
-            disk_delay: Span(100_000),
-            is_disk_stuck: false,
-            reports: BTreeSet::new(),
-            has_stopped: false,
-            paused_until: Time(0),
-            log_reads: 0,
-            generation: 0,
-            records: Vec::new(),
-            records_durable: 0,
-            disk_free_at: Time(0),
-            disk_log: Vec::new(),
-            applied: 0,
-            rounds: BTreeMap::new(),
-        }
-    }
-}
-
-/// A copy of a member's directory.
-pub(super) struct Disk {
-    records: Vec<(RecordHead, Vec<u8>)>,
-    log: Vec<(Term, Vec<u8>)>,
 }
 
 pub(super) struct Cluster {
@@ -188,10 +137,6 @@ impl Cluster {
 
     pub(super) fn raft(&self, node: u16) -> &Raft {
         self.members[usize::from(node) - 1].raft.as_ref().expect("the member is running")
-    }
-
-    pub(super) fn oracle(&self) -> &Oracle {
-        &self.oracle
     }
 
     /// Starts a member from its disk and links it to the running members.
@@ -340,7 +285,28 @@ impl Cluster {
 
     pub(super) fn run_until_serving(&mut self, span: Span) -> NodeId {
         self.run_until(span, "no serving leader", |cluster| cluster.serving_leader().is_some());
-        self.serving_leader().unwrap()
+        self.leader()
+    }
+
+    /// Runs until a member other than `old` serves, and returns it.
+    pub(super) fn run_until_replaced(&mut self, old: NodeId, span: Span) -> NodeId {
+        self.run_until(span, "no new leader", |cluster| {
+            cluster.serving_leader().is_some_and(|new| new != old)
+        });
+        self.leader()
+    }
+
+    #[track_caller]
+    pub(super) fn leader(&self) -> NodeId {
+        self.serving_leader().expect("a leader is serving")
+    }
+
+    /// The serving leader, and the other members in the order of their ids.
+    #[track_caller]
+    pub(super) fn roles<const N: usize>(&self) -> (NodeId, [NodeId; N]) {
+        let leader = self.leader();
+        let followers: Vec<NodeId> = self.nodes().into_iter().filter(|node| *node != leader).collect();
+        (leader, followers.try_into().expect("the number of followers matches"))
     }
 
     /// The serving leader of the highest term.
@@ -391,7 +357,7 @@ impl Cluster {
                 let mut input = &bytes[..];
                 let frame = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).unwrap().unwrap();
                 let message = PeerMessage::decode(&frame).unwrap();
-                self.step(to, |raft, now, fx| raft.on_message(from, &message, now, fx));
+                self.deliver(from, to, &message);
             }
             Event::Heartbeat { from, to, link, heartbeat } if self.is_linked(from, to, link) => {
                 self.step(to, |raft, now, fx| raft.on_heartbeat(from, heartbeat, now, fx));
@@ -534,6 +500,15 @@ impl Cluster {
         Some(round)
     }
 
+    /// Starts a leadership transfer. Returns whether the leader accepted it.
+    pub(super) fn transfer(&mut self, from: NodeId, to: NodeId) -> bool {
+        self.step(from, |raft, now, fx| raft.transfer(to, now, fx)).expect("the leader runs")
+    }
+
+    pub(super) fn deliver(&mut self, from: NodeId, to: NodeId, message: &PeerMessage<'_>) {
+        self.step(to, |raft, now, fx| raft.on_message(from, message, now, fx));
+    }
+
     pub(super) fn propose(&mut self, node: NodeId, payload: &[u8]) -> Option<LogIndex> {
         self.step(node, |raft, now, fx| raft.propose(now, fx, |out| out.extend_from_slice(payload))).flatten()
     }
@@ -663,23 +638,5 @@ impl Cluster {
 
     pub(super) fn end_trace(&mut self) -> String {
         self.trace.take().expect("tracing is on")
-    }
-}
-
-impl Member {
-    /// Makes the first `records` records durable.
-    fn persist(&mut self, records: usize) {
-        while self.records_durable < records {
-            let (head, payload) = &self.records[self.records_durable];
-            match head.kind {
-                RecordKind::Entry => self.disk_log.push((head.term, payload.clone())),
-                RecordKind::Truncate => self.disk_log.truncate(usize::try_from(head.index.0 - 1).unwrap()),
-                RecordKind::HardState
-                | RecordKind::Snapshot
-                | RecordKind::Manifest
-                | RecordKind::Bootstrapped => {}
-            }
-            self.records_durable += 1;
-        }
     }
 }

@@ -4,62 +4,18 @@ use expect_test::expect;
 use lockstep_wire::peer::{Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
 use lockstep_wire::{CellId, LogIndex, NodeId, RoundId, Term};
 
-use super::cluster::{Cluster, ELECTION_MAX};
+use super::cluster::{Cluster, ELECTION_MAX, SECOND};
+use crate::raft::Urgency;
 use crate::{Span, Time};
-
-const SECOND: Span = Span::from_ms(1_000);
-
-#[test]
-fn first_election_begins_with_a_pre_vote() {
-    let mut cluster = Cluster::new(3, 1);
-    cluster.start_all();
-    cluster.run_until(SECOND, "bootstrapping", |cluster| cluster.raft(1).role_name() != "bootstrapping");
-    cluster.begin_trace();
-    cluster.trace_heartbeats = true;
-    cluster.run_for(Span::from_ms(3));
-    expect![[r#"
-        1.3    2    bootstrapped
-        1.3    2    log 2: bootstrapped
-        1.3    3    bootstrapped
-        1.3    3    log 2: bootstrapped
-        1.3    2>1  vote yes PreVote term 1
-        1.3    3>1  vote yes PreVote term 1
-        1.5    1    log 3: term 1 vote 1
-        1.6    1>2  vote? Vote term 1 log 0@0
-        1.6    1>3  vote? Vote term 1 log 0@0
-        1.8    2    log 3: term 1 vote 1
-        1.8    3    log 3: term 1 vote 1
-        1.9    2>1  vote yes Vote term 1
-        1.9    3>1  vote yes Vote term 1
-        2.1    1    elected in term 1
-        2.1    1    log 4: entry 1@1 no-op
-        2.1    1>2  heartbeat term 1 round 0 committed 0
-        2.1    1>3  heartbeat term 1 round 0 committed 0
-        2.1    1>2  append term 1 after 0@0: 1..1, committed 0
-        2.1    1>3  append term 1 after 0@0: 1..1, committed 0
-        2.3    2    follows 1
-        2.3    2>1  heartbeat response term 1 round 0
-        2.3    3    follows 1
-        2.3    3>1  heartbeat response term 1 round 0
-        2.3    2    log 4: entry 1@1 no-op
-        2.3    3    log 4: entry 1@1 no-op
-        2.4    2>1  durable through 1 term 1
-        2.4    3>1  durable through 1 term 1
-        2.6    1    serves in term 1
-    "#]]
-    .assert_eq(&cluster.end_trace());
-}
 
 #[test]
 fn crashed_leader_is_replaced_within_milliseconds() {
     let mut cluster = Cluster::serving(5, 2);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let crashed_at = cluster.now;
     cluster.begin_trace();
     cluster.crash(leader);
-    cluster.run_until(SECOND, "no new leader", |cluster| {
-        cluster.serving_leader().is_some_and(|new| new != leader)
-    });
+    cluster.run_until_replaced(leader, SECOND);
     expect![[r#"
         63.8   2>3  vote? PreVote term 2 log 1@1
         63.8   2>4  vote? PreVote term 2 log 1@1
@@ -101,7 +57,7 @@ fn crashed_leader_is_replaced_within_milliseconds() {
 fn failover_is_fast_in_any_detection_order() {
     for seed in 0..200 {
         let mut cluster = Cluster::serving(5, seed);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         let crashed_at = cluster.now;
         // The links of a process break at slightly different times.
         cluster.members[usize::from(leader.0) - 1].raft = None;
@@ -110,7 +66,7 @@ fn failover_is_fast_in_any_detection_order() {
             cluster.disconnect(leader, peer, true);
             cluster.run_for(pause);
         }
-        cluster.run_until(SECOND, "no new leader", |cluster| cluster.serving_leader().is_some());
+        cluster.run_until_serving(SECOND);
         assert!(cluster.now.since(crashed_at) < Span::from_ms(100), "seed {seed}: {:?}", cluster.now);
     }
 }
@@ -119,7 +75,7 @@ fn failover_is_fast_in_any_detection_order() {
 fn failover_is_fast_with_slow_disks() {
     for seed in 0..500 {
         let mut cluster = Cluster::serving(5, seed);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         cluster.faults.duplicate = 1;
         for node in cluster.nodes() {
             let slow = Span(cluster.rng.below(20_000_000));
@@ -127,7 +83,7 @@ fn failover_is_fast_with_slow_disks() {
         }
         let crashed_at = cluster.now;
         cluster.crash(leader);
-        cluster.run_until(SECOND, "no new leader", |cluster| cluster.serving_leader().is_some());
+        cluster.run_until_serving(SECOND);
         let elapsed = cluster.now.since(crashed_at);
         assert!(elapsed < Span::from_ms(150), "seed {seed}: {elapsed}");
     }
@@ -136,17 +92,17 @@ fn failover_is_fast_with_slow_disks() {
 #[test]
 fn leader_that_restarts_at_once_does_not_block_the_cell() {
     let mut cluster = Cluster::serving(3, 3);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     cluster.crash(leader);
     cluster.start(leader);
-    cluster.run_until(Span::from_ms(300), "no serving leader", |cluster| cluster.serving_leader().is_some());
+    cluster.run_until_serving(Span::from_ms(300));
 }
 
 #[test]
 fn isolated_leader_is_always_replaced() {
     for seed in 0..3_000 {
         let mut cluster = Cluster::serving(3, seed);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         cluster.isolate(leader);
         // Both followers time out at almost the same time.
         let at = cluster.now + Span::from_ms(600);
@@ -154,9 +110,7 @@ fn isolated_leader_is_always_replaced() {
             let offset = Span(cluster.rng.below(500_000));
             member.raft.as_mut().unwrap().election_at = at + offset;
         }
-        cluster.run_until(Span::from_ms(10_000), "no leader", |cluster| {
-            cluster.serving_leader().is_some_and(|new| new != leader)
-        });
+        cluster.run_until_replaced(leader, Span::from_ms(10_000));
     }
 }
 
@@ -164,7 +118,7 @@ fn isolated_leader_is_always_replaced() {
 fn flapping_member_changes_neither_leader_nor_term() {
     for (peers, has_load) in [("all", true), ("all", false), ("leader", true), ("leader", false)] {
         let mut cluster = Cluster::serving(3, 4);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         let term = cluster.raft(leader.0).term();
         let flapping = NodeId(if leader.0 == 3 { 2 } else { 3 });
         let mut others = cluster.nodes();
@@ -186,7 +140,7 @@ fn flapping_member_changes_neither_leader_nor_term() {
         }
         assert_eq!(cluster.serving_leader(), Some(leader), "{peers} {has_load}");
         assert!(cluster.nodes().iter().all(|node| cluster.raft(node.0).term() == term));
-        assert_eq!(cluster.oracle().leaders.len(), 1);
+        assert_eq!(cluster.oracle.leaders.len(), 1);
     }
 }
 
@@ -194,8 +148,7 @@ fn flapping_member_changes_neither_leader_nor_term() {
 fn partitioned_follower_cannot_disrupt_leader() {
     // The link stays up but drops packets in one direction for longer than any timeout.
     let mut cluster = Cluster::serving(3, 14);
-    let leader = cluster.serving_leader().unwrap();
-    let cut_off = NodeId(if leader.0 == 3 { 2 } else { 3 });
+    let (leader, [_, cut_off]) = cluster.roles();
     cluster.cut.insert((leader, cut_off));
     cluster.run_for(Span::from_ms(20_000));
     assert_eq!(cluster.raft(cut_off.0).role_name(), "pre-candidate");
@@ -203,13 +156,13 @@ fn partitioned_follower_cannot_disrupt_leader() {
     cluster.run_for(SECOND);
     assert_eq!(cluster.serving_leader(), Some(leader));
     assert_eq!(cluster.raft(cut_off.0).leader(), Some(leader));
-    assert_eq!(cluster.oracle().leaders.len(), 1);
+    assert_eq!(cluster.oracle.leaders.len(), 1);
 }
 
 #[test]
 fn leader_without_a_majority_steps_down() {
     let mut cluster = Cluster::serving(3, 5);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     cluster.isolate(leader);
     cluster.run_for(Span::from_ms(900));
     assert!(cluster.raft(leader.0).is_leader());
@@ -221,13 +174,11 @@ fn leader_without_a_majority_steps_down() {
 #[test]
 fn leader_that_cannot_send_is_replaced() {
     let mut cluster = Cluster::serving(3, 6);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     for peer in cluster.nodes() {
         cluster.cut.insert((leader, peer));
     }
-    cluster.run_until(Span::from_ms(5_000), "no new leader", |cluster| {
-        cluster.serving_leader().is_some_and(|new| new != leader)
-    });
+    cluster.run_until_replaced(leader, Span::from_ms(5_000));
 }
 
 #[test]
@@ -235,8 +186,7 @@ fn vote_is_durable_before_it_is_sent() {
     // Crash at every point between vote request and reply. The oracle detects double votes.
     for after in 0..60u64 {
         let mut cluster = Cluster::serving(3, after);
-        let leader = cluster.serving_leader().unwrap();
-        let followers: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+        let (leader, followers) = cluster.roles::<2>();
         cluster.isolate(leader);
         cluster.member(followers[1].0).disk_delay = Span::from_ms(1);
         let term = cluster.raft(followers[0].0).term();
@@ -260,10 +210,9 @@ fn vote_is_durable_before_it_is_sent() {
 #[test]
 fn transfer_moves_leadership() {
     let mut cluster = Cluster::serving(3, 7);
-    let leader = cluster.serving_leader().unwrap();
-    let to = NodeId(if leader.0 == 2 { 3 } else { 2 });
+    let (leader, [to, _]) = cluster.roles();
     cluster.begin_trace();
-    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(to, now, fx)), Some(true));
+    assert!(cluster.transfer(leader, to));
     assert_eq!(cluster.propose(leader, b"during transfer"), None);
     cluster.run_for(Span::from_ms(2));
     expect![[r#"
@@ -295,18 +244,17 @@ fn transfer_moves_leadership() {
 #[test]
 fn transfer_to_an_unreachable_member_ends_and_writes_resume() {
     let mut cluster = Cluster::serving(3, 8);
-    let leader = cluster.serving_leader().unwrap();
-    let to = NodeId(if leader.0 == 3 { 2 } else { 3 });
+    let (leader, [_, to]) = cluster.roles();
     cluster.cut.insert((leader, to));
     cluster.propose(leader, b"x");
-    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(to, now, fx)), Some(true));
+    assert!(cluster.transfer(leader, to));
     assert_eq!(cluster.propose(leader, b"y"), None);
     cluster.run_for(ELECTION_MAX);
     assert!(cluster.raft(leader.0).is_leader() && !cluster.raft(leader.0).is_transferring());
     assert!(cluster.propose(leader, b"z").is_some());
     cluster.cut.clear();
     cluster.run_for(SECOND);
-    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(to, now, fx)), Some(true));
+    assert!(cluster.transfer(leader, to));
     cluster.run_for(Span::from_ms(10));
     assert_eq!(cluster.serving_leader(), Some(to));
 }
@@ -346,7 +294,7 @@ fn requested_leader_is_not_rebalanced() {
     cluster.run_for(Span::from_ms(6_000));
     assert_eq!(cluster.serving_leader(), Some(PREFERRED));
     let to = NodeId(3);
-    cluster.step(PREFERRED, |raft, now, fx| assert!(raft.transfer(to, now, fx)));
+    assert!(cluster.transfer(PREFERRED, to));
     cluster.run_for(Span::from_ms(60_000));
     assert_eq!(cluster.serving_leader(), Some(to));
     // Rebalancing resumes once that leader fails.
@@ -379,11 +327,11 @@ fn does_not_rebalance_to_member_with_hung_disk() {
 #[test]
 fn graceful_stop_transfers_leadership() {
     let mut cluster = Cluster::serving(3, 9);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
     cluster.run_for(Span::from_ms(3));
     assert!(cluster.member(leader.0).has_stopped);
-    let new = cluster.serving_leader().unwrap();
+    let new = cluster.leader();
     assert_ne!(new, leader);
     let follower = cluster.nodes().into_iter().find(|node| *node != new && *node != leader).unwrap();
     cluster.step(follower, |raft, now, fx| raft.on_stop(now, fx));
@@ -393,7 +341,7 @@ fn graceful_stop_transfers_leadership() {
 #[test]
 fn graceful_stop_of_isolated_leader_times_out() {
     let mut cluster = Cluster::serving(3, 10);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     cluster.isolate(leader);
     cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
     cluster.run_for(ELECTION_MAX);
@@ -404,7 +352,7 @@ fn graceful_stop_of_isolated_leader_times_out() {
 #[test]
 fn leader_with_hung_disk_steps_down_until_it_recovers() {
     let mut cluster = Cluster::serving(3, 11);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     cluster.member(leader.0).is_disk_stuck = true;
     cluster.begin_trace();
     cluster.propose(leader, b"x");
@@ -413,7 +361,7 @@ fn leader_with_hung_disk_steps_down_until_it_recovers() {
     assert!(cluster.end_trace().contains(&stepped_down));
     let new = cluster.serving_leader().expect("a new leader was elected");
     assert_ne!(new, leader);
-    assert!(cluster.oracle().committed.iter().any(|entry| entry.1 == b"x"), "the entry was committed");
+    assert!(cluster.oracle.committed.iter().any(|entry| entry.1 == b"x"), "the entry was committed");
 
     cluster.crash(new);
     cluster.run_for(Span::from_ms(5_000));
@@ -426,15 +374,12 @@ fn leader_with_hung_disk_steps_down_until_it_recovers() {
 fn paused_leader_is_replaced_and_serves_no_stale_read() {
     for seed in 0..100 {
         let mut cluster = Cluster::serving(3, seed);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         cluster.member(leader.0).paused_until = cluster.now + Span::from_ms(4_000);
         // Requested just before the pause, so the responses wait in the socket.
-        cluster.request_round(leader, super::super::Urgency::Now);
-        cluster.request_round(leader, super::super::Urgency::Now);
-        cluster.run_until(Span::from_ms(2_000), "no new leader", |cluster| {
-            cluster.serving_leader().is_some_and(|new| new != leader)
-        });
-        let new = cluster.serving_leader().unwrap();
+        cluster.request_round(leader, Urgency::Now);
+        cluster.request_round(leader, Urgency::Now);
+        let new = cluster.run_until_replaced(leader, Span::from_ms(2_000));
         cluster.propose(new, b"x");
         cluster.run_for(Span::from_ms(4_000));
         assert!(!cluster.raft(leader.0).is_leader());
@@ -446,23 +391,23 @@ fn paused_leader_is_replaced_and_serves_no_stale_read() {
 #[test]
 fn heartbeats_and_rounds_do_not_wait_for_the_disk() {
     let mut cluster = Cluster::serving(3, 12);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     for node in cluster.nodes() {
         cluster.member(node.0).is_disk_stuck = true;
     }
     cluster.propose(leader, b"x");
     cluster.run_for(Span::from_ms(600));
-    let confirmed = cluster.oracle().rounds_confirmed;
-    cluster.request_round(leader, super::super::Urgency::Now);
+    let confirmed = cluster.oracle.rounds_confirmed;
+    cluster.request_round(leader, Urgency::Now);
     cluster.run_for(Span::from_ms(1));
-    assert_eq!(cluster.oracle().rounds_confirmed, confirmed + 1);
+    assert_eq!(cluster.oracle.rounds_confirmed, confirmed + 1);
     assert_eq!(cluster.raft(leader.0).term(), Term(1));
 }
 
 #[test]
 fn stalled_commit_is_noticed() {
     let mut cluster = Cluster::serving(3, 13);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let append = kind::APPEND;
     cluster.muted.insert((leader, append));
     cluster.run_for(SECOND);
@@ -480,9 +425,7 @@ fn stalled_commit_is_noticed() {
 #[test]
 fn stopping_leader_prefers_full_disk_to_hung_disk() {
     let mut cluster = Cluster::serving(3, 24);
-    let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
-    let (full, hung) = (others[0], others[1]);
+    let (leader, [full, hung]) = cluster.roles();
     cluster.step(full, |raft, _, _| raft.set_low_on_space(true));
     cluster.member(hung.0).is_disk_stuck = true;
     cluster.run_for(Span::from_ms(200));
@@ -507,7 +450,7 @@ fn stopping_leader_prefers_full_disk_to_hung_disk() {
 #[test]
 fn one_message_cannot_exhaust_terms() {
     let mut cluster = Cluster::serving(3, 7);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let adversary = NodeId(leader.0 % 3 + 1);
     let last = Term(u64::MAX - 1);
     let heartbeat = |kind| Heartbeat {
@@ -529,7 +472,7 @@ fn one_message_cannot_exhaust_terms() {
         last_index: LogIndex(u64::MAX),
         last_term: last,
     };
-    cluster.step(leader, |raft, now, fx| raft.on_message(adversary, &vote, now, fx));
+    cluster.deliver(adversary, leader, &vote);
     let next = cluster.run_until_serving(Span::from_ms(10_000));
     assert!(
         cluster.raft(next.0).term() < Term(1 << 40),

@@ -2,32 +2,29 @@
 
 use lockstep_wire::peer::{
     Append, CellHello, EntryRow, Heartbeat, HeartbeatKind, Manifest, MemberIncarnation, PeerMessage,
-    PeerRejection, kind,
 };
 use lockstep_wire::{
     BootstrapId, Field, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term,
 };
 
 use super::super::{Raft, RaftConfig, Restored, Urgency};
-use super::cluster::{CELL, Cluster};
+use super::cluster::{CELL, Cluster, SECOND};
 use crate::members::MembershipError;
 use crate::{Effect, Effects, RecordHead, RecordKind, Report, Span, Time};
 
-pub(super) const SECOND: Span = Span::from_ms(1_000);
+pub(super) type Outcome = Result<Option<LogIndex>, MembershipError>;
 
-type Outcome = Result<Option<LogIndex>, MembershipError>;
-
-fn change(cluster: &mut Cluster, change: &MemberChange<'_>) -> Outcome {
-    let leader = cluster.serving_leader().expect("a leader is serving");
+pub(super) fn change(cluster: &mut Cluster, change: &MemberChange<'_>) -> Outcome {
+    let leader = cluster.leader();
     cluster.step(leader, |raft, now, fx| raft.change_members(change, &[], now, fx)).expect("the leader runs")
 }
 
-fn learner(cluster: &mut Cluster, node: NodeId) -> MemberChange<'static> {
+pub(super) fn learner(cluster: &mut Cluster, node: NodeId) -> MemberChange<'static> {
     let incarnation = cluster.member(node.0).incarnation;
     addition(node, incarnation)
 }
 
-fn addition(node: NodeId, incarnation: Incarnation) -> MemberChange<'static> {
+pub(super) fn addition(node: NodeId, incarnation: Incarnation) -> MemberChange<'static> {
     let [peer_address, client_address] = ["peer", "client"].map(|name| &*format!("{name}-{node}").leak());
     MemberChange::AddLearner { node, incarnation, peer_address, client_address }
 }
@@ -36,7 +33,7 @@ fn addition(node: NodeId, incarnation: Incarnation) -> MemberChange<'static> {
 pub(super) fn commit_change(cluster: &mut Cluster, request: &MemberChange<'_>) {
     assert!(matches!(change(cluster, request), Ok(Some(_))), "{request:?}");
     cluster.run_for(Span::from_ms(200));
-    let leader = cluster.serving_leader().expect("a leader is serving");
+    let leader = cluster.leader();
     assert!(!cluster.raft(leader.0).is_membership_changing(), "{request:?} is committed");
 }
 
@@ -47,14 +44,18 @@ pub(super) fn add(cluster: &mut Cluster) -> NodeId {
     node
 }
 
-fn voters(cluster: &Cluster, node: NodeId) -> Vec<u16> {
+pub(super) fn promote(cluster: &mut Cluster, node: NodeId) {
+    commit_change(cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
+}
+
+pub(super) fn voters(cluster: &Cluster, node: NodeId) -> Vec<u16> {
     cluster.raft(node.0).membership().voters().map(|node| node.0).collect()
 }
 
 #[test]
 fn a_learner_catches_up_and_counts_only_once_it_is_promoted() {
     let mut cluster = Cluster::serving(3, 1);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     for _ in 0..100 {
         cluster.propose(leader, b"some work");
     }
@@ -62,7 +63,7 @@ fn a_learner_catches_up_and_counts_only_once_it_is_promoted() {
     assert_eq!(cluster.raft(learner.0).role_name(), "learner");
     assert_eq!(cluster.raft(learner.0).last_index(), cluster.raft(leader.0).last_index());
     assert_eq!(cluster.raft(leader.0).majority(), 2);
-    commit_change(&mut cluster, &MemberChange::Promote { node: learner, replaces: NodeId(0) });
+    promote(&mut cluster, learner);
     assert_eq!(voters(&cluster, leader), [1, 2, 3, 4]);
     assert_eq!(voters(&cluster, learner), [1, 2, 3, 4]);
     assert_eq!(cluster.raft(learner.0).role_name(), "follower");
@@ -90,31 +91,9 @@ fn a_learner_that_loses_its_leader_does_not_campaign() {
 }
 
 #[test]
-fn a_dead_node_is_replaced_by_one_with_a_new_id() {
-    let mut cluster = Cluster::serving(3, 3);
-    let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
-    let (dead, left) = (others[0], others[1]);
-    cluster.crash(dead);
-    cluster.run_for(Span::from_ms(100));
-    let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
-    commit_change(&mut cluster, &MemberChange::Remove { node: dead });
-    // The cell tolerates one failure again.
-    cluster.crash(left);
-    let index = cluster.propose(leader, b"with the new one").unwrap();
-    cluster.run_for(Span::from_ms(100));
-    assert!(cluster.raft(leader.0).committed() >= index);
-    cluster.crash(leader);
-    cluster.start(left);
-    assert_ne!(cluster.run_until_serving(Span::from_ms(10_000)), dead);
-}
-
-#[test]
 fn removed_node_is_notified_and_does_not_disrupt() {
     let mut cluster = Cluster::serving(3, 4);
-    let leader = cluster.serving_leader().unwrap();
-    let removed = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
+    let (leader, [removed, _]) = cluster.roles();
     cluster.begin_trace();
     commit_change(&mut cluster, &MemberChange::Remove { node: removed });
     assert!(cluster.end_trace().contains(&format!("{removed}    removed")));
@@ -134,9 +113,7 @@ fn removed_node_is_notified_and_does_not_disrupt() {
 #[test]
 fn removed_nodes_cannot_elect_a_leader_by_old_membership() {
     let mut cluster = Cluster::serving(3, 26);
-    let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
-    let (kept, first) = (others[0], others[1]);
+    let (leader, [kept, first]) = cluster.roles();
     cluster.crash(first);
     cluster.run_for(Span::from_ms(100));
     commit_change(&mut cluster, &MemberChange::Remove { node: first });
@@ -161,8 +138,7 @@ fn removed_nodes_cannot_elect_a_leader_by_old_membership() {
 #[test]
 fn change_that_loses_quorum_is_rejected() {
     let mut cluster = Cluster::serving(3, 5);
-    let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+    let (leader, others) = cluster.roles::<2>();
     assert_eq!(
         change(&mut cluster, &MemberChange::Remove { node: leader }),
         Err(MembershipError::IsLeader(leader))
@@ -192,8 +168,7 @@ fn change_that_loses_quorum_is_rejected() {
 #[test]
 fn stalled_member_is_not_relied_on_but_can_be_removed() {
     let mut cluster = Cluster::serving(3, 5);
-    let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+    let (leader, others) = cluster.roles::<2>();
     let (stalled, healthy, node) = (others[0], others[1], add(&mut cluster));
     cluster.member(stalled.0).is_disk_stuck = true;
     cluster.member(node.0).is_disk_stuck = true;
@@ -211,15 +186,14 @@ fn stalled_member_is_not_relied_on_but_can_be_removed() {
         change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) }),
         Err(MembershipError::Stalled(node))
     );
-    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(stalled, now, fx)), Some(false));
+    assert!(!cluster.transfer(leader, stalled));
     commit_change(&mut cluster, &MemberChange::Remove { node: stalled });
 }
 
 #[test]
 fn paused_member_is_unreachable_despite_open_link() {
     let mut cluster = Cluster::serving(3, 9);
-    let leader = cluster.serving_leader().unwrap();
-    let paused = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
+    let (leader, [paused, _]) = cluster.roles();
     let is_reachable = |cluster: &Cluster, node| cluster.raft(leader.0).is_reachable(node, cluster.now);
     assert!(cluster.nodes().into_iter().all(|node| is_reachable(&cluster, node)));
     cluster.member(paused.0).paused_until = cluster.now + Span::from_ms(5_000);
@@ -238,12 +212,12 @@ fn paused_member_is_unreachable_despite_open_link() {
 #[test]
 fn new_leader_counts_only_responding_peers_as_reachable() {
     let mut cluster = Cluster::serving(3, 10);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let mut others = cluster.nodes().into_iter().filter(|node| *node != leader);
     let (paused, to) = (others.next().unwrap(), others.next().unwrap());
     cluster.member(paused.0).paused_until = cluster.now + Span::from_ms(60_000);
     cluster.run_for(Span::from_ms(3_000));
-    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(to, now, fx)), Some(true));
+    assert!(cluster.transfer(leader, to));
     cluster.run_for(Span::from_ms(10));
     assert_eq!(cluster.serving_leader(), Some(to));
     let is_reachable = |node| cluster.raft(to.0).is_reachable(node, cluster.now);
@@ -259,14 +233,14 @@ fn new_leader_counts_only_responding_peers_as_reachable() {
 fn paused_member_is_not_a_transfer_target() {
     for (seed, at) in [(11, 0), (12, 1)] {
         let mut cluster = Cluster::serving(3, seed);
-        let leader = cluster.serving_leader().unwrap();
+        let leader = cluster.leader();
         let mut others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
         let paused = others.remove(at);
         cluster.member(paused.0).paused_until = cluster.now + Span::from_ms(60_000);
         cluster.run_for(Span::from_ms(3_000));
         assert!(cluster.raft(leader.0).accepts(paused), "the member is connected and its log matches");
         assert_eq!(cluster.raft(leader.0).successor(cluster.now), Some(others[0]));
-        assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(paused, now, fx)), Some(false));
+        assert!(!cluster.transfer(leader, paused));
         cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
         cluster.run_for(Span::from_ms(10));
         assert_eq!(cluster.serving_leader(), Some(others[0]));
@@ -283,7 +257,7 @@ fn concurrent_change_and_reused_id_are_rejected() {
     cluster.run_for(Span::from_ms(100));
     commit_change(&mut cluster, &second);
     commit_change(&mut cluster, &MemberChange::Remove { node: two });
-    for request in [second, add_other_incarnation(two)] {
+    for request in [second, addition(two, Incarnation([99; 16]))] {
         assert_eq!(change(&mut cluster, &request), Err(MembershipError::IdTaken { node: two, next: 6 }));
     }
 }
@@ -293,12 +267,13 @@ fn change_during_transfer_or_shutdown_reports_the_cause() {
     for is_stopping in [false, true] {
         let mut cluster = Cluster::serving(3, 6);
         cluster.run_for(Span::from_ms(100));
-        let (leader, node) = (cluster.serving_leader().unwrap(), cluster.add_node());
+        let (leader, node) = (cluster.leader(), cluster.add_node());
         let request = learner(&mut cluster, node);
-        cluster.step(leader, |raft, now, fx| match is_stopping {
-            true => raft.on_stop(now, fx),
-            false => assert!(raft.transfer(raft.successor(now).unwrap(), now, fx)),
-        });
+        if is_stopping {
+            cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
+        } else {
+            assert!(cluster.transfer(leader, cluster.raft(leader.0).successor(cluster.now).unwrap()));
+        }
         assert_eq!(change(&mut cluster, &request), Err(MembershipError::SteppingDown));
     }
 }
@@ -306,15 +281,11 @@ fn change_during_transfer_or_shutdown_reports_the_cause() {
 #[test]
 fn truncation_reverts_uncommitted_change() {
     let mut cluster = Cluster::serving(3, 7);
-    let old = cluster.serving_leader().unwrap();
-    let removed = cluster.nodes().into_iter().find(|node| *node != old).unwrap();
+    let (old, [removed, _]) = cluster.roles();
     cluster.isolate(old);
     assert!(change(&mut cluster, &MemberChange::Remove { node: removed }).is_ok());
     assert_eq!(voters(&cluster, old).len(), 2, "the change takes effect on append");
-    cluster.run_until(Span::from_ms(10_000), "no other leader", |cluster| {
-        cluster.serving_leader().is_some_and(|leader| leader != old)
-    });
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.run_until_replaced(old, Span::from_ms(10_000));
     cluster.propose(leader, b"in the place of the change").unwrap();
     cluster.run_for(Span::from_ms(100));
     cluster.cut.clear();
@@ -324,109 +295,14 @@ fn truncation_reverts_uncommitted_change() {
     assert_ne!(cluster.raft(removed.0).role_name(), "removed");
 }
 
-/// A change that adds `node` with a nonexistent incarnation.
-fn add_other_incarnation(node: NodeId) -> MemberChange<'static> {
-    addition(node, Incarnation([99; 16]))
-}
-
-#[test]
-fn uncommitted_incarnation_does_not_exclude_another() {
-    let mut cluster = Cluster::serving(3, 19);
-    let node = cluster.add_node();
-    cluster.run_for(Span::from_ms(200));
-    let incarnation = cluster.member(node.0).incarnation;
-    let old = cluster.serving_leader().unwrap();
-    cluster.isolate(old);
-    assert!(change(&mut cluster, &add_other_incarnation(node)).is_ok());
-    cluster.run_until(Span::from_ms(10_000), "no other leader", |cluster| {
-        cluster.serving_leader().is_some_and(|leader| leader != old)
-    });
-    let request = learner(&mut cluster, node);
-    commit_change(&mut cluster, &request);
-    commit_change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
-    let leader = cluster.serving_leader().unwrap();
-    cluster.step(leader, |raft, now, fx| assert!(raft.transfer(node, now, fx)));
-    cluster.run_until(SECOND, "no leadership transfer", |cluster| cluster.serving_leader() == Some(node));
-    // The old leader's uncommitted membership rejects the very node that must truncate it, but only until the
-    // old leader steps down.
-    assert_eq!(
-        cluster.raft(old.0).incarnation_conflict(node, incarnation),
-        cluster.raft(old.0).is_leader().then_some(PeerRejection::IncarnationMismatch)
-    );
-    cluster.disconnect(old, node, false);
-    cluster.run_for(Span::from_ms(10));
-    cluster.cut.clear();
-    cluster.connect(old, node);
-    cluster.run_for(Span::from_ms(3_000));
-    assert_eq!(cluster.raft(old.0).leader(), Some(node));
-    assert_eq!(voters(&cluster, old), [1, 2, 3, 4]);
-    let conflict = cluster.raft(old.0).incarnation_conflict(node, Incarnation([99; 16]));
-    assert_eq!(conflict, Some(PeerRejection::IncarnationMismatch));
-}
-
-#[test]
-fn incarnation_is_enforced_once_committed_or_promoted() {
-    let mut cluster = Cluster::serving(3, 20);
-    let other = Incarnation([77; 16]);
-    let conflict_after_restart = |cluster: &mut Cluster, node| {
-        let offline =
-            cluster.nodes().into_iter().find(|node| Some(*node) != cluster.serving_leader()).unwrap();
-        cluster.crash(offline);
-        cluster.run_for(Span::from_ms(10));
-        cluster.isolate(offline);
-        cluster.start(offline);
-        let raft = cluster.raft(offline.0);
-        assert!(raft.is_membership_changing(), "the commit index is unknown after a restart");
-        let conflict = raft.incarnation_conflict(node, other);
-        cluster.cut.clear();
-        cluster.run_for(Span::from_ms(2_000));
-        assert_eq!(
-            cluster.raft(offline.0).incarnation_conflict(node, other),
-            Some(PeerRejection::IncarnationMismatch)
-        );
-        conflict
-    };
-    let node = add(&mut cluster);
-    assert_eq!(conflict_after_restart(&mut cluster, node), None);
-    commit_change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
-    assert_eq!(conflict_after_restart(&mut cluster, node), Some(PeerRejection::IncarnationMismatch));
-}
-
-#[test]
-fn progress_of_other_incarnation_is_not_counted() {
-    let mut cluster = Cluster::serving(3, 21);
-    let node = cluster.add_node();
-    cluster.run_for(Span::from_ms(200));
-    let leader = cluster.serving_leader().unwrap();
-    cluster.isolate(leader);
-    cluster.cut.remove(&(leader, node));
-    cluster.cut.remove(&(node, leader));
-    assert!(change(&mut cluster, &add_other_incarnation(node)).is_ok());
-    cluster.run_for(Span::from_ms(100));
-    assert!(!cluster.raft(leader.0).accepts(node), "the membership names another incarnation");
-    assert_eq!(cluster.raft(leader.0).progress(node), Some(LogIndex(0)));
-    cluster.wipe(node);
-    cluster.run_for(Span::from_ms(10));
-    cluster.cut.clear();
-    cluster.run_for(Span::from_ms(1_000));
-    assert!(!cluster.raft(leader.0).is_membership_changing(), "committed by the voters");
-    cluster.member(node.0).incarnation = Incarnation([99; 16]);
-    cluster.muted.insert((node, kind::APPEND_REPLY));
-    cluster.start(node);
-    cluster.run_for(Span::from_ms(200));
-    assert!(cluster.raft(leader.0).accepts(node));
-    assert_eq!(cluster.raft(leader.0).progress(node), Some(LogIndex(0)));
-}
-
 #[test]
 fn stale_member_follows_unknown_leader() {
     let mut cluster = Cluster::serving(3, 8);
-    let leader = cluster.serving_leader().unwrap();
-    let offline = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
+    let (leader, [offline, _]) = cluster.roles();
     cluster.crash(offline);
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
-    cluster.step(leader, |raft, now, fx| assert!(raft.transfer(new, now, fx)));
+    promote(&mut cluster, new);
+    assert!(cluster.transfer(leader, new));
     cluster.run_until(SECOND, "no leadership transfer", |cluster| cluster.serving_leader() == Some(new));
     cluster.start(offline);
     cluster.run_for(Span::from_ms(2_000));
@@ -439,7 +315,7 @@ fn stale_member_follows_unknown_leader() {
 fn a_node_knows_the_members_after_a_restart() {
     let mut cluster = Cluster::serving(3, 9);
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
+    promote(&mut cluster, new);
     for node in cluster.nodes() {
         cluster.crash(node);
     }
@@ -472,23 +348,6 @@ fn joining_node_reports_waiting_once() {
 }
 
 #[test]
-fn a_new_node_under_a_wiped_members_id_does_not_join() {
-    let mut cluster = Cluster::serving(3, 10);
-    let new = add(&mut cluster);
-    cluster.wipe(new);
-    cluster.run_for(Span::from_ms(10));
-    cluster.start(new);
-    cluster.run_for(Span::from_ms(2_000));
-    let leader = cluster.serving_leader().unwrap();
-    assert!(!cluster.raft(leader.0).accepts(new));
-    let reports = &cluster.member(leader.0).reports;
-    assert!(
-        reports.iter().any(|report| report.contains("running with a different data directory")),
-        "{reports:?}"
-    );
-}
-
-#[test]
 fn node_removed_before_finishing_bootstrap_is_notified() {
     let mut cluster = Cluster::new(3, 11);
     cluster.start_all();
@@ -506,45 +365,18 @@ fn node_removed_before_finishing_bootstrap_is_notified() {
 #[test]
 fn removing_a_voter_unblocks_pending_round() {
     let mut cluster = Cluster::serving(2, 12);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let removed = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
     cluster.isolate(removed);
-    let before = cluster.oracle().rounds_confirmed;
+    let before = cluster.oracle.rounds_confirmed;
     cluster.request_round(leader, Urgency::Now).unwrap();
     cluster.run_for(Span::from_ms(10));
-    assert_eq!(cluster.oracle().rounds_confirmed, before, "one of two is no majority");
+    assert_eq!(cluster.oracle.rounds_confirmed, before, "one of two is no majority");
     commit_change(&mut cluster, &MemberChange::Remove { node: removed });
-    assert_eq!(cluster.oracle().rounds_confirmed, before + 1);
+    assert_eq!(cluster.oracle.rounds_confirmed, before + 1);
     cluster.request_round(leader, Urgency::Now).unwrap();
     cluster.run_for(Span::from_ms(10));
-    assert_eq!(cluster.oracle().rounds_confirmed, before + 2, "later rounds are confirmed too");
-}
-
-#[test]
-fn only_removed_incarnation_gets_removal_notice() {
-    let mut cluster = Cluster::serving(3, 13);
-    let leader = cluster.serving_leader().unwrap();
-    let removed = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
-    commit_change(&mut cluster, &MemberChange::Remove { node: removed });
-    cluster.crash(removed);
-    cluster.run_for(Span::from_ms(10));
-    let incarnation = Incarnation([77; 16]);
-    for (bootstrap_id, expected) in [(Some(BootstrapId([78; 16])), "BootstrapMismatch"), (None, "NotMember")]
-    {
-        let hello = CellHello {
-            incarnation,
-            members_hash: 0,
-            bootstrap_id,
-            is_bootstrapped: bootstrap_id.is_some(),
-            levels: Levels::RELEASED,
-        };
-        cluster.begin_trace();
-        cluster.step(leader, |raft, now, fx| {
-            raft.on_message(removed, &PeerMessage::CellHello(hello), now, fx);
-        });
-        let trace = cluster.end_trace();
-        assert!(trace.contains(&format!("{leader}>{removed}  rejected {expected}")), "{trace}");
-    }
+    assert_eq!(cluster.oracle.rounds_confirmed, before + 2, "later rounds are confirmed too");
 }
 
 #[test]
@@ -561,7 +393,7 @@ fn node_started_before_bootstrap_can_join() {
     let request = learner(&mut cluster, early);
     commit_change(&mut cluster, &request);
     assert_eq!(cluster.raft(early.0).role_name(), "learner");
-    commit_change(&mut cluster, &MemberChange::Promote { node: early, replaces: NodeId(0) });
+    promote(&mut cluster, early);
 }
 
 #[test]
@@ -576,20 +408,18 @@ fn idle_guests_do_not_block_joining() {
             levels: Levels::RELEASED,
         };
         for node in cluster.nodes() {
-            cluster.step(node, |raft, now, fx| {
-                raft.on_message(NodeId(guest), &PeerMessage::CellHello(hello), now, fx);
-            });
+            cluster.deliver(NodeId(guest), node, &PeerMessage::CellHello(hello));
         }
     }
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
+    promote(&mut cluster, new);
     assert_eq!(voters(&cluster, new), [1, 2, 3, 4]);
 }
 
 #[test]
 fn learner_without_progress_is_not_promoted() {
     let mut cluster = Cluster::serving(3, 16);
-    let leader = cluster.serving_leader().unwrap();
+    let leader = cluster.leader();
     let node = cluster.add_node();
     cluster.run_for(Span::from_ms(100));
     cluster.cut.insert((node, leader));
@@ -616,8 +446,7 @@ fn learner_without_progress_is_not_promoted() {
 #[should_panic(expected = "a membership that this version cannot decode")]
 fn undecodable_membership_halts_before_append() {
     let mut cluster = Cluster::serving(3, 17);
-    let leader = cluster.serving_leader().unwrap();
-    let follower = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
+    let (leader, [follower, _]) = cluster.roles();
     let (term, last) = (cluster.raft(leader.0).term(), cluster.raft(leader.0).last_index());
     // A membership entry with an unknown format level.
     let rows = [EntryRow { term, payload: &[2, 0, 0x41, 0, 0, 0] }];
@@ -628,21 +457,7 @@ fn undecodable_membership_halts_before_append() {
         committed: last,
         entries: Rows::Slice(&rows),
     });
-    cluster.step(follower, |raft, now, fx| raft.on_message(leader, &append, now, fx));
-}
-
-#[test]
-fn other_incarnation_of_member_is_rejected() {
-    let mut cluster = Cluster::serving(3, 18);
-    let new = add(&mut cluster);
-    let raft = cluster.raft(1);
-    for (node, incarnation) in [(NodeId(2), [2; 16]), (new, [4; 16]), (NodeId(9), [1; 16])] {
-        assert_eq!(raft.incarnation_conflict(node, Incarnation(incarnation)), None, "node {node}");
-    }
-    for node in [NodeId(2), new] {
-        let conflict = raft.incarnation_conflict(node, Incarnation([77; 16]));
-        assert_eq!(conflict, Some(PeerRejection::IncarnationMismatch), "node {node}");
-    }
+    cluster.deliver(leader, follower, &append);
 }
 
 /// Starts node 1, which bootstrapped alone and lost its only snapshot, with `nodes` configured. Returns its

@@ -7,7 +7,8 @@ use lockstep_wire::peer::{AppendOutcome, PeerMessage, VoteKind};
 use lockstep_wire::{LogIndex, NodeId, RoundId, Term};
 
 use super::super::Raft;
-use super::cluster::{Cluster, Member};
+use super::cluster::Cluster;
+use super::member::Member;
 use crate::RecordKind;
 
 /// The observed history of the cell.

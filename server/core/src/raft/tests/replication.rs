@@ -8,16 +8,10 @@ use super::super::Urgency;
 use super::cluster::{Cluster, ELECTION_MIN, HEARTBEAT};
 use crate::Span;
 
-/// The leader and its followers.
-fn roles(cluster: &Cluster) -> (NodeId, Vec<NodeId>) {
-    let leader = cluster.serving_leader().unwrap();
-    (leader, cluster.nodes().into_iter().filter(|node| *node != leader).collect())
-}
-
 #[test]
 fn leader_replicates_in_parallel_with_its_own_write() {
     let mut cluster = Cluster::serving(3, 1);
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     cluster.member(leader.0).disk_delay = Span::from_ms(2);
     cluster.member(followers[1].0).disk_delay = Span::from_ms(1);
     cluster.begin_trace();
@@ -56,15 +50,12 @@ fn leader_replicates_in_parallel_with_its_own_write() {
 #[test]
 fn conflicting_suffix_is_truncated_and_replaced() {
     let mut cluster = Cluster::serving(3, 2);
-    let (old, _) = roles(&cluster);
+    let old = cluster.leader();
     cluster.isolate(old);
     for payload in [b"lost a", b"lost b"] {
         cluster.propose(old, payload);
     }
-    cluster.run_until(Span::from_ms(5_000), "no new leader", |cluster| {
-        cluster.serving_leader().is_some_and(|new| new != old)
-    });
-    let (new, _) = roles(&cluster);
+    let new = cluster.run_until_replaced(old, Span::from_ms(5_000));
     cluster.propose(new, b"kept");
     cluster.run_for(Span::from_ms(40));
     assert_eq!(cluster.raft(old.0).last_index(), LogIndex(3));
@@ -98,7 +89,7 @@ fn conflicting_suffix_is_truncated_and_replaced() {
 #[test]
 fn replacement_entries_are_acknowledged_only_when_durable() {
     let mut cluster = Cluster::serving(5, 4);
-    let (old, followers) = roles(&cluster);
+    let (old, followers) = cluster.roles::<4>();
     let follower = followers[3];
     // Only one follower, with a slow disk, receives the old leader's entries.
     for peer in &followers[..3] {
@@ -144,10 +135,10 @@ fn replacement_entries_are_acknowledged_only_when_durable() {
 #[test]
 fn new_leader_confirms_no_round_before_noop_commits() {
     let mut cluster = Cluster::serving(3, 5);
-    let (old, followers) = roles(&cluster);
+    let (old, followers) = cluster.roles::<2>();
     cluster.propose(old, b"granted");
     cluster.run_for(Span::from_ms(1));
-    assert_eq!(cluster.oracle().committed.len(), 2, "acknowledged at the old leader");
+    assert_eq!(cluster.oracle.committed.len(), 2, "acknowledged at the old leader");
     cluster.crash(old);
     for node in &followers {
         cluster.muted.insert((*node, kind::APPEND_REPLY));
@@ -156,21 +147,21 @@ fn new_leader_confirms_no_round_before_noop_commits() {
         followers.iter().any(|node| cluster.raft(node.0).is_leader())
     });
     let new = *followers.iter().find(|node| cluster.raft(node.0).is_leader()).unwrap();
-    let before = cluster.oracle().rounds_confirmed;
+    let before = cluster.oracle.rounds_confirmed;
     assert!(cluster.request_round(new, Urgency::Now).is_some());
     cluster.run_for(Span::from_ms(300));
-    assert_eq!(cluster.oracle().rounds_confirmed, before, "the read must wait for the no-op entry");
+    assert_eq!(cluster.oracle.rounds_confirmed, before, "the read must wait for the no-op entry");
     assert!(!cluster.raft(new.0).is_serving());
     cluster.muted.clear();
     cluster.run_for(Span::from_ms(700));
-    assert_eq!(cluster.oracle().rounds_confirmed, before + 1);
+    assert_eq!(cluster.oracle.rounds_confirmed, before + 1);
     assert!(cluster.member(new.0).applied >= 3, "the grant and the no-op entry are applied");
 }
 
 #[test]
 fn rounds_batch_and_only_keep_alives_are_paced() {
     let mut cluster = Cluster::serving(3, 6);
-    let (leader, _) = roles(&cluster);
+    let leader = cluster.leader();
     cluster.begin_trace();
     cluster.trace_heartbeats = true;
     cluster.request_round(leader, Urgency::Paced);
@@ -219,7 +210,7 @@ fn follower_far_behind_catches_up_from_the_leaders_disk() {
     cluster.start_all();
     cluster.run_until_serving(Span::from_ms(3_000));
     cluster.run_for(Span::from_ms(60));
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     cluster.crash(followers[0]);
     for _ in 0..400 {
         cluster.propose(leader, &[7; 4096]);
@@ -236,7 +227,7 @@ fn follower_far_behind_catches_up_from_the_leaders_disk() {
 #[test]
 fn in_flight_bytes_are_bounded() {
     let mut cluster = Cluster::serving(3, 8);
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     cluster.muted.insert((followers[0], kind::APPEND_REPLY));
     cluster.begin_trace();
     for _ in 0..100 {
@@ -252,26 +243,9 @@ fn in_flight_bytes_are_bounded() {
 }
 
 #[test]
-fn lost_append_is_sent_again() {
-    let mut cluster = Cluster::serving(3, 9);
-    let (leader, followers) = roles(&cluster);
-    cluster.muted.insert((leader, kind::APPEND));
-    cluster.propose(leader, b"x");
-    cluster.run_for(Span::from_ms(10));
-    cluster.muted.clear();
-    cluster.begin_trace();
-    cluster.propose(leader, b"y");
-    cluster.run_for(Span::from_ms(60));
-    cluster.end_trace();
-    for node in followers {
-        assert_eq!(cluster.raft(node.0).committed(), LogIndex(3));
-    }
-}
-
-#[test]
 fn rolled_back_directory_is_reported() {
     let mut cluster = Cluster::serving(3, 10);
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     cluster.crash(followers[0]);
     let copy = cluster.copy_disk(followers[0]);
     cluster.start(followers[0]);
@@ -290,7 +264,7 @@ fn rolled_back_directory_is_reported() {
 fn entry_of_an_older_term_is_not_committed_by_counting() {
     // Raft, figure 8: an old entry on a majority is not safe until an entry of the current term is too.
     let mut cluster = Cluster::serving(3, 11);
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     for node in &followers {
         cluster.crash(*node);
     }
@@ -311,15 +285,13 @@ fn entry_of_an_older_term_is_not_committed_by_counting() {
 #[test]
 fn long_conflicting_suffix_is_found_in_few_messages() {
     let mut cluster = Cluster::serving(3, 12);
-    let (old, _) = roles(&cluster);
+    let old = cluster.leader();
     cluster.isolate(old);
     for _ in 0..200 {
         cluster.propose(old, b"lost");
     }
-    cluster.run_until(Span::from_ms(5_000), "no new leader", |cluster| {
-        cluster.serving_leader().is_some_and(|new| new != old)
-    });
-    let (new, followers) = roles(&cluster);
+    cluster.run_until_replaced(old, Span::from_ms(5_000));
+    let (new, followers) = cluster.roles::<2>();
     for _ in 0..300 {
         cluster.propose(new, b"kept");
     }
@@ -329,19 +301,19 @@ fn long_conflicting_suffix_is_found_in_few_messages() {
     cluster.step(new, |raft, now, fx| raft.transfer(next, now, fx));
     cluster.run_for(Span::from_ms(20));
     assert_eq!(cluster.serving_leader(), Some(next));
-    let conflicts = cluster.oracle().conflicts;
+    let conflicts = cluster.oracle.conflicts;
     cluster.cut.clear();
     cluster.disconnect(old, next, false);
     cluster.connect(old, next);
     cluster.run_for(Span::from_ms(20));
     assert_eq!(cluster.raft(old.0).durable(), cluster.raft(next.0).last_index());
-    assert_eq!(cluster.oracle().conflicts - conflicts, 1);
+    assert_eq!(cluster.oracle.conflicts - conflicts, 1);
 }
 
 #[test]
 fn heartbeat_adapts_to_shortest_election_timeout() {
     let mut cluster = Cluster::serving(3, 9);
-    let (leader, followers) = roles(&cluster);
+    let (leader, followers) = cluster.roles::<2>();
     assert_eq!(cluster.raft(leader.0).heartbeat_interval(), HEARTBEAT);
     let link = |cluster: &mut Cluster, node: NodeId, election_timeout: Span| {
         cluster

@@ -39,7 +39,7 @@ struct Coverage {
 
 impl Coverage {
     fn add(&mut self, cluster: &Cluster) {
-        let oracle = cluster.oracle();
+        let oracle = &cluster.oracle;
         self.committed += oracle.committed.len();
         self.leaders += oracle.leaders.len();
         self.rounds += oracle.rounds_confirmed;
