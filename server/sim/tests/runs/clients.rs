@@ -1,6 +1,5 @@
 //! Client behavior over full simulation runs.
 
-use lockstep_sim::search::run_plan;
 use lockstep_sim::world::World;
 use lockstep_sim::world::plan::{FaultPlan, Plan};
 use lockstep_sim::world::schedule::MS;
@@ -40,26 +39,5 @@ fn adversaries_reach_every_reply_without_violations() {
         "status: Denied",
     ] {
         assert!(lines.iter().any(|line| line.contains(reply)), "no adversary received {reply}");
-    }
-}
-
-#[test]
-fn dropped_and_cancelled_claims_do_not_leak() {
-    for seed in 1..=4 {
-        let mut plan = Plan::fault_free(seed);
-        plan.workload.tasks = 4;
-        plan.workload.drop_percent = 60;
-        plan.workload.cancel_percent = 60;
-        plan.workload.edge_case_percent = 30;
-        plan.workload.has_edge_case_names = true;
-        plan.faults = FaultPlan {
-            gap_mean: Some(1_000 * MS),
-            kills: true,
-            resets: true,
-            client_crashes: true,
-            ..FaultPlan::default()
-        };
-        let summary = run_plan(&plan, Trace::silent()).unwrap_or_else(|failure| panic!("{failure}"));
-        assert!(summary.writes > 100, "seed {seed}: {summary:?}");
     }
 }

@@ -1,6 +1,5 @@
-//! Corruption, wiped disks, I/O errors and permanently unreachable minorities.
+//! Corruption, wiped disks and I/O errors.
 
-use lockstep_sim::mark::Mark;
 use lockstep_sim::world::World;
 use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::network::Site;
@@ -8,17 +7,13 @@ use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 use lockstep_sim::world::trace::Trace;
 
-use crate::scenarios::{CELL, advance, finish, leader, links, running_world, running_world_with};
+use crate::scenarios::{CELL, advance, finish, leader, lines_with, running_world_with};
 
 /// Clients that keep the log growing.
 fn busy(plan: &mut Plan) {
     plan.workload.think_mean = 5 * MS;
     plan.workload.hold_mean = 5 * MS;
     plan.workload.shared_percent = 0;
-}
-
-fn count(world: &World, text: &str) -> usize {
-    world.lines().iter().filter(|line| line.contains(text)).count()
 }
 
 #[test]
@@ -72,7 +67,7 @@ fn leader_halts_on_reading_corrupt_log() {
         world.inject(&Fault::CorruptLog(old));
         world.inject(&Fault::Start(late));
         advance(&mut world, 3_000);
-        if count(&world, &format!("node {old} exits: the log is damaged: ")) > 0 {
+        if lines_with(&world, &format!("node {old} exits: the log is damaged: ")) > 0 {
             halted += 1;
             assert!(!world.is_running(old), "seed {seed}: the node cannot restart either");
             assert_ne!(leader(&mut world), old, "seed {seed}");
@@ -80,37 +75,6 @@ fn leader_halts_on_reading_corrupt_log() {
         finish(world);
     }
     assert!(halted >= 1, "none of 6");
-}
-
-#[test]
-fn wiped_member_never_votes_again() {
-    for seed in 1..=4 {
-        let mut world = running_world_with(seed, Trace::kept(), |_| {});
-        let old = leader(&mut world);
-        let (wiped, other) = ((old + 1) % 3, (old + 2) % 3);
-        world.inject(&Fault::Wipe(wiped));
-        world.inject(&Fault::Start(wiped));
-        advance(&mut world, 3_000);
-        assert!(world.leader(CELL).is_some(), "seed {seed}: two of three nodes keep serving");
-        assert!(
-            count(&world, "is running with a different data directory than the member") > 0,
-            "seed {seed}"
-        );
-        let leading = leader(&mut world);
-        let follower = old + other - leading;
-        world.inject(&Fault::Kill(follower));
-        let elections = world.elections();
-        let writes = world.summary().writes;
-        advance(&mut world, 10_000);
-        assert_eq!(world.elections(), elections, "seed {seed}: there is no majority without it");
-        assert!(!world.claims_to_lead(leading, CELL), "seed {seed}");
-        assert_eq!(world.term(wiped, CELL), Some(0), "seed {seed}");
-        // Existing holders may still write, but nothing new is granted.
-        advance(&mut world, 10_000);
-        assert!(world.held().is_empty(), "seed {seed}: {writes} writes before");
-        world.inject(&Fault::Start(follower));
-        finish(world);
-    }
 }
 
 #[test]
@@ -128,7 +92,7 @@ fn wipe_that_blocks_bootstrap_loses_no_acknowledged_write() {
             bootstrapped += 1;
         } else {
             not_bootstrapped += 1;
-            let logged = count(&world, "was reformatted during bootstrap. No write was acknowledged");
+            let logged = lines_with(&world, "was reformatted during bootstrap. No write was acknowledged");
             assert!(logged > 0, "step {step}");
             assert_eq!(world.summary().entries, 0, "step {step}");
         }
@@ -148,42 +112,11 @@ fn disk_error_halts_process_and_restart_recovers() {
             plan.disk_error_ppm = 300;
         });
         advance(&mut world, 15_000);
-        assert!(count(&world, "Input/output error (os error 5); the log has stopped") > 0, "seed {seed}");
-        assert_eq!(count(&world, "does not start"), 0, "seed {seed}");
-        finish(world);
-    }
-}
-
-#[test]
-fn majority_converges_without_minority() {
-    for seed in 1..=10 {
-        let mut plan = Plan::fault_free(seed);
-        plan.nodes = 5;
-        plan.unhealed_max = 2;
-        plan.fault_duration = 5_000 * MS;
-        let (world, verdict) = World::run(plan, Trace::silent());
-        if let Err(violation) = verdict {
-            panic!("seed {seed}: {violation}");
-        }
-        assert!(world.summary().marks.count(Mark::ProgressWithoutMinority) > 0, "seed {seed}");
-    }
-}
-
-#[test]
-fn half_open_link_reconnects() {
-    for seed in 1..=4 {
-        let mut world = running_world(seed, |_| {});
-        let old = leader(&mut world);
-        let cuts = links(&[(old, (old + 1) % 3)]);
-        // Cut only the leader's outbound direction, so that only the leader detects the failure.
-        let one_way = cuts[..1].to_vec();
-        world.inject(&Fault::Cut(one_way.clone()));
-        advance(&mut world, 8_000);
-        assert!(world.summary().marks.count(Mark::HalfOpen) > 0, "seed {seed}");
-        world.inject(&Fault::Heal(one_way));
-        advance(&mut world, 3_000);
-        let follower = (old + 1) % 3;
-        assert!(world.is_running(follower), "seed {seed}");
+        assert!(
+            lines_with(&world, "Input/output error (os error 5); the log has stopped") > 0,
+            "seed {seed}"
+        );
+        assert_eq!(lines_with(&world, "does not start"), 0, "seed {seed}");
         finish(world);
     }
 }

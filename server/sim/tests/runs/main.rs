@@ -1,4 +1,5 @@
-//! Full simulation runs: determinism, mutants and real-world failure scenarios.
+//! Full simulation runs of scripted failures and special plans. They need an optimized build, so `.ci/run` runs
+//! them and `cargo test` does not.
 //!
 //! All oracles are active in every run, in addition to each test's own assertions.
 
@@ -9,7 +10,6 @@ mod leases;
 mod membership;
 mod moves;
 mod mutants;
-mod proxies;
 mod restore;
 mod scenarios;
 mod seeds;

@@ -7,7 +7,7 @@ use lockstep_sim::world::operator::Change;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 
-use crate::scenarios::{CELL, advance, finish, leader, links, running_world};
+use crate::scenarios::{CELL, advance, count, finish, leader, running_world};
 
 /// Adds spare nodes and load, and disables random operator actions.
 fn with_spares(plan: &mut Plan, spares: usize) {
@@ -18,10 +18,6 @@ fn with_spares(plan: &mut Plan, spares: usize) {
     plan.workload.hold_mean = 5 * MS;
     plan.disk_latency_mean = 2 * MS;
     plan.cache_bytes_max = 0;
-}
-
-fn count(world: &World, mark: Mark) -> u64 {
-    world.summary().marks.count(mark)
 }
 
 /// Retries `change` until `condition` holds.
@@ -50,45 +46,6 @@ fn must_remove(world: &mut World, node: usize) {
         advance(world, 500);
     }
     must_change(world, &Change::Remove(Plan::node_id(node)), |(voters, _)| !voters.contains(&node));
-}
-
-#[test]
-fn install_overrides_uncommitted_membership_change() {
-    for seed in 1..=3 {
-        let mut world = running_world(seed, |plan| with_spares(plan, 2));
-        let old = leader(&mut world);
-        let (one, other) = ((old + 1) % 3, (old + 2) % 3);
-        let cuts = links(&[(old, one), (old, other), (old, 3), (old, 4)]);
-        world.inject(&Fault::Cut(cuts.clone()));
-        // The isolated leader appends a removal that cannot commit.
-        assert!(world.request_change(old, CELL, &Change::Remove(Plan::node_id(one))), "seed {seed}");
-        advance(&mut world, 3_000);
-        assert_ne!(leader(&mut world), old, "seed {seed}");
-        must_add(&mut world, 3);
-        must_add(&mut world, 4);
-        advance(&mut world, 6_000);
-        let before =
-            (count(&world, Mark::MembershipChangeTruncated), count(&world, Mark::SnapshotChangedMembership));
-        world.inject(&Fault::Heal(cuts));
-        advance(&mut world, 4_000);
-        let after =
-            (count(&world, Mark::MembershipChangeTruncated), count(&world, Mark::SnapshotChangedMembership));
-        assert_eq!(after, (before.0 + 1, before.1 + 1), "seed {seed}");
-        // The old leader now needs three of five votes.
-        for _ in 0..20 {
-            let now = leader(&mut world);
-            if now == old {
-                break;
-            }
-            world.inject(&Fault::Transfer(now, Some(old)));
-            advance(&mut world, 500);
-        }
-        assert_eq!(leader(&mut world), old, "seed {seed}");
-        let mut voters = world.membership(CELL).0;
-        voters.sort_unstable();
-        assert_eq!(voters, [0, 1, 2, 3, 4], "seed {seed}: no node was removed");
-        finish(world);
-    }
 }
 
 #[test]

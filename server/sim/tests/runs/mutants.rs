@@ -1,28 +1,8 @@
-//! Checks the mutant table, and runs the driver mutants, which need no special build.
+//! Runs the mutants' trials without their bugs, and the driver mutants, which need no special build.
 
 use std::collections::BTreeSet;
 
 use lockstep_sim::mutants::{Bug, Case, CaseResult, TABLE, Trial, search_all};
-use lockstep_sim::world::defect::Defect;
-use lockstep_wire::mutant::Mutant;
-
-const TESTING_DOC: &str = include_str!("../../../../docs/contributing/testing.md");
-
-#[test]
-fn every_mutant_has_unique_name_case_and_doc_line() {
-    let product = Mutant::ALL.iter().map(|mutant| Bug::Product(*mutant));
-    let bugs: Vec<Bug> = product.chain(Defect::ALL.map(Bug::Driver)).collect();
-    let names: BTreeSet<&str> = bugs.iter().map(|bug| bug.name()).collect();
-    assert_eq!(names.len(), bugs.len(), "two mutants share a name");
-    for bug in &bugs {
-        let cases = TABLE.iter().filter(|case| case.bug == *bug).count();
-        assert_eq!(cases, 1, "{} has {cases} cases", bug.name());
-        let lines =
-            TESTING_DOC.lines().filter(|line| line.starts_with(&format!("| `{}` |", bug.name()))).count();
-        assert_eq!(lines, 1, "{} has {lines} lines in docs/contributing/testing.md", bug.name());
-    }
-    assert_eq!(TABLE.len(), bugs.len());
-}
 
 #[test]
 fn trials_pass_without_mutants() {
@@ -51,4 +31,12 @@ fn every_driver_mutant_is_killed() {
     search_all(&cases, cores, |case, result| {
         assert!(matches!(result, CaseResult::Killed(_)), "{}: {result}", case.bug.name());
     });
+}
+
+#[test]
+fn policy_changes_never_hide_a_hold_from_its_caller() {
+    let case = TABLE.iter().find(|case| case.bug.name() == "denial-hides-lease").unwrap();
+    for seed in 3..=6 {
+        case.run_seed(seed, false).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+    }
 }

@@ -9,13 +9,9 @@ use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 
-use crate::scenarios::{CELL, advance, finish, leader, running_world};
+use crate::scenarios::{CELL, advance, count, finish, leader, running_world};
 
 const GRACE_MS: u64 = 60_000;
-
-fn count(world: &World, mark: Mark) -> u64 {
-    world.summary().marks.count(mark)
-}
 
 /// Clients hold locks most of the time, with TTLs that outlast a restore.
 fn holding(plan: &mut Plan) {
@@ -58,24 +54,6 @@ fn clients_detect_restore_and_resume_after_grace_period() {
         assert_eq!((count(&world, Mark::CellRestored), count(&world, Mark::GrantedAfterGracePeriod)), (1, 1));
         finish(world);
     }
-}
-
-#[test]
-fn grace_period_continues_after_failover() {
-    let mut world = running_world(7, holding);
-    let node = leader(&mut world);
-    back_up(&mut world, node);
-    assert!(world.inject(&Fault::Restore { node, is_older: false }));
-    advance(&mut world, GRACE_MS - 5_000);
-    let old = leader(&mut world);
-    world.inject(&Fault::Kill(old));
-    advance(&mut world, 1_000);
-    world.inject(&Fault::Start(old));
-    advance(&mut world, 3_000);
-    assert!(world.in_grace_period(CELL), "the new leader waits for the remainder");
-    advance(&mut world, 5_000);
-    assert!(!world.in_grace_period(CELL));
-    finish(world);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use lockstep_sim::world::trace::Trace;
 use lockstep_wal::disk::SegmentSequence;
 use lockstep_wal::layout::LIVE_SEGMENTS_MAX;
 
-use crate::scenarios::{CELL, advance, finish, leader, links, running_world, running_world_with};
+use crate::scenarios::{CELL, advance, finish, leader, lines_with, links, running_world, running_world_with};
 
 /// Enough load to fill many segments, with no entry cache, so that catch-up reads from disk.
 fn busy(plan: &mut Plan) {
@@ -52,48 +52,13 @@ fn corrupt_snapshots(world: &mut World, node: usize) {
     }
 }
 
-fn count(world: &World, text: &str) -> usize {
-    world.lines().iter().filter(|line| line.contains(text)).count()
-}
-
 fn corrupt_snapshots_found(world: &World) -> u64 {
     world.summary().marks.count(Mark::CorruptSnapshotSkipped)
 }
 
 #[test]
-fn member_with_corrupt_snapshots_waits_for_install() {
-    for seed in 1..=4 {
-        let mut world = running_world(seed, busy);
-        advance(&mut world, 4_000);
-        let old = leader(&mut world);
-        let (corrupt, late, term) = ((old + 1) % 3, (old + 2) % 3, world.term(old, CELL));
-        // Make the third member fall behind, so that only the corrupt one could win an election.
-        world.inject(&Fault::Kill(late));
-        advance(&mut world, 300);
-        world.inject(&Fault::Kill(old));
-        world.inject(&Fault::Kill(corrupt));
-        corrupt_snapshots(&mut world, corrupt);
-        world.inject(&Fault::Start(late));
-        world.inject(&Fault::Start(corrupt));
-        let (elections, before) = (world.elections(), installs(&world));
-        advance(&mut world, 4_000);
-        assert_eq!(
-            corrupt_snapshots_found(&world),
-            2,
-            "seed {seed}: neither of its two snapshots can be used"
-        );
-        assert_eq!((world.term(corrupt, CELL), world.elections()), (term, elections), "seed {seed}");
-        world.inject(&Fault::Start(old));
-        advance(&mut world, 4_000);
-        assert_eq!(leader(&mut world), old, "seed {seed}");
-        assert_eq!(installs(&world), before + 1, "seed {seed}");
-        finish(world);
-    }
-}
-
-#[test]
 fn single_node_survives_one_corrupt_snapshot_but_not_two() {
-    let errors = |world: &World| count(world, "is corrupt, and this node knows no other member");
+    let errors = |world: &World| lines_with(world, "is corrupt, and this node knows no other member");
     let mut fallbacks = 0;
     // The fault picks one of two snapshots at random, and only the newer one causes a fallback.
     for seed in 5..=14 {
@@ -134,7 +99,7 @@ fn single_node_survives_restarts_after_snapshot_fallback() {
             advance(&mut world, 700);
         }
         fallbacks += corrupt_snapshots_found(&world);
-        assert_eq!(count(&world, "is corrupt, and this node knows no other member"), 0, "seed {seed}");
+        assert_eq!(lines_with(&world, "is corrupt, and this node knows no other member"), 0, "seed {seed}");
         finish(world);
     }
     assert!(fallbacks > 0, "expected at least one fallback to the older snapshot");

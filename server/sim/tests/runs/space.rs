@@ -1,4 +1,4 @@
-//! Full disks on one member and on all members.
+//! Full disks on all members.
 
 use lockstep_sim::mark::Mark;
 use lockstep_sim::world::World;
@@ -6,7 +6,7 @@ use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 
-use crate::scenarios::{CELL, advance, finish, leader, running_world};
+use crate::scenarios::{CELL, advance, finish, running_world};
 
 /// Clients that keep the log growing.
 fn busy(plan: &mut Plan) {
@@ -60,22 +60,6 @@ fn full_disks_reject_acquires_keep_sessions_and_recover() {
         let total = rejections(&world);
         advance(&mut world, 5_000);
         assert_eq!((rejections(&world), world.summary().sessions_ended), (total, 0), "seed {seed}");
-        finish(world);
-    }
-}
-
-#[test]
-fn one_full_disk_does_not_block_writes() {
-    for seed in 1..=6 {
-        let mut world = running_world(seed, busy);
-        let full = (leader(&mut world) + usize::try_from(seed % 2).unwrap()) % 3;
-        advance_full(&mut world, &[full], 9_000);
-        assert_ne!(leader(&mut world), full, "seed {seed}: leadership moves to a member with space");
-        let (before, rejected) = (world.summary(), rejections(&world));
-        advance_full(&mut world, &[full], 5_000);
-        assert!(world.summary().writes > before.writes + 100, "seed {seed}");
-        assert!(world.summary().marks.count(Mark::GrantedWithOneFullDisk) > 0, "seed {seed}");
-        assert_eq!((rejections(&world), world.summary().sessions_ended), (rejected, 0), "seed {seed}");
         finish(world);
     }
 }

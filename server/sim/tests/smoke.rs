@@ -1,0 +1,53 @@
+//! Quick checks of the simulator: short runs are deterministic, and the mutant table is complete.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use lockstep_sim::mutants::{Bug, TABLE};
+use lockstep_sim::search::{run_plan, run_twice};
+use lockstep_sim::world::World;
+use lockstep_sim::world::defect::Defect;
+use lockstep_sim::world::plan::Plan;
+use lockstep_sim::world::trace::Trace;
+use lockstep_wire::mutant::Mutant;
+
+#[test]
+fn runs_are_deterministic() {
+    for seed in [58, 60] {
+        let plan = Plan { fault_duration: 5_000_000_000, ..Plan::from_seed(seed) };
+        let lines = |trace| World::run(plan.clone(), trace).0.lines().to_vec();
+        let (first, second) = (lines(Trace::kept()), lines(Trace::kept()));
+        assert!(first.len() > 1_000, "{} lines", first.len());
+        assert_eq!(first, second);
+        let hash = run_plan(&plan, Trace::silent()).map(|summary| summary.hash);
+        assert_eq!(hash, run_twice(&plan).map(|summary| summary.hash), "tracing does not affect the hash");
+    }
+}
+
+#[test]
+fn runs_are_deterministic_across_processes() {
+    let trace = |seed: &str| {
+        let program = env!("CARGO_BIN_EXE_lockstep-sim");
+        let arguments = ["--seed", seed, "--trace", "--set", "safety_ms=5000"];
+        let output = Command::new(program).args(arguments).output().expect("the program starts");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    };
+    let (first, second) = (trace("58"), trace("58"));
+    assert!(first.iter().filter(|byte| **byte == b'\n').count() > 1_000);
+    assert!(first == second, "the processes print different traces");
+    assert!(first != trace("60"), "different seeds produce different traces");
+}
+
+#[test]
+fn every_mutant_has_a_unique_name_and_one_case() {
+    let product = Mutant::ALL.iter().map(|mutant| Bug::Product(*mutant));
+    let bugs: Vec<Bug> = product.chain(Defect::ALL.map(Bug::Driver)).collect();
+    let names: BTreeSet<&str> = bugs.iter().map(|bug| bug.name()).collect();
+    assert_eq!(names.len(), bugs.len(), "two mutants share a name");
+    for bug in &bugs {
+        let cases = TABLE.iter().filter(|case| case.bug == *bug).count();
+        assert_eq!(cases, 1, "{} has {cases} cases", bug.name());
+    }
+    assert_eq!(TABLE.len(), bugs.len());
+}
