@@ -169,7 +169,7 @@ async fn list_pages_through_namespaces_in_the_order_of_their_locks() {
 async fn proxies_follow_a_move() {
     let (cluster, client) = start().await;
     let new_proxy = || Upstream::start(UpstreamConfig::new([cluster.nodes[0].client.to_string()])).unwrap();
-    let (proxy, caller) = (new_proxy(), &Caller::Anonymous);
+    let (proxy, caller) = (new_proxy(), &Caller::UNKNOWN);
     let lock = || LockRequest {
         name: JOB.to_owned(),
         mode: Mode::Exclusive,
