@@ -25,8 +25,6 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
@@ -36,13 +34,13 @@ use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
 use crate::input::Input;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
-use crate::round_robin::Source;
 use crate::stats::LeaderStats;
 use crate::table::{Limits, Table};
 use crate::time::{Span, Time};
 
 use access::state::Access;
 use admin::transfer::Transfers;
+use admission::backlog::Admission;
 use apply::ApplyState;
 use calls::Calls;
 use digest::DigestTracker;
@@ -58,6 +56,7 @@ use ticks::{LastTick, WallClock};
 use watches::state::Watches;
 
 pub use access::authentication::{Credentials, NodeAdmin};
+pub use admission::backlog::WriteBacklog;
 pub use admission::quota::Quota;
 pub use snapshots::loading::LoadedSnapshot;
 pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;
@@ -66,9 +65,6 @@ pub use watches::WatchLimits;
 
 /// Default size of the in-memory entry cache used for replication.
 pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Default apply budget per iteration for all cells of a shard, counting entries, the sessions they list, and
-/// their outcomes. It amounts to about 10 ms, so heartbeats still go out under a large backlog.
-pub const APPLY_PER_ITERATION: usize = 16_384;
 /// Default memory quota of a cell's replicated state.
 pub const STATE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
 /// Maximum bytes of entries in flight to one follower.
@@ -118,7 +114,7 @@ pub struct CellConfig {
     pub rebalance_delay: Span,
     /// Bytes of applied entries cached for followers. Older entries are read from disk.
     pub cache_bytes_max: usize,
-    /// Apply budget per iteration, in the units of [`APPLY_PER_ITERATION`]. Views have a separate budget of
+    /// Apply budget per iteration, in the units of [`crate::APPLY_PER_ITERATION`]. Views have a separate budget of
     /// the same size.
     pub apply_per_iteration: usize,
     /// While [`Table::memory_bytes`] is at least this, the leader rejects requests that add state.
@@ -141,7 +137,7 @@ pub struct Cell {
     calls: Calls,
     attachments: Attachments,
     access: Access,
-    sources: BTreeMap<ConnectionId, Source>,
+    admission: Admission,
     queries: Queries,
     digests: DigestTracker,
     transfers: Transfers,
@@ -249,7 +245,7 @@ impl Cell {
         let table = restore.table.unwrap_or_else(|| Table::new(config.epoch, config.limits));
         let mut access = restore.access;
         access.set_admins(&config.admins);
-        let mut watches = Watches::default();
+        let mut watches = Watches::new(config.watch_limits.node_bytes_max / usize::from(config.cells));
         watches.limit_history(config.watch_limits.history_bytes_max);
         watches.on_state_replaced(table.revision());
         Cell {
@@ -267,9 +263,9 @@ impl Cell {
             calls: Calls::default(),
             attachments: Attachments::default(),
             access,
-            sources: BTreeMap::new(),
-            queries: Queries::default(),
-            backpressure: Backpressure::default(),
+            admission: Admission::default(),
+            queries: Queries::new(),
+            backpressure: Backpressure::new(),
             watches,
             wall_clock: None,
             health: NodeHealth::default(),
@@ -279,6 +275,20 @@ impl Cell {
             is_stopping: false,
             is_halted: false,
         }
+    }
+
+    /// Like [`Cell::step`], for a cell that shares `backlog` with the other cells of its shard. Such a cell must
+    /// always be stepped with this method and the same backlog.
+    pub fn step_in_shard(
+        &mut self,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        input: Input<'_>,
+        fx: &mut Effects,
+    ) {
+        std::mem::swap(&mut self.admission.backlog, backlog);
+        self.step(now, input, fx);
+        std::mem::swap(&mut self.admission.backlog, backlog);
     }
 
     /// Processes one input and appends the resulting effects to `fx`. Does nothing after a halt.
@@ -320,14 +330,14 @@ impl Cell {
                 self.on_request(connection, correlation, &request, now, fx);
             }
             Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
-            Input::Connected { connection, caller } => {
-                self.access.on_connected(connection, caller);
-                self.sources.insert(connection, caller.source());
-            }
+            Input::Connected { connection, caller } => self.access.on_connected(connection, caller),
             Input::Disconnected { connection } => self.on_disconnected(connection),
             Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
             Input::DenyList(keys) => self.access.set_deny_list(keys),
-            Input::Writable { connection } => self.on_writable(connection),
+            Input::Writable { connection } => {
+                self.backpressure.on_writable(connection);
+                self.watches.on_writable(connection);
+            }
             Input::TlsWarning(text) => text.clone_into(&mut self.health.tls_warning),
             Input::BackupWarning(text) => text.clone_into(&mut self.health.backup_warning),
             Input::DuplicateNode { node } => self.health.duplicate_node = node,
@@ -342,6 +352,8 @@ impl Cell {
         }
         self.notice_halt(&fx.list()[before..]);
         self.settle(now, fx);
+        // Followers can commit without the leader, so its own WAL may be the slowest stage.
+        self.admission.on_finished(self.table.applied().min(self.raft.durable()));
         if is_end_of_iteration {
             self.send_deferred_views(fx);
             self.queries.reset_budgets();
@@ -413,7 +425,6 @@ impl Cell {
 
     fn on_disconnected(&mut self, connection: ConnectionId) {
         self.access.on_disconnected(connection);
-        self.sources.remove(&connection);
         self.attachments.on_disconnected(connection);
         self.timers.on_disconnected(connection);
         self.saves.on_disconnected(connection);

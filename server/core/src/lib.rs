@@ -5,28 +5,28 @@
 
 mod cell;
 mod effect;
-mod fair_queue;
+mod grouped_queue;
 pub mod hello;
 mod input;
+pub mod limits;
 mod members;
 pub mod provision;
 pub mod raft;
-mod round_robin;
 mod stats;
 pub mod table;
 mod time;
 
 pub use cell::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot,
-    MemoryUse, NodeAdmin, Quota, Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
+    CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NodeAdmin, Quota,
+    Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits, WriteBacklog,
 };
 pub use effect::{
     AppendId, AuditEvent, AuditOutcome, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead,
     Report, RequestTime,
 };
 pub use input::{Input, LogRead, SnapshotRead};
+pub use limits::APPLY_PER_ITERATION;
 pub use lockstep_wire::RecordKind;
 pub use members::{Member, MemberInfo, Membership, MembershipError};
-pub use round_robin::{RoundRobin, Source};
 pub use stats::{BUCKETS, Histogram, LeaderStats, MARGIN_BUCKETS};
 pub use time::{Span, Time};

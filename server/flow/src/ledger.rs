@@ -48,6 +48,13 @@ pub struct Charge {
     reserved_by: Option<ConnectionId>,
 }
 
+impl Charge {
+    /// An empty receipt, for [`Ledger::add`].
+    pub fn zero(flow: Flow) -> Charge {
+        Charge { flow, cost: 0, reserved_by: None }
+    }
+}
+
 impl Ledger {
     /// Creates an empty ledger.
     pub const fn new(capacity: usize) -> Ledger {
@@ -57,7 +64,7 @@ impl Ledger {
     /// The most that one flow can use of an otherwise empty ledger, without the reserve.
     pub const fn share(capacity: usize, class: Class) -> usize {
         let halves = Alpha::of(class).halves;
-        capacity / (halves + 2) * halves
+        capacity * halves / (halves + 2)
     }
 
     /// The amount that all flows use.
@@ -72,12 +79,18 @@ impl Ledger {
 
     /// Whether a flow would stay within its threshold.
     pub fn admits(&self, flow: Flow, class: Class, cost: usize) -> bool {
-        self.fits(flow, Alpha::of(class), cost)
+        cost <= self.headroom(flow, class)
     }
 
-    fn fits(&self, flow: Flow, alpha: Alpha, cost: usize) -> bool {
+    /// The highest cost that the ledger [admits](Ledger::admits) for a flow.
+    pub fn headroom(&self, flow: Flow, class: Class) -> usize {
+        self.room(flow, Alpha::of(class))
+    }
+
+    fn room(&self, flow: Flow, alpha: Alpha) -> usize {
         let free = self.capacity.saturating_sub(self.total);
-        cost <= free && self.used(flow) + cost <= free.saturating_mul(alpha.halves) / 2
+        let threshold = free.saturating_mul(alpha.halves) / 2;
+        threshold.saturating_sub(self.used(flow)).min(free)
     }
 
     /// Charges a flow if it stays within its threshold. Returns whether it was charged.
@@ -126,7 +139,7 @@ impl Ledger {
     ) -> Option<Charge> {
         let reserved_by = if self.admits(flow, class, cost) {
             None
-        } else if self.fits(flow, Alpha::RESERVE, cost) && self.reserved.insert(connection) {
+        } else if cost <= self.room(flow, Alpha::RESERVE) && self.reserved.insert(connection) {
             Some(connection)
         } else {
             return None;
@@ -135,7 +148,13 @@ impl Ledger {
         Some(Charge { flow, cost, reserved_by })
     }
 
-    /// Undoes [`Ledger::admit`].
+    /// Adds a cost that cannot be refused to a receipt, such as one that is known only after admission.
+    pub fn add(&mut self, charge: &mut Charge, cost: usize) {
+        self.charge(charge.flow, cost);
+        charge.cost += cost;
+    }
+
+    /// Undoes [`Ledger::admit`] and [`Ledger::add`].
     pub fn refund(&mut self, charge: Charge) {
         self.release(charge.flow, charge.cost);
         if let Some(connection) = charge.reserved_by {

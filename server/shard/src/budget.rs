@@ -1,7 +1,7 @@
 //! Limits the client input decoded per iteration and the memory of client buffers (`docs/design/shard.md`).
 //!
 //! Input is decoded on arrival until the iteration's budget is spent. The rest is deferred, and decoded
-//! under a second budget of the same size, for which each [`Source`] takes turns. Peer input is never deferred.
+//! under a second budget of the same size, for which each [`Flow`] takes turns. Peer input is never deferred.
 //!
 //! A connection with more than a small backlog is *throttled*: it gets nothing from the first budget, and one
 //! short read whenever its backlog is empty. Its input therefore queues in its own socket, and that budget and
@@ -12,7 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 
-use lockstep_core::{ConnectionId, RoundRobin, Source};
+use lockstep_core::limits::{
+    CROWDED_CONNECTIONS, INPUT_PER_ITERATION, INPUT_QUANTUM, NODE_BUFFER_BYTES, SHARD_BUFFER_BYTES_MIN,
+    SPARSE_BYTES_MAX,
+};
+use lockstep_flow::{ConnectionId, FairQueue, Flow};
 use lockstep_wal::layout::BATCH_BYTES_MAX;
 use lockstep_wire::frame::Frame;
 use lockstep_wire::request::kind;
@@ -21,17 +25,6 @@ use crate::connections::Stage;
 use crate::host::{Host, LogEvent, ReadMode};
 use crate::shard::{Shard, ShardExit};
 
-/// Client buffer memory per node, divided among its shards.
-const NODE_BUFFER_BYTES: usize = 256 * 1024 * 1024;
-/// Lower bound of a shard's share, so that one busy connection always fits.
-const SHARD_BUFFER_BYTES_MIN: usize = 64 * 1024 * 1024;
-/// Work after which a connection yields to the next one. It is also the minimum charge for serving a
-/// connection, because its system calls cost more than a small request.
-const QUANTUM: usize = 16;
-/// The largest backlog of a sparse connection. It fits any single lock request.
-const SPARSE_BYTES_MAX: usize = 2 * 1024;
-/// Number of backlogged connections above which a source is *crowded*: a drain treats them as throttled.
-const CROWDED_CONNECTIONS: usize = 64;
 /// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to catch up.
 const WAL_BACKLOG_BYTES: usize = 4 * BATCH_BYTES_MAX;
 /// Divides the input budget meanwhile, so that an iteration admits less than one batch.
@@ -52,7 +45,10 @@ impl ClientBudget {
     /// The default budget of each of a node's `shards`.
     pub fn per_shard(shards: u16) -> ClientBudget {
         let share = NODE_BUFFER_BYTES / usize::from(shards.max(1));
-        ClientBudget { input_per_iteration: 4_096, buffer_bytes: share.max(SHARD_BUFFER_BYTES_MIN) }
+        ClientBudget {
+            input_per_iteration: INPUT_PER_ITERATION,
+            buffer_bytes: share.max(SHARD_BUFFER_BYTES_MIN),
+        }
     }
 }
 
@@ -65,14 +61,13 @@ pub(crate) fn frame_cost(frame: &Frame<'_>, output_bytes: usize) -> usize {
 }
 
 /// Client input that was received but not yet decoded.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct DeferredInput {
     backlogs: BTreeMap<ConnectionId, Backlog>,
-    order: RoundRobin,
+    /// The connections in `backlogs`. Closed ones are removed lazily.
+    order: FairQueue<ConnectionId>,
     /// A connection stays throttled until it has only sparse input, or an iteration has budget to spare.
     throttled: BTreeSet<ConnectionId>,
-    /// Connections that hold back an expiry. They are served ahead of other throttled ones.
-    awaited: BTreeSet<ConnectionId>,
     /// Work done on arrival in this iteration.
     spent: usize,
     /// The sum of [`Backlog::barrier_bytes`].
@@ -92,6 +87,16 @@ struct Backlog {
 }
 
 impl DeferredInput {
+    pub(crate) fn new() -> DeferredInput {
+        DeferredInput {
+            backlogs: BTreeMap::new(),
+            order: FairQueue::new(INPUT_QUANTUM),
+            throttled: BTreeSet::new(),
+            spent: 0,
+            barrier_bytes: 0,
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.backlogs.is_empty()
     }
@@ -104,29 +109,9 @@ impl DeferredInput {
         self.throttled.iter().copied()
     }
 
-    /// The queued connections of crowded sources.
+    /// The queued connections of crowded flows.
     pub(crate) fn crowded(&self) -> impl Iterator<Item = ConnectionId> {
-        self.order.crowded(CROWDED_CONNECTIONS)
-    }
-
-    pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<ConnectionId>) {
-        if !awaited.is_subset(&self.awaited) {
-            self.order.promote(|id| awaited.contains(&id));
-        }
-        self.awaited = awaited;
-    }
-
-    /// Throttles a connection and queues it for its next turn.
-    fn throttle(&mut self, source: Source, id: ConnectionId) {
-        self.throttled.insert(id);
-        self.requeue(source, id);
-    }
-
-    fn requeue(&mut self, source: Source, id: ConnectionId) {
-        match self.awaited.contains(&id) {
-            true => self.order.push(source, id),
-            false => self.order.requeue(source, id),
-        }
+        self.order.backlogs().filter(|queued| queued.len() > CROWDED_CONNECTIONS).flatten().copied()
     }
 
     /// Postpones a disconnect until the connection's backlog is decoded. Returns `false` if it has none.
@@ -169,7 +154,7 @@ impl<S: Copy + Debug> Shard<S> {
         mut bytes: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        let Some(source) = self.client_source(id) else {
+        let Some(flow) = self.client_flow(id) else {
             return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
         };
         if !bytes.is_empty() {
@@ -181,15 +166,12 @@ impl<S: Copy + Debug> Shard<S> {
             }
             if !self.deferred.throttled.contains(&id) && !bytes.is_empty() {
                 let budget = self.input_budget().saturating_sub(self.deferred.spent);
-                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?.max(QUANTUM);
+                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?.max(INPUT_QUANTUM);
             }
-            if bytes.is_empty() || self.client_source(id).is_none() {
+            if bytes.is_empty() || self.client_flow(id).is_none() {
                 return Ok(());
             }
-            match bytes.len() {
-                ..=SPARSE_BYTES_MAX => self.deferred.order.push(source, id),
-                _ => self.deferred.throttle(source, id),
-            }
+            self.deferred.order.push(flow, id);
         }
         let backlog = self.deferred.backlogs.entry(id).or_default();
         backlog.bytes.extend(bytes);
@@ -209,11 +191,11 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) {
         let Some(socket) = self.connections.socket(id) else { return };
-        let source_if_empty = if bytes.is_empty() { self.client_source(id) } else { None };
+        let flow_if_empty = if bytes.is_empty() { self.client_flow(id) } else { None };
         if is_still_reading {
             // Part of a TLS record has nothing to decode, but it took a buffer.
-            let is_over_budget = source_if_empty.is_some() && {
-                self.deferred.spent += QUANTUM;
+            let is_over_budget = flow_if_empty.is_some() && {
+                self.deferred.spent += INPUT_QUANTUM;
                 self.deferred.spent > self.input_budget()
             };
             if is_over_budget || self.deferred.throttled.contains(&id) {
@@ -221,10 +203,10 @@ impl<S: Copy + Debug> Shard<S> {
             }
         } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
             backlog.is_paused = true;
-        } else if let Some(source) = source_if_empty {
+        } else if let Some(flow) = flow_if_empty {
             // The host may be out of buffers. Restarting at once would retry every socket in every iteration.
             self.deferred.backlogs.entry(id).or_default().is_paused = true;
-            self.deferred.requeue(source, id);
+            self.deferred.order.push(flow, id);
         } else {
             self.resume_reading(id, host);
         }
@@ -237,9 +219,9 @@ impl<S: Copy + Debug> Shard<S> {
     }
 
     /// Returns `None` unless `id` is an open client connection.
-    fn client_source(&mut self, id: ConnectionId) -> Option<Source> {
+    fn client_flow(&mut self, id: ConnectionId) -> Option<Flow> {
         let connection = self.connections.get(id).filter(|it| !it.is_closing())?;
-        if let Stage::Client { source, .. } = connection.stage { Some(source) } else { None }
+        if let Stage::Client { flow, .. } = connection.stage { Some(flow) } else { None }
     }
 
     /// Decodes one iteration's share of the deferred input.
@@ -247,16 +229,17 @@ impl<S: Copy + Debug> Shard<S> {
         self.deferred.spent = 0;
         let mut budget = self.input_budget();
         while budget > 0
-            && let Some((source, id)) = self.deferred.order.pop()
+            && let Some((flow, id)) = self.deferred.order.pop()
         {
             let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
             let mut bytes = std::mem::take(&mut backlog.bytes);
             let (front, _) = bytes.as_slices();
             let mut rest = front;
-            let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?;
+            let work = self.decode(id, &mut rest, budget.min(INPUT_QUANTUM), host)?;
             // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
-            let work = work.max(QUANTUM.min(self.input_budget()));
+            let work = work.max(INPUT_QUANTUM.min(self.input_budget()));
             budget = budget.saturating_sub(work);
+            self.deferred.order.charge(flow, work.max(INPUT_QUANTUM));
             self.drains.work += work;
             let decoded = front.len() - rest.len();
             // A protocol error closes the connection, which discards its backlog.
@@ -268,7 +251,8 @@ impl<S: Copy + Debug> Shard<S> {
             self.deferred.barrier_bytes -= before_barrier;
             if !backlog.bytes.is_empty() {
                 self.connections.set_deferred_charge(id, backlog.bytes.capacity());
-                self.deferred.throttle(source, id);
+                self.deferred.throttled.insert(id);
+                self.deferred.order.push(flow, id);
             } else if backlog.is_disconnected {
                 self.close_connection(id, false, host)?;
             } else {

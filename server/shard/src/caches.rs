@@ -1,4 +1,4 @@
-//! Divides a shard's cache memory and write backlog between its cells (`docs/design/shard.md`).
+//! Divides a shard's cache memory between its cells (`docs/design/shard.md`).
 //!
 //! Shares are max-min fair: every cell can have an equal share, and may also use what the others leave free.
 
@@ -18,15 +18,6 @@ impl<S> Shard<S> {
             history: fair_limit(used().map(|used| used.history).collect(), self.cache_budget.history),
         };
         self.cells.values_mut().for_each(|cell| cell.limit_caches(limits));
-    }
-
-    /// Tells each cell how many compete for the WAL, and when it last made progress.
-    pub(crate) fn share_write_backlog(&mut self) {
-        let busy_cells = self.cells.values().filter(|cell| cell.has_write_backlog()).count();
-        for cell in self.cells.values_mut() {
-            cell.share_write_backlog(busy_cells);
-            cell.on_wal_progress(self.log.written_at, self.log.write_duration);
-        }
     }
 }
 

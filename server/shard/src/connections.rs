@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use lockstep_core::hello::Port;
-use lockstep_core::{ConnectionId, Lane, Source, Span, Time};
+use lockstep_core::{ConnectionId, Lane, Span, Time};
+use lockstep_flow::Flow;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Incarnation, NodeId};
@@ -33,7 +34,7 @@ pub(crate) enum Stage {
     /// Accepted and waiting for a valid Hello. `bytes` is the input so far.
     Handshake { port: Port, transport: Box<Transport>, bytes: Vec<u8> },
     /// A client of a cell.
-    Client { cell: CellId, source: Source },
+    Client { cell: CellId, flow: Flow },
     /// An incoming peer connection.
     Peer { node: NodeId, incarnation: Incarnation },
     /// An outgoing peer connection. `incarnation` is set once the peer accepts our Hello.

@@ -113,7 +113,6 @@ impl<S: Copy + Debug> Shard<S> {
             caught_up.extend((!is_behind).then_some((cell, id)));
             is_behind
         });
-        self.deferred.set_awaited(awaited.keys().copied().collect());
         self.drains.awaited = awaited;
         for (cell, connection) in caught_up {
             self.step(cell, Input::CaughtUp { connection }, host)?;

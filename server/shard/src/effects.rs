@@ -5,6 +5,7 @@
 
 use std::fmt::Debug;
 
+use lockstep_core::limits::CLIENT_UNSENT_BYTES_MAX;
 use lockstep_core::{Effect, Halt, Input, Lane, RecordKind, Report};
 use lockstep_wire::CellId;
 use lockstep_wire::mutant;
@@ -14,8 +15,6 @@ use crate::host::{Host, LogEvent};
 use crate::log::ReadRequest;
 use crate::shard::{Shard, ShardExit};
 
-/// Send backlog limit per client.
-const CLIENT_BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Send backlog limit per peer connection. Raft flow control stays well below it.
 const PEER_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -81,7 +80,7 @@ impl<S: Copy + Debug> Shard<S> {
             }
             Effect::Reply { connection, frame, request_time } => {
                 self.metrics.on_reply(cell, &bytes[frame.clone()], *request_time, self.now);
-                if !self.connections.write(*connection, &bytes[frame.clone()], CLIENT_BACKLOG_BYTES_MAX) {
+                if !self.connections.write(*connection, &bytes[frame.clone()], CLIENT_UNSENT_BYTES_MAX) {
                     if let Some(from) = self.connections.socket(*connection) {
                         host.log(LogEvent::SlowClient { from });
                     }

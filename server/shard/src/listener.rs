@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept, shard_of};
-use lockstep_core::{ConnectionId, Input, Source, Span, Time};
+use lockstep_core::{ConnectionId, Input, Span, Time};
+use lockstep_flow::Flow;
 use lockstep_wire::Status;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::hello::{Hello, Role};
@@ -147,15 +148,17 @@ impl<S: Copy + Debug> Shard<S> {
             host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
             return self.close_connection(id, false, host);
         }
-        let mut source = Source::Unknown;
+        let mut flow = Flow::Unknown;
         if let Accepted::Client(cell) = accepted {
             let caller = match hello.role == Role::Proxy {
                 true => self.cells[&cell].authenticate_proxy(&transport),
                 false => self.cells[&cell].authenticate(&transport, hello.credentials),
             };
-            match caller.and_then(|caller| self.admit_tenant(id, cell, &caller).map(|()| caller)) {
+            match caller
+                .and_then(|caller| self.tenants.admit(id, cell, &self.cells[&cell], &caller).map(|()| caller))
+            {
                 Ok(caller) => {
-                    source = caller.source();
+                    flow = caller.flow();
                     self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?;
                 }
                 Err(rejection) => {
@@ -173,7 +176,7 @@ impl<S: Copy + Debug> Shard<S> {
         connection.stage = match accepted {
             Accepted::Client(cell) => {
                 host.on_client(cell, socket);
-                Stage::Client { cell, source }
+                Stage::Client { cell, flow }
             }
             Accepted::Peer { node, incarnation, .. } => Stage::Peer { node, incarnation },
         };

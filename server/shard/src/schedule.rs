@@ -83,7 +83,9 @@ impl<S: Copy + Debug> Shard<S> {
         if is_sweep {
             self.schedule.sweep_due = now + SWEEP_INTERVAL;
             self.share_caches();
-            self.share_write_backlog();
+            for cell in self.cells.values_mut() {
+                cell.on_wal_progress(self.log.written_at, self.log.write_duration);
+            }
             self.log.scale_snapshot_interval(self.cells.values().map(|it| it.table().memory_bytes()).sum());
         }
         if is_sweep || self.schedule.earliest <= now {

@@ -9,7 +9,7 @@ use std::fmt;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::{
-    CacheBytes, Cell, ConnectionId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time,
+    CacheBytes, Cell, ConnectionId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time, WriteBacklog,
 };
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
@@ -129,6 +129,7 @@ pub struct Shard<S> {
     pub(crate) cells: BTreeMap<CellId, Cell>,
     pub(crate) schedule: Schedule,
     pub(crate) cache_budget: CacheBytes,
+    write_backlog: WriteBacklog,
     pub(crate) log: ShardLog,
     pub(crate) connections: Connections<S>,
     pub(crate) deferred: DeferredInput,
@@ -178,16 +179,18 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             let restore = restores.remove(&cell.cell).unwrap_or_default();
             (cell.cell, Cell::new(cell, restore, now))
         });
+        let connections_max = config.connections_max.min(CONNECTIONS_MAX);
         Shard {
             cells: cells.collect(),
             schedule,
             cache_budget: CACHE_BUDGET,
+            write_backlog: WriteBacklog::default(),
             log: ShardLog::new(log, config.uncovered_entries_max, now),
-            config: ShardConfig { connections_max: config.connections_max.min(CONNECTIONS_MAX), ..config },
-            deferred: DeferredInput::default(),
+            config: ShardConfig { connections_max, ..config },
+            deferred: DeferredInput::new(),
             connections: Connections::new(),
             listener: Listener::default(),
-            tenants: Tenants::default(),
+            tenants: Tenants::new(connections_max),
             delayed_hellos: DelayedHellos::default(),
             links: BTreeMap::new(),
             are_links_stale: true,
@@ -410,7 +413,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.schedule.activate(id);
         let before = cell.applied();
         self.fx.clear();
-        cell.step(self.now, input, &mut self.fx);
+        cell.step_in_shard(&mut self.write_backlog, self.now, input, &mut self.fx);
         self.execute_effects(id, host)?;
         if let (Some(cell), Some(metrics)) = (self.cells.get_mut(&id), self.metrics.cells.get_mut(&id)) {
             let raft = cell.raft();
@@ -521,7 +524,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.wall_clock_due = now + WALL_CLOCK_INTERVAL;
             let ms = host.wall_clock_ms();
             self.step_all(|_| Input::WallClock { ms }, host)?;
-            self.close_locked_out(host)?;
+            for id in self.tenants.poll_locked_out(&self.cells, now) {
+                self.close_connection(id, true, host)?;
+            }
         }
         self.tick_cells(host)?;
         self.close_timed_out(host)?;

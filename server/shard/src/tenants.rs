@@ -1,26 +1,33 @@
-//! Limits the connections of the policy's principals, and closes those of removed ones (`docs/design/access.md`).
+//! Limits the connections of each flow and principal, and closes those that a policy locks out
+//! (`docs/design/access.md`).
+//!
+//! Invariant: every client connection is tracked, because a later policy may apply to it.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use lockstep_core::hello::HelloRejection;
-use lockstep_core::{ConnectionId, Credentials, Span, Time};
+use lockstep_core::{Cell, ConnectionId, Credentials, Span, Time};
+use lockstep_flow::{Charge, Class, Ledger};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{CellId, Status};
 
-use crate::host::Host;
-use crate::shard::{Shard, ShardExit};
-
-/// A principal may have this many connections per free slot, so it leaves a ninth of the capacity that it found.
-/// These are the dynamic thresholds of shared switch buffers (Choudhury and Hahne, 1998).
-const CONNECTIONS_PER_FREE_SLOT: usize = 8;
 /// How long a removed principal can still release its locks.
 const LOCK_OUT_DELAY: Span = Span::from_ms(10_000);
 
-/// The connections whose permissions come from the policy.
-#[derive(Debug, Default)]
+#[derive(Debug)]
+struct Client {
+    cell: CellId,
+    slot: Charge,
+    /// The principal whose `max_connections` applies, if any.
+    principal: Option<PrincipalId>,
+}
+
+/// The client connections of a shard.
+#[derive(Debug)]
 pub(crate) struct Tenants {
-    owners: BTreeMap<ConnectionId, (CellId, PrincipalId)>,
+    clients: BTreeMap<ConnectionId, Client>,
+    slots: Ledger,
+    /// The number of clients by principal. There are no more keys than the policy has principals.
     counts: BTreeMap<PrincipalId, usize>,
     /// The sum of the cells' policy versions.
     policy_versions: u64,
@@ -28,55 +35,75 @@ pub(crate) struct Tenants {
 }
 
 impl Tenants {
-    pub(crate) fn on_closed(&mut self, id: ConnectionId) {
-        let Some((_, principal)) = self.owners.remove(&id) else { return };
-        let count = self.counts.get_mut(&principal).expect("the connection was counted");
-        *count -= 1;
-        if *count == 0 {
-            self.counts.remove(&principal);
+    pub(crate) fn new(connections_max: usize) -> Tenants {
+        Tenants {
+            clients: BTreeMap::new(),
+            slots: Ledger::new(connections_max),
+            counts: BTreeMap::new(),
+            policy_versions: 0,
+            sweep_due: None,
         }
     }
-}
 
-impl<S: Copy + Debug> Shard<S> {
-    /// Counts an authenticated connection, unless its principal has too many.
-    pub(crate) fn admit_tenant(
+    /// Counts an authenticated connection, unless its principal or flow has too many.
+    pub(crate) fn admit(
         &mut self,
         id: ConnectionId,
         cell: CellId,
-        caller: &Credentials,
+        replica: &Cell,
+        credentials: &Credentials,
     ) -> Result<(), HelloRejection> {
-        let Some(principal) = self.cells[&cell].policy_entry(caller) else { return Ok(()) };
-        let (name, key) = (&principal.name, PrincipalId::of(&principal.name));
-        let count = self.tenants.counts.get(&key).copied().unwrap_or(0);
-        let free = self.config.connections_max.saturating_sub(self.connections.len());
-        let reject = |detail| Err(HelloRejection { status: Status::QuotaExceeded, detail });
-        if count >= principal.connections_max as usize {
-            return reject(format!("{name} has reached max_connections = {}", principal.connections_max));
+        let reject = |detail| HelloRejection { status: Status::QuotaExceeded, detail };
+        let entry = replica.policy_entry(credentials);
+        let principal = entry.map(|entry| PrincipalId::of(&entry.name));
+        let count = principal.and_then(|principal| self.counts.get(&principal)).copied().unwrap_or(0);
+        if let Some(entry) = entry.filter(|entry| count >= entry.connections_max as usize) {
+            return Err(reject(format!(
+                "{} has reached max_connections = {}",
+                entry.name, entry.connections_max
+            )));
         }
-        if count > CONNECTIONS_PER_FREE_SLOT * free && !principal.is_cluster_admin {
-            return reject(format!("{name} has {count} connections, and the rest are reserved for others"));
-        }
-        self.tenants.counts.insert(key, count + 1);
-        self.tenants.owners.insert(id, (cell, key));
+        let flow = credentials.flow();
+        let slot = self.slots.admit(flow, id, Class::Open, 1).ok_or_else(|| {
+            let count = self.slots.used(flow);
+            reject(format!(
+                "this principal or host has {count} connections, and the rest are reserved for others"
+            ))
+        })?;
+        self.counts.extend(principal.map(|principal| (principal, count + 1)));
+        self.clients.insert(id, Client { cell, slot, principal });
         Ok(())
     }
 
-    /// Closes the connections that a new policy has locked out. Call about once a second.
-    pub(crate) fn close_locked_out(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        let versions =
-            self.cells.values().map(|cell| cell.table().policy_id().version).fold(0, u64::wrapping_add);
-        if std::mem::replace(&mut self.tenants.policy_versions, versions) != versions {
-            self.tenants.sweep_due = Some(self.now + LOCK_OUT_DELAY);
+    pub(crate) fn on_closed(&mut self, id: ConnectionId) {
+        let Some(client) = self.clients.remove(&id) else { return };
+        self.slots.refund(client.slot);
+        if let Some(principal) = client.principal {
+            *self.counts.get_mut(&principal).expect("the connection was counted") -= 1;
         }
-        if self.tenants.sweep_due.take_if(|due| *due <= self.now).is_none() {
-            return Ok(());
+    }
+
+    /// Applies new policies to the open connections. Returns those to close. Call about once a second.
+    pub(crate) fn poll_locked_out(&mut self, cells: &BTreeMap<CellId, Cell>, now: Time) -> Vec<ConnectionId> {
+        let versions = cells.values().map(|cell| cell.table().policy_id().version).fold(0, u64::wrapping_add);
+        if std::mem::replace(&mut self.policy_versions, versions) != versions {
+            self.recount(cells);
+            self.sweep_due = Some(now + LOCK_OUT_DELAY);
         }
-        let owners = self.tenants.owners.iter();
-        let locked_out = owners.filter(|(id, (cell, _))| self.cells[cell].is_locked_out(**id));
-        for id in locked_out.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.close_connection(id, true, host)?;
+        if self.sweep_due.take_if(|due| *due <= now).is_none() {
+            return Vec::new();
         }
-        Ok(())
+        let locked_out = self.clients.iter().filter(|(id, client)| cells[&client.cell].is_locked_out(**id));
+        locked_out.map(|(id, _)| *id).collect()
+    }
+
+    fn recount(&mut self, cells: &BTreeMap<CellId, Cell>) {
+        self.counts.clear();
+        for (id, client) in &mut self.clients {
+            client.principal = cells[&client.cell].policy_principal(*id);
+            if let Some(principal) = client.principal {
+                *self.counts.entry(principal).or_default() += 1;
+            }
+        }
     }
 }

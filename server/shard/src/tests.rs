@@ -3,6 +3,7 @@
 mod budget;
 mod cells;
 mod delayed_hello;
+mod tenants;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;

@@ -16,7 +16,6 @@ use super::Cell;
 use super::calls::Call;
 use crate::effect::{AuditEvent, AuditOutcome, ConnectionId, Effect, Effects, Report};
 use crate::hello::HelloRejection;
-use crate::round_robin::Source;
 
 use authentication::Credentials;
 use authorization::{Decision, Denial, OUT_OF_DATE};
@@ -54,7 +53,12 @@ impl Cell {
         self.authorizer().policy_entry(credentials)
     }
 
-    /// Whether a connection's credentials are no longer valid.
+    /// The principal of an open connection, if its permissions come from the policy.
+    pub fn policy_principal(&self, connection: ConnectionId) -> Option<PrincipalId> {
+        self.authorizer().connection_entry(connection).map(|entry| PrincipalId::of(&entry.name))
+    }
+
+    /// Whether the policy no longer accepts a connection's credentials.
     pub fn is_locked_out(&self, connection: ConnectionId) -> bool {
         self.authorizer().is_locked_out(connection)
     }
@@ -62,18 +66,6 @@ impl Cell {
     /// The number of connections that have the proxy role.
     pub fn proxy_connections(&self) -> usize {
         self.access.proxy_connections()
-    }
-
-    pub(crate) fn source(&self, connection: ConnectionId) -> Source {
-        self.sources.get(&connection).copied().unwrap_or_default()
-    }
-
-    /// The source that a call's entry counts against. The callers of a proxy do not share one, unless anonymous.
-    pub(crate) fn writer(&self, Call { connection, subject, .. }: Call) -> Source {
-        match subject.is_relayed() && subject.id != PrincipalId::ANONYMOUS {
-            true => Source::Principal(subject.id),
-            false => self.source(connection),
-        }
     }
 
     /// Returns whether the request may proceed, and rejects the call if not.

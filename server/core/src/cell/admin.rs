@@ -14,7 +14,6 @@ use lockstep_wire::{FeatureLevel, Incarnation, MemberChange, NodeId, Status};
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
 use super::access::authorization::OUT_OF_DATE;
-use super::admission::request::Admission;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;
 use crate::effect::{AuditEvent, AuditOutcome, Effect, Effects, Report};
@@ -98,13 +97,7 @@ impl Cell {
         } else if !level.is_known() {
             self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), fx);
         } else {
-            self.admit_sessionless(
-                call,
-                Admission::Release,
-                &Command::Admin(AdminCommand::RaiseLevel(level)),
-                now,
-                fx,
-            );
+            self.admit_sessionless(call, &Command::Admin(AdminCommand::RaiseLevel(level)), now, fx);
         }
     }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use lockstep_flow::Class;
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
@@ -25,6 +26,7 @@ pub(crate) struct Call {
     pub(crate) subject: Subject,
     /// The request's frame kind.
     pub(crate) kind: u16,
+    pub(crate) class: Class,
     /// When the request arrived, or when it entered the wait queue.
     pub(crate) since: RequestTime,
     /// Sequence number among the requests that this replica has received.

@@ -9,7 +9,6 @@ use super::Cell;
 use super::admin::moves::Steps;
 use super::admin::policy::Sweep;
 use super::admission::quota::Meters;
-use super::admission::shares::{CostlyEntries, Shares};
 use crate::effect::{Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
@@ -27,8 +26,6 @@ pub(crate) struct LeaderState {
     pub(crate) last_end: LogIndex,
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
-    pub(crate) shares: Shares,
-    pub(crate) costly: CostlyEntries,
     pub(crate) meters: Meters,
     pub(crate) sweep: Sweep,
     pub(crate) steps: Steps,
@@ -108,6 +105,7 @@ impl Cell {
     fn stop_leading(&mut self, fx: &mut Effects) {
         self.leader_state = LeaderState::default();
         self.timers.reset();
+        self.admission.on_stepped_down();
         let (leader, address) = self.redirect();
         let address = address.to_owned();
         let status = Status::OutcomeUnknown;

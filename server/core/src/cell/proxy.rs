@@ -13,7 +13,6 @@ use lockstep_wire::{Rows, Status, mutant};
 use super::Cell;
 use super::access::authentication::{Authority, Subject, Via};
 use super::access::authorization::OUT_OF_DATE;
-use super::admission::request::{Admission, QUERIES_MAX, UNATTACHED_KEEP_ALIVES_MAX};
 use super::calls::Call;
 use super::reads::query::Query;
 use super::sessions::timers::Renewal;
@@ -57,7 +56,7 @@ impl Cell {
 
     pub(crate) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, now: Time, fx: &mut Effects) {
         let request = proxied.request();
-        let call = Call { kind: request.kind(), ..call };
+        let call = Call { kind: request.kind(), class: request.class(), ..call };
         if !self.check_serves(call, &request, fx) {
             return;
         }
@@ -102,12 +101,12 @@ impl Cell {
     }
 
     pub(crate) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, now: Time, fx: &mut Effects) {
-        let admission = match update.action {
-            ClaimAction::Release { name, .. } if !self.check_owns_name(call, name, fx) => return,
-            ClaimAction::Release { .. } | ClaimAction::Cancel => Admission::Release,
-            ClaimAction::SetValue { .. } => Admission::Acquire,
-        };
-        self.admit_sessionless(call, admission, &Command::UpdateClaim(*update), now, fx);
+        if let ClaimAction::Release { name, .. } = update.action
+            && !self.check_owns_name(call, name, fx)
+        {
+            return;
+        }
+        self.admit_sessionless(call, &Command::UpdateClaim(*update), now, fx);
     }
 
     pub(crate) fn on_proxied_keep_alive(
@@ -124,6 +123,7 @@ impl Cell {
             return self.reject_not_leader(call, fx);
         };
         self.attachments.on_proxied_keep_alive(call.connection);
+        let mut spare = self.queries.begin_keep_alive(self.access.flow(call));
         let mut pending = Vec::with_capacity(rows.len());
         for (index, KeepAliveRow { caller, mut proof }) in (0..).zip(rows.iter()) {
             let subject = self.authorizer().identify_relayed(call.connection, caller).ok();
@@ -140,18 +140,14 @@ impl Cell {
             } else if !self.authorizer().is_policy_current() {
                 continue;
             }
-            // A session's first pending keep-alive is always admitted.
-            if slot.is_some_and(|slot| self.timers.on_keep_alive(slot))
-                || (self.queries.renewals_len() + pending.len() < UNATTACHED_KEEP_ALIVES_MAX
-                    && self.queries.keep_alives_len() < QUERIES_MAX)
-            {
+            if slot.is_some_and(|slot| self.timers.on_keep_alive(slot)) || spare.take() {
                 pending.push(PendingRenewal { index, proof, subject });
             }
         }
         if pending.is_empty() {
             return self.reply(call, &Reply::Renewed(Rows::Slice(&[])), fx);
         }
-        self.queries.push_renewals(round, call, pending.into());
+        self.queries.push_keep_alive(round, call, Query::Renewals(pending.into()), &spare);
     }
 
     /// Replies to a confirmed batch. A session with an in-flight end or return entry gets no row.

@@ -49,9 +49,9 @@ impl Cell {
         fx: &mut Effects,
     ) {
         if self.saves.on_request(call, snapshot, chunk, now, fx)
-            && let Some(round) = self.admit_query(call, self.queries.reads_len(), fx)
+            && let Some((round, charge)) = self.admit_query(call, fx)
         {
-            self.queries.push(round, call, Query::Snapshot);
+            self.queries.push(round, call, Query::Snapshot, charge);
             self.saves.begin(call.connection, now);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A watcher receives every matching change exactly once and in order, or `Compacted`.
-//! - Work per iteration is bounded, and connections take turns, so a slow or greedy watcher blocks no other
+//! - Work per iteration is bounded, and flows take turns, so a slow or greedy watcher blocks no other
 //!   client.
 //! - A stale replica sends nothing, which makes its watchers fail over.
 
@@ -23,14 +23,14 @@ use super::Cell;
 use super::admission::quota::{Excess, Quota};
 use super::calls::Call;
 use crate::effect::{ConnectionId, Effects, RequestTime};
+use crate::limits::{WATCH_QUANTUM, WATCH_WINDOW_BYTES};
 use crate::time::{Span, Time};
 
-use registry::Key;
+use registry::{Key, Owner};
 use state::{SentSlice, Watches, send};
 
-/// Work after which a connection yields to the next one. Like the costs below, it is in the units of
-/// [`WatchLimits::work_per_iteration`].
-const TURN_WORK: usize = 2_048;
+// Costs are in the units of `WatchLimits::work_per_iteration`.
+
 /// Cost of a connection's turn, which includes the kernel's send.
 const TURN_COST: usize = 224;
 /// Cost of visiting a watcher and sending it a frame, excluding the rows.
@@ -41,9 +41,6 @@ const UPKEEP_COST: usize = 16;
 const BYTES_PER_UNIT: usize = 128;
 /// Pause after the budget is spent, which leaves most of the CPU to other requests.
 const PAUSE: Span = Span::from_ms(1);
-/// Bytes after which a connection must flush before it gets more frames. Kept small because thousands of
-/// watchers may never read.
-const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
 /// Resource limits for watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,12 +86,11 @@ impl Cell {
             return self.reject_excess(call, &Excess { quota: Quota::Watches, limit, namespace: None }, fx);
         }
         let key = (call.connection, call.correlation);
-        let (bytes_max, owner) =
-            (self.watch_memory().bytes_max, (call.subject, self.source(call.connection)));
+        let owner = Owner { subject: call.subject, flows: self.flows(call) };
         let Watches { registry, history, .. } = &mut self.watches;
-        match registry.rejection(key, call.subject, watch, bytes_max) {
-            Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
-            None => registry.insert(key, owner, watch, self.table.revision(), history.end(), now),
+        if let Err(rejection) = registry.insert(key, owner, watch, self.table.revision(), history.end(), now)
+        {
+            self.reply(call, &Reply::Rejected(rejection), fx);
         }
     }
 
@@ -121,9 +117,10 @@ impl Cell {
             && let Some(connection) = self.watches.registry.next_turn()
         {
             // A blocked connection is scheduled again when it becomes writable.
-            work += match self.backpressure.is_writable(connection) {
-                true => TURN_COST + self.run_turn(connection, TURN_WORK.min(budget), &mut sent, fx),
-                false => UPKEEP_COST,
+            work += if self.backpressure.is_writable(connection) {
+                self.run_turn(connection, WATCH_QUANTUM.min(budget), &mut sent, fx)
+            } else {
+                UPKEEP_COST
             };
         }
         if work >= budget || self.watches.registry.upkeep_deadline(revision) <= now {
@@ -162,10 +159,10 @@ impl Cell {
             }
             let bytes = fx.bytes().len() - before;
             work += bytes / BYTES_PER_UNIT;
-            self.charge_window(connection, (bytes, UNSENT_BYTES_MAX), fx);
+            self.backpressure.on_sent(connection, bytes, WATCH_WINDOW_BYTES, fx);
         }
-        self.watches.registry.end_turn(connection);
-        work
+        self.watches.registry.end_turn(connection, TURN_COST + work);
+        TURN_COST + work
     }
 
     /// Returns whether the policy and the route still permit a watch, and ends the watch if not.
@@ -180,6 +177,7 @@ impl Cell {
             correlation,
             subject,
             kind: kind::WATCH,
+            class: lockstep_flow::Class::Read,
             since: RequestTime::Unsolicited,
             arrival: 0,
         };

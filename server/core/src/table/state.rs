@@ -28,7 +28,7 @@ use super::routes::rows::Routes;
 use super::sessions::reaping::Owner;
 use super::snapshot::SnapshotWriter;
 use super::time::timers::Timer;
-use crate::fair_queue::FairQueue;
+use crate::grouped_queue::GroupedQueue;
 use crate::members::Membership;
 
 pub(crate) use ended_keys::{EndedKey, EndedKeys};
@@ -58,7 +58,7 @@ pub struct Table {
     pub(crate) waits: Slab<WaitSlot, Wait>,
     pub(crate) contention: Contention,
     /// Grouped by namespace key.
-    pub(crate) timers: FairQueue<u64, Timer, ClaimState>,
+    pub(crate) timers: GroupedQueue<u64, Timer, ClaimState>,
     /// Granted and queued leases.
     pub(crate) leases: BTreeMap<KeyHash, ClaimState>,
     pub(crate) ended_keys: EndedKeys,
@@ -68,7 +68,7 @@ pub struct Table {
     /// Number of locks with at least [`WIDE_HOLDS_MIN`](super::locks::cost::WIDE_HOLDS_MIN) holds.
     pub(super) wide_locks: usize,
     /// Ended sessions that still have records, by sequence number.
-    pub(crate) reap_queue: FairQueue<Owner, u64, SessionSlot>,
+    pub(crate) reap_queue: GroupedQueue<Owner, u64, SessionSlot>,
     last_reap_seq: u64,
     /// The end of the grace period in cell time. No lock is granted while this is set.
     grace_ends_ms: Option<u64>,
@@ -76,7 +76,7 @@ pub struct Table {
     /// Time from the last `Tick` entry, in Unix milliseconds.
     wall_ms: u64,
     /// Locks with a deferred promotion, by namespace key and sequence number.
-    pub(crate) pending_promotions: FairQueue<u64, u64, LockSlot>,
+    pub(crate) pending_promotions: GroupedQueue<u64, u64, LockSlot>,
     last_promotion_seq: u64,
     digest: Digest,
     /// Total size of all values and terms, and of both copies of each lock name.
@@ -164,18 +164,18 @@ impl Table {
             holds: Slab::new(),
             waits: Slab::new(),
             contention: Contention::default(),
-            timers: FairQueue::default(),
+            timers: GroupedQueue::default(),
             leases: BTreeMap::new(),
             ended_keys: EndedKeys::default(),
             delays_by_lock: BTreeMap::new(),
             delays_len: 0,
             wide_locks: 0,
-            reap_queue: FairQueue::default(),
+            reap_queue: GroupedQueue::default(),
             last_reap_seq,
             grace_ends_ms,
             now_ms,
             wall_ms,
-            pending_promotions: FairQueue::default(),
+            pending_promotions: GroupedQueue::default(),
             last_promotion_seq,
             digest: Digest::default(),
             payload_bytes: 0,

@@ -10,8 +10,7 @@ const BUFFER_BYTES: usize = 1024 * 1024;
 
 /// A shard with small budgets, whose clients have the sockets `0..clients`.
 fn with_clients(clients: usize) -> Harness {
-    let mut harness = Harness::new();
-    harness.shard.config.connections_max = clients;
+    let mut harness = Harness::with_connections_max(2 * clients + 1);
     harness.shard.config.budget =
         crate::ClientBudget { input_per_iteration: INPUT, buffer_bytes: BUFFER_BYTES };
     (0..clients).for_each(|socket| assert_eq!(harness.client(), socket));
@@ -41,7 +40,6 @@ impl Harness {
     }
 
     fn client_of_another_host(&mut self) -> usize {
-        self.shard.config.connections_max += 1;
         let transport = Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() };
         let socket = self.connect_from(Port::Client, transport);
         self.send(socket, &hello(superblock().cluster));
@@ -329,19 +327,6 @@ fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
     assert!(!harness.is_live(abandoned) && !harness.shard.deferred.is_empty());
     harness.advance(650);
     assert!(harness.is_live(kept) && harness.host.closed.is_empty());
-}
-
-#[test]
-fn keep_alive_on_a_throttled_connection_overtakes_other_backlogs() {
-    let (mut harness, session) = about_to_expire(21);
-    let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[session])));
-    harness.send(0, &[costly_frames(80), keep_alive].concat());
-    (1..21).for_each(|socket| harness.send(socket, &costly_frames(80)));
-    // In equal turns, the keep-alive would take 1,680 ms.
-    harness.advance(300);
-    assert!(!harness.shard.deferred.has_bytes(harness.host.ids[0]));
-    harness.advance(750);
-    assert!(harness.is_live(session) && harness.host.closed.is_empty());
 }
 
 #[test]

@@ -47,7 +47,7 @@ impl Harness {
         self.run_iterations(10);
     }
 
-    /// Stages about 256 KiB in each of the cells.
+    /// Proposes about 256 KiB in each of the cells, as far as the write backlog allows.
     fn flood(&mut self, cells: u16) {
         for cell in 0..cells {
             let name = &format!("{}/{}", self.lock_name(cell, 0), "a".repeat(200));
@@ -83,6 +83,16 @@ fn write_does_not_step_idle_cells() {
 }
 
 #[test]
+fn cells_share_one_write_backlog() {
+    let [few, many] = [16, 32].map(|cells| {
+        let mut harness = Harness::with_cells(cells);
+        harness.flood(cells);
+        harness.shard.cells.values().map(|cell| cell.raft().last_index().0 - cell.applied().0).sum::<u64>()
+    });
+    assert!(few < 12_000 && many.abs_diff(few) < 100, "{few} and {many} entries");
+}
+
+#[test]
 fn wal_backlog_shortens_iterations() {
     let [idle, behind] = [0, 8].map(|cells| {
         let mut harness = Harness::with_cells(8);
@@ -99,13 +109,14 @@ fn wal_backlog_shortens_iterations() {
 
 #[test]
 fn waiting_behind_other_cells_is_not_a_disk_stall() {
-    let mut harness = Harness::with_cells(16);
-    harness.flood(16);
-    for _ in 0..12 {
+    let mut harness = Harness::with_cells(10);
+    harness.flood(10);
+    for _ in 0..8 {
         harness.now = harness.now + Span::from_ms(250);
         harness.iterate(Vec::new());
     }
-    assert!(harness.shard.cells[&CellId(15)].has_write_backlog());
+    let last = harness.shard.cells[&CellId(9)].raft();
+    assert!(last.committed() < last.last_index());
     assert!(harness.shard.status().cells.iter().all(|cell| !cell.is_disk_stalled));
 }
 

@@ -4,18 +4,18 @@
 
 use std::str::FromStr;
 
+use lockstep_flow::Flow;
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::policy::{ANONYMOUS, Delegation, Principal, PrincipalId, TokenHash};
 use lockstep_wire::proxy::Identity;
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport, host_of};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport};
 use lockstep_wire::{NodeId, Status, Term, mutant};
 
 use super::state::{Access, Authorizer};
 use crate::cell::calls::Call;
 use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
-use crate::round_robin::Source;
 
 /// Starts the principal of a node certificate. No other credential yields such a name.
 const NODE_PREFIX: &str = "node:";
@@ -68,13 +68,13 @@ pub struct Credentials {
     /// For a token, its principal at the time of the Hello.
     name: String,
     id: PrincipalId,
-    source: Source,
+    flow: Flow,
     key: KeyPrefix,
 }
 
 impl Credentials {
     fn new(proof: Proof, name: String) -> Credentials {
-        Credentials { proof, id: PrincipalId::of(&name), name, source: Source::Unknown, key: KeyPrefix::NONE }
+        Credentials { proof, id: PrincipalId::of(&name), name, flow: Flow::Unknown, key: KeyPrefix::NONE }
     }
 
     /// Whether the connection proved nothing and has no role.
@@ -92,20 +92,17 @@ impl Credentials {
     }
 
     fn with_transport(self, transport: &Transport) -> Credentials {
-        let source = match self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
-            true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
-            false => Source::Principal(self.id),
+        let flow = if self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
+            transport.remote.map_or(Flow::Unknown, |remote| Flow::host(remote.ip()))
+        } else {
+            Flow::Principal(self.id)
         };
-        Credentials {
-            source,
-            key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key),
-            ..self
-        }
+        Credentials { flow, key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key), ..self }
     }
 
-    /// The owner of the connection, for fair scheduling.
-    pub fn source(&self) -> Source {
-        self.source
+    /// The flow that the connection's input counts against.
+    pub fn flow(&self) -> Flow {
+        self.flow
     }
 }
 
@@ -448,9 +445,19 @@ impl<'a> Authorizer<'a> {
         self.principal(self.resolve(Some(caller).filter(|it| !it.is_plaintext_proxy())).0)
     }
 
-    /// Whether a connection's credentials are no longer valid.
+    /// Like [`Authorizer::policy_entry`], for an open connection.
+    pub(crate) fn connection_entry(&self, connection: ConnectionId) -> Option<&'a Principal> {
+        self.principal(self.own_subject(connection))
+    }
+
+    /// Whether the policy no longer accepts a connection's credentials. It never lists a proxy's certificate.
     pub(crate) fn is_locked_out(&self, connection: ConnectionId) -> bool {
-        let caller = self.access.connections.get(&connection).filter(|it| !it.is_plaintext_proxy());
-        self.resolve(caller).0.authority == Authority::None
+        let subject = self.own_subject(connection);
+        self.table.policy().is_some() && subject.authority == Authority::None && subject.via != Via::Proxy
+    }
+
+    /// The subject as which a connection was admitted.
+    fn own_subject(&self, connection: ConnectionId) -> Subject {
+        self.resolve(self.access.connections.get(&connection).filter(|it| !it.is_plaintext_proxy())).0
     }
 }

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_flow::Flow;
 use lockstep_wire::entry::{AdminCommand, Command, kind};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::transport::KeyPrefix;
 use lockstep_wire::{LogIndex, RecordKind};
 
-use super::authentication::{Credentials, NodeAdmin};
+use super::authentication::{Credentials, NodeAdmin, Via};
+use crate::cell::calls::Call;
 use crate::effect::{ConnectionId, RecordHead};
 use crate::table::Table;
 
@@ -16,6 +19,7 @@ pub(crate) struct Access {
     pub(super) admins: Vec<NodeAdmin>,
     /// Omits anonymous connections, because every request searches it.
     pub(super) connections: BTreeMap<ConnectionId, Credentials>,
+    flows: BTreeMap<ConnectionId, Flow>,
     /// The host enforces this on the node's own connections, and the cell on relayed callers.
     deny_list: BTreeSet<KeyPrefix>,
     deny_list_checksum: u64,
@@ -44,6 +48,7 @@ impl Access {
     }
 
     pub(crate) fn on_connected(&mut self, connection: ConnectionId, credentials: &Credentials) {
+        self.flows.insert(connection, credentials.flow());
         if !credentials.is_empty() {
             self.connections.insert(connection, credentials.clone());
         }
@@ -51,6 +56,20 @@ impl Access {
 
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.connections.remove(&connection);
+        self.flows.remove(&connection);
+    }
+
+    pub(crate) fn connection_flow(&self, connection: ConnectionId) -> Flow {
+        self.flows.get(&connection).copied().unwrap_or_default()
+    }
+
+    /// The flow that a call counts against: its principal or, for an anonymous caller, its connection's.
+    pub(crate) fn flow(&self, Call { connection, subject, .. }: Call) -> Flow {
+        if subject.id == PrincipalId::ANONYMOUS || subject.via == Via::Proxy {
+            self.connection_flow(connection)
+        } else {
+            Flow::Principal(subject.id)
+        }
     }
 
     pub(crate) fn proxy_connections(&self) -> usize {

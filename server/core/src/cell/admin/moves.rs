@@ -15,7 +15,6 @@ use lockstep_wire::route::{AbortReason, MoveAction, MoveStep, NamespaceRequest, 
 use lockstep_wire::{CellId, Field, LogIndex, Name, NodeId, RequestId, Status, mutant, validate_namespace};
 
 use crate::cell::Cell;
-use crate::cell::admission::request::Admission;
 use crate::cell::calls::Call;
 use crate::cell::reads::list::RECORDS_PER_PAGE;
 use crate::cell::reads::query::Query;
@@ -104,7 +103,7 @@ impl Cell {
                 if is_dry_run {
                     self.reply_move(call, &step, self.table.check_move(&step), fx);
                 } else {
-                    self.admit_sessionless(call, Admission::Release, &Command::Move(step), now, fx);
+                    self.admit_sessionless(call, &Command::Move(step), now, fx);
                 }
             }
             NamespaceRequest::Abort { namespace } => {
@@ -113,7 +112,7 @@ impl Cell {
                     return self.reject(call, Status::Conflict, &detail, fx);
                 };
                 let step = self.step_of(namespace, row, MoveAction::Abort(AbortReason::Cancelled));
-                self.admit_sessionless(call, Admission::Release, &Command::Move(step), now, fx);
+                self.admit_sessionless(call, &Command::Move(step), now, fx);
             }
         }
     }

@@ -11,15 +11,18 @@ use lockstep_wire::{LogIndex, Rows, Status, mutant};
 use crate::cell::Cell;
 use crate::cell::access::authentication::Authority;
 use crate::cell::admission::quota::Meters;
-use crate::cell::admission::request::{Admission, BACKLOG_MAX};
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::list::{RECORDS_PER_PAGE, lock_row};
 use crate::cell::reads::query::Query;
 use crate::effect::Effects;
+use crate::limits::WRITE_BACKLOG;
 use crate::time::{Span, Time};
 
 /// Number of wait slots checked per iteration.
 const SWEEP_PER_ITERATION: usize = 512;
+
+/// Unapplied entries at which the sweep pauses. That is more than clients can propose, so they cannot stop it.
+const SWEEP_BACKLOG_MAX: u64 = 4 * WRITE_BACKLOG as u64;
 
 /// A shard builds this many rows of excerpts per millisecond. Smaller excerpts are free.
 const EXCERPT_ROWS_PER_MS: usize = 512;
@@ -46,9 +49,7 @@ impl Cell {
         match request {
             PolicyRequest::Apply(part) => {
                 // An operator must be able to lock out a tenant that has filled the cell.
-                if let Some(index) =
-                    self.admit(call, Admission::Release, &Command::Admin(AdminCommand::Policy(part)), now, fx)
-                {
+                if let Some(index) = self.admit(call, &Command::Admin(AdminCommand::Policy(part)), now, fx) {
                     self.calls.add_by_entry(Proposed { index, call });
                 }
             }
@@ -88,7 +89,8 @@ impl Cell {
 
     /// Checks the next waits, and proposes to end those without permission.
     pub(crate) fn sweep_waits(&mut self, now: Time, fx: &mut Effects) {
-        if !self.is_sweeping() || self.authorizer().is_policy_pending() || self.backlog() >= 2 * BACKLOG_MAX {
+        if !self.is_sweeping() || self.authorizer().is_policy_pending() || self.backlog() >= SWEEP_BACKLOG_MAX
+        {
             return;
         }
         for _ in 0..SWEEP_PER_ITERATION {

@@ -13,7 +13,6 @@ use lockstep_wire::policy::Permission;
 use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Status, mutant};
 
-use super::request::Admission;
 use crate::cell::Cell;
 use crate::cell::apply::send_response;
 use crate::cell::calls::{Call, Proposed};
@@ -55,19 +54,14 @@ impl Cell {
             // The entry decides whether the lease is confirmed, because a renewal may be in flight.
             let action = LeaseAction::Acquire(AcquireLease { ttl_ms: 0, ..acquire });
             let command = Command::Lease(Lease { action, ..lease });
-            if let Some(index) = self.admit(call, Admission::Acquire, &command, now, fx) {
+            if let Some(index) = self.admit(call, &command, now, fx) {
                 self.attachments.on_connected(call.connection);
                 self.calls.add_by_entry(Proposed { index, call });
                 self.calls.add_refusal(index, refusal);
             }
             return;
         }
-        let admission = match lease.action {
-            LeaseAction::Acquire(_) => Admission::Acquire,
-            // Shedding renewals would turn overload into lost locks.
-            LeaseAction::Renew { .. } | LeaseAction::Release => Admission::Release,
-        };
-        self.admit_sessionless(call, admission, &Command::Lease(lease), now, fx);
+        self.admit_sessionless(call, &Command::Lease(lease), now, fx);
     }
 
     /// Whether this is an acquire whose key already holds or awaits the lock.

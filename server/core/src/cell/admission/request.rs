@@ -2,56 +2,35 @@
 //!
 //! Invariants:
 //! - A request rejected here was not executed and changed nothing.
-//! - Keep-alives are never shed under load (`docs/design/shard.md`).
+//! - Keep-alives are never shed under load (`docs/design/overload.md`).
 //! - A request that frees resources is never rejected for lack of disk space.
 
+use lockstep_flow::Class;
 use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::Header;
 use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, RoundId, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Rows, SessionId, Status};
 
+use super::backlog::Write;
 use super::lease_requests::validate_durations;
-use super::shares::TRACKED_BACKLOG_MIN;
 use crate::cell::Cell;
 use crate::cell::admin::transfer::Requester;
 use crate::cell::apply::send_response;
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::query::Query;
 use crate::effect::{ConnectionId, Effects, RequestTime};
+use crate::limits::RETRY_AFTER_MS;
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
 use crate::time::Time;
 
-/// Number of unapplied entries at which acquires are rejected. The limit is half of this for opening a
-/// session, and twice this for releases and cancels.
-pub(crate) const BACKLOG_MAX: u64 = 32_768;
-/// Maximum length of each query queue.
-pub(crate) const QUERIES_MAX: usize = 32_768;
-/// Number of pending session keep-alives at which those of unattached sessions are dropped.
-pub(crate) const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
-/// Number of sessions in pending attaches at which only batches up to [`SMALL_ATTACH_MAX`] are admitted.
-pub(crate) const ATTACH_SESSIONS_MAX: usize = 262_144;
 /// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
 const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
-const SMALL_ATTACH_MAX: usize = 8;
-/// Retry hint for `Overloaded`.
-const RETRY_AFTER_MS: u32 = 50;
 /// Retry hint for `NoSpace`. Free space is checked once per second.
 const SPACE_RETRY_AFTER_MS: u32 = 500;
-
-/// Priority class of a request, for load shedding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// Frees resources. Shed last.
-    Release,
-    /// Consumes resources.
-    Acquire,
-    /// Opens a session. Shed first.
-    Open,
-}
 
 impl Cell {
     /// Handles a client request.
@@ -63,7 +42,7 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let call = self.new_call(connection, correlation, request.kind());
+        let call = self.new_call(connection, correlation, request.kind(), request.class());
         if !self.check_role(call, request, fx) {
             return;
         }
@@ -149,7 +128,7 @@ impl Cell {
                     principal,
                     is_proxied,
                 });
-                if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
+                if let Some(index) = self.admit(call, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
                     if let Some(session) = self.table.session_by_nonce(&nonce)
@@ -170,23 +149,23 @@ impl Cell {
                 }
                 let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
                 let command = Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason });
-                self.admit_sessionless(call, Admission::Release, &command, now, fx);
+                self.admit_sessionless(call, &command, now, fx);
             }
             Request::RequestRelease(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
                     let command = Command::Admin(AdminCommand::RequestRelease(*hold));
-                    self.admit_sessionless(call, Admission::Release, &command, now, fx);
+                    self.admit_sessionless(call, &command, now, fx);
                 }
             }
             Request::ClearDelay(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
                     let command = Command::Admin(AdminCommand::ClearDelay(*hold));
-                    self.admit_sessionless(call, Admission::Release, &command, now, fx);
+                    self.admit_sessionless(call, &command, now, fx);
                 }
             }
             Request::Admin(AdminRequest::EndGracePeriod) => {
                 let command = Command::Admin(AdminCommand::EndGracePeriod);
-                self.admit_sessionless(call, Admission::Release, &command, now, fx);
+                self.admit_sessionless(call, &command, now, fx);
             }
             Request::Lease(lease) => {
                 let principal = self.authorizer().logged_name(call, relayed);
@@ -195,7 +174,7 @@ impl Cell {
             Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
             Request::Cancel { mutation, acquire_id } => {
                 let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
-                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
+                self.on_mutation(call, mutation, &command, now, fx);
             }
             Request::Release { mutation, acquire_id, name, token } => {
                 if !self.check_owns_name(call, name, fx) {
@@ -203,11 +182,11 @@ impl Cell {
                 }
                 let command =
                     Command::Release { mutation: *mutation, acquire_id: *acquire_id, name, token: *token };
-                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
+                self.on_mutation(call, mutation, &command, now, fx);
             }
             Request::SetValue { mutation, acquire_id, value } => {
                 let command = Command::SetValue { mutation: *mutation, acquire_id: *acquire_id, value };
-                self.on_mutation(call, mutation, Admission::Acquire, &command, now, fx);
+                self.on_mutation(call, mutation, &command, now, fx);
             }
             Request::CheckToken { name, token, session } => {
                 let session = (session.0 != 0).then_some(*session);
@@ -227,7 +206,13 @@ impl Cell {
         }
     }
 
-    fn new_call(&mut self, connection: ConnectionId, correlation: Correlation, kind: u16) -> Call {
+    fn new_call(
+        &mut self,
+        connection: ConnectionId,
+        correlation: Correlation,
+        kind: u16,
+        class: Class,
+    ) -> Call {
         self.arrivals += 1;
         let since = RequestTime::At(self.timers.last_step());
         Call {
@@ -235,6 +220,7 @@ impl Cell {
             correlation,
             subject: self.authorizer().identify(connection).0,
             kind,
+            class,
             since,
             arrival: self.arrivals,
         }
@@ -248,7 +234,7 @@ impl Cell {
         error: Option<DecodeError>,
         fx: &mut Effects,
     ) {
-        let call = self.new_call(connection, head.correlation, head.kind & !kind::REPLY);
+        let call = self.new_call(connection, head.correlation, head.kind & !kind::REPLY, Class::Read);
         if call.kind == kind::HELLO {
             // Ignore a repeated Hello. Its reply has a special layout that a cell does not produce.
             return;
@@ -311,17 +297,10 @@ impl Cell {
         self.raft.last_index().0 - self.table.applied().0
     }
 
-    /// The backlog without committed entries recovered at startup, which do not reflect current load.
-    fn new_backlog(&self) -> u64 {
-        let recovered = self.apply.replay_through.min(self.raft.committed());
-        self.raft.last_index().0 - self.table.applied().max(recovered).0
-    }
-
     /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
     pub(crate) fn admit(
         &mut self,
         call: Call,
-        admission: Admission,
         command: &Command<'_>,
         now: Time,
         fx: &mut Effects,
@@ -340,7 +319,7 @@ impl Cell {
             );
             return None;
         }
-        if self.lacks_space_for(admission, command, now) {
+        if self.lacks_space_for(call.class, command, now) {
             let detail = match self.raft.has_space(now) {
                 true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
                 false => "this cell is out of disk space",
@@ -355,58 +334,26 @@ impl Cell {
             self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
             return None;
         }
-        // Followers can commit without the leader, so its own WAL may be the slowest stage.
-        let finished = self.table.applied().min(self.raft.durable());
-        self.leader_state.shares.release(finished);
-        let (shares, source) = (&self.leader_state.shares, || self.writer(call));
-        let exempt = shares.exempt_entries(call.connection).filter(|_| !shares.is_source_full(source));
-        let is_busy = exempt.is_none_or(|exempt| match admission {
-            Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
-            Admission::Acquire => self.backlog() >= exempt + BACKLOG_MAX,
-            // Opening sessions faster than they can expire would delay every expiry.
-            Admission::Open => {
-                self.backlog() >= exempt + BACKLOG_MAX / 2
-                    || ((shares.is_used_by(call.connection) || shares.is_source_busy(source))
-                        && self.timers.is_behind())
-            }
-        });
-        if is_busy {
-            self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
+        let usage = self.check_quotas(call, command, now, fx)?;
+        let write = Write {
+            flow: self.access.flow(call),
+            connection: call.connection,
+            class: call.class,
+            cost: self.table.cost(command, self.leader_state.last_end),
+            delays_expiry: call.class == Class::Open && self.timers.is_behind(),
+        };
+        let Some(admitted) = self.admission.admit(write) else {
+            self.reject_overloaded(call, "too many of this caller's writes are waiting to be committed", fx);
             return None;
-        }
-        let cost = Some(self.table.cost(command, self.leader_state.last_end)).filter(|cost| cost.scans > 0);
-        if cost.is_some() {
-            self.leader_state.costly.release(self.table.applied());
-            if self.leader_state.costly.is_full(self.writer(call), self.config.apply_per_iteration) {
-                self.reject_overloaded(call, "too many requests for locks with many holders are pending", fx);
-                return None;
-            }
-        }
-        let charge = self.check_quotas(call, command, now, fx)?;
+        };
         let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
+            self.admission.cancel(admitted);
             self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
-        self.leader_state.meters.on_proposed(index, charge);
-        if let Some(cost) = cost {
-            self.leader_state.costly.on_proposed(index, self.writer(call), cost);
-        }
-        if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
-            let source = self.writer(call);
-            self.leader_state.shares.on_proposed(index, source, call.connection, bytes);
-        }
+        self.admission.on_proposed(admitted, index, bytes);
+        self.leader_state.meters.on_proposed(index, usage);
         Some(index)
-    }
-
-    /// Whether this cell leads, and has enough unfinished entries to delay the shard's other cells.
-    pub fn has_write_backlog(&self) -> bool {
-        let finished = self.table.applied().min(self.raft.durable());
-        self.raft.is_leader() && self.raft.last_index().0 >= finished.0 + TRACKED_BACKLOG_MIN
-    }
-
-    /// Divides each source's backlog limit by the number of cells in the shard that have a write backlog.
-    pub fn share_write_backlog(&mut self, busy_cells: usize) {
-        self.leader_state.shares.busy_cells = busy_cells;
     }
 
     /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
@@ -420,12 +367,11 @@ impl Cell {
     pub(crate) fn admit_sessionless(
         &mut self,
         call: Call,
-        admission: Admission,
         command: &Command<'_>,
         now: Time,
         fx: &mut Effects,
     ) {
-        if let Some(index) = self.admit(call, admission, command, now, fx) {
+        if let Some(index) = self.admit(call, command, now, fx) {
             self.attachments.on_connected(call.connection);
             self.calls.add_by_entry(Proposed { index, call });
         }
@@ -434,11 +380,11 @@ impl Cell {
     /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
     /// that free resources and for the leader's own entries. Retries of executed requests add no state and
     /// are admitted.
-    fn lacks_space_for(&self, admission: Admission, command: &Command<'_>, now: Time) -> bool {
+    fn lacks_space_for(&self, class: Class, command: &Command<'_>, now: Time) -> bool {
         if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
             return false;
         }
-        let frees = admission == Admission::Release && !self.would_bloat_window(command);
+        let frees = class == Class::Release && !self.would_bloat_window(command);
         mutant!(ReleaseRejectedForSpace, frees = false);
         let is_duplicate = if let Command::Session(SessionCommand::OpenSession { nonce, .. }) = command {
             self.table.session_by_nonce(nonce).is_some()
@@ -469,14 +415,13 @@ impl Cell {
         if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
             return self.reject(call, Status::Invalid, &detail, fx);
         }
-        self.on_mutation(call, &acquire.mutation, Admission::Acquire, &Command::Acquire(*acquire), now, fx);
+        self.on_mutation(call, &acquire.mutation, &Command::Acquire(*acquire), now, fx);
     }
 
     fn on_mutation(
         &mut self,
         call: Call,
         mutation: &Mutation<'_>,
-        admission: Admission,
         command: &Command<'_>,
         now: Time,
         fx: &mut Effects,
@@ -484,7 +429,7 @@ impl Cell {
         if self.attached(mutation.session, call).is_none() {
             return self.reject_unattached(call, fx);
         }
-        let Some(index) = self.admit(call, admission, command, now, fx) else { return };
+        let Some(index) = self.admit(call, command, now, fx) else { return };
         let (session, request_id) = (mutation.session, mutation.request_id);
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
             let detail = "superseded by a retry with another correlation id";
@@ -536,7 +481,7 @@ impl Cell {
         let sessions = [session];
         let command =
             Command::Session(SessionCommand::EndSessions { reason, sessions: Rows::Slice(&sessions) });
-        if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
+        if let Some(index) = self.admit(call, &command, now, fx) {
             self.timers.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });
         }
@@ -548,63 +493,36 @@ impl Cell {
         }
     }
 
-    pub(crate) fn enqueue_query(&mut self, call: Call, query: Query, fx: &mut Effects) {
-        if let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) {
-            self.attachments.on_connected(call.connection);
-            mutant!(ReadWithoutReadIndex, round = RoundId(0));
-            self.queries.push(round, call, query);
-        }
-    }
-
-    fn enqueue_query_after(&mut self, after: LogIndex, call: Call, query: Query, fx: &mut Effects) {
-        if let Some(round) = self.admit_query(call, self.queries.awaiting_apply_len(), fx) {
-            self.queries.push_after(round, after, call, query);
-        }
-    }
-
-    /// Returns the ReadIndex round for a new query, or rejects the call if its queue is full.
-    pub(crate) fn admit_query(&mut self, call: Call, waiting: usize, fx: &mut Effects) -> Option<RoundId> {
-        if waiting >= QUERIES_MAX {
-            self.reject_overloaded(call, "too many queries are pending", fx);
-            return None;
-        }
-        let round = self.raft.request_round(Urgency::Now);
-        if round.is_none() {
-            self.reject_not_leader(call, fx);
-        }
-        round
-    }
-
     fn on_keep_alive(&mut self, call: Call, sessions: &Rows<'_, SessionId>, fx: &mut Effects) {
         let Some(round) = self.raft.request_round(Urgency::Paced) else {
             return self.reject_not_leader(call, fx);
         };
+        let mut spare = self.queries.begin_keep_alive(self.access.flow(call));
         let mut count = 0;
         for session in sessions.iter() {
             let is_included = match self.attached(session, call) {
                 Some(slot) => self.timers.on_keep_alive(slot),
-                // Clients can send any number of unattached ids. Those over the limit get no row.
-                None => self.queries.keep_alive_sessions_len() < UNATTACHED_KEEP_ALIVES_MAX,
+                None => spare.take(),
             };
             if is_included {
                 self.queries.push_keep_alive_session(session);
                 count += 1;
             }
         }
-        // A session's first pending keep-alive is never rejected. Those are bounded by the session count.
-        if count == 0 && self.queries.keep_alives_len() >= QUERIES_MAX {
-            return self.reject_overloaded(call, "too many keep-alives are pending", fx);
+        if count == 0 && !spare.take() {
+            return self.reject_overloaded(call, "too many of this caller's keep-alives are pending", fx);
         }
-        mutant!(KeepAliveWithoutReadIndex, round = RoundId(0));
-        self.queries.push_keep_alive(round, call, count);
+        mutant!(KeepAliveWithoutReadIndex, round = lockstep_wire::RoundId(0));
+        self.queries.push_keep_alive(round, call, Query::KeepAlive { count }, &spare);
     }
 
     fn on_attach(&mut self, call: Call, proofs: &Rows<'_, SessionProof>, now: Time, fx: &mut Effects) {
-        if proofs.len() > SMALL_ATTACH_MAX && self.queries.attach_sessions_len() >= ATTACH_SESSIONS_MAX {
-            return self.reject_overloaded(call, "too many attaches are pending", fx);
-        }
-        let waiting = self.queries.awaiting_apply_len();
-        let Some(round) = self.admit_query(call, waiting, fx) else { return };
+        let Some(round) = self.raft.request_round(Urgency::Now) else {
+            return self.reject_not_leader(call, fx);
+        };
+        let Some(charge) = self.queries.admit_attach(self.access.flow(call), call, proofs.len()) else {
+            return self.reject_overloaded(call, "too many of this caller's attaches are pending", fx);
+        };
         self.attachments.on_connected(call.connection);
         let (mut attaching, mut silent) = (Vec::new(), Vec::new());
         let hashed =
@@ -633,7 +551,7 @@ impl Cell {
         // Wait for the return entry, and for in-flight mutations from the previous connection, which consume
         // request ids.
         let after = self.raft.last_index();
-        self.queries.push_after(round, after, call, Query::Attach(proofs));
+        self.queries.push_after(round, after, call, Query::Attach(proofs), charge);
     }
 
     /// Attaches a session to the call's connection. Its pending calls on the previous connection fail with

@@ -5,18 +5,17 @@
 //! - A query is confirmed only by a round that started after it arrived, and runs only once everything
 //!   committed before that round is applied.
 //! - A keep-alive waits for no other entry, and never queues behind a query that does.
+//! - A session's first pending keep-alive is never shed. Those are bounded by the number of sessions.
 
 use std::collections::VecDeque;
 
+use lockstep_flow::{Charge, Class, Flow, Ledger};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{FencingToken, LogIndex, RoundId, SessionId};
 
 use crate::cell::calls::Call;
 use crate::cell::proxy::PendingRenewal;
-
-/// Maximum number of rows that each queue releases per iteration. This exceeds what a shard decodes per
-/// iteration, so only a delayed round reaches it and a flood cannot build a standing queue.
-pub(crate) const ROWS_PER_ITERATION: usize = 49_152;
+use crate::limits::{PENDING_READS, PENDING_SESSION_ROWS, QUERY_ROWS_PER_ITERATION, ROWS_PER_REQUEST};
 
 /// A request that needs confirmed leadership but no log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -72,6 +71,7 @@ struct PendingQuery {
     after: LogIndex,
     call: Call,
     query: Query,
+    charge: Charge,
 }
 
 impl PendingQuery {
@@ -80,8 +80,26 @@ impl PendingQuery {
     }
 }
 
+/// Counts the rows of a keep-alive request that are not the first pending one of a session. A client can send any
+/// number of those, so each is charged like a request.
+#[derive(Debug)]
+pub(crate) struct SpareRows {
+    flow: Flow,
+    taken: usize,
+    max: usize,
+}
+
+impl SpareRows {
+    /// Takes one row. Returns `false` if the flow has no room for it.
+    pub(crate) fn take(&mut self) -> bool {
+        let has_room = self.taken < self.max;
+        self.taken += usize::from(has_room);
+        has_room
+    }
+}
+
 /// Pending queries, in three independent FIFO queues.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Queries {
     keep_alives: VecDeque<PendingQuery>,
     /// Queries that need only a round.
@@ -94,31 +112,27 @@ pub(crate) struct Queries {
     confirmations: VecDeque<(RoundId, LogIndex)>,
     /// The latest confirmed round whose commit index has been applied.
     confirmed: RoundId,
-    /// Total number of sessions in pending attaches.
-    attach_sessions_len: usize,
-    /// Total number of rows in pending [`Query::Renewals`].
-    renewals_len: usize,
+    /// Attaches and keep-alives, in rows. They have their own ledger, so that a flow's reads cannot cost it a session.
+    session_ledger: Ledger,
+    /// All other queries, in requests.
+    read_ledger: Ledger,
     /// Rows that each queue has released in this iteration.
     released: [usize; 3],
 }
 
 impl Queries {
-    /// Number of pending keep-alive requests.
-    pub(crate) fn keep_alives_len(&self) -> usize {
-        self.keep_alives.len()
-    }
-
-    /// Total number of sessions in pending keep-alive requests.
-    pub(crate) fn keep_alive_sessions_len(&self) -> usize {
-        self.keep_alive_sessions.len()
-    }
-
-    pub(crate) fn renewals_len(&self) -> usize {
-        self.renewals_len
-    }
-
-    pub(crate) fn attach_sessions_len(&self) -> usize {
-        self.attach_sessions_len
+    pub(crate) fn new() -> Queries {
+        Queries {
+            keep_alives: VecDeque::new(),
+            reads: VecDeque::new(),
+            awaiting_apply: VecDeque::new(),
+            keep_alive_sessions: VecDeque::new(),
+            confirmations: VecDeque::new(),
+            confirmed: RoundId(0),
+            session_ledger: Ledger::new(PENDING_SESSION_ROWS),
+            read_ledger: Ledger::new(PENDING_READS),
+            released: [0; 3],
+        }
     }
 
     pub(crate) fn reset_budgets(&mut self) {
@@ -131,39 +145,48 @@ impl Queries {
         queues.into_iter().filter_map(VecDeque::front).any(|front| front.is_ready(self.confirmed, applied))
     }
 
-    pub(crate) fn reads_len(&self) -> usize {
-        self.reads.len()
+    /// Admits a query other than an attach or a keep-alive. Returns `None` if its flow must back off.
+    pub(crate) fn admit_read(&mut self, flow: Flow, call: Call) -> Option<Charge> {
+        self.read_ledger.admit(flow, call.connection, Class::Read, 1)
     }
 
-    pub(crate) fn awaiting_apply_len(&self) -> usize {
-        self.awaiting_apply.len()
+    /// Like [`Queries::admit_read`], for a [`Query::Attach`] of `sessions`.
+    pub(crate) fn admit_attach(&mut self, flow: Flow, call: Call, sessions: usize) -> Option<Charge> {
+        self.session_ledger.admit(flow, call.connection, Class::Release, ROWS_PER_REQUEST + sessions)
     }
 
-    /// Queues a query until `round` is confirmed.
-    pub(crate) fn push(&mut self, round: RoundId, call: Call, query: Query) {
-        self.reads.push_back(PendingQuery { round, after: LogIndex(0), call, query });
+    /// Queues an admitted query until `round` is confirmed.
+    pub(crate) fn push(&mut self, round: RoundId, call: Call, query: Query, charge: Charge) {
+        self.reads.push_back(PendingQuery { round, after: LogIndex(0), call, query, charge });
     }
 
-    /// Queues a query until `round` is confirmed and `after` is applied. `after` must not decrease between
+    /// Queues an admitted query until `round` is confirmed and `after` is applied. `after` must not decrease between
     /// calls.
-    pub(crate) fn push_after(&mut self, round: RoundId, after: LogIndex, call: Call, query: Query) {
-        if let Query::Attach(proofs) = &query {
-            self.attach_sessions_len += proofs.len();
+    pub(crate) fn push_after(
+        &mut self,
+        round: RoundId,
+        after: LogIndex,
+        call: Call,
+        query: Query,
+        charge: Charge,
+    ) {
+        self.awaiting_apply.push_back(PendingQuery { round, after, call, query, charge });
+    }
+
+    /// Starts a keep-alive request of `flow`.
+    pub(crate) fn begin_keep_alive(&self, flow: Flow) -> SpareRows {
+        SpareRows {
+            flow,
+            taken: 0,
+            max: self.session_ledger.headroom(flow, Class::Release) / ROWS_PER_REQUEST,
         }
-        self.awaiting_apply.push_back(PendingQuery { round, after, call, query });
     }
 
-    /// Queues a keep-alive for the last `count` sessions pushed.
-    pub(crate) fn push_keep_alive(&mut self, round: RoundId, call: Call, count: usize) {
-        let query = Query::KeepAlive { count };
-        self.keep_alives.push_back(PendingQuery { round, after: LogIndex(0), call, query });
-    }
-
-    /// Queues a proxy's keep-alives.
-    pub(crate) fn push_renewals(&mut self, round: RoundId, call: Call, rows: Box<[PendingRenewal]>) {
-        self.renewals_len += rows.len();
-        let query = Query::Renewals(rows);
-        self.keep_alives.push_back(PendingQuery { round, after: LogIndex(0), call, query });
+    /// Queues a [`Query::KeepAlive`] for the last sessions pushed, or a [`Query::Renewals`].
+    pub(crate) fn push_keep_alive(&mut self, round: RoundId, call: Call, query: Query, spare: &SpareRows) {
+        let mut charge = Charge::zero(spare.flow);
+        self.session_ledger.add(&mut charge, spare.taken * ROWS_PER_REQUEST);
+        self.keep_alives.push_back(PendingQuery { round, after: LogIndex(0), call, query, charge });
     }
 
     /// Adds a session to the next keep-alive.
@@ -192,15 +215,15 @@ impl Queries {
         }
         let queues = [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply];
         queues.into_iter().zip(&mut self.released).find_map(|(queue, released)| {
-            if !queue.front()?.is_ready(self.confirmed, applied) || *released >= ROWS_PER_ITERATION {
+            if !queue.front()?.is_ready(self.confirmed, applied) || *released >= QUERY_ROWS_PER_ITERATION {
                 return None;
             }
-            let PendingQuery { call, query, .. } = queue.pop_front()?;
+            let PendingQuery { call, query, charge, .. } = queue.pop_front()?;
             *released += query.rows();
-            if let Query::Attach(proofs) = &query {
-                self.attach_sessions_len -= proofs.len();
-            } else if let Query::Renewals(rows) = &query {
-                self.renewals_len -= rows.len();
+            if matches!(query, Query::KeepAlive { .. } | Query::Renewals(_) | Query::Attach(_)) {
+                self.session_ledger.refund(charge);
+            } else {
+                self.read_ledger.refund(charge);
             }
             Some((call, query))
         })
@@ -208,11 +231,7 @@ impl Queries {
 
     /// Removes all pending calls and resets the round counter for the next term.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
-        self.keep_alive_sessions.clear();
-        (self.attach_sessions_len, self.renewals_len) = (0, 0);
-        self.confirmations.clear();
-        self.confirmed = RoundId(0);
-        let queues = [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply].map(std::mem::take);
-        queues.into_iter().flatten().map(|pending| pending.call)
+        let Queries { keep_alives, reads, awaiting_apply, .. } = std::mem::replace(self, Queries::new());
+        [keep_alives, reads, awaiting_apply].into_iter().flatten().map(|pending| pending.call)
     }
 }

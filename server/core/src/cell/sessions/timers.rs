@@ -20,7 +20,7 @@ use lockstep_wire::policy::PrincipalId;
 use super::expiry::Expiry;
 use super::laggards::Laggard;
 use crate::effect::ConnectionId;
-use crate::fair_queue::{FairQueue, plan_round};
+use crate::grouped_queue::{GroupedQueue, plan_round};
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
 
@@ -102,7 +102,7 @@ pub(crate) struct SessionTimers {
     generation: u64,
     slots: Vec<Timer>,
     /// Timer wheel: slots by principal and the bucket of their next check.
-    wheel: FairQueue<PrincipalId, u64, Vec<SessionSlot>>,
+    wheel: GroupedQueue<PrincipalId, u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
     /// When the candidates were last collected. The following drain covers the input up to this instant.
@@ -132,7 +132,7 @@ impl SessionTimers {
     /// replica's next term as leader, starting at its election.
     pub(crate) fn reset(&mut self) {
         self.generation += 1;
-        self.wheel = FairQueue::default();
+        self.wheel = GroupedQueue::default();
         self.due.clear();
         self.silent.clear();
         self.parked_len = 0;

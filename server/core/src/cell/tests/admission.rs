@@ -1,30 +1,42 @@
-//! Admission control under overload, partitions and invalid requests (`docs/design/shard.md`).
+//! Admission control under overload, partitions and invalid requests (`docs/design/overload.md`).
+
+use std::ops::RangeInclusive;
 
 use expect_test::expect;
+use lockstep_flow::{Class, Ledger};
 use lockstep_wire::DecodeError;
 use lockstep_wire::frame::Header;
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, Correlation, FencingToken, RequestId, SessionId};
 
 use super::harness::{CELL, Harness};
-use super::requests::{acquire, mutation, open, release, token};
+use super::leases::{ONE, lease, take};
+use super::requests::{acquire, open, release, token};
+use crate::limits::WRITE_BACKLOG;
 use crate::table::Limits;
-use crate::{CACHE_BYTES_MAX, Input};
+use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 
 const NAME: &str = "/ls/a/b";
 
-/// Grows the leader's backlog to `entries`, from connections that each stay within their share.
-pub(super) fn fill_backlog(harness: &mut Harness, entries: u64) {
-    let leader = harness.leader();
-    for _ in harness.cell(leader).backlog()..entries {
-        let connection = harness.connect(leader);
-        harness.send(
-            connection,
-            Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) },
-        );
-    }
-    harness.settle();
-    assert!(harness.cell(leader).backlog() >= entries, "each request appends an entry");
+const FLOODER: &str = "10.0.0.1:1";
+const OTHER: &str = "10.0.0.2:1";
+/// Appends an entry, and needs no session.
+const REVOKE: Request<'static> =
+    Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) };
+
+/// Repeats a request until it is rejected as overloaded. Returns how many were admitted.
+fn flood(harness: &mut Harness, connection: ConnectionId, request: Request<'_>) -> usize {
+    let mut is_admitted = || {
+        harness.send(connection, request);
+        !harness.take_replies(connection).iter().any(|reply| reply.starts_with("OVERLOADED"))
+    };
+    (0..=WRITE_BACKLOG).take_while(|_| is_admitted()).count()
+}
+
+/// What one connection can add to an empty backlog: its flow's share, and one more request.
+fn share(class: Class) -> RangeInclusive<usize> {
+    let share = Ledger::share(WRITE_BACKLOG, class);
+    share..=share + 2
 }
 
 #[test]
@@ -33,13 +45,8 @@ fn write_flood_cannot_outrun_the_leaders_wal() {
     let leader = harness.leader();
     let flooder = harness.connect(leader);
     harness.hold_disk(leader);
-    for _ in 0..100 {
-        for _ in 0..100 {
-            harness.send(
-                flooder,
-                Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) },
-            );
-        }
+    for _ in 0..WRITE_BACKLOG / 128 {
+        (0..128).for_each(|_| harness.send(flooder, REVOKE));
         harness.settle();
     }
     let replies = harness.take_replies(flooder);
@@ -48,22 +55,16 @@ fn write_flood_cannot_outrun_the_leaders_wal() {
 }
 
 #[test]
-fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
+fn overload_sheds_opens_then_acquires_but_not_releases_reads_or_keep_alives() {
     let mut harness = Harness::serving(3);
-    let leader = harness.leader();
-    let a = harness.connect(leader);
+    let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, 60_000);
     let first = token(&harness.call(a, acquire(session, 1, NAME, 0))[0]);
     harness.is_bulk_cut = true;
-    fill_backlog(&mut harness, 16_384);
-    assert!(harness.call(a, open(2, 5_000))[0].starts_with("OVERLOADED"));
-    fill_backlog(&mut harness, 32_768);
-    let next = 2;
-    assert!(harness.call(a, acquire(session, next, "/ls/a/c", 0))[0].starts_with("OVERLOADED"));
-    assert!(
-        harness.call(a, release(session, next, 1, NAME, first)).is_empty(),
-        "the release is admitted and pending"
-    );
+    let opens = flood(&mut harness, a, open(2, 5_000));
+    let acquires = flood(&mut harness, a, lease("/ls/a/c", ONE, take(1_000, 0)));
+    assert!(share(Class::Open).contains(&opens) && share(Class::Acquire).contains(&(opens + acquires + 1)));
+    assert!(harness.call(a, release(session, 2, 1, NAME, first)).is_empty(), "the release is pending");
     harness.submit(a, Request::GetLock { name: NAME });
     harness.keep_alive(a, session);
     harness.advance(20);
@@ -72,90 +73,52 @@ fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
 }
 
 #[test]
-fn write_flood_is_bounded_in_bytes_and_spares_other_connections() {
+fn write_flood_is_bounded_in_bytes_and_spares_the_other_connections_of_its_flow() {
     let long_name = format!("/ls/a/{}", "x".repeat(500));
-    for (name, count) in [(long_name.as_str(), 8_000), (NAME, 10_000)] {
-        let mut harness = Harness::serving(1);
-        let (flooder, other) = (harness.connect(1), harness.connect(1));
-        let session = harness.open(other, 1, 60_000);
-        let revoke = || Request::Revoke { name, session, acquire_id: RequestId(9) };
-        harness.hold_disk(1);
-        (0..count).for_each(|_| harness.send(flooder, revoke()));
-        harness.submit(other, acquire(session, 1, NAME, 0));
-        assert!(harness.take_replies(flooder)[0].starts_with("OVERLOADED"));
-        assert!(harness.cell(1).backlog() * (name.len() as u64) < 3 << 20);
-        harness.release_disk(1);
-        harness.advance(100);
-        assert!(harness.take_replies(other)[0].starts_with("OK token"));
-        harness.take_replies(flooder);
-        assert_eq!(harness.call(flooder, revoke()), ["STALE_TOKEN"], "applied entries free the share");
-    }
-}
-
-#[test]
-fn write_flood_from_many_connections_spares_a_new_client() {
-    for is_open in [true, false] {
-        let mut harness = Harness::serving(1);
-        let flooders: Vec<_> = (1..=300)
-            .map(|client| {
-                let connection = harness.connect(1);
-                (client, connection, harness.open(connection, client, 60_000))
-            })
-            .collect();
-        harness.hold_disk(1);
-        for (client, connection, session) in flooders {
-            for id in 2..62 {
-                let set = Request::SetValue {
-                    mutation: mutation(session, id),
-                    acquire_id: RequestId(1),
-                    value: b"",
-                };
-                harness.send(connection, if is_open { open(client * 1_000 + id, 60_000) } else { set });
-            }
-        }
-        let other = harness.connect(1);
-        harness.submit(other, open(999, 60_000));
-        assert!(harness.take_replies(other).is_empty(), "the open is admitted and pending");
-        assert!((8_192..11_000).contains(&harness.cell(1).backlog()));
-    }
-}
-
-#[test]
-fn competing_source_gets_a_bounded_backlog_whatever_its_connection_count() {
     let mut harness = Harness::serving(1);
-    let other = harness.connect_from(1, "10.0.0.2:1");
-    let revoke = || Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) };
+    let (flooder, other) = (harness.connect(1), harness.connect(1));
     harness.hold_disk(1);
-    for index in 0..4_000 {
-        let flooder = harness.connect_from(1, "10.0.0.1:1");
-        harness.send(flooder, revoke());
-        if index % 400 == 399 {
-            harness.send(other, revoke());
-        }
-    }
-    harness.settle();
-    assert!((2_048..2_400).contains(&harness.cell(1).backlog()));
+    let large = Request::Revoke { name: &long_name, session: SessionId(1), acquire_id: RequestId(9) };
+    assert!((1 << 20..3 << 20).contains(&(flood(&mut harness, flooder, large) * long_name.len())));
+    assert_eq!(flood(&mut harness, other, REVOKE), 1);
     harness.release_disk(1);
     harness.advance(100);
-    assert_eq!(harness.take_replies(other), ["STALE_TOKEN"; 10]);
-    let flooder = harness.connect_from(1, "10.0.0.1:1");
-    assert_eq!(harness.call(flooder, revoke()), ["STALE_TOKEN"]);
+    assert_eq!(harness.take_replies(other), ["STALE_TOKEN"]);
+    harness.take_replies(flooder);
+    harness.hold_disk(1);
+    assert!(
+        share(Class::Release).contains(&flood(&mut harness, flooder, REVOKE)),
+        "finished entries are refunded"
+    );
 }
 
 #[test]
-fn source_that_floods_many_cells_gets_one_pool_in_total() {
-    let mut harness = Harness::serving(1);
-    let [flooder, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|address| harness.connect_from(1, address));
-    let revoke = || Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) };
-    assert!(!harness.cell(1).has_write_backlog());
-    harness.cell_mut(1).share_write_backlog(32);
-    harness.hold_disk(1);
-    (0..4_000).for_each(|_| harness.send(flooder, revoke()));
-    assert!(harness.cell(1).has_write_backlog() && (500..520).contains(&harness.cell(1).backlog()));
-    (0..100).for_each(|_| harness.send(other, revoke()));
-    harness.release_disk(1);
-    harness.advance(100);
-    assert_eq!(harness.take_replies(other), ["STALE_TOKEN"; 100]);
+fn flood_from_any_number_of_connections_is_bounded_and_spares_another_flow() {
+    for request in [open(1, 60_000), REVOKE] {
+        let mut harness = Harness::serving(1);
+        harness.hold_disk(1);
+        for _ in 0..WRITE_BACKLOG {
+            let flooder = harness.connect_from(1, FLOODER);
+            harness.send(flooder, request);
+        }
+        assert!(harness.cell(1).backlog() < WRITE_BACKLOG as u64 * 9 / 10);
+        let other = harness.connect_from(1, OTHER);
+        assert!(flood(&mut harness, other, request) > 500);
+    }
+}
+
+#[test]
+fn deposed_leader_refunds_its_backlog() {
+    let mut harness = Harness::serving(3);
+    let leader = harness.leader();
+    let before = format!("{:?}", harness.cell(leader).admission);
+    let client = harness.connect(leader);
+    harness.is_bulk_cut = true;
+    harness.submit(client, REVOKE);
+    assert_ne!(format!("{:?}", harness.cell(leader).admission), before);
+    harness.isolate(leader);
+    harness.advance_until(5_000, |harness| !harness.cell(leader).raft().is_leader());
+    assert_eq!(format!("{:?}", harness.cell(leader).admission), before);
 }
 
 #[test]

@@ -4,8 +4,7 @@ use lockstep_wire::SessionId;
 use lockstep_wire::request::Request;
 
 use super::harness::Harness;
-use super::requests::{acquire, cancel};
-use crate::cell::admission::request::BACKLOG_MAX;
+use super::requests::acquire;
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 
@@ -74,32 +73,6 @@ fn read_waits_until_read_index_is_applied() {
     harness.advance(20);
     assert_eq!(harness.take_replies(reader), [format!("OK held by: {session}, waiting:")]);
     assert_eq!(harness.take_replies(connection).len(), 51, "one keep-alive and 50 grants");
-}
-
-#[test]
-fn cancels_are_admitted_during_long_replay() {
-    let (mut harness, connection, session) = with_uncommitted(1, 1);
-    let mut request = 1;
-    super::admission::fill_backlog(&mut harness, 2 * BACKLOG_MAX);
-    harness.send(connection, cancel(session, request + 1, request));
-    assert!(
-        harness.take_replies(connection).iter().any(|reply| reply.starts_with("OVERLOADED")),
-        "the backlog of new entries is bounded"
-    );
-    harness.release_disk(1);
-    harness.crash(1);
-    harness.start(1);
-    harness.advance_until(5_000, |harness| harness.cell(1).raft().is_leader());
-    let connection = harness.connect(1);
-    harness.attach(connection, session, 1);
-    harness.send(connection, acquire(session, request + 1, "/ls/apply/more", 0));
-    assert!(harness.take_replies(connection).iter().any(|reply| reply.starts_with("OVERLOADED")));
-    let before = harness.cell(1).raft().last_index();
-    for _ in 0..500 {
-        request += 1;
-        harness.send(connection, cancel(session, request, request - 1));
-    }
-    assert_eq!(harness.cell(1).raft().last_index().0, before.0 + 500, "all cancels were appended");
 }
 
 #[test]

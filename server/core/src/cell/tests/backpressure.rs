@@ -77,3 +77,21 @@ fn disconnect_drops_deferred_views() {
     harness.settle();
     assert!(received < 20 && harness.take_replies(greedy).is_empty());
 }
+
+#[test]
+fn connections_that_stop_reading_leave_deferred_reads_for_another_flow() {
+    let mut harness = Harness::serving(1);
+    create_large_lock(&mut harness);
+    let mut rejections = |address, reads| {
+        let connection = harness.connect_from(1, address);
+        (0..reads).for_each(|_| harness.send(connection, GET_LOCK));
+        harness.settle();
+        harness.take_replies(connection).iter().filter(|reply| reply.starts_with("OVERLOADED")).count()
+    };
+    let rejected: usize = (0..5).map(|_| rejections("10.0.0.1:1", 9_000)).sum();
+    assert!(
+        rejected >= 45_000 - 32_768 - 50,
+        "deferred reads are bounded, but only {rejected} were rejected"
+    );
+    assert_eq!(rejections("10.0.0.2:1", 1_000), 0);
+}

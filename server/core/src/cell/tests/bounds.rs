@@ -1,17 +1,15 @@
 //! Bounds on the work and memory that many connections can cause together.
 
+use lockstep_flow::{Class, Ledger};
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::request::{Acquire, Mode, Request, SessionProof};
-use lockstep_wire::transport::Transport;
 use lockstep_wire::{FencingToken, Rows, SessionId};
 
 use super::harness::Harness;
 use super::leases::{ONE, lease, take};
 use super::requests::{acquire, cancel, mutation, nonce, open};
-use crate::cell::admission::request::ATTACH_SESSIONS_MAX;
-use crate::cell::reads::backpressure::WAITING_TOTAL_MAX;
-use crate::cell::reads::query::ROWS_PER_ITERATION;
+use crate::limits::{PENDING_READS, PENDING_SESSION_ROWS, QUERY_ROWS_PER_ITERATION, ROWS_PER_REQUEST};
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 
@@ -93,18 +91,23 @@ fn scans_count_towards_apply_budget() {
 }
 
 #[test]
-fn deferred_reads_are_bounded_and_do_not_block_other_connections() {
-    let (mut harness, other) = single_node(|harness| harness.apply_per_iteration = 2);
-    let readers: Vec<_> = (0..9).map(|_| harness.connect(1)).collect();
-    for reader in &readers {
-        (0..4_000).for_each(|_| harness.send(*reader, GET_LOCK));
-        harness.settle();
+fn flow_that_fills_the_queues_before_a_round_costs_another_no_read_or_keep_alive() {
+    let unattached = [SessionId(9); 4];
+    for request in
+        [GET_LOCK, Request::KeepAlive(Rows::Slice(&unattached)), Request::KeepAlive(Rows::Slice(&[]))]
+    {
+        let mut harness = Harness::serving(3);
+        let [flooder, other] =
+            ["10.0.0.1:1", "10.0.0.2:1"].map(|it| harness.connect_from(harness.leader(), it));
+        let [own, session] = [(flooder, 1), (other, 2)].map(|(it, client)| harness.open(it, client, 60_000));
+        (0..2 * PENDING_READS).for_each(|_| harness.send(flooder, request));
+        assert!(harness.take_replies(flooder).len() >= PENDING_READS * 9 / 10, "the rest was rejected");
+        harness.send(flooder, Request::KeepAlive(Rows::Slice(&[own])));
+        assert!(harness.take_replies(flooder).is_empty(), "a session's first keep-alive is never shed");
+        (0..1_000).for_each(|_| harness.send(other, request));
+        harness.send(other, Request::KeepAlive(Rows::Slice(&[session])));
+        assert!(harness.take_replies(other).is_empty(), "all are pending");
     }
-    assert!(harness.pending_calls() <= WAITING_TOTAL_MAX);
-    assert!(harness.take_replies(readers[8]).iter().any(|reply| reply.starts_with("OVERLOADED")));
-    (0..3).for_each(|_| harness.send(other, GET_LOCK));
-    harness.settle();
-    assert_eq!(harness.take_replies(other).iter().filter(|reply| reply.starts_with("OK")).count(), 3);
 }
 
 #[test]
@@ -123,16 +126,18 @@ fn read_confirmed_after_disconnect_leaves_no_state() {
 fn attach_batches_are_bounded_and_spread_over_iterations() {
     let (mut harness, connection) = single_node(|_| {});
     let proofs = [SessionProof { session: SessionId(9), nonce: nonce(9) }; 1_024];
-    let admitted = ATTACH_SESSIONS_MAX / proofs.len();
+    let share = Ledger::share(PENDING_SESSION_ROWS, Class::Release) / (ROWS_PER_REQUEST + proofs.len());
+    let other = harness.connect(1);
     // Attaches wait for this entry.
     harness.hold_disk(1);
     harness.submit(connection, open(1, 60_000));
-    (0..=admitted).for_each(|_| harness.send(connection, Request::AttachSessions(Rows::Slice(&proofs))));
-    let replies = harness.attach(connection, SessionId(9), 9);
-    assert!(replies.len() == 1 && replies[0].starts_with("OVERLOADED"), "{replies:?}");
+    (0..2 * share).for_each(|_| harness.send(connection, Request::AttachSessions(Rows::Slice(&proofs))));
+    let admitted = 2 * share - harness.take_replies(connection).len();
+    assert!((share..=share + 2).contains(&admitted), "{admitted} of {share}");
+    assert!(harness.attach(other, SessionId(9), 9).is_empty(), "another connection's attach is pending");
     harness.release_disk(1);
-    let left = admitted + 2 - harness.take_replies(connection).len();
-    assert_eq!(largest_batch(&mut harness, &[connection], left), ROWS_PER_ITERATION / proofs.len());
+    let left = admitted + 1 - harness.take_replies(connection).len();
+    assert_eq!(largest_batch(&mut harness, &[connection], left), QUERY_ROWS_PER_ITERATION / proofs.len());
 }
 
 #[test]
@@ -198,27 +203,24 @@ fn client_entry_leaves_a_large_handover_to_reaping() {
 }
 
 #[test]
-fn entries_on_wide_locks_are_limited_per_source() {
+fn entries_on_wide_locks_cost_more() {
     let (mut harness, connection) = single_node(|_| {});
     fill_semaphore(&mut harness, connection);
-    let transport = Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() };
-    let (other, caller) = (harness.connect(1), harness.cell(1).authenticate(&transport, b"").unwrap());
-    harness.step(1, Input::Connected { connection: other, caller: &caller });
+    let other = harness.connect_from(1, "10.0.0.2:1");
     let try_lease = |name| lease(name, ONE, take(1_000, 0));
     let closed = harness.open(other, 100, 60_000);
-    // Of 32,768, each entry takes 32. After a close, the first also takes 1,024 for the dead holds it may find.
-    for (closes, admitted) in [(true, 992), (false, 1_024)] {
+    // Of 8,192, each entry takes 17. After a close, the first takes 512 for the dead holds that it may find.
+    for (closes, admitted) in [(true, 454), (false, 483)] {
         if closes {
             harness.send(other, Request::CloseSession { session: closed });
         }
-        (0..2_000).for_each(|_| harness.send(connection, try_lease(NAME)));
+        (0..1_000).for_each(|_| harness.send(connection, try_lease(NAME)));
         harness.send(connection, lease(NAME, ONE, LeaseAction::Renew { ttl_ms: 0 }));
-        harness.send(connection, try_lease("/ls/a/narrow"));
         harness.submit(other, try_lease(NAME));
         harness.advance(10);
         let [rejected, others] = [connection, other]
             .map(|it| harness.take_replies(it).iter().filter(|it| it.starts_with("OVERLOADED")).count());
-        assert_eq!((2_000 - rejected, others), (admitted, 0));
+        assert_eq!((1_000 - rejected, others), (admitted, 0));
     }
 }
 

@@ -211,7 +211,7 @@ fn requests_behind_an_uncommitted_policy_do_not_use_the_old_one() {
 fn deferred_read_is_authorized_again() {
     let mut harness = Harness::with_policy(1, &tenants());
     let shop = harness.login("token:shop");
-    harness.cell_mut(1).charge_window(shop, (1, 1), &mut crate::Effects::new());
+    harness.cell_mut(1).backpressure.on_sent(shop, 1, 1, &mut crate::Effects::new());
     assert_eq!(harness.status_of(shop, Request::GetLock { name: JOB }), "");
     harness.apply_policy(&without_shop_grant());
     harness.step(1, Input::Writable { connection: shop });

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
+use lockstep_flow::{Charge, Class, FairQueue, Flow, Ledger};
 use lockstep_wire::limit::{NAME_BYTES_MAX, WATCHES_PER_CONNECTION_MAX};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::Rejection;
@@ -16,17 +17,15 @@ use lockstep_wire::{Correlation, Revision, Status};
 use super::cursor::{Cursor, Selector};
 use super::history::Position;
 use crate::cell::access::authentication::Subject;
+use crate::cell::reads::backpressure::Flows;
 use crate::effect::ConnectionId;
-use crate::round_robin::{RoundRobin, Source};
+use crate::limits::WATCH_QUANTUM;
 use crate::table::Tally;
 use crate::time::{Span, Time};
 
 /// Memory of a watcher with its own topic, excluding names. B-tree nodes are assumed to be half full.
 const WATCHER_BYTES: usize =
     2 * (size_of::<(Key, Watcher)>() + size_of::<(Arc<str>, Topic)>() + size_of::<(Ticket, Key)>()) + 96;
-/// The last quarter of the memory budget is for connections that use at most `free / RESERVE_SHARES`, of
-/// principals that use at most `free`.
-const RESERVE_SHARES: usize = 64;
 /// Suggested delay before retrying a watch that exceeded the memory budget.
 const RETRY_AFTER_MS: u32 = 1_000;
 /// Interval at which caught-up watchers receive the replica's revision.
@@ -56,9 +55,17 @@ enum State {
     Asleep(Ticket),
 }
 
+/// The caller that starts a watch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Owner {
+    pub(super) subject: Subject,
+    pub(super) flows: Flows,
+}
+
 #[derive(Debug)]
 struct Watcher {
     owner: Subject,
+    memory: Charge,
     selector: Selector,
     cursor: Cursor,
     state: State,
@@ -82,8 +89,7 @@ struct Topic {
 #[derive(Debug, Default)]
 struct Subscriber {
     watchers: usize,
-    bytes: usize,
-    source: Source,
+    flow: Flow,
     /// The principal whose turn it is, or else the next one that is ready. A proxy's connection has several.
     serving: PrincipalId,
     progress_at: Time,
@@ -91,7 +97,7 @@ struct Subscriber {
     progress_from: Option<Correlation>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Registry {
     watchers: BTreeMap<Key, Watcher>,
     /// The number of watchers by principal.
@@ -99,7 +105,8 @@ pub(super) struct Registry {
     subscribers: BTreeMap<ConnectionId, Subscriber>,
     /// Indexed by `is_prefix`, then by path.
     topics: [BTreeMap<Arc<str>, Topic>; 2],
-    bytes: usize,
+    /// In bytes.
+    memory: Ledger,
     tickets: Ticket,
     waiting: BTreeSet<(Revision, Key)>,
     ready: BTreeMap<(ConnectionId, PrincipalId, Ticket), Correlation>,
@@ -109,7 +116,7 @@ pub(super) struct Registry {
     /// All groups up to this one are being woken, because the table was replaced.
     woken_through: Ticket,
     /// Connections with pending output. Closed ones are removed lazily.
-    turns: RoundRobin,
+    turns: FairQueue<ConnectionId>,
     /// The connections in `turns`.
     scheduled: BTreeSet<ConnectionId>,
     progress_timers: BTreeSet<(Time, ConnectionId)>,
@@ -118,37 +125,42 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn new(bytes_max: usize) -> Registry {
+        Registry {
+            watchers: BTreeMap::new(),
+            owners: Tally::default(),
+            subscribers: BTreeMap::new(),
+            topics: Default::default(),
+            memory: Ledger::new(bytes_max),
+            tickets: Ticket(0),
+            waiting: BTreeSet::new(),
+            ready: BTreeMap::new(),
+            asleep: BTreeSet::new(),
+            woken: VecDeque::new(),
+            woken_through: Ticket(0),
+            turns: FairQueue::new(WATCH_QUANTUM),
+            scheduled: BTreeSet::new(),
+            progress_timers: BTreeSet::new(),
+            closed: VecDeque::new(),
+        }
     }
 
-    /// Returns the reason not to accept a watch, if any.
-    pub(super) fn rejection(
-        &self,
-        key: Key,
-        owner: Subject,
-        watch: &Watch<'_>,
-        bytes_max: usize,
-    ) -> Option<Rejection<'static>> {
+    pub(super) fn bytes(&self) -> usize {
+        self.memory.total()
+    }
+
+    /// Charges a new watch's memory to its flow, or returns the reason not to accept it.
+    fn admit(&mut self, key: Key, flow: Flow, watch: &Watch<'_>) -> Result<Charge, Rejection<'static>> {
         if self.watchers.contains_key(&key) {
             let detail = "correlation: already used by another watch on this connection";
-            return Some(Rejection::new(Status::Invalid, detail));
+            return Err(Rejection::new(Status::Invalid, detail));
         }
-        let (watchers, bytes) = self.subscribers.get(&key.0).map_or((0, 0), |own| (own.watchers, own.bytes));
-        if watchers >= WATCHES_PER_CONNECTION_MAX {
-            return Some(Rejection::new(Status::Limit, "watches per connection"));
+        if self.subscribers.get(&key.0).is_some_and(|own| own.watchers >= WATCHES_PER_CONNECTION_MAX) {
+            return Err(Rejection::new(Status::Limit, "watches per connection"));
         }
-        let free = bytes_max.checked_sub(self.bytes + watcher_bytes(watch.path, watch.is_prefix));
-        let owned = match owner.id {
-            PrincipalId::ANONYMOUS => 0,
-            id => self.owners.get(id.0) as usize * WATCHER_BYTES,
-        };
-        let fits = free
-            .is_some_and(|free| free >= bytes_max / 4 || (bytes <= free / RESERVE_SHARES && owned <= free));
-        let detail = "this node's memory for watches is full; use fewer watches or another member";
-        (!fits).then(|| Rejection {
-            retry_after_ms: RETRY_AFTER_MS,
-            ..Rejection::new(Status::Overloaded, detail)
+        self.memory.admit(flow, key.0, Class::Read, watcher_bytes(watch)).ok_or_else(|| {
+            let detail = "this node's memory for watches is full; use fewer watches or another member";
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) }
         })
     }
 
@@ -156,24 +168,26 @@ impl Registry {
     pub(super) fn insert(
         &mut self,
         key: Key,
-        (owner, source): (Subject, Source),
+        Owner { subject: owner, flows }: Owner,
         watch: &Watch<'_>,
         revision: Revision,
         end: Position,
         now: Time,
-    ) {
+    ) -> Result<(), Rejection<'static>> {
+        let memory = self.admit(key, flows.caller, watch)?;
         let topic = self.topics[usize::from(watch.is_prefix)].entry(watch.path.into());
         let selector = Selector { path: Arc::clone(topic.key()), is_prefix: watch.is_prefix };
         let new = Topic { watchers: 0, unchanged_from: end, has_changed: false, group: Ticket(0) };
         topic.or_insert(new).watchers += 1;
         let subscriber = self.subscribers.entry(key.0).or_insert_with(|| {
             self.progress_timers.insert((now + PROGRESS_INTERVAL, key.0));
-            Subscriber { source, progress_at: now + PROGRESS_INTERVAL, ..Subscriber::default() }
+            Subscriber {
+                flow: flows.connection,
+                progress_at: now + PROGRESS_INTERVAL,
+                ..Subscriber::default()
+            }
         });
-        let bytes = watcher_bytes(watch.path, watch.is_prefix);
         subscriber.watchers += 1;
-        subscriber.bytes += bytes;
-        self.bytes += bytes;
         // A watcher resuming from a more up-to-date replica waits for this one to catch up.
         let at_least = watch.at_least.max(watch.since);
         let state =
@@ -183,6 +197,7 @@ impl Registry {
             key,
             Watcher {
                 owner,
+                memory,
                 selector,
                 cursor: Cursor::Start { since: watch.since },
                 state,
@@ -190,10 +205,11 @@ impl Registry {
             },
         );
         self.index(key, owner.id, state);
+        Ok(())
     }
 
     pub(super) fn remove(&mut self, key: Key) {
-        let Some(Watcher { owner, selector, state, .. }) = self.watchers.remove(&key) else { return };
+        let Some(Watcher { owner, memory, selector, state, .. }) = self.watchers.remove(&key) else { return };
         self.owners.remove(owner.id.0);
         self.unindex(key, owner.id, state);
         let topics = &mut self.topics[usize::from(selector.is_prefix)];
@@ -202,11 +218,9 @@ impl Registry {
         if topic.watchers == 0 {
             topics.remove(&selector.path);
         }
-        let bytes = watcher_bytes(&selector.path, selector.is_prefix);
-        self.bytes -= bytes;
+        self.memory.refund(memory);
         if let Some(subscriber) = self.subscribers.get_mut(&key.0) {
             subscriber.watchers -= 1;
-            subscriber.bytes -= bytes;
             if subscriber.watchers == 0 {
                 self.close(key.0);
             }
@@ -219,8 +233,8 @@ impl Registry {
         self.progress_timers.remove(&(subscriber.progress_at, connection));
         // A stale replica takes no turns, so closed connections would accumulate.
         if self.scheduled.len() > 2 * self.subscribers.len() {
-            self.turns = RoundRobin::default();
-            std::mem::take(&mut self.scheduled).into_iter().for_each(|connection| self.schedule(connection));
+            self.scheduled.retain(|connection| self.subscribers.contains_key(connection));
+            self.turns.retain(|connection| self.scheduled.contains(connection));
         }
         if subscriber.watchers > 0 {
             self.closed.push_back(connection);
@@ -336,7 +350,7 @@ impl Registry {
             && self.has_output(connection)
             && self.scheduled.insert(connection)
         {
-            self.turns.requeue(subscriber.source, connection);
+            self.turns.push(subscriber.flow, connection);
         }
     }
 
@@ -373,9 +387,10 @@ impl Registry {
         (*found == connection).then_some((*owner, *correlation))
     }
 
-    /// Queues a connection again if it has more output. Its next turn starts with another principal.
-    pub(super) fn end_turn(&mut self, connection: ConnectionId) {
+    /// Charges a turn, and queues the connection again if it has more output. Its next turn starts with another principal.
+    pub(super) fn end_turn(&mut self, connection: ConnectionId, work: usize) {
         if let Some(subscriber) = self.subscribers.get_mut(&connection) {
+            self.turns.charge(subscriber.flow, work);
             subscriber.serving.0 = subscriber.serving.0.wrapping_add(1);
         }
         self.schedule(connection);
@@ -473,6 +488,6 @@ fn keys_from(connection: ConnectionId, first: Correlation) -> RangeInclusive<Key
 }
 
 /// The memory charged for a watcher, including the lock name that its scan may keep alive.
-fn watcher_bytes(path: &str, is_prefix: bool) -> usize {
-    WATCHER_BYTES + path.len() + if is_prefix { NAME_BYTES_MAX } else { path.len() }
+fn watcher_bytes(watch: &Watch<'_>) -> usize {
+    WATCHER_BYTES + watch.path.len() + if watch.is_prefix { NAME_BYTES_MAX } else { watch.path.len() }
 }

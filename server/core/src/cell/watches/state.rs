@@ -27,7 +27,7 @@ pub(super) struct SentSlice {
 }
 
 /// The change history and the registered watchers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Watches {
     pub(super) history: History,
     pub(super) registry: Registry,
@@ -40,6 +40,18 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
+    /// `bytes_max` is the memory for registered watchers.
+    pub(crate) fn new(bytes_max: usize) -> Watches {
+        Watches {
+            history: History::default(),
+            registry: Registry::new(bytes_max),
+            freshness: Freshness::default(),
+            is_fresh: false,
+            busy_cells: 0,
+            paused_until: Time(0),
+        }
+    }
+
     /// Whether the replica had recently applied everything that the leader committed.
     pub(crate) fn is_fresh(&self) -> bool {
         self.is_fresh

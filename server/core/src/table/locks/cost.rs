@@ -19,9 +19,15 @@ const SCANS_PER_REMOVAL: u32 = WIDE_HOLDS_MIN;
 pub(crate) struct Cost {
     /// Not zero if any lock is wide.
     pub(crate) scans: u32,
-    /// A lock that the entry may grant, and its number of holds. A grant removes all dead ones, so only one
-    /// entry per lock pays for that.
-    pub(crate) grant: Option<(LockSlot, u32)>,
+    /// Set if the entry may grant a wide lock while sessions are ending.
+    pub(crate) dead_holds: Option<DeadHolds>,
+}
+
+/// The holds of ended sessions that a grant may find. It removes them all, so only one entry per lock pays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DeadHolds {
+    pub(crate) lock: LockSlot,
+    pub(crate) count_max: u32,
 }
 
 impl Table {
@@ -54,7 +60,7 @@ impl Table {
                 let reaped = claims.take(INLINE_BUDGET as usize);
                 return Cost {
                     scans: reaped.map(|claim| self.scans(self.lock_of(claim))).sum(),
-                    grant: None,
+                    dead_holds: None,
                 };
             }
             _ => (None, false),
@@ -64,7 +70,8 @@ impl Table {
         let may_find_dead = may_grant && (last_end > self.applied || !self.reap_queue.is_empty());
         Cost {
             scans: self.scans(lock),
-            grant: (may_find_dead && holds >= WIDE_HOLDS_MIN).then_some((lock, holds)),
+            dead_holds: (may_find_dead && holds >= WIDE_HOLDS_MIN)
+                .then_some(DeadHolds { lock, count_max: holds }),
         }
     }
 

@@ -11,7 +11,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 
-use crate::fair_queue::plan_round;
+use crate::grouped_queue::plan_round;
 use crate::table::outcome::{Outcome, Outcomes};
 use crate::table::record::{ClaimState, HoldSlot, LockSlot, Session, SessionSlot};
 use crate::table::state::Table;

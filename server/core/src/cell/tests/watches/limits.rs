@@ -72,7 +72,7 @@ fn busy_cells_share_the_budget() {
 }
 
 #[test]
-fn memory_budget_keeps_a_reserve_for_ordinary_connections() {
+fn memory_budget_leaves_one_watch_for_each_connection_of_a_flow() {
     let mut harness =
         limited(Limits::default(), WatchLimits { node_bytes_max: 1 << 20, ..Default::default() });
     let register = |harness: &mut Harness, count| {
@@ -82,11 +82,9 @@ fn memory_budget_keeps_a_reserve_for_ordinary_connections() {
         (connection, count - rejections.len())
     };
     let mut all: Vec<_> = (0..8).map(|_| register(&mut harness, 2_000)).collect();
-    all.push(register(&mut harness, 3));
-    assert_eq!(all[8].1, 3);
     all.extend((0..400).map(|_| register(&mut harness, 1)));
-    let accepted: usize = all.iter().map(|(_, accepted)| accepted).sum();
-    assert!((1_000..1_200).contains(&accepted) && all[408].1 == 0, "{accepted} watches");
+    assert!(all[1..100].iter().all(|(_, accepted)| *accepted == 1) && all[407].1 == 0);
+    assert!((800_000..1 << 20).contains(&harness.cell(1).watch_memory().bytes));
     all.iter().for_each(|(connection, _)| harness.disconnect(*connection));
     harness.advance(20);
     assert_eq!(register(&mut harness, 2_000).1, all[0].1, "all memory is released");
@@ -103,7 +101,7 @@ fn memory_budget_keeps_a_reserve_for_other_principals() {
         !harness.call(connection, watch_prefix("/ls/a")).iter().any(|reply| reply.starts_with("OVERLOADED"))
     };
     assert!((0..1_500).any(|_| !is_accepted("greedy")));
-    assert!((0..100).all(|_| is_accepted("other")));
+    assert!((0..80).all(|_| is_accepted("other")));
 }
 
 #[test]

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Items by group and key. `K::default()` must be the lowest key. Every operation is O(log n).
 #[derive(Clone, Debug)]
-pub(crate) struct FairQueue<G, K, V> {
+pub(crate) struct GroupedQueue<G, K, V> {
     items: BTreeMap<(G, K), V>,
     /// The lowest key of each group.
     heads: BTreeSet<(K, G)>,
 }
 
-impl<G, K, V> Default for FairQueue<G, K, V> {
+impl<G, K, V> Default for GroupedQueue<G, K, V> {
     fn default() -> Self {
-        FairQueue { items: BTreeMap::new(), heads: BTreeSet::new() }
+        GroupedQueue { items: BTreeMap::new(), heads: BTreeSet::new() }
     }
 }
 
-impl<G: Copy + Ord, K: Copy + Ord + Default, V> FairQueue<G, K, V> {
+impl<G: Copy + Ord, K: Copy + Ord + Default, V> GroupedQueue<G, K, V> {
     pub(crate) fn len(&self) -> usize {
         self.items.len()
     }
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn heads_follow_insertions_and_removals() {
-        let mut queue = FairQueue::default();
+        let mut queue = GroupedQueue::default();
         for (group, key) in [('a', 5), ('a', 7), ('b', 4), ('a', 3), ('a', 3)] {
             queue.insert(group, key, ());
         }
