@@ -1,6 +1,203 @@
-//! Admission: whether a request is valid, and whether the cell has room for it.
+//! Admission of writes: whether the cell has room for a client's entry (`docs/design/overload.md`).
+//!
+//! [`quota::QuotaCheck`] and [`backlog::Admission`] decide. This file turns their decisions into entries and
+//! rejections.
+//!
+//! Invariants:
+//! - A request rejected here was not executed and changed nothing.
+//! - A request that frees resources is never rejected for lack of disk space.
 
 pub(super) mod backlog;
-pub(super) mod lease_requests;
 pub(super) mod quota;
-pub(super) mod request;
+
+use lockstep_flow::Class;
+use lockstep_wire::entry::{Command, SessionCommand};
+use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::{LogIndex, Status, mutant};
+
+use super::Cell;
+use super::apply::send_response;
+use super::calls::{Call, Proposed};
+use crate::effect::{AuditOutcome, Effects};
+use crate::limits::RETRY_AFTER_MS;
+use crate::time::Time;
+
+use backlog::Write;
+use quota::{Excess, QuotaCheck, Usage};
+
+/// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
+const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
+/// Retry hint for `NoSpace`. Free space is checked once per second.
+const SPACE_RETRY_AFTER_MS: u32 = 500;
+/// Retry hint for `QuotaExceeded`.
+const QUOTA_RETRY_AFTER_MS: u32 = 100;
+
+impl Cell {
+    /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
+    pub(crate) fn admit(
+        &mut self,
+        call: Call,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) -> Option<LogIndex> {
+        // Reject invalid commands up front, so that they take no space in the log.
+        if let Some(error) = self.table.validate(command) {
+            send_response(self, call, error, fx);
+            return None;
+        }
+        if self.is_stopping {
+            self.reject_with_redirect(
+                call,
+                Status::ShuttingDown,
+                "this node is shutting down; try another member",
+                fx,
+            );
+            return None;
+        }
+        if self.lacks_space_for(call.class, command, now) {
+            let detail = match self.raft.has_space(now) {
+                true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
+                false => "this cell is out of disk space",
+            };
+            let rejection =
+                Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };
+            self.reply(call, &Reply::Rejected(rejection), fx);
+            return None;
+        }
+        if self.raft.is_commit_stalled(now) {
+            mutant!(StallReportsNotExecuted, { _ = self.propose(command, now, fx) });
+            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
+            return None;
+        }
+        let usage = self.check_quotas(call, command, now, fx)?;
+        let write = Write {
+            flow: self.access.flow(call),
+            connection: call.connection,
+            class: call.class,
+            cost: self.table.cost(command, self.leader_state.last_end),
+            delays_expiry: call.class == Class::Open && self.timers.is_behind(),
+        };
+        let Some(admitted) = self.admission.admit(write) else {
+            self.reject_overloaded(call, "too many of this caller's writes are waiting to be committed", fx);
+            return None;
+        };
+        let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
+            self.admission.cancel(admitted);
+            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
+            return None;
+        };
+        self.admission.on_proposed(admitted, index, bytes);
+        self.leader_state.meters.on_proposed(index, usage);
+        Some(index)
+    }
+
+    /// Like [`Cell::admit`], and keeps the call until its entry is applied.
+    pub(crate) fn admit_sessionless(
+        &mut self,
+        call: Call,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if let Some(index) = self.admit(call, command, now, fx) {
+            self.attachments.on_connected(call.connection);
+            self.calls.add_by_entry(Proposed { index, call });
+        }
+    }
+
+    /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
+    /// that free resources and for the leader's own entries. Retries of executed requests add no state and
+    /// are admitted.
+    fn lacks_space_for(&self, class: Class, command: &Command<'_>, now: Time) -> bool {
+        if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
+            return false;
+        }
+        let frees = class == Class::Release && !self.would_bloat_window(command);
+        mutant!(ReleaseRejectedForSpace, frees = false);
+        let is_duplicate = if let Command::Session(SessionCommand::OpenSession { nonce, .. }) = command {
+            self.table.session_by_nonce(nonce).is_some()
+        } else if let Command::Lease(lease) = command {
+            self.table.knows_key(lease.key)
+        } else {
+            self.table.replay(command).is_some()
+        };
+        !frees && !is_duplicate
+    }
+
+    /// Whether a release or cancel would add to a session's unseen outcomes, although those have already taken
+    /// the cell well over its memory quota.
+    fn would_bloat_window(&self, command: &Command<'_>) -> bool {
+        let (Command::Release { mutation, .. } | Command::Cancel { mutation, .. }) = command else {
+            return false;
+        };
+        self.table.memory_bytes() >= self.well_over_quota_bytes()
+            && self.table.unseen_after(mutation)
+                + self.calls.unapplied(mutation.session, self.table.applied())
+                >= OVER_QUOTA_OUTCOMES_MAX
+    }
+
+    /// 125% of the memory quota.
+    fn well_over_quota_bytes(&self) -> usize {
+        self.config.state_bytes_max.saturating_add(self.config.state_bytes_max / 4)
+    }
+
+    pub(super) fn quotas(&self) -> QuotaCheck<'_> {
+        QuotaCheck { table: &self.table, authorizer: self.authorizer(), meters: &self.leader_state.meters }
+    }
+
+    /// Returns what the command uses, or rejects the call.
+    fn check_quotas(
+        &mut self,
+        call: Call,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) -> Option<Usage> {
+        let Some(policy) = self.table.policy() else { return Some(Usage::default()) };
+        if let Some(detail) = self.quotas().exceeds_max_lease(policy, command) {
+            self.reject_max_lease(call, detail, fx);
+            return None;
+        }
+        self.leader_state.meters.on_applied(self.table.applied());
+        match self.quotas().usage(policy, call, command, now) {
+            // Entries from earlier terms are not counted as in flight.
+            Ok(usage) if !self.leader_state.is_serving() && usage.is_counted() => {
+                self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
+                None
+            }
+            Ok(usage) => Some(usage),
+            Err(excess) => {
+                self.reject_excess(call, &excess, fx);
+                let quota = excess.quota;
+                self.counts.quota_rejections[quota as usize] += 1;
+                None
+            }
+        }
+    }
+
+    pub(crate) fn reject_max_lease(&self, call: Call, detail: String, fx: &mut Effects) {
+        self.reject(call, Status::Limit, &detail, fx);
+        self.audit(call, AuditOutcome::OverQuota, detail, fx);
+    }
+
+    pub(crate) fn reject_excess(&self, call: Call, excess: &Excess<'_>, fx: &mut Effects) {
+        let (quota, limit) = (excess.quota.name(), excess.limit);
+        let detail = match excess.namespace {
+            Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
+            None => format!("{} has reached {quota} = {limit}", self.authorizer().name_of(call)),
+        };
+        let rejection = Rejection {
+            retry_after_ms: QUOTA_RETRY_AFTER_MS,
+            ..Rejection::new(Status::QuotaExceeded, &detail)
+        };
+        self.reply(call, &Reply::Rejected(rejection), fx);
+        self.audit(call, AuditOutcome::OverQuota, detail, fx);
+    }
+
+    pub(crate) fn reject_overloaded(&self, call: Call, detail: &str, fx: &mut Effects) {
+        let rejection =
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
+        self.reply(call, &Reply::Rejected(rejection), fx);
+    }
+}

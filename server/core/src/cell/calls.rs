@@ -13,7 +13,7 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, Correlation, LogIndex, RequestId, SessionId};
 
 use super::access::authentication::Subject;
-use super::admission::lease_requests::Refusal;
+use super::lease_requests::Refusal;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::time::Time;
 

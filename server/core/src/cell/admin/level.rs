@@ -7,7 +7,7 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::{FeatureLevel, Status, mutant};
 
 use crate::cell::Cell;
-use crate::cell::admission::request::Admission;
+use crate::cell::request::Admission;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
 use crate::time::Time;

@@ -11,21 +11,18 @@ use lockstep_wire::lease::{AcquireLease, KeyHash, Lease, LeaseAction};
 use lockstep_wire::limit::QUEUED_LEASE_MS;
 use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
-use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::request::{Mutation, Need};
-use lockstep_wire::{LogIndex, RequestId, SessionId, Status, mutant};
+use lockstep_wire::{LogIndex, RequestId, SessionId, mutant};
 
-use crate::cell::Cell;
+use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
-use crate::effect::{AuditOutcome, Effects};
-use crate::table::{Tally, key_of};
+use crate::table::{Table, Tally, key_of};
 use crate::time::{Span, Time};
 
 /// Unused rate accumulates for this long.
 const BURST: Span = Span::from_ms(1_000);
 /// Minimum rate for the entries that are charged to a principal.
 const PRINCIPAL_RATE_MIN: u32 = 100;
-const RETRY_AFTER_MS: u32 = 100;
 
 /// A quota that can reject a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,41 +101,90 @@ pub(crate) struct Meters {
     pub(crate) excerpt_due: Time,
     /// The same for each principal.
     pub(crate) excerpts_due: BTreeMap<PrincipalId, Time>,
-    /// For each hold slot and each wait slot, the serial of the claim that used its free release.
-    released: [Vec<u64>; 2],
-    /// Likewise, the serial of the lease that last had a free renewal, and its time.
-    renewed: [Vec<(u64, Time)>; 2],
+    holds: Exemptions,
+    waits: Exemptions,
+}
+
+/// The exemptions from the rate limits that holds or waits have used, by slot.
+#[derive(Debug, Default)]
+struct Exemptions {
+    /// The serial of the claim that used its free release.
+    released: Vec<u64>,
+    renewed: Vec<Renewal>,
+}
+
+/// The last free renewal of a lease.
+#[derive(Clone, Copy, Debug, Default)]
+struct Renewal {
+    serial: u64,
+    at: Time,
+}
+
+/// An entry that the rate limits do not apply to.
+#[derive(Clone, Copy, Debug)]
+struct Exemption {
+    is_wait: bool,
+    slot: usize,
+    serial: u64,
+    /// `None` for a release.
+    renewed_at: Option<Time>,
 }
 
 /// The resources that an entry uses.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Charge {
+pub(crate) struct Usage {
     session: Option<u64>,
     lock: Option<u64>,
     waiter: Option<u64>,
     name_bucket: Option<usize>,
     arrival: Option<(Account, Time)>,
-    /// Indexes into [`Meters::released`], and the serial.
-    release: Option<(usize, usize, u64)>,
-    /// The same for [`Meters::renewed`].
-    renewal: Option<(usize, usize, (u64, Time))>,
+    exemption: Option<Exemption>,
+}
+
+impl Usage {
+    fn exempt(exemption: Exemption) -> Usage {
+        Usage { exemption: Some(exemption), ..Usage::default() }
+    }
+
+    /// Whether the entry adds to a counted quota.
+    pub(super) fn is_counted(&self) -> bool {
+        self.session.is_some() || self.lock.is_some()
+    }
 }
 
 impl Meters {
-    pub(crate) fn on_proposed(&mut self, index: LogIndex, charge: Charge) {
-        self.sessions.push(index, charge.session);
-        self.locks.push(index, charge.lock);
-        self.waiters.push(index, charge.waiter);
-        self.arrivals.extend(charge.arrival);
-        if let Some(bucket) = charge.name_bucket {
+    pub(crate) fn on_proposed(&mut self, index: LogIndex, usage: Usage) {
+        self.sessions.push(index, usage.session);
+        self.locks.push(index, usage.lock);
+        self.waiters.push(index, usage.waiter);
+        self.arrivals.extend(usage.arrival);
+        if let Some(bucket) = usage.name_bucket {
             set(&mut self.last_acquires, bucket, index);
         }
-        if let Some((slab, slot, renewal)) = charge.renewal {
-            set(&mut self.renewed[slab], slot, renewal);
+        if let Some(Exemption { is_wait, slot, serial, renewed_at }) = usage.exemption {
+            let used = if is_wait { &mut self.waits } else { &mut self.holds };
+            match renewed_at {
+                Some(at) => set(&mut used.renewed, slot, Renewal { serial, at }),
+                None => set(&mut used.released, slot, serial),
+            }
         }
-        if let Some((slab, slot, serial)) = charge.release {
-            set(&mut self.released[slab], slot, serial);
+    }
+
+    /// Stops counting the entries up to `applied`, which the table now counts.
+    pub(super) fn on_applied(&mut self, applied: LogIndex) {
+        for in_flight in [&mut self.sessions, &mut self.locks, &mut self.waiters] {
+            in_flight.release(applied);
         }
+    }
+
+    fn exemptions(&self, is_wait: bool) -> &Exemptions {
+        if is_wait { &self.waits } else { &self.holds }
+    }
+
+    /// Exempts a claim's release unless it has had one.
+    fn exempt_release(&self, is_wait: bool, slot: usize, serial: u64) -> Option<Usage> {
+        let is_first = self.exemptions(is_wait).released.get(slot) != Some(&serial);
+        is_first.then(|| Usage::exempt(Exemption { is_wait, slot, serial, renewed_at: None }))
     }
 }
 
@@ -155,81 +201,41 @@ pub(crate) struct Excess<'a> {
     pub(crate) namespace: Option<&'a str>,
 }
 
-impl Cell {
-    /// Returns what the command uses, or rejects the call.
-    pub(crate) fn check_quotas(
-        &mut self,
-        call: Call,
-        command: &Command<'_>,
-        now: Time,
-        fx: &mut Effects,
-    ) -> Option<Charge> {
-        let Some(policy) = self.table.policy() else { return Some(Charge::default()) };
-        if let Some(detail) = self.exceeds_max_lease(policy, command) {
-            self.reject_max_lease(call, detail, fx);
-            return None;
-        }
-        let Meters { sessions, locks, waiters, .. } = &mut self.leader_state.meters;
-        [sessions, locks, waiters].into_iter().for_each(|it| it.release(self.table.applied()));
-        match self.charge(policy, call, command, now) {
-            // Entries from earlier terms are not counted as in flight.
-            Ok(charge) if !self.leader_state.is_serving() && charge.session.or(charge.lock).is_some() => {
-                self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
-                None
-            }
-            Ok(charge) => Some(charge),
-            Err(excess) => {
-                self.reject_excess(call, &excess, fx);
-                let quota = excess.quota;
-                self.counts.quota_rejections[quota as usize] += 1;
-                None
-            }
-        }
-    }
+/// Decides whether a command fits the quotas.
+pub(crate) struct QuotaCheck<'a> {
+    pub(crate) table: &'a Table,
+    pub(crate) authorizer: Authorizer<'a>,
+    pub(crate) meters: &'a Meters,
+}
 
-    pub(crate) fn reject_max_lease(&self, call: Call, detail: String, fx: &mut Effects) {
-        self.reject(call, Status::Limit, &detail, fx);
-        self.audit(call, AuditOutcome::OverQuota, detail, fx);
-    }
-
-    pub(crate) fn reject_excess(&self, call: Call, excess: &Excess<'_>, fx: &mut Effects) {
-        let (quota, limit) = (excess.quota.name(), excess.limit);
-        let detail = match excess.namespace {
-            Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
-            None => format!("{} has reached {quota} = {limit}", self.authorizer().name_of(call)),
-        };
-        let rejection =
-            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::QuotaExceeded, &detail) };
-        self.reply(call, &Reply::Rejected(rejection), fx);
-        self.audit(call, AuditOutcome::OverQuota, detail, fx);
-    }
-
+impl QuotaCheck<'_> {
+    /// Returns what a command uses, or the quota that it would exceed.
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn charge<'a>(
+    pub(super) fn usage<'a>(
         &'a self,
         policy: &Policy,
         call: Call,
         command: &Command<'a>,
         now: Time,
-    ) -> Result<Charge, Excess<'a>> {
-        let (meters, mut charge) = (&self.leader_state.meters, Charge::default());
+    ) -> Result<Usage, Excess<'a>> {
+        let (meters, mut usage) = (self.meters, Usage::default());
         // The lock whose namespace pays for the entry. Without one, the principal pays.
         let name = match *command {
             Command::Session(SessionCommand::OpenSession { nonce, .. }) => {
                 let principal = call.subject.id;
-                let limit = self.authorizer().principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
+                let limit = self.authorizer.principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
                 let used =
                     self.table.usage.sessions.get(principal.0) + meters.sessions.tally.get(principal.0);
                 if used >= limit && self.table.session_by_nonce(&nonce).is_none() {
                     return Err(Excess { quota: Quota::Sessions, limit, namespace: None });
                 }
-                charge.session = (limit != UNLIMITED).then_some(principal.0);
+                usage.session = (limit != UNLIMITED).then_some(principal.0);
                 None
             }
             // A retry adds nothing, and its sender may have lost the permission.
             Command::Acquire(_) if self.table.replay(command).is_some() => None,
             Command::Acquire(acquire) => {
-                charge = self.charge_claim(policy, acquire.name, acquire.wait_ms > 0)?;
+                usage = self.claim_usage(policy, acquire.name, acquire.wait_ms > 0)?;
                 Some(acquire.name)
             }
             Command::SetValue { mutation: Mutation { session, .. }, acquire_id, .. }
@@ -239,9 +245,7 @@ impl Cell {
                 action: ClaimAction::SetValue { .. },
             }) => {
                 let name = self.table.owned_claim(session, acquire_id).map(|claim| claim.name);
-                name.filter(|name| {
-                    self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, name))
-                })
+                name.filter(|name| self.authorizer.satisfies(call.subject, Need::On(Permission::Lock, name)))
             }
             Command::Release { mutation, acquire_id, .. } | Command::Cancel { mutation, acquire_id } => {
                 if let Some(exemption) = self.first_release(mutation.session, acquire_id) {
@@ -265,7 +269,7 @@ impl Cell {
                     LeaseAction::Acquire(acquire)
                         if self.table.owned_lease(call.subject.id, lease.key).is_none() =>
                     {
-                        charge = self.charge_claim(policy, lease.name, acquire.wait_ms > 0)?;
+                        usage = self.claim_usage(policy, lease.name, acquire.wait_ms > 0)?;
                         Some(lease.name)
                     }
                     LeaseAction::Renew { .. } => Some(lease.name),
@@ -276,7 +280,7 @@ impl Cell {
             Command::Admin(_) | Command::Move(_) => None,
             // A session is ended at most once, and the other entries are the leader's own.
             Command::Session(_) | Command::Noop | Command::Members(_) | Command::Time(_) => {
-                return Ok(charge);
+                return Ok(usage);
             }
         };
         let namespace = name.map(namespace_of);
@@ -290,38 +294,32 @@ impl Cell {
             if next > now + BURST {
                 return Err(Excess { quota: Quota::Writes, limit, namespace });
             }
-            charge.arrival = Some((account, next));
+            usage.arrival = Some((account, next));
         }
-        Ok(charge)
+        Ok(usage)
     }
 
     /// Exempts the first release or cancel of a hold or wait from the rate limits.
-    fn first_release(&self, session: SessionId, acquire_id: RequestId) -> Option<Charge> {
+    fn first_release(&self, session: SessionId, acquire_id: RequestId) -> Option<Usage> {
         let claim = self.table.owned_claim(session, acquire_id)?;
-        let slab = usize::from(claim.is_wait);
-        let is_first = self.leader_state.meters.released[slab].get(claim.slot) != Some(&claim.serial);
-        is_first.then(|| Charge { release: Some((slab, claim.slot, claim.serial)), ..Charge::default() })
+        self.meters.exempt_release(claim.is_wait, claim.slot, claim.serial)
     }
 
     /// Exempts a lease's first release from the rate limits, and one renewal or refresh per quarter TTL.
-    fn exemption(&self, call: Call, lease: &Lease<'_, KeyHash>, now: Time) -> Option<Charge> {
-        let (meters, claim) =
-            (&self.leader_state.meters, self.table.owned_lease(call.subject.id, lease.key)?);
-        let (slab, slot, serial) = (usize::from(claim.is_wait), claim.slot, claim.serial);
+    fn exemption(&self, call: Call, lease: &Lease<'_, KeyHash>, now: Time) -> Option<Usage> {
+        let claim = self.table.owned_lease(call.subject.id, lease.key)?;
+        let (is_wait, slot, serial) = (claim.is_wait, claim.slot, claim.serial);
         let ttl_ms = match lease.action {
-            LeaseAction::Release => {
-                let is_first = meters.released[slab].get(slot) != Some(&serial);
-                return is_first.then(|| Charge { release: Some((slab, slot, serial)), ..Charge::default() });
-            }
+            LeaseAction::Release => return self.meters.exempt_release(is_wait, slot, serial),
             LeaseAction::Renew { ttl_ms: 0 } | LeaseAction::Acquire(AcquireLease { ttl_ms: 0, .. }) => {
                 return None;
             }
             LeaseAction::Acquire(_) if claim.is_wait => QUEUED_LEASE_MS,
             LeaseAction::Acquire(AcquireLease { ttl_ms, .. }) | LeaseAction::Renew { ttl_ms } => ttl_ms,
         };
-        let last = meters.renewed[slab].get(slot).filter(|(renewed, _)| *renewed == serial);
-        let is_due = last.is_none_or(|(_, at)| now.since(*at).ms() >= u64::from(ttl_ms / 4));
-        is_due.then(|| Charge { renewal: Some((slab, slot, (serial, now))), ..Charge::default() })
+        let last = self.meters.exemptions(is_wait).renewed.get(slot).filter(|last| last.serial == serial);
+        let is_due = last.is_none_or(|last| now.since(last.at).ms() >= u64::from(ttl_ms / 4));
+        is_due.then(|| Usage::exempt(Exemption { is_wait, slot, serial, renewed_at: Some(now) }))
     }
 
     /// Returns the rejection's detail if a TTL or min-hold is longer than its namespace permits.
@@ -348,11 +346,11 @@ impl Cell {
     }
 
     /// Checks that a new hold or wait fits in its namespace.
-    fn charge_claim<'a>(&self, policy: &Policy, name: &'a str, can_wait: bool) -> Result<Charge, Excess<'a>> {
-        let (namespace, meters) = (namespace_of(name), &self.leader_state.meters);
+    fn claim_usage<'a>(&self, policy: &Policy, name: &'a str, can_wait: bool) -> Result<Usage, Excess<'a>> {
+        let (namespace, meters) = (namespace_of(name), self.meters);
         let (_, quotas) = policy.quotas(namespace);
         if quotas.locks_max.min(quotas.waiters_max) == UNLIMITED {
-            return Ok(Charge::default());
+            return Ok(Usage::default());
         }
         let excess = |quota, limit| Err(Excess { quota, limit, namespace: Some(namespace) });
         let key = key_of(namespace);
@@ -360,7 +358,7 @@ impl Cell {
         if self.table.usage.holds.get(key) + waits + meters.locks.tally.get(key) >= quotas.locks_max {
             return excess(Quota::Locks, quotas.locks_max);
         }
-        let mut charge = Charge { lock: Some(key), ..Charge::default() };
+        let mut usage = Usage { lock: Some(key), ..Usage::default() };
         if quotas.waiters_max != UNLIMITED {
             let bucket = (key_of(name) & 0x3fff) as usize;
             let is_raced = meters.last_acquires.get(bucket).is_some_and(|last| *last > self.table.applied());
@@ -372,18 +370,19 @@ impl Cell {
             if may_queue && waits + meters.waiters.tally.get(key) >= quotas.waiters_max {
                 return excess(Quota::Waiters, quotas.waiters_max);
             }
-            (charge.name_bucket, charge.waiter) = (Some(bucket), may_queue.then_some(key));
+            usage.name_bucket = Some(bucket);
+            usage.waiter = may_queue.then_some(key);
         }
-        Ok(charge)
+        Ok(usage)
     }
 
     /// The highest rate among the namespaces in which the caller is granted `lock`.
     fn principal_rate(&self, call: Call) -> u32 {
-        if self.authorizer().satisfies(call.subject, Need::ClusterAdmin) {
+        if self.authorizer.satisfies(call.subject, Need::ClusterAdmin) {
             return UNLIMITED;
         }
         let summary =
-            self.authorizer().principal(call.subject).and_then(|_| self.table.grant_summary(call.subject.id));
+            self.authorizer.principal(call.subject).and_then(|_| self.table.grant_summary(call.subject.id));
         summary.and_then(|it| it.write_rate).unwrap_or(0).max(PRINCIPAL_RATE_MIN)
     }
 }

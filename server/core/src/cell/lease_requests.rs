@@ -13,9 +13,9 @@ use lockstep_wire::policy::Permission;
 use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Status, mutant};
 
-use crate::cell::Cell;
-use crate::cell::apply::send_response;
-use crate::cell::calls::{Call, Proposed};
+use super::Cell;
+use super::apply::send_response;
+use super::calls::{Call, Proposed};
 use crate::effect::{Effects, RequestTime};
 use crate::table::Response;
 use crate::time::Time;
@@ -75,7 +75,7 @@ impl Cell {
         if !self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, lease.name)) {
             return Some(Refusal::Permission { name: lease.name.to_owned() });
         }
-        let detail = self.exceeds_max_lease(self.table.policy()?, &Command::Lease(*lease))?;
+        let detail = self.quotas().exceeds_max_lease(self.table.policy()?, &Command::Lease(*lease))?;
         Some(Refusal::MaxLease { detail })
     }
 

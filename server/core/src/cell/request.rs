@@ -1,9 +1,7 @@
-//! Validates and admits client requests, and turns them into log entries or queries.
+//! Validates a client's request and passes it on: a write to [admission](super::admission), and a read to its
+//! [round](super::reads).
 //!
-//! Invariants:
-//! - A request rejected here was not executed and changed nothing.
-//! - Keep-alives are never shed under load (`docs/design/overload.md`).
-//! - A request that frees resources is never rejected for lack of disk space.
+//! Invariant: a request rejected here was not executed and changed nothing.
 
 use lockstep_flow::Class;
 use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
@@ -12,25 +10,17 @@ use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status};
 
-use super::backlog::Write;
+use super::Cell;
+use super::admin::transfer::Requester;
+use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
-use crate::cell::Cell;
-use crate::cell::admin::transfer::Requester;
-use crate::cell::apply::send_response;
-use crate::cell::calls::{Call, Proposed};
-use crate::cell::reads::query::Query;
+use super::reads::query::Query;
 use crate::effect::{ConnectionId, Effects, RequestTime};
-use crate::limits::RETRY_AFTER_MS;
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
 use crate::time::Time;
-
-/// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
-const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
-/// Retry hint for `NoSpace`. Free space is checked once per second.
-const SPACE_RETRY_AFTER_MS: u32 = 500;
 
 impl Cell {
     /// Handles a client request.
@@ -264,7 +254,7 @@ impl Cell {
         self.reject_with_redirect(call, status, "", fx);
     }
 
-    fn reject_with_redirect(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+    pub(super) fn reject_with_redirect(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
         let (leader, address) = self.redirect();
         let rejection = Rejection { leader, leader_address: address, ..Rejection::new(status, detail) };
         self.reply(call, &Reply::Rejected(rejection), fx);
@@ -286,74 +276,9 @@ impl Cell {
         );
     }
 
-    pub(crate) fn reject_overloaded(&self, call: Call, detail: &str, fx: &mut Effects) {
-        let rejection =
-            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
-        self.reply(call, &Reply::Rejected(rejection), fx);
-    }
-
     /// Number of entries appended but not yet applied.
     pub(crate) fn backlog(&self) -> u64 {
         self.raft.last_index().0 - self.table.applied().0
-    }
-
-    /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
-    pub(crate) fn admit(
-        &mut self,
-        call: Call,
-        command: &Command<'_>,
-        now: Time,
-        fx: &mut Effects,
-    ) -> Option<LogIndex> {
-        // Reject invalid commands up front, so that they take no space in the log.
-        if let Some(error) = self.table.validate(command) {
-            send_response(self, call, error, fx);
-            return None;
-        }
-        if self.is_stopping {
-            self.reject_with_redirect(
-                call,
-                Status::ShuttingDown,
-                "this node is shutting down; try another member",
-                fx,
-            );
-            return None;
-        }
-        if self.lacks_space_for(call.class, command, now) {
-            let detail = match self.raft.has_space(now) {
-                true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
-                false => "this cell is out of disk space",
-            };
-            let rejection =
-                Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };
-            self.reply(call, &Reply::Rejected(rejection), fx);
-            return None;
-        }
-        if self.raft.is_commit_stalled(now) {
-            mutant!(StallReportsNotExecuted, { _ = self.propose(command, now, fx) });
-            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
-            return None;
-        }
-        let usage = self.check_quotas(call, command, now, fx)?;
-        let write = Write {
-            flow: self.access.flow(call),
-            connection: call.connection,
-            class: call.class,
-            cost: self.table.cost(command, self.leader_state.last_end),
-            delays_expiry: call.class == Class::Open && self.timers.is_behind(),
-        };
-        let Some(admitted) = self.admission.admit(write) else {
-            self.reject_overloaded(call, "too many of this caller's writes are waiting to be committed", fx);
-            return None;
-        };
-        let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
-            self.admission.cancel(admitted);
-            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
-            return None;
-        };
-        self.admission.on_proposed(admitted, index, bytes);
-        self.leader_state.meters.on_proposed(index, usage);
-        Some(index)
     }
 
     /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
@@ -361,51 +286,6 @@ impl Cell {
     pub fn on_wal_progress(&mut self, at: Time, duration: crate::Span) {
         self.health.wal_write = duration;
         self.raft.on_wal_progress(at);
-    }
-
-    /// Like [`Cell::admit`], and keeps the call until its entry is applied.
-    pub(crate) fn admit_sessionless(
-        &mut self,
-        call: Call,
-        command: &Command<'_>,
-        now: Time,
-        fx: &mut Effects,
-    ) {
-        if let Some(index) = self.admit(call, command, now, fx) {
-            self.attachments.on_connected(call.connection);
-            self.calls.add_by_entry(Proposed { index, call });
-        }
-    }
-
-    /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
-    /// that free resources and for the leader's own entries. Retries of executed requests add no state and
-    /// are admitted.
-    fn lacks_space_for(&self, class: Class, command: &Command<'_>, now: Time) -> bool {
-        if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
-            return false;
-        }
-        let frees = class == Class::Release && !self.would_bloat_window(command);
-        mutant!(ReleaseRejectedForSpace, frees = false);
-        let is_duplicate = if let Command::Session(SessionCommand::OpenSession { nonce, .. }) = command {
-            self.table.session_by_nonce(nonce).is_some()
-        } else if let Command::Lease(lease) = command {
-            self.table.knows_key(lease.key)
-        } else {
-            self.table.replay(command).is_some()
-        };
-        !frees && !is_duplicate
-    }
-
-    /// Whether a release or cancel would add to a session's unseen outcomes, although those have already taken
-    /// the cell well over its memory quota.
-    fn would_bloat_window(&self, command: &Command<'_>) -> bool {
-        let (Command::Release { mutation, .. } | Command::Cancel { mutation, .. }) = command else {
-            return false;
-        };
-        self.table.memory_bytes() / 5 >= self.config.state_bytes_max / 4
-            && self.table.unseen_after(mutation)
-                + self.calls.unapplied(mutation.session, self.table.applied())
-                >= OVER_QUOTA_OUTCOMES_MAX
     }
 
     fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, now: Time, fx: &mut Effects) {
