@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::frame::{self, HEADER_BYTES, Header};
-use lockstep_wire::hello::{PeerIdentity, Role, Timing};
+use lockstep_wire::hello::{HelloReply, PeerIdentity, Role, Timing};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
@@ -20,6 +20,7 @@ use lockstep_wire::{
     CellId, ClusterId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, Nonce, RequestId, Rows,
     SessionId, SnapshotId, Status, Term,
 };
+use socket2::{Domain, Socket, Type};
 
 use crate::cluster::Cluster;
 use crate::connection::{Connection, NodeStatus, hello, leader, read_frame};
@@ -271,6 +272,18 @@ fn fill(client: SocketAddr, count: usize) -> Vec<Connection> {
     (0..count).map_while(|_| Connection::open(client, CELL).ok()).collect()
 }
 
+/// Connects from `127.0.0.host`. Returns `None` unless the Hello is accepted.
+fn connect_from(host: u8, client: SocketAddr) -> Option<TcpStream> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
+    socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).ok()?;
+    socket.connect_timeout(&client.into(), Duration::from_secs(2)).ok()?;
+    let mut stream = TcpStream::from(socket);
+    stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+    stream.write_all(&hello(CELL, ClusterId::default(), Role::Client)).ok()?;
+    let status = HelloReply::decode(&read_frame(&mut stream).ok()?.body).ok()?.status;
+    (status == Status::Ok).then_some(stream)
+}
+
 #[test]
 fn client_connections_cannot_lock_out_peers() {
     let Some(_files) = reserve_files() else { return };
@@ -280,7 +293,10 @@ fn client_connections_cannot_lock_out_peers() {
     }
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let leader_index = cluster.leader(CELL);
-    let clients = fill(cluster.nodes[leader_index].client, 1_300);
+    // One host leaves a ninth of the slots, so it takes several to fill the node.
+    let client = cluster.nodes[leader_index].client;
+    let clients: Vec<_> =
+        (2..8).flat_map(|host| (0..1_300).map_while(move |_| connect_from(host, client))).collect();
     println!("{} clients fill a node that may have 1,100 files open", clients.len());
     assert!((700..1_100).contains(&clients.len()), "{} clients were let in", clients.len());
     let follower = (leader_index + 1) % 3;
