@@ -260,7 +260,7 @@ impl Permit {
 
     /// Whether the flow uses more of the pool than is left.
     pub(crate) fn is_crowding(&self) -> bool {
-        !self.account.budget.books().ledger(self.charged_as().pool).admits(self.flow(), Class::Acquire, 0)
+        self.account.budget.books().ledger(self.charged_as().pool).headroom(self.flow(), Class::Acquire) == 0
     }
 
     /// Records that a cell accepted the caller, and moves this permit to the caller's flow if that has room.
@@ -389,7 +389,8 @@ mod tests {
         let budget = budget(&[1]);
         let accounts: Vec<_> = (0..10_000).map(|_| budget.open(BALANCER.into())).collect();
         assert_eq!(budget.connections_to_keep(0), None);
-        let _permits = fill(&budget, BALANCER, Purpose::READ, 1);
+        let permits = fill(&budget, BALANCER, Purpose::READ, 1);
+        assert!(permits[0].is_crowding());
         assert!((8_000..9_000).contains(&budget.connections_to_keep(usize::MAX).unwrap()));
         accounts.iter().for_each(|account| account.set_http1());
         assert_eq!(budget.connections_to_keep(usize::MAX), None);
