@@ -148,13 +148,15 @@ impl Cell {
             return None;
         }
         let pause = Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
-        let (now, meters) = (self.timers.last_step(), &mut self.leader_state.meters);
+        let now = self.timers.last_step();
+        let meters = &mut self.leader_state.meters;
         let own = meters.excerpts_due.entry(call.subject.id).or_default();
         let due = meters.excerpt_due.max(*own);
         if now < due {
             return Some(due.since(now));
         }
-        (meters.excerpt_due, *own) = (now + pause, now + pause + pause);
+        meters.excerpt_due = now + pause;
+        *own = now + pause + pause;
         None
     }
 

@@ -59,7 +59,8 @@ impl Views<'_> {
 
     /// Estimates grants per second from the watch history, so that the commit path counts nothing.
     fn grant_rates(&self) -> BTreeMap<&str, u32> {
-        let (mut counts, mut window_ms) = (BTreeMap::<&str, u64>::new(), 0);
+        let mut counts = BTreeMap::<&str, u64>::new();
+        let mut window_ms = 0;
         for (name, since_ms) in self.history.recent_grants(RECORDS_PER_PAGE) {
             window_ms = self.wall_ms.saturating_sub(since_ms).min(RATE_WINDOW_MS);
             if window_ms == RATE_WINDOW_MS {
