@@ -8,18 +8,22 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Parser, Subcommand};
-use lockstep_loadgen::environment::{CpuTimes, Environment};
-use lockstep_loadgen::log::Log;
-use lockstep_loadgen::metrics::Totals;
-use lockstep_loadgen::output::{self, progress};
-use lockstep_loadgen::page::{Page, format_us};
+use lockstep_loadgen::cluster::credentials;
+use lockstep_loadgen::cluster::local;
+use lockstep_loadgen::cluster::metrics::Totals;
+use lockstep_loadgen::console::{self, progress};
+use lockstep_loadgen::driver::grpc;
+use lockstep_loadgen::engine::fleet;
+use lockstep_loadgen::host::environment::{CpuTimes, Environment};
 use lockstep_loadgen::profile::{
     capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, peak,
     scorecard, soak, storm,
 };
+use lockstep_loadgen::report::log;
+use lockstep_loadgen::report::log::Log;
+use lockstep_loadgen::report::page::{Page, format_us};
+use lockstep_loadgen::report::slo::Slo;
 use lockstep_loadgen::report::{Merged, ProfileReport, Verdict};
-use lockstep_loadgen::slo::Slo;
-use lockstep_loadgen::{fleet, local_cluster, log, proxy, transport};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
@@ -42,9 +46,9 @@ struct Arguments {
     #[command(flatten)]
     reporting: ReportOptions,
     #[command(flatten)]
-    local: local_cluster::Options,
+    local: local::Options,
     #[command(flatten)]
-    proxy: proxy::Options,
+    proxy: grpc::Options,
     #[command(flatten)]
     tls: lockstep_client::TlsOptions,
     /// File with a bearer token (default: `LOCKSTEP_TOKEN_FILE`)
@@ -219,7 +223,7 @@ fn main() -> ExitCode {
         progress(&format!("lockstep-loadgen: {error:#}"));
         return ExitCode::from(2);
     }
-    match transport::configure(tls, token_file.as_deref(), local.tls)
+    match credentials::configure(tls, token_file.as_deref(), local.tls)
         .and_then(|()| run(profile, reporting, &local, &proxy))
     {
         Ok(code) => code,
@@ -238,8 +242,8 @@ fn main() -> ExitCode {
 fn validate(
     profile: &mut Profile,
     reporting: &ReportOptions,
-    local: &local_cluster::Options,
-    proxy: &proxy::Options,
+    local: &local::Options,
+    proxy: &grpc::Options,
 ) -> anyhow::Result<()> {
     ensure!(
         proxy.proxy.is_none()
@@ -258,8 +262,7 @@ fn validate(
         "only `deploy` and `capacity` support --svg; use --html"
     );
     ensure!(
-        profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
-            || *local == local_cluster::Options::default(),
+        profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty()) || *local == local::Options::default(),
         "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with --endpoints or \
          LOCKSTEP_ENDPOINTS"
     );
@@ -268,7 +271,7 @@ fn validate(
 
 /// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
 fn policy_warning(endpoints: &[String]) -> Option<String> {
-    let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let lockstep_client::Credentials { tls, token } = credentials::credentials();
     let token = token.map(|token| token.current());
     let response = endpoints.iter().find_map(|endpoint| {
         Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())
@@ -295,8 +298,8 @@ fn policy_warning(endpoints: &[String]) -> Option<String> {
 fn run(
     mut profile: Profile,
     mut reporting: ReportOptions,
-    local: &local_cluster::Options,
-    proxy: &proxy::Options,
+    local: &local::Options,
+    proxy: &grpc::Options,
 ) -> anyhow::Result<ExitCode> {
     reporting.is_proxied = proxy.proxy.is_some();
     if !matches!(profile, Profile::Merge { .. }) {
@@ -320,7 +323,7 @@ fn run(
     let mut cluster = None;
     match profile.fleet() {
         Some(fleet) if fleet.endpoints.is_empty() => {
-            fleet.endpoints = local_cluster::endpoints(cluster.insert(local_cluster::start(local)?));
+            fleet.endpoints = local::endpoints(cluster.insert(local::start(local)?));
         }
         Some(fleet) => {
             let warning = policy_warning(&fleet.endpoints);
@@ -328,7 +331,7 @@ fn run(
         }
         None => {}
     }
-    let _proxy = proxy::configure(proxy, cluster.as_ref())?;
+    let _proxy = grpc::configure(proxy, cluster.as_ref())?;
     if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {
         options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
         options.data.extend(cluster.nodes.iter().map(|place| place.data.clone()));
@@ -344,12 +347,12 @@ fn run(
     }
     // If the run failed and a node has exited, report the exit as the cause.
     load(profile, &mut reporting, local, cluster.as_mut())
-        .or_else(|error| cluster.as_mut().map_or(Ok(()), local_cluster::ensure_running).and(Err(error)))
+        .or_else(|error| cluster.as_mut().map_or(Ok(()), local::ensure_running).and(Err(error)))
 }
 
 /// Asks each reachable endpoint for its I/O backend.
 fn io_backends(endpoints: &[impl std::fmt::Display]) -> BTreeSet<String> {
-    let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let lockstep_client::Credentials { tls, token } = credentials::credentials();
     let token = token.map(|token| token.current());
     let statuses = endpoints.iter().flat_map(|endpoint| {
         Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())?.status()
@@ -360,7 +363,7 @@ fn io_backends(endpoints: &[impl std::fmt::Display]) -> BTreeSet<String> {
 fn load(
     profile: Profile,
     reporting: &mut ReportOptions,
-    local: &local_cluster::Options,
+    local: &local::Options,
     cluster: Option<&mut Cluster>,
 ) -> anyhow::Result<ExitCode> {
     let name = profile.name();
@@ -376,12 +379,12 @@ fn load(
         Profile::Heartbeats(options) => reporting.publish(name, cluster, &heartbeats::run(&options)?),
         Profile::Storm(options) => reporting.publish(name, cluster, &storm::run(&options)?),
         Profile::Failover(options) => {
-            let mut nodes = local_cluster::start(local)?;
+            let mut nodes = local::start(local)?;
             reporting.io_backends = io_backends(&nodes.endpoints());
             reporting.publish(name, cluster, &failover::run(&options, &mut nodes)?)
         }
         Profile::NoisyNeighbor(options) => {
-            let mut nodes = local_cluster::start(local)?;
+            let mut nodes = local::start(local)?;
             reporting.io_backends = io_backends(&nodes.endpoints());
             let report = noisy_neighbor::run(&options, &nodes)?;
             reporting.publish(name, Some(&mut nodes), &report)
@@ -423,10 +426,8 @@ impl ReportOptions {
         let mut totals = None;
         // Ctrl-C also stops the nodes of a local cluster.
         if let Some(cluster) = cluster.filter(|_| !is_interrupted()) {
-            timeline
-                .flaws
-                .extend(local_cluster::ensure_running(cluster).err().map(|error| format!("{error:#}")));
-            totals = Totals::scrape(&local_cluster::http_endpoints(cluster)).ok();
+            timeline.flaws.extend(local::ensure_running(cluster).err().map(|error| format!("{error:#}")));
+            totals = Totals::scrape(&local::http_endpoints(cluster)).ok();
         }
         let (sessions_lost, has_violation) = (report.sessions_lost(), report.has_violation());
         let missed = self.slo.as_ref().map(|slo| slo.missed(&timeline, sessions_lost));
@@ -461,9 +462,9 @@ impl ReportOptions {
             json["latencies_are_upper_bounds"] = timeline.has_high_lag().into();
             json["environment"] = serde_json::to_value(environment)?;
             json["node_totals"] = serde_json::to_value(totals)?;
-            output::print(&format!("{json:#}\n"))
+            console::print(&format!("{json:#}\n"))
         } else {
-            output::print(&summary)
+            console::print(&summary)
         };
         let write = |path: &PathBuf, text: &str| {
             std::fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))

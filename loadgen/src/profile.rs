@@ -6,17 +6,13 @@ pub mod capacity;
 pub mod contend;
 pub mod deploy;
 pub mod failover;
-mod failure;
 pub mod heartbeats;
-mod idle;
 pub mod leases;
 pub mod noisy_neighbor;
 pub mod overload;
-mod paced;
 pub mod pairs;
 pub mod peak;
 mod population;
-mod schedule;
 pub mod scorecard;
 pub mod soak;
 pub mod storm;
@@ -25,7 +21,7 @@ use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKe
 use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
 
-use crate::tally::Tally;
+use crate::measure::tally::Tally;
 
 /// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
 pub(crate) trait Sessions {
@@ -98,18 +94,18 @@ pub(crate) struct Outage {
 
 /// All connections drop at the same time.
 #[derive(Clone, Copy, Debug)]
-struct Storm {
+pub(crate) struct Storm {
     /// Offset from the start of the measurement.
     after_ms: u64,
     /// Reconnects are spread evenly over this window.
     window_ms: u32,
     /// Whether clients restart and lose their sessions.
-    is_restart: bool,
+    pub(crate) is_restart: bool,
 }
 
 impl Storm {
     /// Returns the outage of the connection that ends with client `position` of `total`.
-    fn outage(self, started_at: Time, position: u32, total: u32) -> Outage {
+    pub(crate) fn outage(self, started_at: Time, position: u32, total: u32) -> Outage {
         let from = started_at.plus_ms(self.after_ms);
         let until = from.plus_ms(u64::from(self.window_ms) * u64::from(position) / u64::from(total));
         Outage { from, until, is_restart: self.is_restart }
@@ -117,7 +113,7 @@ impl Storm {
 }
 
 /// Returns the options for an exclusive acquire without a value.
-fn exclusive(name: String, wait_ms: u32) -> AcquireOptions {
+pub(crate) fn exclusive(name: String, wait_ms: u32) -> AcquireOptions {
     AcquireOptions { name, mode: Mode::Exclusive, wait_ms, timing: Default::default(), value: Vec::new() }
 }
 

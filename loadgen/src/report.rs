@@ -1,16 +1,21 @@
 //! Run reports, as text and JSON. Rates are averages over the measured seconds.
 
+pub(crate) mod chart;
+pub mod log;
+pub mod page;
+pub mod slo;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::fleet::{Options, RunResult};
-use crate::ledger::Ledger;
-use crate::log::Log;
-use crate::page::{format_count, format_us};
-use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
+use crate::engine::fleet::{Options, RunResult};
+use crate::measure::ledger::Ledger;
+use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
+use crate::report::log::Log;
+use crate::report::page::{format_count, format_us};
 
 /// The interface common to the reports of all profiles.
 pub trait ProfileReport: Serialize + fmt::Display {

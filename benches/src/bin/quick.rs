@@ -13,7 +13,7 @@ use lockstep_benches::baseline::{self, Baseline, NodeArguments, Processes};
 use lockstep_benches::client::{Load, Measurement, drive};
 use lockstep_benches::describe_machine;
 use lockstep_benches::setup::find_leader;
-use lockstep_loadgen::local_cluster;
+use lockstep_loadgen::cluster::local;
 use lockstep_local::summary::{median, table};
 use lockstep_server::node::dev::{DevCluster, Topology};
 
@@ -96,7 +96,7 @@ impl Samples {
 
 fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Measurement>> {
     if arguments.processes {
-        let cluster = local_cluster::start(&local_cluster::Options {
+        let cluster = local::start(&local::Options {
             cells: Some(1),
             shards: None,
             tls: false,

@@ -16,12 +16,13 @@ pub use self::report::Report;
 use self::report::{Pass, Scenario};
 use self::usage::{Sample, Usage};
 use super::population::{self, Population};
-use super::schedule::{self, Step};
-use crate::fleet::{self, Run, START_DELAY_MS};
-use crate::output::{progress, status};
-use crate::page::{format_us, grouped};
+use crate::clock;
+use crate::cluster::local;
+use crate::console::{progress, status};
+use crate::engine::fleet::{self, Run, START_DELAY_MS};
+use crate::measure::step::{self, Step};
+use crate::report::page::{format_us, grouped};
 use crate::report::rounded;
-use crate::{clock, local_cluster};
 
 /// The recommended fraction of the highest passing rate.
 const HEADROOM: f64 = 0.7;
@@ -109,7 +110,7 @@ pub fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<R
     let error = bench.measure().err().filter(|_| !is_interrupted());
 
     let Bench { population, run, mut report, .. } = bench;
-    let tally = schedule::finish(run, &[])?.tally;
+    let tally = step::finish(run, &[])?.tally;
     (report.sessions_lost, report.check) = (tally.sessions_lost, population.check());
     (report.timeline.flaws, report.timeline.started_at) = (tally.timeline.flaws, tally.timeline.started_at);
     report.timeline.flaws.extend(error.map(|error| format!("{error:#}")));
@@ -134,7 +135,7 @@ impl Bench<'_> {
                 let Some(cluster) = &mut self.cluster else { break };
                 progress("Killing one node.");
                 cluster.kill(cluster.nodes.len() - 1);
-                local_cluster::leaders(cluster)?;
+                local::leaders(cluster)?;
             }
             self.sleep(self.options.scaled(SETTLE_MS))?;
             let Some(rate) = self.search(false, is_degraded, start)? else { return Ok(()) };
@@ -214,7 +215,7 @@ impl Bench<'_> {
         // Scrape afterwards, so that the scrape does not disturb the step.
         let phase = step.finish(&self.run);
         self.sleep(0)?;
-        self.cluster.as_deref_mut().map_or(Ok(()), local_cluster::ensure_running)?;
+        self.cluster.as_deref_mut().map_or(Ok(()), local::ensure_running)?;
         let pass = Pass::new(phase, self.usage(before)?, self.report.slo_p99_us);
         progress(&format!(
             "{name}: {} writes/s, p99 {}: {}",
@@ -229,23 +230,23 @@ impl Bench<'_> {
     fn restart_node(&mut self) -> anyhow::Result<()> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         progress("Restarting the node.");
-        let (node, leaders) = (cluster.nodes.len() - 1, local_cluster::leaders(cluster)?);
+        let (node, leaders) = (cluster.nodes.len() - 1, local::leaders(cluster)?);
         cluster.start_node(node);
         let deadline = clock::now().plus_ms(CATCH_UP_MS_MAX);
         for (cell, leader) in (0..).map(CellId).zip(leaders) {
             let committed = cluster.node_status(leader, cell).map_or(0, |status| status.committed);
             while cluster.node_status(node, cell).is_none_or(|status| status.applied < committed) {
-                local_cluster::ensure_running(cluster)?;
+                local::ensure_running(cluster)?;
                 let is_running = self.run.sleep_until(clock::now().plus_ms(100));
                 ensure!(is_running && clock::now() < deadline, "the restarted node did not catch up");
             }
         }
-        local_cluster::prepare(cluster)?;
+        local::prepare(cluster)?;
         self.sleep(self.options.scaled(SETTLE_MS))
     }
 
     fn sample(&self) -> anyhow::Result<Sample> {
-        let local = self.cluster.as_deref().map(local_cluster::http_endpoints);
+        let local = self.cluster.as_deref().map(local::http_endpoints);
         let take = || Sample::take(local.as_ref().unwrap_or(&self.options.metrics));
         // An overloaded shard can miss a scrape.
         take().or_else(|_| take()).or_else(|_| take())

@@ -11,10 +11,10 @@ use lockstep_wire::FencingToken;
 use serde::Serialize;
 
 use super::pairs;
-use crate::fleet;
-use crate::page::format_count;
+use crate::engine::fleet;
+use crate::measure::timeline::Timeline;
+use crate::report::page::format_count;
 use crate::report::{ProfileReport, Report as PairsReport};
-use crate::timeline::Timeline;
 
 /// Later handoffs are not checked for order.
 const HANDOFFS_MAX: usize = 4_000_000;

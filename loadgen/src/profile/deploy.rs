@@ -12,11 +12,11 @@ use serde::Serialize;
 
 use super::Storm;
 use super::population::{self, Population};
-use super::schedule::{self, Phase, TIMEOUT_MS, phase_table};
-use crate::page::chart::{FIGURE_WIDTH, document};
-use crate::page::{format_count, format_us, grouped, latency_chart, rate_chart};
+use crate::measure::step::{self, Phase, TIMEOUT_MS, phase_table};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::chart::{FIGURE_WIDTH, document};
+use crate::report::page::{format_count, format_us, grouped, latency_chart, rate_chart};
 use crate::report::{Latency, ProfileReport, SafetyCheck};
-use crate::timeline::{Operation, Timeline};
 
 const PHASES: [&str; 4] = ["steady", "reconnect", "surge", "recovery"];
 
@@ -87,7 +87,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let storm = Storm { after_ms: third, window_ms, is_restart: false };
     let (population, run) = Population::start(population, Some(storm), TIMEOUT_MS)?;
     let phases = population.writers.run_steps(&run, &steps);
-    let result = schedule::finish(run, &phases)?;
+    let result = step::finish(run, &phases)?;
 
     let reconnect = Latency::new(result.tally.histogram(Operation::Return));
     let missing = u64::from(fleet.clients).saturating_sub(reconnect.count);

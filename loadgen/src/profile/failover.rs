@@ -23,12 +23,14 @@ use lockstep_wire::{CellId, namespace_in_cell};
 use serde::Serialize;
 
 use super::pairs;
-use crate::fleet::{self, Progress};
-use crate::output::progress;
+use crate::clock;
+use crate::cluster::credentials;
+use crate::cluster::local;
+use crate::console::progress;
+use crate::engine::fleet::{self, Progress};
+use crate::measure::tally::{Gap, Monitor};
+use crate::measure::timeline::{Operation, Timeline};
 use crate::report::{ProfileReport, Report as PairsReport};
-use crate::tally::{Gap, Monitor};
-use crate::timeline::{Operation, Timeline};
-use crate::{clock, local_cluster, transport};
 
 /// Time budget per fault. The next fault starts as soon as the cluster has recovered.
 const ROUND_S_MAX: u32 = 30;
@@ -159,7 +161,7 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
     // One connection per cell: a second one that recovers sooner would hide the gap of the first.
     let sessions_per_connection = options.clients.div_ceil(cells);
     let fleet = fleet::Options {
-        endpoints: local_cluster::endpoints(cluster),
+        endpoints: local::endpoints(cluster),
         clients: sessions_per_connection * cells,
         sessions_per_connection,
         seconds: u32::try_from(total)? * ROUND_S_MAX,
@@ -173,7 +175,7 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
         .map(|fault| Downtime { fault: *fault, gaps_ms: Vec::new(), library_gaps_ms: Vec::new() })
         .collect();
     let client = Client::connect(Config {
-        credentials: transport::credentials(),
+        credentials: credentials::credentials(),
         ..pairs.fleet.endpoints.join(",").into()
     })?;
     let library_gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
@@ -257,7 +259,7 @@ impl Nemesis<'_> {
 
     /// Injects the next fault, unless a node is still rejoining. Cells are targeted round-robin.
     fn inject(&mut self, fault: Fault, monitor: &Monitor) -> anyhow::Result<()> {
-        let leaders = local_cluster::leaders(self.cluster)?;
+        let leaders = local::leaders(self.cluster)?;
         let (cell, nodes) = (self.done % leaders.len(), self.cluster.nodes.len());
         let (id, node) = (CellId(u16::try_from(cell)?), leaders[cell]);
         if (0..nodes).any(|node| self.cluster.node_status(node, id).is_none_or(|status| status.leader == 0)) {
@@ -271,7 +273,7 @@ impl Nemesis<'_> {
             Fault::Kill => drop(self.cluster.kill(node)),
             Fault::Freeze => self.cluster.process(node).freeze(),
             Fault::Stop => self.cluster.process(node).signal(Signal::TERM),
-            Fault::Transfer => local_cluster::transfer_leader(self.cluster, cell, (node + 1) % nodes)?,
+            Fault::Transfer => local::transfer_leader(self.cluster, cell, (node + 1) % nodes)?,
         }
         self.active_fault = Some((node, clock::now()));
         Ok(())

@@ -8,12 +8,12 @@ use std::fmt;
 use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
-use super::idle::{IdleClients, Plan};
-use crate::fleet::{self, Fleet, RunResult};
-use crate::page::{format_count, format_us};
-use crate::proxy::{Sample, Usage};
+use crate::driver::grpc::{Sample, Usage};
+use crate::engine::fleet::{self, Fleet, RunResult};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::page::{format_count, format_us};
 use crate::report::{CellRates, Latency, ProfileReport, rate};
-use crate::timeline::{Operation, Timeline};
+use crate::workload::idle::{IdleClients, Plan};
 
 /// Options of the `heartbeats` profile.
 #[derive(Clone, Debug, clap::Args)]

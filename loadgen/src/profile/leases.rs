@@ -19,14 +19,15 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::rng::Rng;
 use serde::Serialize;
 
-use super::{Workload, failure, pairs};
-use crate::fleet::{self, Fleet};
-use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
-use crate::output::progress;
-use crate::page::format_count;
+use super::{Workload, pairs};
+use crate::console::progress;
+use crate::engine::fleet::{self, Fleet};
+use crate::measure::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::page::format_count;
 use crate::report::{ProfileReport, Report as PairsReport, SafetyCheck};
-use crate::tally::{Monitor, Tally};
-use crate::timeline::{Operation, Timeline};
+use crate::workload::failure;
 
 const RATIO_MIN: f64 = 0.8;
 const BACKOFF_MS: u64 = 10;

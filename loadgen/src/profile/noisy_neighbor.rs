@@ -10,13 +10,13 @@ use lockstep_local::process::{self, error_message};
 use lockstep_local::summary::median;
 use serde::Serialize;
 
-use super::paced::{Paced, Plan, WRITES_MAX};
-use super::schedule::{self, Phase, phase_table};
-use crate::fleet::{self, Fleet, Progress, Routes};
-use crate::local_cluster;
-use crate::page::ms;
+use crate::cluster::local;
+use crate::engine::fleet::{self, Fleet, Progress, Routes};
+use crate::measure::step::{self, Phase, phase_table};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::page::ms;
 use crate::report::{ProfileReport, SafetyCheck, rate};
-use crate::timeline::{Operation, Timeline};
+use crate::workload::paced::{Paced, Plan, WRITES_MAX};
 
 /// The noisy tenant's attempts, as a multiple of its quota.
 const OVERUSE: u32 = 10;
@@ -80,7 +80,7 @@ pub fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report> {
     let Options { quota, seconds, .. } = *options;
     let (round_s, half_ms) = (2 * seconds + PAUSE_S, u64::from(seconds) * 1_000);
     let fleet = Fleet::new(&fleet::Options {
-        endpoints: local_cluster::endpoints(cluster),
+        endpoints: local::endpoints(cluster),
         // A refused client backs off for less than a second on average.
         clients: WRITES_MAX + (quota * OVERUSE).next_multiple_of(WRITES_MAX),
         sessions_per_connection: WRITES_MAX,
@@ -124,7 +124,7 @@ pub fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report> {
         }
         progress.print(second, monitor, at)
     });
-    let mut tally = schedule::finish(run, &phases)?.tally;
+    let mut tally = step::finish(run, &phases)?.tally;
     tally.timeline.flaws.extend(phases.iter().find_map(Phase::backlog_flaw));
     let mut check = SafetyCheck::new(&victim.ledger);
     check.add(&SafetyCheck::new(&noisy.ledger));
@@ -149,7 +149,7 @@ fn apply_policy(cluster: &Cluster, victim: &str, noisy: &str, quota: u32) -> any
     );
     let path = cluster.directory.path().join("policy.toml").display().to_string();
     std::fs::write(&path, policy)?;
-    let endpoints = local_cluster::endpoints(cluster).join(",");
+    let endpoints = local::endpoints(cluster).join(",");
     let arguments = ["policy", "apply", &path, "--endpoints", &endpoints].map(str::to_owned);
     let (status, _, stderr) = process::run(arguments.into_iter().chain(cluster.tls_flags("admin")));
     ensure!(status.success(), "failed to apply the policy: {}", error_message(&stderr));

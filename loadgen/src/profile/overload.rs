@@ -9,12 +9,13 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::schedule::{Phase, phase_table};
-use super::{paced, peak};
-use crate::fleet;
-use crate::page::format_us;
+use super::peak;
+use crate::engine::fleet;
+use crate::measure::step::{Phase, phase_table};
+use crate::measure::timeline::Timeline;
+use crate::report::page::format_us;
 use crate::report::{CellRates, ProfileReport, SafetyCheck, rounded};
-use crate::timeline::Timeline;
+use crate::workload::paced;
 
 /// Each phase's load as a multiple of the saturation point, and its duration as a fraction of `--seconds`.
 const PHASES: [(f64, f64); 4] = [(0.5, 0.15), (1.5, 0.3), (3.0, 0.3), (0.5, 0.25)];

@@ -17,12 +17,13 @@ use lockstep_wire::rng::Rng;
 use lockstep_wire::{FencingToken, Nonce};
 
 use super::contend::{FifoChecker, Handoff};
-use super::{ClosingClient, Sessions, Workload, close_sessions, failure};
-use crate::fleet::{self, Fleet, Progress, Routes};
-use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use super::{ClosingClient, Sessions, Workload, close_sessions};
+use crate::engine::fleet::{self, Fleet, Progress, Routes};
+use crate::measure::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::Operation;
 use crate::report::Report;
-use crate::tally::{Monitor, Tally};
-use crate::timeline::Operation;
+use crate::workload::failure;
 
 /// Acquire timeout.
 const WAIT_MS: u32 = 10_000;

@@ -9,14 +9,14 @@ use std::fmt;
 use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
-use super::paced;
 use super::pairs;
-use super::schedule::{Phase, TIMEOUT_MS};
-use crate::fleet;
-use crate::output::progress;
-use crate::page::{format_count, format_us};
+use crate::console::progress;
+use crate::engine::fleet;
+use crate::measure::step::{Phase, TIMEOUT_MS};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::page::{format_count, format_us};
 use crate::report::{CellRates, Latency, ProfileReport, SafetyCheck, rounded};
-use crate::timeline::{Operation, Timeline};
+use crate::workload::paced;
 
 /// Parameters of the saturation measurement.
 const SATURATION_CLIENTS: u32 = 1_024;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use anyhow::ensure;
 
 use super::Storm;
-use super::idle::{self, IdleClients};
-use super::paced::{self, Paced, WRITES_MAX};
-use crate::fleet::{self, Fleet, Run};
+use crate::engine::fleet::{self, Fleet, Run};
 use crate::report::SafetyCheck;
+use crate::workload::idle::{self, IdleClients};
+use crate::workload::paced::{self, Paced, WRITES_MAX};
 
 /// Stays below the server's limit of 1,024.
 const LOCKS_PER_SESSION_MAX: u32 = 1_000;

@@ -9,11 +9,11 @@ use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
 use super::{contend, heartbeats, pairs, peak, storm};
-use crate::fleet;
-use crate::output::progress;
-use crate::page::format_us;
+use crate::console::progress;
+use crate::engine::fleet;
+use crate::measure::timeline::Timeline;
+use crate::report::page::format_us;
 use crate::report::{Latency, ProfileReport};
-use crate::timeline::Timeline;
 
 /// `(clients, sessions per connection)` of the `pairs` runs.
 const PAIRS: [(u32, u32); 3] = [(1, 1), (64, 8), (1_024, 64)];

@@ -30,10 +30,11 @@ use lockstep_wire::{FencingToken, Nonce};
 
 use self::plan::{Counters, Plan};
 use self::report::{Gauges, ProgressLine};
-use super::{ClosingClient, Workload, close_sessions, failure};
-use crate::fleet::{self, Fleet};
-use crate::tally::{Monitor, Tally};
-use crate::timeline::Operation;
+use super::{ClosingClient, Workload, close_sessions};
+use crate::engine::fleet::{self, Fleet};
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::Operation;
+use crate::workload::failure;
 
 pub use report::Report;
 

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::Storm;
-use super::idle::{IdleClients, Plan};
-use crate::fleet::{self, Fleet, RunResult};
-use crate::page::format_us;
+use crate::engine::fleet::{self, Fleet, RunResult};
+use crate::measure::timeline::{Operation, Timeline};
+use crate::report::page::format_us;
 use crate::report::{Latency, ProfileReport, SafetyCheck};
-use crate::timeline::{Operation, Timeline};
+use crate::workload::idle::{IdleClients, Plan};
 
 /// Time from the start of the measurement to the storm.
 const STORM_DELAY_MS: u64 = 1_000;

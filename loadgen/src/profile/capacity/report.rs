@@ -12,11 +12,11 @@ use serde::Serialize;
 use super::search::DECIDING_PASSES;
 use super::usage::Usage;
 use super::{HEADROOM, Options, SAMPLES_MIN};
-use crate::page::chart::{Chart, FIGURE_WIDTH, Series, document};
-use crate::page::{format_us, grouped, ms};
-use crate::profile::schedule::{Phase, phase_table};
+use crate::measure::step::{Phase, phase_table};
+use crate::measure::timeline::{LAG_US_MAX, Timeline};
+use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
+use crate::report::page::{format_us, grouped, ms};
 use crate::report::{ProfileReport, SafetyCheck, rounded};
-use crate::timeline::{LAG_US_MAX, Timeline};
 
 /// One measurement at one rate.
 #[derive(Debug, Serialize)]

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use lockstep_local::process::cpu_time;
 use serde::Serialize;
 
-use crate::environment::CpuTimes;
-use crate::metrics::Metrics;
+use crate::cluster::metrics::Metrics;
+use crate::host::environment::CpuTimes;
 use crate::report::rounded;
 
 const MIB: f64 = 1024.0 * 1024.0;
@@ -104,7 +104,8 @@ impl Usage {
             .map_or("no saturated resource; check the network and --writers", |cause| cause.1);
         let [host, generator, shard] =
             [self.host_cpu, self.generator_cpu, shard_cpu].map(|cpu| rounded(cpu * 100.0));
-        let nodes = format!(", busiest shard {shard}%, WAL p99 under {}", crate::page::format_us(wal_us));
+        let nodes =
+            format!(", busiest shard {shard}%, WAL p99 under {}", crate::report::page::format_us(wal_us));
         format!(
             "{cause} (host {host}%, generator {generator}%{})",
             if self.nodes.is_empty() { "" } else { &nodes }

@@ -17,8 +17,8 @@ use lockstep_wire::CellId;
 use super::report::Check;
 use super::usage::{DiskUsage, check_memory};
 use super::{Progress, Report, run_with_callback};
-use crate::local_cluster;
-use crate::output::progress;
+use crate::cluster::local;
+use crate::console::progress;
 
 const NODES: usize = 3;
 const CELL: CellId = CellId(0);
@@ -52,14 +52,14 @@ pub struct Options {
 /// # Errors
 /// Fails if the run cannot start or a node exits unexpectedly. Failed checks are recorded in the report.
 pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<Report> {
-    let (directory, segment_mib) = (local_cluster::directory(disk)?, options.check.segment_mib);
+    let (directory, segment_mib) = (local::directory(disk)?, options.check.segment_mib);
     cleanup::install_signal_handler();
     let addresses = [(); NODES].map(|()| (free_port(), free_port()));
     let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")
-        .map(crate::transport::use_local)?;
+        .map(crate::cluster::credentials::use_local)?;
     cluster.start_all();
-    local_cluster::leaders(&mut cluster)?;
-    options.fleet.endpoints = local_cluster::endpoints(&cluster);
+    local::leaders(&mut cluster)?;
+    options.fleet.endpoints = local::endpoints(&cluster);
     let data: Vec<PathBuf> = cluster.nodes.iter().map(|node| node.data.clone()).collect();
     options.data.extend_from_slice(&data);
 
@@ -148,7 +148,7 @@ struct Run {
 
 impl Run {
     fn on_second(&mut self, options: &super::Options, now: Progress) -> anyhow::Result<()> {
-        local_cluster::ensure_running(&mut self.cluster)?;
+        local::ensure_running(&mut self.cluster)?;
         if now.is_draining {
             return Ok(());
         }

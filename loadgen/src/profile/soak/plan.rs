@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::fleet::Routes;
+use crate::engine::fleet::Routes;
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {

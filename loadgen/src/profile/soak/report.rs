@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 
 use super::{Counters, Options};
-use crate::fleet::RunResult;
-use crate::gauge::Gauge;
-use crate::output::status;
+use crate::console::status;
+use crate::engine::fleet::RunResult;
+use crate::host::gauge::Gauge;
+use crate::measure::timeline::{Operation, Timeline};
 use crate::report::{Latency, ProfileReport, rate};
-use crate::timeline::{Operation, Timeline};
 
 /// Resource usage of the nodes.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::{CellId, FencingToken};
 
 use super::*;
-use crate::fleet::Routes;
+use crate::engine::fleet::Routes;
 
 const START: Time = Time(1_000_000_000);
 

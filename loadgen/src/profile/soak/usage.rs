@@ -10,7 +10,7 @@ use lockstep_wal::disk::FileName;
 use lockstep_wal::layout::LIVE_SEGMENTS_MAX;
 
 use super::report::Check;
-use crate::gauge::allocated_bytes;
+use crate::host::gauge::allocated_bytes;
 
 /// Includes the segment that is being zero-filled.
 const SEGMENTS_MAX: u64 = LIVE_SEGMENTS_MAX + 1;

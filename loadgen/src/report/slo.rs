@@ -6,8 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::page::format_us;
-use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
+use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
+use crate::report::page::format_us;
 
 /// A comma-separated list of objectives.
 #[derive(Clone, Debug, PartialEq)]

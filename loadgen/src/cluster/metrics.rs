@@ -11,7 +11,7 @@ use lockstep_tls::ClientTls;
 use lockstep_tls::rustls::StreamOwned;
 use serde::Serialize;
 
-use crate::page::{format_us, grouped};
+use crate::report::page::{format_us, grouped};
 use crate::report::rounded;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,8 @@ impl Metrics {
     pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Vec<Metrics>> {
         let scrape = |endpoint: &String| {
             // The HTTP port of a TLS cluster can be plaintext. The request carries no secrets.
-            let secure = crate::transport::credentials().tls.map(|tls| fetch(endpoint, Some(&tls)));
+            let secure =
+                crate::cluster::credentials::credentials().tls.map(|tls| fetch(endpoint, Some(&tls)));
             let plain = || fetch(endpoint, None);
             secure
                 .map_or_else(plain, |secure| secure.or_else(|error| plain().or(Err(error))))

@@ -25,7 +25,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
-use crate::transport;
+use crate::cluster::credentials;
 
 /// Time allowed for a call and its retries, besides waiting for a lock.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ pub(super) struct Target {
 impl Target {
     /// Returns a client with its own HTTP/2 connection, which it opens and reopens on demand.
     pub(super) fn connect(&self) -> Api {
-        let credentials = transport::credentials();
+        let credentials = credentials::credentials();
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);

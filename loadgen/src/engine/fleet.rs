@@ -24,13 +24,13 @@ use lockstep_wire::{CellId, namespace_in_cell};
 use rustix::process::{Resource, getrlimit};
 
 use crate::clock;
-use crate::driver::{Driver, SLEEP_MS_MAX};
-use crate::host;
-use crate::output::status;
+use crate::console::status;
+use crate::driver::grpc::{self, GrpcClient};
+use crate::driver::native::{Driver, SLEEP_MS_MAX};
+use crate::host::limits;
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::{Operation, interval_ms};
 use crate::profile::Workload;
-use crate::proxy::{self, Caller};
-use crate::tally::{Monitor, Tally};
-use crate::timeline::{Operation, interval_ms};
 
 /// A run fails if no new session opens for this long. This exceeds the timeout of a single open, so the cause
 /// is known by then.
@@ -104,7 +104,7 @@ impl Options {
 
     fn fit_to(&mut self, files: u64) -> Option<String> {
         let requested = self.connections();
-        let capacity = u32::try_from(host::connections_max(u64::from(self.cores), files)).ok();
+        let capacity = u32::try_from(limits::connections_max(u64::from(self.cores), files)).ok();
         let capacity = capacity.filter(|capacity| (1..requested).contains(capacity))?;
         self.sessions_per_connection =
             self.clients.div_ceil(capacity).min(SESSIONS_PER_CONNECTION_MAX.into());
@@ -140,14 +140,14 @@ impl Options {
 
     /// Prepares the host and queries the cluster's cell count.
     fn cells(&self) -> anyhow::Result<u16> {
-        host::prepare(u64::from(self.cores), u64::from(self.connections()))?;
+        limits::prepare(u64::from(self.cores), u64::from(self.connections()))?;
         Ok(self.members()?.cells)
     }
 
     /// Queries the cluster's layout and members.
     pub(crate) fn members(&self) -> anyhow::Result<MembersInfo> {
         // The client does its I/O on its own thread, so any executor can await it.
-        let credentials = crate::transport::credentials();
+        let credentials = crate::cluster::credentials::credentials();
         Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, CONNECT_TIMEOUT, &credentials))?)
     }
 
@@ -285,16 +285,16 @@ impl Fleet {
     }
 
     /// Like [`Fleet::start`], but over gRPC if proxies are selected.
-    pub(crate) fn start_selected<W: Workload + Workload<Caller> + 'static>(
+    pub(crate) fn start_selected<W: Workload + Workload<GrpcClient> + 'static>(
         self,
         make: impl Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> W + Clone + Send + 'static,
     ) -> anyhow::Result<Run> {
-        let Some(proxies) = proxy::selected() else {
+        let Some(proxies) = grpc::selected() else {
             return self.start(move |clients, tally, monitor| Box::new(make(clients, tally, monitor)));
         };
         let make = move |clients, tally, monitor| Box::new(make(clients, tally, monitor)) as _;
         self.start_executors(async move |number, fleet, monitor| {
-            proxy::run_executor(proxies, number, &fleet, make, &monitor)
+            grpc::run_executor(proxies, number, &fleet, make, &monitor)
         })
     }
 
@@ -302,11 +302,11 @@ impl Fleet {
         self,
         executor: impl AsyncFnOnce(u32, Fleet, Arc<Monitor>) -> Tally + Clone + Send + 'static,
     ) -> anyhow::Result<Run> {
-        host::prepare(u64::from(self.options.cores), self.connections.len() as u64)?;
+        limits::prepare(u64::from(self.options.cores), self.connections.len() as u64)?;
         let monitor = Arc::new(Monitor::new(self.counted).with_cells(self.routes.cells()));
         let (fleet, shared, numbers) = (self.clone(), Arc::clone(&monitor), Arc::new(AtomicU32::new(0)));
         let pool = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(self.options.cores as usize));
-        let pool = pool.name("loadgen").io_memory(host::IO_MEMORY_BYTES).ring_depth(host::RING_DEPTH);
+        let pool = pool.name("loadgen").io_memory(limits::IO_MEMORY_BYTES).ring_depth(limits::RING_DEPTH);
         let started = pool.preempt_timer(PREEMPT_INTERVAL).on_all_shards(move || async move {
             executor(numbers.fetch_add(1, Ordering::Relaxed), fleet, shared).await
         });
@@ -488,14 +488,14 @@ async fn run_executor(number: u32, fleet: &Fleet, make: impl Factory, monitor: &
         let workload = make(clients.clone(), Rc::clone(&tally), Arc::clone(monitor));
         let seed = Rng::new(!seed ^ u64::from(clients.start)).next_u64();
         let config = ClientConfig::new(cell, options.endpoints.clone(), CLIENT_ID, seed);
-        let config = ClientConfig { token: crate::transport::credentials().token, ..config };
+        let config = ClientConfig { token: crate::cluster::credentials::credentials().token, ..config };
         tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }
     // On a busy host, a glommio 0.9 executor can stay asleep past its timers until some other event arrives.
     let waker = std::future::poll_fn(|cx| std::task::Poll::Ready(cx.waker().clone())).await;
     let (running, finished) = std::sync::mpsc::channel::<()>();
     let watchdog = std::thread::spawn(move || {
-        let interval = std::time::Duration::from_millis(crate::driver::SLEEP_MS_MAX);
+        let interval = std::time::Duration::from_millis(crate::driver::native::SLEEP_MS_MAX);
         while finished.recv_timeout(interval) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             waker.wake_by_ref();
         }

@@ -23,7 +23,7 @@ use tonic::{Code, Response, Status};
 
 use super::calls::{self, Api, RETRY_DELAY_MS, Target, unary};
 use crate::clock;
-use crate::fleet::CLIENT_ID;
+use crate::engine::fleet::CLIENT_ID;
 use crate::profile::Sessions;
 
 /// A connection's keep-alives that are due within this interval share a write.
@@ -68,7 +68,7 @@ struct KeepAliveStream {
 }
 
 /// The simulated clients' side of one connection.
-pub(crate) struct Caller {
+pub(crate) struct GrpcClient {
     target: Target,
     api: Api,
     stream: Option<KeepAliveStream>,
@@ -87,9 +87,9 @@ pub(crate) struct Caller {
     has_moved: bool,
 }
 
-impl Caller {
-    pub(super) fn new(target: Target) -> Caller {
-        Caller {
+impl GrpcClient {
+    pub(super) fn new(target: Target) -> GrpcClient {
+        GrpcClient {
             api: target.connect(),
             target,
             stream: None,
@@ -130,7 +130,7 @@ impl Caller {
         self.calls.is_empty() && self.closing.0.is_empty()
     }
 
-    /// Returns when [`Caller::on_tick`] is next due.
+    /// Returns when [`GrpcClient::on_tick`] is next due.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.due.peek().map(|Reverse((at, ..))| Time(at.0.next_multiple_of(TICK_NS)))
     }
@@ -322,7 +322,7 @@ fn open_stream(mut api: Api) -> KeepAliveStream {
     }
 }
 
-impl Sessions for Caller {
+impl Sessions for GrpcClient {
     /// The proxy chooses the nonce.
     fn open_session(&mut self, ttl_ms: u32, _: Nonce, now: Time) -> (SessionKey, CallId) {
         self.last_session = (self.last_session + 1) % (1 << KEY_BITS);

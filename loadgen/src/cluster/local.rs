@@ -14,7 +14,7 @@ use lockstep_local::{WAIT_TIMEOUT, cleanup, find_program};
 use lockstep_wire::CellId;
 use tempfile::TempDir;
 
-use crate::output::progress;
+use crate::console::progress;
 
 /// The size of a typical production cluster.
 const NODES: u16 = 5;
@@ -124,7 +124,7 @@ pub(crate) fn format(
     );
     let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
     Cluster::try_format_at(directory, &addresses, layout, SEGMENT_MIB, extra_config)
-        .map(crate::transport::use_local)
+        .map(crate::cluster::credentials::use_local)
         .with_context(|| format!("failed to format a cluster in {disk}"))
 }
 

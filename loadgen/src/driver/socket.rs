@@ -14,7 +14,7 @@ use glommio::net::TcpStream;
 use lockstep_client::core::ConnectionId;
 use lockstep_tls::Channel;
 
-use crate::transport;
+use crate::cluster::credentials;
 
 /// Send buffer limit. A closed loop has little data in flight.
 const UNSENT_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -96,7 +96,7 @@ impl Socket {
             if let Err(error) = channel.decrypt(&buffer[..count], &mut self.plaintext) {
                 self.clear();
                 // The files may have been rotated. If they are broken, the TLS error is the one to report.
-                drop(transport::credentials().tls.map(|tls| tls.reload()));
+                drop(credentials::credentials().tls.map(|tls| tls.reload()));
                 return Poll::Ready(SocketEvent::Closed(connection, error.to_string()));
             }
         }
@@ -178,15 +178,15 @@ impl Socket {
 }
 
 async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
-    transport::credentials().token.inspect(|token| token.reload());
-    let tls = transport::credentials().tls.map(|tls| tls.connect(&endpoint));
+    credentials::credentials().token.inspect(|token| token.reload());
+    let tls = credentials::credentials().tls.map(|tls| tls.connect(&endpoint));
     let channel = tls.transpose().map_err(io::Error::other)?.map(Channel::new);
     let address = match endpoint.parse::<SocketAddr>() {
         Ok(address) => address,
         // DNS resolution blocks, so run it on the executor's blocking thread.
         Err(_) => glommio::executor().spawn_blocking(move || resolve(&endpoint)).await?,
     };
-    transport::credentials().check_destination(address)?;
+    credentials::credentials().check_destination(address)?;
     let stream = TcpStream::connect(address).await.map_err(io::Error::from)?;
     stream.set_nodelay(true).map_err(io::Error::from)?;
     Ok((stream, channel))

@@ -19,7 +19,7 @@ use hdrhistogram::serialization::interval_log::{
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
-use crate::timeline::{OPERATIONS, Timeline, new_interval};
+use crate::measure::timeline::{OPERATIONS, Timeline, new_interval};
 
 /// Prefix of the comment line that holds the [`Outcome`].
 const OUTCOME: &str = "Lockstep outcome ";
@@ -168,7 +168,7 @@ fn parse(text: &[u8]) -> anyhow::Result<Log> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::timeline::Operation;
+    use crate::measure::timeline::Operation;
 
     #[test]
     fn two_logs_merge_into_one_timeline() {

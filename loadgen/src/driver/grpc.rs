@@ -1,10 +1,10 @@
 //! Runs workloads through `lockstep proxy`, over gRPC.
 //!
-//! A `Caller` replaces the client core, so the workloads, safety checks and reports are the same as for the
+//! A `GrpcClient` replaces the client core, so the workloads, safety checks and reports are the same as for the
 //! native protocol.
 
-mod caller;
 mod calls;
+mod client;
 mod usage;
 
 use std::cell::RefCell;
@@ -20,15 +20,17 @@ use lockstep_tls::rustls;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::caller::Caller;
 use self::calls::Target;
+pub(crate) use self::client::GrpcClient;
 pub(crate) use self::usage::Sample;
 pub use self::usage::Usage;
-use crate::driver::{CLOSE_MS_MAX, SLEEP_MS_MAX};
-use crate::fleet::{self, Factory, Fleet};
+use crate::clock;
+use crate::cluster::credentials;
+use crate::cluster::local;
+use crate::driver::native::{CLOSE_MS_MAX, SLEEP_MS_MAX};
+use crate::engine::fleet::{self, Factory, Fleet};
+use crate::measure::tally::{Monitor, Tally};
 use crate::profile::{Outage, Workload};
-use crate::tally::{Monitor, Tally};
-use crate::{clock, local_cluster, transport};
 
 /// Selects the gRPC proxy instead of the native protocol.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -67,12 +69,12 @@ pub(crate) fn selected() -> Option<&'static Proxies> {
 /// Fails if the options do not match the kind of cluster, a TLS file is invalid, or the proxy does not start.
 pub fn configure(options: &Options, cluster: Option<&Cluster>) -> anyhow::Result<Option<Process>> {
     let Some(endpoints) = &options.proxy else { return Ok(None) };
-    let tls = transport::credentials().tls.map(|tls| calls::tls_config(tls.options())).transpose()?;
+    let tls = credentials::credentials().tls.map(|tls| calls::tls_config(tls.options())).transpose()?;
     let (endpoints, local, process) = match (cluster, endpoints.is_empty()) {
         (Some(cluster), true) => {
             let threads = Vec::from_iter(options.proxy_threads.map(|count| format!("--threads={count}")));
             let (process, address) = cluster.start_proxy(&threads).context("failed to start the proxy")?;
-            let local = (process.id(), local_cluster::http_endpoints(cluster));
+            let local = (process.id(), local::http_endpoints(cluster));
             (vec![address.to_string()], Some(local), Some(process))
         }
         (None, false) if options.proxy_threads.is_none() => (endpoints.clone(), None, None),
@@ -90,7 +92,7 @@ pub(crate) fn run_executor(
     proxies: &'static Proxies,
     number: u32,
     fleet: &Fleet,
-    make: impl Factory<Caller>,
+    make: impl Factory<GrpcClient>,
     monitor: &Arc<Monitor>,
 ) -> Tally {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -116,8 +118,13 @@ pub(crate) fn run_executor(
 }
 
 /// Runs one connection until the load is over and its sessions are closed.
-async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<Caller>>, monitor: Arc<Monitor>) {
-    let mut caller = Caller::new(target.clone());
+async fn drive(
+    target: Target,
+    cell: u16,
+    mut workload: Box<dyn Workload<GrpcClient>>,
+    monitor: Arc<Monitor>,
+) {
+    let mut client = GrpcClient::new(target.clone());
     let (mut close_deadline, mut is_close_acked, mut had_outage) = (None, false, false);
     let mut timer = std::pin::pin!(sleep(Duration::ZERO));
     let mut timer_at = Time(0);
@@ -125,38 +132,38 @@ async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<Caller>
         let outage = workload.outage().filter(|_| !had_outage);
         if let Some(Outage { until, is_restart, .. }) = outage.filter(|outage| outage.from <= clock::now()) {
             had_outage = true;
-            caller.disconnect();
+            client.disconnect();
             while clock::now() < until && !monitor.is_stopped() {
                 sleep(Duration::from_millis(until.ms_since(clock::now()).clamp(1, SLEEP_MS_MAX))).await;
             }
             if is_restart {
-                caller = Caller::new(target.clone());
+                client = GrpcClient::new(target.clone());
             }
-            caller.renew_all(clock::now());
-            workload.on_outage_end(&mut caller, clock::now());
+            client.renew_all(clock::now());
+            workload.on_outage_end(&mut client, clock::now());
             continue;
         }
         let now = clock::now();
         if close_deadline.is_none() && monitor.is_stopped() {
             close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
-            workload.close(&mut caller, now);
+            workload.close(&mut client, now);
         }
-        if caller.take_moved() && close_deadline.is_none() {
-            workload.on_moved(&mut caller, now);
+        if client.take_moved() && close_deadline.is_none() {
+            workload.on_moved(&mut client, now);
         }
-        caller.on_tick(now);
-        while let Some(event) = caller.poll_event() {
+        client.on_tick(now);
+        while let Some(event) = client.poll_event() {
             is_close_acked |= close_deadline.is_some()
                 && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
-            workload.on_event(event, &mut caller, now);
+            workload.on_event(event, &mut client, now);
         }
         if workload.deadline().is_some_and(|at| at <= now) {
-            workload.on_tick(&mut caller, now);
+            workload.on_tick(&mut client, now);
         }
-        if close_deadline.is_some_and(|until| caller.is_idle() || until <= now) {
-            return monitor.on_closed(cell, is_close_acked || caller.is_idle());
+        if close_deadline.is_some_and(|until| client.is_idle() || until <= now) {
+            return monitor.on_closed(cell, is_close_acked || client.is_idle());
         }
-        let due = [caller.deadline(), workload.deadline(), outage.map(|outage| outage.from), close_deadline];
+        let due = [client.deadline(), workload.deadline(), outage.map(|outage| outage.from), close_deadline];
         let wake_at = due.into_iter().flatten().fold(now.plus_ms(SLEEP_MS_MAX), Time::min);
         // One spurious wakeup is cheaper than resetting the timer on every reply.
         if timer.is_elapsed() || wake_at < timer_at {
@@ -164,7 +171,7 @@ async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<Caller>
             timer.as_mut().reset(Instant::now() + Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
         }
         tokio::select! {
-            () = caller.receive() => {}
+            () = client.receive() => {}
             () = &mut timer => {}
         }
     }

@@ -16,12 +16,13 @@ use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time}
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
-use super::{Outage, Sessions, Storm, Workload, exclusive, failure};
 use crate::clock;
-use crate::fleet::{Fleet, Routes};
-use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
-use crate::tally::{Monitor, Tally};
-use crate::timeline::Operation;
+use crate::engine::fleet::{Fleet, Routes};
+use crate::measure::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::Operation;
+use crate::profile::{Outage, Sessions, Storm, Workload, exclusive};
+use crate::workload::failure;
 
 /// Maximum number of clients per connection that start up concurrently.
 const STARTING_MAX: usize = 64;
@@ -34,7 +35,7 @@ const WAIT_MS: u32 = 90_000;
 
 /// Parameters shared by all clients of a run.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// Makes lock names unique to this run.
     run_id: u64,
     routes: Routes,
@@ -43,14 +44,14 @@ pub(super) struct Plan {
     /// Lock `n` belongs to client `n % clients`.
     locks: u32,
     /// One entry per lock.
-    pub(super) ledger: Ledger,
+    pub(crate) ledger: Ledger,
     /// The first client's start time, and the interval between clients in nanoseconds.
     arrivals: (Time, u64),
     storm: Option<Storm>,
 }
 
 impl Plan {
-    pub(super) fn new(fleet: &Fleet, locks: u32, storm: Option<Storm>) -> Arc<Plan> {
+    pub(crate) fn new(fleet: &Fleet, locks: u32, storm: Option<Storm>) -> Arc<Plan> {
         let (clients, ttl_ms) = (fleet.options.clients, fleet.options.ttl_ms);
         // Spread the opens over one keep-alive interval to even out the load.
         let spread_ns = u64::from(SPREAD_MS_MAX.min(ttl_ms / 3)) * 1_000_000;
@@ -70,7 +71,7 @@ struct Starting {
 }
 
 /// The clients of one connection.
-pub(super) struct IdleClients {
+pub(crate) struct IdleClients {
     plan: Arc<Plan>,
     rng: Rng,
     cell: u32,
@@ -90,7 +91,7 @@ pub(super) struct IdleClients {
 }
 
 impl IdleClients {
-    pub(super) fn new(
+    pub(crate) fn new(
         plan: &Arc<Plan>,
         clients: Range<u32>,
         tally: Rc<RefCell<Tally>>,

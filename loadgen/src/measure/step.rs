@@ -13,13 +13,13 @@ use lockstep_local::summary::table;
 use serde::Serialize;
 
 use crate::clock;
-use crate::fleet::{Run, RunResult};
-use crate::page::{format_count, format_us, grouped};
+use crate::engine::fleet::{Run, RunResult};
+use crate::measure::timeline::{LATENCY_US_MAX, Operation};
+use crate::report::page::{format_count, format_us, grouped};
 use crate::report::{Latency, finite, rate};
-use crate::timeline::{LATENCY_US_MAX, Operation};
 
 /// How long a pair waits for a free client by default, and how long a step waits for its last replies.
-pub(super) const TIMEOUT_MS: u64 = 10_000;
+pub(crate) const TIMEOUT_MS: u64 = 10_000;
 /// The backlog is growing if the median latency doubles within a step and also rises by this much.
 const GROWTH_US_MIN: u64 = 50_000;
 /// Latency has recovered once its median is at most twice the baseline, or within this much of it.
@@ -28,13 +28,13 @@ const WINDOW_MS: u64 = 10_000;
 
 /// A period with a constant offered rate.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) from: Time,
+pub(crate) struct Step {
+    pub(crate) from: Time,
     until: AtomicU64,
     /// Writes per second. A pair is two writes.
-    pub(super) rate: u32,
+    pub(crate) rate: u32,
     /// Whether all writes go to the first cell.
-    pub(super) is_hot: bool,
+    pub(crate) is_hot: bool,
     slot_ms: u64,
     counts: Mutex<Counts>,
 }
@@ -58,7 +58,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Step {
-    pub(super) fn new(from: Time, duration_ms: u64, rate: u32, is_hot: bool, connections: usize) -> Step {
+    pub(crate) fn new(from: Time, duration_ms: u64, rate: u32, is_hot: bool, connections: usize) -> Step {
         let (slots, releases, lag_us) = (Vec::new(), (0, histogram()), histogram());
         let counts =
             Counts { slots, releases, pending_reads: 0, lag_us, completed: 0, refused: 0, connections };
@@ -66,12 +66,12 @@ impl Step {
         Step { from, until: from.plus_ms(duration_ms).0.into(), rate, is_hot, slot_ms, counts: counts.into() }
     }
 
-    pub(super) fn until(&self) -> Time {
+    pub(crate) fn until(&self) -> Time {
         Time(self.until.load(Ordering::Relaxed))
     }
 
     /// Shortens the step.
-    pub(super) fn end_at(&self, at: Time) {
+    pub(crate) fn end_at(&self, at: Time) {
         self.until.fetch_min(at.0, Ordering::Relaxed);
     }
 
@@ -88,7 +88,7 @@ impl Step {
     }
 
     /// Records an acquire or read that the generator reached at `now`.
-    pub(super) fn on_scheduled(&self, operation: Operation, due: Time, now: Time) {
+    pub(crate) fn on_scheduled(&self, operation: Operation, due: Time, now: Time) {
         let mut counts = self.counts();
         counts.lag_us.saturating_record((now.0 - due.0) / 1_000);
         match operation {
@@ -98,7 +98,7 @@ impl Step {
     }
 
     /// Records an outcome. `done` is `None` for a failure. A successful acquire schedules its release.
-    pub(super) fn on_outcome(&self, operation: Operation, due: Time, done: Option<Time>) {
+    pub(crate) fn on_outcome(&self, operation: Operation, due: Time, done: Option<Time>) {
         let mut counts = self.counts();
         let (pending, latencies) = match operation {
             Operation::Acquire => {
@@ -113,22 +113,22 @@ impl Step {
     }
 
     /// Records a refused attempt as an extra sample. The client retries the request itself.
-    pub(super) fn on_refused(&self, now: Time) {
+    pub(crate) fn on_refused(&self, now: Time) {
         let mut counts = self.counts();
         counts.refused += 1;
         self.slot(&mut counts, now.min(Time(self.until().0 - 1))).1.saturating_record(LATENCY_US_MAX);
     }
 
-    pub(super) fn on_write_completed(&self, now: Time) {
+    pub(crate) fn on_write_completed(&self, now: Time) {
         self.counts().completed += u64::from((self.from..self.until()).contains(&now));
     }
 
-    pub(super) fn on_connection_done(&self) {
+    pub(crate) fn on_connection_done(&self) {
         self.counts().connections -= 1;
     }
 
     /// Waits for the step's last replies, and returns its results.
-    pub(super) fn finish(&self, run: &Run) -> Phase {
+    pub(crate) fn finish(&self, run: &Run) -> Phase {
         let is_pending = || {
             let counts = self.counts();
             counts.connections > 0
@@ -141,7 +141,7 @@ impl Step {
         self.summarize()
     }
 
-    pub(super) fn summarize(&self) -> Phase {
+    pub(crate) fn summarize(&self) -> Phase {
         let counts = self.counts();
         let sum = |slots: &[(u64, Histogram<u64>)]| {
             let mut sum = histogram();
@@ -186,40 +186,40 @@ impl Step {
 
 /// The results of a step.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Phase {
-    pub(super) seconds: f64,
-    pub(super) target_per_second: u32,
-    pub(super) writes_per_second: f64,
+pub(crate) struct Phase {
+    pub(crate) seconds: f64,
+    pub(crate) target_per_second: u32,
+    pub(crate) writes_per_second: f64,
     /// Writes that were unsent, unanswered or rejected for good.
-    pub(super) failed: u64,
+    pub(crate) failed: u64,
     /// Attempts that the cell asked the client to retry later.
-    pub(super) refused: u64,
-    pub(super) acquire: Latency,
-    pub(super) release: Latency,
-    pub(super) send_lag: Latency,
+    pub(crate) refused: u64,
+    pub(crate) acquire: Latency,
+    pub(crate) release: Latency,
+    pub(crate) send_lag: Latency,
     /// The highest acquire p99 of any 10 s window.
     #[serde(serialize_with = "finite")]
-    pub(super) worst_window_p99_us: u64,
+    pub(crate) worst_window_p99_us: u64,
     /// The median acquire latency of the last quarter.
     #[serde(serialize_with = "finite")]
-    pub(super) final_p50_us: u64,
-    pub(super) is_backlog_growing: bool,
+    pub(crate) final_p50_us: u64,
+    pub(crate) is_backlog_growing: bool,
 }
 
 impl Phase {
-    pub(super) fn backlog_flaw(&self) -> Option<String> {
+    pub(crate) fn backlog_flaw(&self) -> Option<String> {
         self.is_backlog_growing
             .then(|| format!("the backlog grew at {} writes/s", grouped(self.target_per_second)))
     }
 
     /// Returns whether a later median latency is back at this phase's level.
-    pub(super) fn is_recovered(&self, p50_us: u64) -> bool {
+    pub(crate) fn is_recovered(&self, p50_us: u64) -> bool {
         p50_us <= self.acquire.p50_us + self.acquire.p50_us.max(RECOVERY_TOLERANCE_US)
     }
 }
 
 /// Ends an open-loop run. Records the worst lag of its phases, and lost sessions as a flaw.
-pub(super) fn finish(run: Run, phases: &[Phase]) -> anyhow::Result<RunResult> {
+pub(crate) fn finish(run: Run, phases: &[Phase]) -> anyhow::Result<RunResult> {
     let mut result = run.finish()?;
     result.tally.timeline.lag_us = phases.iter().map(|phase| phase.send_lag.p99_us).max();
     if let lost @ 1.. = result.tally.sessions_lost {
@@ -229,7 +229,7 @@ pub(super) fn finish(run: Run, phases: &[Phase]) -> anyhow::Result<RunResult> {
 }
 
 /// Formats one row per phase.
-pub(super) fn phase_table<'p>(title: &str, rows: impl Iterator<Item = (impl ToString, &'p Phase)>) -> String {
+pub(crate) fn phase_table<'p>(title: &str, rows: impl Iterator<Item = (impl ToString, &'p Phase)>) -> String {
     let mut table =
         table([title, "time", "target/s", "writes/s", "acquire p50", "p99", "lag p99", "failed", "refused"]);
     for (name, phase) in rows {

@@ -1,6 +1,6 @@
 //! An open-loop workload of uncontended pairs (acquire and release) and reads, with Poisson arrivals.
 //!
-//! Every scheduled request gets exactly one outcome; see [`schedule`].
+//! Every scheduled request gets exactly one outcome; see [`step`].
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -14,48 +14,49 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
-use super::schedule::{self, Phase, Step, TIMEOUT_MS};
-use super::{Outage, Storm, Workload, exclusive, failure};
-use crate::fleet::{self, Fleet, Routes, Run, RunResult};
-use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::engine::fleet::{self, Fleet, Routes, Run, RunResult};
+use crate::measure::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::measure::step::{self, Phase, Step, TIMEOUT_MS};
+use crate::measure::tally::{Monitor, Tally};
+use crate::measure::timeline::Operation;
+use crate::profile::{Outage, Storm, Workload, exclusive};
 use crate::report::{CellRates, SafetyCheck};
-use crate::tally::{Monitor, Tally};
-use crate::timeline::Operation;
+use crate::workload::failure;
 
 /// Acquire timeout. The locks are uncontended.
 const WAIT_MS: u32 = 10_000;
 /// Maximum number of concurrent session opens per connection.
 const OPENING_MAX: usize = 64;
 /// Maximum writes in flight per connection. The rest wait in the generator, where they delay no keep-alive.
-pub(super) const WRITES_MAX: u32 = 256;
+pub(crate) const WRITES_MAX: u32 = 256;
 /// Bounds the work of one tick when the generator is behind.
 const ARRIVALS_PER_TICK_MAX: usize = 1_024;
 
 /// Parameters shared by a group of connections.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// Makes lock names unique to this run.
     run_id: u64,
-    pub(super) routes: Routes,
+    pub(crate) routes: Routes,
     ttl_ms: u32,
     /// The cell and clients of each connection, by ascending client.
     connections: Vec<(u32, Range<u32>)>,
     /// One entry per client.
-    pub(super) ledger: Ledger,
+    pub(crate) ledger: Ledger,
     /// In order. Steps can be appended during the run.
     steps: RwLock<Vec<Arc<Step>>>,
     /// Reads per second, during every step.
     reads: u32,
     /// A pair counts as unsent if no client becomes free within this time.
-    pub(super) backlog_timeout_ms: u64,
-    pub(super) storm: Option<Storm>,
+    pub(crate) backlog_timeout_ms: u64,
+    pub(crate) storm: Option<Storm>,
     /// Marks load that only disturbs another group. Its retries replace new arrivals, so that the rate is one of
     /// attempts, and its writes stay out of the run's tally.
-    pub(super) is_noise: bool,
+    pub(crate) is_noise: bool,
 }
 
 impl Plan {
-    pub(super) fn new(run_id: u64, routes: &Routes, ttl_ms: u32, connections: &[(u32, Range<u32>)]) -> Plan {
+    pub(crate) fn new(run_id: u64, routes: &Routes, ttl_ms: u32, connections: &[(u32, Range<u32>)]) -> Plan {
         Plan {
             run_id,
             routes: routes.clone(),
@@ -71,7 +72,7 @@ impl Plan {
     }
 
     /// Appends a step, which must start after the previous one ends.
-    pub(super) fn push(&self, from: Time, duration_ms: u64, rate: u32, is_hot: bool) -> Arc<Step> {
+    pub(crate) fn push(&self, from: Time, duration_ms: u64, rate: u32, is_hot: bool) -> Arc<Step> {
         let step = Arc::new(Step::new(from, duration_ms, rate, is_hot, self.connections.len()));
         self.steps.write().expect("lock poisoned").push(Arc::clone(&step));
         step
@@ -79,7 +80,7 @@ impl Plan {
 
     /// Runs consecutive `(duration in ms, writes/s)` steps that fill the measurement window. After Ctrl-C, the
     /// results end with the interrupted step.
-    pub(super) fn run_steps(&self, run: &Run, steps: &[(u64, u32)]) -> Vec<Phase> {
+    pub(crate) fn run_steps(&self, run: &Run, steps: &[(u64, u32)]) -> Vec<Phase> {
         let (mut from, mut pushed) = (run.monitor.started_at(), Vec::new());
         for (duration_ms, rate) in steps {
             pushed.push(self.push(from, *duration_ms, *rate, false));
@@ -97,15 +98,15 @@ impl Plan {
 }
 
 /// The results of [`run`].
-pub(super) struct Results {
-    pub(super) phases: Vec<Phase>,
-    pub(super) result: RunResult,
-    pub(super) cells: CellRates,
-    pub(super) check: SafetyCheck,
+pub(crate) struct Results {
+    pub(crate) phases: Vec<Phase>,
+    pub(crate) result: RunResult,
+    pub(crate) cells: CellRates,
+    pub(crate) check: SafetyCheck,
 }
 
 /// Runs `(duration in ms, writes/s)` steps on all clients.
-pub(super) fn run(
+pub(crate) fn run(
     options: &fleet::Options,
     steps: &[(u64, u32)],
     reads: u32,
@@ -118,7 +119,7 @@ pub(super) fn run(
     let run =
         fleet.start(move |clients, tally, monitor| Box::new(Paced::new(&shared, clients, tally, monitor)))?;
     let phases = plan.run_steps(&run, steps);
-    let result = schedule::finish(run, &phases)?;
+    let result = step::finish(run, &phases)?;
     let cells = CellRates::new(&result, plan.routes.cells());
     Ok(Results { phases, result, cells, check: SafetyCheck::new(&plan.ledger) })
 }
@@ -132,7 +133,7 @@ struct Request {
 }
 
 /// The clients of one connection.
-pub(super) struct Paced {
+pub(crate) struct Paced {
     plan: Arc<Plan>,
     rng: Rng,
     name_prefix: String,
@@ -168,7 +169,7 @@ pub(super) struct Paced {
 }
 
 impl Paced {
-    pub(super) fn new(
+    pub(crate) fn new(
         plan: &Arc<Plan>,
         clients: Range<u32>,
         tally: Rc<RefCell<Tally>>,
@@ -462,7 +463,7 @@ mod tests {
     use lockstep_wire::CellId;
 
     use super::*;
-    use crate::timeline::LATENCY_US_MAX;
+    use crate::measure::timeline::LATENCY_US_MAX;
 
     /// Returns one client that is opening its session, without a server.
     fn opening() -> (Paced, ClientCore) {
@@ -499,7 +500,7 @@ mod tests {
         let mut tally = paced.tally.borrow_mut();
         assert_eq!((tally.errors["UNANSWERED"], tally.errors["UNSENT"]), (1, phase.failed - 1));
         tally.timeline.intervals = 1;
-        let slo: crate::slo::Slo = "p50=2h,rate=1".parse().unwrap();
+        let slo: crate::report::slo::Slo = "p50=2h,rate=1".parse().unwrap();
         assert_eq!(slo.missed(&tally.timeline, 0).len(), 2);
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context;
 use lockstep_local::process::cpu_time;
 use serde::Serialize;
 
-use crate::metrics::Metrics;
+use crate::cluster::metrics::Metrics;
 
 /// The counters of a local proxy and its cluster.
 #[derive(Debug)]

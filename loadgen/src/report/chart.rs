@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{escape, format_count, format_ms};
+use super::page::{escape, format_count, format_ms};
 
 /// The width of a chart that stands alone.
 pub(crate) const FIGURE_WIDTH: f64 = 840.0;

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use hdrhistogram::Histogram;
 use lockstep_client::core::Time;
 
-use crate::recent::RecentLatencies;
-use crate::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timeline, interval_ms};
+use crate::measure::recent::RecentLatencies;
+use crate::measure::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timeline, interval_ms};
 
 /// The last error message is truncated to this length.
 const ERROR_BYTES_MAX: usize = 300;

@@ -1,14 +1,12 @@
 //! Renders a run as a self-contained HTML report. The output is deterministic.
 
-pub(crate) mod chart;
-
 use std::time::SystemTime;
 
-use self::chart::{Chart, Series, append, document};
+use super::chart::{Chart, Series, append, document};
+use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
 use crate::report::Verdict;
-use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
 
-const STYLE: &str = include_str!("page/page.css");
+const STYLE: &str = include_str!("page.css");
 const CHART_WIDTH: f64 = 600.0;
 /// The columns of the latency table.
 const QUANTILES: [(&str, f64); 5] =
@@ -163,7 +161,7 @@ fn time_chart(timeline: &Timeline, title: &str, series: Vec<Series>) -> Chart {
     Chart { title: title.to_owned(), x_max, series, markers, ..Chart::default() }
 }
 
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&#39;")
 }
 
@@ -182,7 +180,7 @@ pub fn format_us(us: u64) -> String {
     format_ms(ms(us))
 }
 
-fn format_ms(ms: f64) -> String {
+pub(super) fn format_ms(ms: f64) -> String {
     match ms {
         f64::INFINITY => "\u{221e}".to_owned(),
         1_000.0.. => format!("{} s", (ms / 100.0).round() / 10.0),
@@ -219,7 +217,7 @@ fn iso_time(time: SystemTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::timeline::LeaderChange;
+    use crate::measure::timeline::LeaderChange;
 
     #[test]
     fn page_is_self_contained_and_escapes_input() {

@@ -1,0 +1,5 @@
+//! The cluster under test.
+
+pub mod credentials;
+pub mod local;
+pub mod metrics;

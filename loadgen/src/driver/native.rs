@@ -1,0 +1,309 @@
+//! The task that drives one connection's client core and workload.
+//!
+//! Each poll does bounded work and never blocks, so tasks share their executor fairly. The timestamp passed
+//! along with received bytes is taken after they arrived.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use glommio::timer::Timer;
+use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Failure, Outcome, Time};
+use lockstep_wire::CellId;
+use lockstep_wire::route::Route;
+
+use crate::clock;
+use crate::driver::socket::{Socket, SocketEvent};
+use crate::measure::tally::Monitor;
+use crate::profile::{Outage, Workload};
+
+const READ_BYTES: usize = 16 * 1024;
+const READS_PER_POLL_MAX: usize = 8;
+/// Sleeps are capped because timers pause during suspend and a run can be stopped early.
+pub(crate) const SLEEP_MS_MAX: u64 = 100;
+/// Timeout for closing sessions. Any that remain expire on the server.
+pub(crate) const CLOSE_MS_MAX: u64 = 3_000;
+/// Timeout for closing sessions in a cell that the namespace has left.
+const LEAVE_MS_MAX: u64 = 100;
+
+pub(crate) struct Driver {
+    core: ClientCore,
+    workload: Box<dyn Workload>,
+    socket: Socket,
+    buffer: Box<[u8]>,
+    monitor: Arc<Monitor>,
+    timer: Timer,
+    /// When the timer fires.
+    timer_at: Time,
+    /// Set when closing starts.
+    close_deadline: Option<Time>,
+    /// Whether the leader has acknowledged a close since closing started.
+    is_close_acked: bool,
+    /// Used to recreate the core after a simulated restart.
+    config: ClientConfig,
+    /// The namespace's initial cell, under which its results are reported.
+    cell: CellId,
+    /// The newest route of the connection's namespace.
+    route: Route,
+    /// Set while the sessions in the previous cell are being closed. The workload is paused meanwhile.
+    leave_deadline: Option<Time>,
+    outage: OutageState,
+    /// The current endpoint, until a reply confirms that it is the leader.
+    unconfirmed_leader: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OutageState {
+    Pending,
+    Active(Option<ConnectionId>),
+    Finished,
+}
+
+impl Driver {
+    pub(crate) fn new(config: ClientConfig, workload: Box<dyn Workload>, monitor: Arc<Monitor>) -> Driver {
+        let now = clock::now();
+        Driver {
+            core: ClientCore::new(config.clone(), now),
+            workload,
+            socket: Socket::new(),
+            buffer: vec![0; READ_BYTES].into_boxed_slice(),
+            monitor,
+            timer: Timer::new(Duration::ZERO),
+            timer_at: now,
+            close_deadline: None,
+            is_close_acked: false,
+            cell: config.cell,
+            route: Route { cell: config.cell, ..Route::default() },
+            leave_deadline: None,
+            config,
+            outage: OutageState::Pending,
+            unconfirmed_leader: None,
+        }
+    }
+
+    /// Runs until the load is over and the sessions are closed.
+    pub(crate) async fn run(mut self) {
+        std::future::poll_fn(|cx| self.poll(cx)).await;
+        self.monitor.on_closed(self.cell.0, self.is_close_acked || self.is_core_idle());
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for _ in 0..READS_PER_POLL_MAX {
+            let mut is_idle = true;
+            if let Poll::Ready(event) = self.socket.poll_event(cx, &mut self.buffer) {
+                is_idle = false;
+                self.on_socket_event(event);
+            }
+            let now = clock::now();
+            self.on_time(now);
+            let connection = self.socket.connection();
+            self.drain_core(now);
+            // A new connection attempt makes no progress until it is polled.
+            is_idle &= self.socket.connection() == connection;
+            if let Some(event) = self.socket.poll_send(cx) {
+                is_idle = false;
+                self.on_socket_event(event);
+            }
+            if self.is_done(now) {
+                return Poll::Ready(());
+            }
+            if is_idle && self.poll_timer(cx, now).is_pending() {
+                return Poll::Pending;
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn on_socket_event(&mut self, event: SocketEvent) {
+        let now = clock::now();
+        match event {
+            SocketEvent::Connected(connection) => self.core.on_connected(connection, now),
+            SocketEvent::Failed(connection, error) => self.core.on_connect_failed(connection, &error, now),
+            SocketEvent::Bytes(connection, count) => {
+                self.core.on_bytes(connection, &self.buffer[..count], now)
+            }
+            SocketEvent::Closed(connection, error) => self.core.on_disconnected(connection, &error, now),
+        }
+    }
+
+    /// The core's timers pause during an outage. Otherwise a timeout would end the outage early.
+    fn core_deadline(&self) -> Option<Time> {
+        self.core.deadline().filter(|_| !matches!(self.outage, OutageState::Active(_)))
+    }
+
+    fn on_time(&mut self, now: Time) {
+        self.step_outage(now);
+        if self.core_deadline().is_some_and(|at| at <= now) {
+            self.core.on_tick(now);
+        }
+        if let Some(deadline) = self.leave_deadline {
+            if now < deadline && !self.is_core_idle() {
+                return;
+            }
+            self.leave_deadline = None;
+            self.config.cell = self.route.cell;
+            self.replace_core(now);
+        }
+        if self.close_deadline.is_none() && self.monitor.is_stopped() {
+            self.close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
+            self.workload.close(&mut self.core, now);
+        }
+        if self.workload.deadline().is_some_and(|at| at <= now) {
+            self.workload.on_tick(&mut self.core, now);
+        }
+    }
+
+    /// Drops the connection when the outage starts. The clients all notice when it ends.
+    fn step_outage(&mut self, now: Time) {
+        let Some(Outage { from, until, is_restart }) = self.workload.outage() else { return };
+        match self.outage {
+            OutageState::Pending if from <= now => {
+                let connection = self.socket.connection();
+                connection.iter().for_each(|connection| self.socket.disconnect(*connection));
+                self.outage = OutageState::Active(connection);
+            }
+            OutageState::Active(connection) if until <= now => {
+                self.outage = OutageState::Finished;
+                if is_restart {
+                    self.replace_core(now);
+                } else if let Some(connection) = connection {
+                    self.core.on_disconnected(connection, "simulated outage", now);
+                }
+                self.workload.on_outage_end(&mut self.core, now);
+            }
+            OutageState::Pending | OutageState::Active(_) | OutageState::Finished => {}
+        }
+    }
+
+    fn replace_core(&mut self, now: Time) {
+        self.socket.connection().iter().for_each(|connection| self.socket.disconnect(*connection));
+        self.core = ClientCore::new(self.config.clone(), now);
+    }
+
+    /// Delivers the core's pending events to the workload, then executes its actions.
+    fn drain_core(&mut self, now: Time) {
+        while let Some(event) = self.core.poll_event() {
+            if is_from_leader(&event)
+                && let Some(endpoint) = self.unconfirmed_leader.take()
+            {
+                self.monitor.on_served(self.cell.0, &endpoint, now);
+            }
+            self.is_close_acked |= self.close_deadline.is_some()
+                && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
+            match event {
+                _ if self.leave_deadline.is_some() => {}
+                Event::Finished { outcome: Outcome::Failed(Failure::Moved(route)), .. }
+                    if self.close_deadline.is_none() =>
+                {
+                    // A cell that has yet to adopt the namespace names an older route, and is tried again.
+                    self.route = self.route.max(route);
+                    self.leave_deadline = Some(now.plus_ms(LEAVE_MS_MAX));
+                    self.workload.on_moved(&mut self.core, now);
+                }
+                event => self.workload.on_event(event, &mut self.core, now),
+            }
+        }
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Connect { connection, endpoint } => {
+                    self.unconfirmed_leader = Some(endpoint.clone());
+                    self.socket.connect(connection, endpoint);
+                }
+                Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
+                Action::Disconnect { connection } => self.socket.disconnect(connection),
+            }
+        }
+    }
+
+    fn is_core_idle(&self) -> bool {
+        self.core.is_idle() && !self.core.has_lease_calls()
+    }
+
+    fn is_done(&self, now: Time) -> bool {
+        self.close_deadline.is_some_and(|until| self.is_core_idle() || until <= now)
+    }
+
+    /// Returns `Ready` when a deadline is due. A timer that would fire early is not reset: one spurious
+    /// wakeup is cheaper than re-arming on every reply.
+    fn poll_timer(&mut self, cx: &mut Context<'_>, now: Time) -> Poll<()> {
+        let outage = self.workload.outage().and_then(|outage| match self.outage {
+            OutageState::Pending => Some(outage.from),
+            OutageState::Active(_) => Some(outage.until),
+            OutageState::Finished => None,
+        });
+        let workload = match self.leave_deadline {
+            Some(_) if self.is_core_idle() => Some(now),
+            Some(deadline) => Some(deadline),
+            None => self.workload.deadline(),
+        };
+        let due = [self.core_deadline(), workload, outage, self.close_deadline].into_iter().flatten().min();
+        let wake_at = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
+        if self.timer_at <= now || self.timer_at > wake_at {
+            self.timer = Timer::new(Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
+            self.timer_at = wake_at;
+        }
+        Pin::new(&mut self.timer).poll(cx).map(|_| ())
+    }
+}
+
+/// Returns whether only a leader's reply can cause this event.
+fn is_from_leader(event: &Event) -> bool {
+    match event {
+        Event::Confirmed { .. } | Event::Queued { .. } => true,
+        Event::Finished { outcome, .. } => {
+            matches!(outcome, Outcome::Opened { .. } | Outcome::Granted(_) | Outcome::Released)
+        }
+        Event::SessionChanged { .. }
+        | Event::HoldLost { .. }
+        | Event::MembersLearned { .. }
+        | Event::ReleaseRequested { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use lockstep_wire::{CellId, Nonce};
+
+    use super::*;
+    use crate::measure::timeline::Operation;
+
+    struct NoWork;
+
+    impl Workload for NoWork {
+        fn on_moved(&mut self, _: &mut ClientCore, _: Time) {}
+
+        fn on_event(&mut self, _: Event, _: &mut ClientCore, _: Time) {}
+        fn on_tick(&mut self, _: &mut ClientCore, _: Time) {}
+        fn close(&mut self, _: &mut ClientCore, _: Time) {}
+        fn deadline(&self) -> Option<Time> {
+            None
+        }
+    }
+
+    #[test]
+    fn connecting_starts_in_the_poll_that_requested_it() {
+        lockstep_local::skip_unless!(crate::require_io_uring());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let config =
+            ClientConfig::new(CellId(0), vec![listener.local_addr().unwrap().to_string()], "test", 7);
+        glommio::LocalExecutor::default().run(async {
+            let mut driver =
+                Driver::new(config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release)));
+            driver.core.open_session(10_000, Nonce([1; 16]), clock::now());
+            assert!(std::future::poll_fn(|cx| Poll::Ready(driver.poll(cx))).await.is_pending());
+            for _ in 0..1_000 {
+                if listener.accept().is_ok() {
+                    return;
+                }
+                Timer::new(Duration::from_millis(5)).await;
+            }
+            panic!("the driver did not connect");
+        });
+    }
+}

@@ -1,0 +1,3 @@
+//! Runs a profile.
+
+pub mod fleet;
