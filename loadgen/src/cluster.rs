@@ -1,5 +1,7 @@
-//! The cluster under test.
+//! The cluster under test: how to start, reach and observe it.
 
-pub mod credentials;
+pub(crate) mod credentials;
 pub mod local;
-pub mod metrics;
+pub(crate) mod metrics;
+pub(crate) mod proxy;
+pub(crate) mod query;

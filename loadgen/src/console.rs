@@ -8,10 +8,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 static BAR: Mutex<Option<ProgressBar>> = Mutex::new(None);
 
 /// Writes to stdout.
-///
-/// # Errors
 /// Returns any write error other than a broken pipe.
-pub fn print(text: &str) -> io::Result<()> {
+pub(crate) fn print(text: &str) -> io::Result<()> {
     clear_status();
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -21,7 +19,7 @@ pub fn print(text: &str) -> io::Result<()> {
 }
 
 /// Writes a line to stderr, ignoring errors.
-pub fn progress(line: &str) {
+pub(crate) fn progress(line: &str) {
     clear_status();
     let _ = writeln!(io::stderr().lock(), "{line}");
 }

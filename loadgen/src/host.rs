@@ -1,5 +1,5 @@
-//! The machine that runs the generator.
+//! The machine that runs the generator: its limits, its description, and the usage of its processes.
 
-pub mod environment;
+pub(crate) mod environment;
 pub(crate) mod gauge;
 pub(crate) mod limits;

@@ -1,7 +1,11 @@
-//! Measurements.
+//! Measurements and safety checks. Workloads write them, and the engine turns them into a report.
 
-pub mod ledger;
-pub(crate) mod recent;
-pub(crate) mod step;
+pub(crate) mod fifo;
+pub(crate) mod latency;
+pub(crate) mod ledger;
+pub(crate) mod monitor;
+pub(crate) mod number;
+pub(crate) mod phase;
+mod recent;
 pub(crate) mod tally;
-pub mod timeline;
+pub(crate) mod timeline;

@@ -1,141 +1,19 @@
-//! Load profiles. Each module defines its options, workload and report.
+//! Load profiles, one per subcommand.
 //!
-//! Workloads are sans-io, like the client core: the driver supplies events and time.
+//! A profile chooses a fleet and a list of phases, and hands them to the engine. It then adds its own results and
+//! checks to the engine's report.
 
-pub mod capacity;
-pub mod contend;
-pub mod deploy;
-pub mod failover;
-pub mod heartbeats;
-pub mod leases;
-pub mod noisy_neighbor;
-pub mod overload;
-pub mod pairs;
-pub mod peak;
+pub(crate) mod capacity;
+pub(crate) mod contend;
+pub(crate) mod deploy;
+pub(crate) mod failover;
+pub(crate) mod heartbeats;
+pub(crate) mod leases;
+pub(crate) mod noisy_neighbor;
+pub(crate) mod overload;
+pub(crate) mod pairs;
+pub(crate) mod peak;
 mod population;
-pub mod scorecard;
-pub mod soak;
-pub mod storm;
-
-use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
-use lockstep_wire::Nonce;
-use lockstep_wire::request::Mode;
-
-use crate::measure::tally::Tally;
-
-/// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
-pub(crate) trait Sessions {
-    fn open_session(&mut self, ttl_ms: u32, nonce: Nonce, now: Time) -> (SessionKey, CallId);
-    fn acquire(&mut self, session: SessionKey, options: AcquireOptions, now: Time) -> CallId;
-    fn release(&mut self, acquire: CallId, now: Time) -> CallId;
-    fn close_session(&mut self, session: SessionKey, now: Time);
-    fn safe_until(&self, acquire: CallId) -> Option<Time>;
-}
-
-impl Sessions for ClientCore {
-    fn open_session(&mut self, ttl_ms: u32, nonce: Nonce, now: Time) -> (SessionKey, CallId) {
-        ClientCore::open_session(self, ttl_ms, nonce, now)
-    }
-
-    fn acquire(&mut self, session: SessionKey, options: AcquireOptions, now: Time) -> CallId {
-        ClientCore::acquire(self, session, options, now)
-    }
-
-    fn release(&mut self, acquire: CallId, now: Time) -> CallId {
-        ClientCore::release(self, acquire, now)
-    }
-
-    fn close_session(&mut self, session: SessionKey, now: Time) {
-        ClientCore::close_session(self, session, now);
-    }
-
-    fn safe_until(&self, acquire: CallId) -> Option<Time> {
-        ClientCore::safe_until(self, acquire)
-    }
-}
-
-/// The simulated clients of one connection, whose protocol `C` implements.
-pub(crate) trait Workload<C = ClientCore> {
-    /// Handles an event from the client core.
-    fn on_event(&mut self, event: Event, core: &mut C, now: Time);
-
-    /// Performs the work that is due.
-    fn on_tick(&mut self, core: &mut C, now: Time);
-
-    /// Returns when [`Workload::on_tick`] is next due.
-    fn deadline(&self) -> Option<Time>;
-
-    /// Returns the outage to simulate on this connection, if any.
-    fn outage(&self) -> Option<Outage> {
-        None
-    }
-
-    /// Called when the outage ends. After a simulated restart, `core` is new and has no sessions.
-    fn on_outage_end(&mut self, _core: &mut C, _now: Time) {}
-
-    /// Called when the namespace has left the core's cell, where no hold remains. Closes all sessions and forgets
-    /// all calls, without counting errors. The next tick gets a new core, and repeats the unfinished work.
-    fn on_moved(&mut self, core: &mut C, now: Time);
-
-    /// Stops issuing requests and closes all sessions.
-    fn close(&mut self, core: &mut C, now: Time);
-}
-
-/// A simulated connection outage.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Outage {
-    /// When the connection drops.
-    pub(crate) from: Time,
-    /// When the clients notice and reconnect.
-    pub(crate) until: Time,
-    /// Whether the clients restart and lose their sessions.
-    pub(crate) is_restart: bool,
-}
-
-/// All connections drop at the same time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Storm {
-    /// Offset from the start of the measurement.
-    after_ms: u64,
-    /// Reconnects are spread evenly over this window.
-    window_ms: u32,
-    /// Whether clients restart and lose their sessions.
-    pub(crate) is_restart: bool,
-}
-
-impl Storm {
-    /// Returns the outage of the connection that ends with client `position` of `total`.
-    pub(crate) fn outage(self, started_at: Time, position: u32, total: u32) -> Outage {
-        let from = started_at.plus_ms(self.after_ms);
-        let until = from.plus_ms(u64::from(self.window_ms) * u64::from(position) / u64::from(total));
-        Outage { from, until, is_restart: self.is_restart }
-    }
-}
-
-/// Returns the options for an exclusive acquire without a value.
-pub(crate) fn exclusive(name: String, wait_ms: u32) -> AcquireOptions {
-    AcquireOptions { name, mode: Mode::Exclusive, wait_ms, timing: Default::default(), value: Vec::new() }
-}
-
-/// A client's state at the end of the run.
-struct ClosingClient {
-    session: Option<SessionKey>,
-    /// Start time of the pending acquire or release.
-    since: Option<Time>,
-}
-
-/// Closes the clients' sessions and records the age of the oldest pending request.
-fn close_sessions(
-    clients: impl Iterator<Item = ClosingClient>,
-    tally: &mut Tally,
-    core: &mut impl Sessions,
-    now: Time,
-) {
-    for ClosingClient { session, since } in clients {
-        let pending_ms = since.map_or(0, |since| now.ms_since(since));
-        tally.pending_ms_max = tally.pending_ms_max.max(pending_ms);
-        if let Some(session) = session {
-            core.close_session(session, now);
-        }
-    }
-}
+pub(crate) mod scorecard;
+pub(crate) mod soak;
+pub(crate) mod storm;

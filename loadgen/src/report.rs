@@ -1,59 +1,210 @@
-//! Run reports, as text and JSON. Rates are averages over the measured seconds.
+//! The one report type, and its forms: JSON, [`text`], an HTML [`page`] and a histogram [`log`].
+//!
+//! The engine fills in what every run measures. A profile adds its own results and its pass criteria.
 
 pub(crate) mod chart;
-pub mod log;
-pub mod page;
-pub mod slo;
+pub(crate) mod log;
+pub(crate) mod page;
+pub(crate) mod slo;
+pub(crate) mod text;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use hdrhistogram::Histogram;
+use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
-use crate::engine::fleet::{Options, RunResult};
-use crate::measure::ledger::Ledger;
-use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
-use crate::report::log::Log;
-use crate::report::page::{format_count, format_us};
+use crate::measure::latency::{LATENCY_US_MAX, Latency};
+use crate::measure::ledger::Safety;
+use crate::measure::number::rate;
+use crate::measure::phase::PhaseReport;
+use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
 
-/// The interface common to the reports of all profiles.
-pub trait ProfileReport: Serialize + fmt::Display {
-    /// Returns the per-interval results.
-    fn timeline(&self) -> &Timeline;
+/// Send lag above this is considered high.
+pub(crate) const LAG_US_MAX: u64 = 5_000;
 
-    /// Returns the number of sessions lost by running clients.
-    fn sessions_lost(&self) -> u64;
+/// The results of a profile.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Report {
+    pub(crate) name: String,
+    /// Zero if the profile consists only of other `runs`.
+    pub(crate) clients: u32,
+    pub(crate) connections: usize,
+    pub(crate) cores: u32,
+    /// Duration of the measurement.
+    pub(crate) seconds: f64,
+    /// Totals over all phases, for each operation that has samples.
+    pub(crate) operations: BTreeMap<Operation, Throughput>,
+    /// Pairs per second by cell, or heartbeats per second for idle clients. Reveals uneven load.
+    pub(crate) cells: Vec<f64>,
+    /// Each frame renews many sessions, or one over gRPC.
+    pub(crate) keep_alive_frames_per_second: f64,
+    /// The phases that offered a write rate.
+    pub(crate) phases: Vec<PhaseReport>,
+    /// Further measurements, each with its own clients.
+    pub(crate) runs: Vec<Report>,
+    /// The longest time in which no client had any success.
+    pub(crate) gap_ms_max: u64,
+    /// Age of the oldest closed-loop request still pending at the end. It is not included in the latencies.
+    pub(crate) pending_ms_max: u64,
+    /// Time from the start of a storm until the last client recovered. `None` if some never did.
+    pub(crate) all_recovered_ms: Option<u64>,
+    /// The p99 delay of the generator behind its schedule. `None` in a closed loop.
+    pub(crate) generator_lag_p99_us: Option<u64>,
+    /// Includes failures outside the measurement window.
+    pub(crate) opens_failed: u64,
+    /// Includes losses outside the measurement window, and those of `runs`.
+    pub(crate) sessions_lost: u64,
+    /// Error counts by kind.
+    pub(crate) errors: BTreeMap<String, u64>,
+    pub(crate) last_error: String,
+    /// Includes `runs`.
+    pub(crate) safety: Safety,
+    /// Problems that fail the run regardless of `--slo`.
+    pub(crate) flaws: Vec<String>,
+    /// The profile's pass criteria, which `--slo` replaces.
+    pub(crate) checks: Vec<Check>,
+    /// Quantities that only this profile measures.
+    pub(crate) results: serde_json::Value,
+    /// The text form of `results`, as lines or paragraphs.
+    #[serde(skip)]
+    pub(crate) notes: Vec<String>,
+    /// The main results, most important first.
+    #[serde(skip)]
+    pub(crate) highlights: Vec<Highlight>,
+    /// The profile's own chart, as an SVG document.
+    #[serde(skip)]
+    pub(crate) figure: Option<String>,
+    /// Replaces the default rule of [`Report::is_inconclusive`].
+    #[serde(skip)]
+    pub(crate) inconclusive_override: Option<bool>,
+    #[serde(skip)]
+    pub(crate) timeline: Timeline,
+}
+
+/// The rate and latency of an operation.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct Throughput {
+    /// Counts only successes.
+    pub(crate) per_second: f64,
+    #[serde(flatten)]
+    pub(crate) latency: Latency,
+}
+
+impl Throughput {
+    pub(crate) fn new(us: &Histogram<u64>, seconds: f64) -> Throughput {
+        Throughput {
+            per_second: rate(us.len() - us.count_at(LATENCY_US_MAX), seconds),
+            latency: Latency::new(us),
+        }
+    }
+}
+
+/// A pass criterion, and the evidence for its result.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Check {
+    pub(crate) name: String,
+    pub(crate) passed: bool,
+    pub(crate) detail: String,
+}
+
+impl Check {
+    pub(crate) fn new(name: impl Into<String>, passed: bool, detail: impl Into<String>) -> Check {
+        Check { name: name.into(), passed, detail: detail.into() }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Highlight {
+    pub(crate) value: String,
+    pub(crate) label: String,
+}
+
+impl Report {
+    /// Returns an operation's totals, which are zero if it has no samples.
+    pub(crate) fn operation(&self, operation: Operation) -> Throughput {
+        self.operations.get(&operation).copied().unwrap_or_default()
+    }
+
+    /// Summarizes the latencies of each operation over `seconds`.
+    pub(crate) fn set_operations(&mut self, latencies: impl Fn(Operation) -> Histogram<u64>) {
+        let all =
+            OPERATIONS.map(|operation| (operation, Throughput::new(&latencies(operation), self.seconds)));
+        self.operations = all.into_iter().filter(|(_, throughput)| throughput.latency.count > 0).collect();
+    }
+
+    pub(crate) fn highlight(&mut self, value: String, label: impl Into<String>) {
+        self.highlights.push(Highlight { value, label: label.into() });
+    }
+
+    pub(crate) fn check(&mut self, name: impl Into<String>, passed: bool, detail: impl Into<String>) {
+        self.checks.push(Check::new(name, passed, detail));
+    }
+
+    /// Checks that no error of a forbidden kind occurred.
+    pub(crate) fn forbid_errors(&mut self, is_forbidden: impl Fn(&str) -> bool) {
+        let found = Vec::from_iter(self.errors.keys().map(String::as_str).filter(|kind| is_forbidden(kind)));
+        let detail = if found.is_empty() { "none".to_owned() } else { found.join(", ") };
+        self.check("unexpected errors", found.is_empty(), detail);
+    }
+
+    /// Attaches a measurement with other clients. Its lost sessions and safety violations count here too.
+    pub(crate) fn add_run(&mut self, name: impl Into<String>, run: Report) {
+        self.sessions_lost += run.sessions_lost;
+        self.safety.add(&run.safety);
+        self.runs.push(Report { name: name.into(), ..run });
+    }
+
+    /// Like [`Report::add_run`], for a measurement that must also pass its own checks.
+    pub(crate) fn add_required_run(&mut self, name: String, run: Report) {
+        let failed = run.checks.iter().filter(|check| !check.passed);
+        self.checks
+            .extend(failed.map(|check| Check { name: format!("{name}: {}", check.name), ..check.clone() }));
+        self.flaws.extend_from_slice(&run.flaws);
+        self.generator_lag_p99_us = self.generator_lag_p99_us.max(run.generator_lag_p99_us);
+        self.add_run(name, run);
+    }
 
     /// Returns whether the run met the profile's pass criteria.
-    fn is_success(&self) -> bool;
-
-    /// Returns whether a safety violation was detected.
-    fn has_violation(&self) -> bool {
-        false
+    pub(crate) fn is_success(&self) -> bool {
+        self.sessions_lost == 0 && self.flaws.is_empty() && self.checks.iter().all(|check| check.passed)
     }
 
-    /// Returns the main results as `(value, label)`, for the top of the HTML report.
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        Vec::new()
+    pub(crate) fn has_violation(&self) -> bool {
+        self.safety.violations_total > 0
     }
 
-    /// Returns the profile's own chart as an SVG document.
-    fn figure(&self) -> Option<String> {
-        None
+    /// Returns whether generator lag may have inflated the latencies.
+    pub(crate) fn has_high_lag(&self) -> bool {
+        self.generator_lag_p99_us > Some(LAG_US_MAX)
     }
 
     /// Returns whether a missed objective may be an artifact of the measurement.
-    fn is_inconclusive(&self) -> bool {
+    pub(crate) fn is_inconclusive(&self) -> bool {
         // A lagging generator sends in bursts, which can cause these errors but no others.
         let is_timing = |kind: &String| matches!(kind.as_str(), "UNSENT" | "REFUSED" | "UNANSWERED");
-        self.timeline().has_high_lag() && self.timeline().errors.keys().all(is_timing)
+        self.inconclusive_override.unwrap_or_else(|| self.has_high_lag() && self.errors.keys().all(is_timing))
+    }
+
+    /// Evaluates the run, given whether it met its objectives.
+    pub(crate) fn verdict(&self, is_met: bool) -> Verdict {
+        if self.has_violation() {
+            Verdict::Violation
+        } else if is_interrupted() {
+            Verdict::Interrupted
+        } else if self.flaws.is_empty() && is_met {
+            Verdict::Passed
+        } else if self.flaws.is_empty() && self.sessions_lost == 0 && self.is_inconclusive() {
+            Verdict::Inconclusive
+        } else {
+            Verdict::Failed
+        }
     }
 }
 
 /// The overall result of a run. The discriminant is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// All objectives were met.
     Passed = 0,
     /// An objective was missed, or the run had a flaw.
@@ -67,23 +218,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Evaluates a run, given whether it met its objectives.
-    pub fn new(report: &impl ProfileReport, is_met: bool, flaws: &[String]) -> Verdict {
-        if report.has_violation() {
-            Verdict::Violation
-        } else if lockstep_local::cleanup::is_interrupted() {
-            Verdict::Interrupted
-        } else if flaws.is_empty() && is_met {
-            Verdict::Passed
-        } else if flaws.is_empty() && report.sessions_lost() == 0 && report.is_inconclusive() {
-            Verdict::Inconclusive
-        } else {
-            Verdict::Failed
-        }
-    }
-
     /// Returns the name used in reports.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Verdict::Passed => "passed",
             Verdict::Failed => "failed",
@@ -94,345 +230,37 @@ impl Verdict {
     }
 }
 
-/// Pairs or heartbeats per second, indexed by cell. Reveals uneven load.
-#[derive(Clone, Debug, Serialize)]
-#[serde(transparent)]
-pub struct CellRates(Vec<f64>);
-
-impl CellRates {
-    pub(crate) fn new(result: &RunResult, cells: u32) -> CellRates {
-        let done = |cell| result.tally.done_by_cell.get(&cell).copied().unwrap_or(0);
-        CellRates((0..cells).map(|cell| rate(done(cell), result.elapsed_s)).collect())
-    }
-}
-
-impl fmt::Display for CellRates {
-    /// Writes one line, or nothing for a single cell.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.len() < 2 {
-            return Ok(());
-        }
-        let cells: Vec<String> = self.0.iter().map(|rate| format!("{rate:.0}")).collect();
-        writeln!(f, "by cell    {}", cells.join("  "))
-    }
-}
-
-/// Results of a closed-loop run.
-#[derive(Clone, Debug, Serialize)]
-pub struct Report {
-    /// Profile name.
-    pub profile: &'static str,
-    /// Simulated clients.
-    pub clients: u32,
-    /// Number of connections.
-    pub connections: u32,
-    /// Number of executor threads.
-    pub cores: u32,
-    /// Sessions open at the start of the measurement.
-    pub sessions: u64,
-    /// Measurement duration in seconds.
-    pub measured_s: u32,
-    /// Completed acquire-release pairs.
-    pub pairs: u64,
-    /// Pair throughput.
-    pub pairs_per_second: f64,
-    /// Acquire latency, including time in the wait queue.
-    pub acquire: Latency,
-    /// Release latency.
-    pub release: Latency,
-    /// Error counts by status.
-    pub errors: BTreeMap<&'static str, u64>,
-    /// The most recent error message, or empty.
-    pub last_error: String,
-    /// Failed session opens, including those outside the measurement window.
-    pub opens_failed: u64,
-    /// Lost sessions, including those outside the measurement window.
-    pub sessions_lost: u64,
-    /// The longest time in which no client had any success, in ms.
-    pub gap_ms_max: u64,
-    /// Age of the oldest request still pending at the end. It is not included in the latencies.
-    pub pending_ms_max: u64,
-    /// Results of the safety check.
-    pub check: SafetyCheck,
-    /// Pairs per second by cell.
-    pub cells: CellRates,
-    /// Per-interval results.
-    #[serde(skip)]
-    pub timeline: Timeline,
-}
-
-/// A latency summary in microseconds. An infinite value is `null` in JSON.
-#[derive(Clone, Debug, Serialize)]
-pub struct Latency {
-    /// Number of samples.
-    pub count: u64,
-    /// Median.
-    #[serde(serialize_with = "finite")]
-    pub p50_us: u64,
-    /// 99th percentile.
-    #[serde(serialize_with = "finite")]
-    pub p99_us: u64,
-    /// 99.9th percentile.
-    #[serde(serialize_with = "finite")]
-    pub p999_us: u64,
-    /// Maximum.
-    #[serde(serialize_with = "finite")]
-    pub max_us: u64,
-}
-
-pub(crate) fn finite<S: serde::Serializer>(us: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    (*us < LATENCY_US_MAX).then_some(us).serialize(serializer)
-}
-
-/// The results of checking grants against the ledger.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct SafetyCheck {
-    /// Grants that were checked.
-    pub grants: u64,
-    /// Number of violations.
-    pub violations_total: u64,
-    /// Descriptions of the first few violations.
-    pub violations: Vec<String>,
-}
-
-impl SafetyCheck {
-    pub(crate) fn new(ledger: &Ledger) -> SafetyCheck {
-        SafetyCheck {
-            grants: ledger.grants(),
-            violations_total: ledger.violations_total(),
-            violations: ledger.violations().iter().map(ToString::to_string).collect(),
-        }
-    }
-
-    /// Merges the results of another part of the same run.
-    pub(crate) fn add(&mut self, other: &SafetyCheck) {
-        self.grants += other.grants;
-        self.violations_total += other.violations_total;
-        self.violations.extend_from_slice(&other.violations);
-    }
-}
-
-impl fmt::Display for SafetyCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.violations_total {
-            0 => writeln!(f, "checked    {} grants: tokens increased and no holds overlapped", self.grants)?,
-            count => writeln!(f, "checked    {} grants: {count} VIOLATIONS", self.grants)?,
-        }
-        self.violations.iter().try_for_each(|violation| writeln!(f, "    {violation}"))
-    }
-}
-
-impl Latency {
-    pub(crate) fn new(us: &Histogram<u64>) -> Latency {
-        Latency {
-            count: us.len(),
-            p50_us: us.value_at_quantile(0.5),
-            p99_us: us.value_at_quantile(0.99),
-            p999_us: us.value_at_quantile(0.999),
-            max_us: us.max(),
-        }
-    }
-}
-
-impl Report {
-    pub(crate) fn new(
-        profile: &'static str,
-        options: &Options,
-        result: RunResult,
-        cells: u32,
-        ledger: &Ledger,
-    ) -> Report {
-        let release = Latency::new(result.tally.histogram(Operation::Release));
-        let pairs = release.count;
-        Report {
-            profile,
-            clients: options.clients,
-            connections: options.connections(),
-            cores: options.cores,
-            sessions: result.sessions,
-            measured_s: result.measured_s,
-            pairs,
-            pairs_per_second: rate(pairs, result.elapsed_s),
-            acquire: Latency::new(result.tally.histogram(Operation::Acquire)),
-            release,
-            cells: CellRates::new(&result, cells),
-            errors: result.tally.errors,
-            last_error: result.tally.last_error,
-            opens_failed: result.opens_failed,
-            sessions_lost: result.tally.sessions_lost,
-            gap_ms_max: result.gap_ms_max,
-            pending_ms_max: result.tally.pending_ms_max,
-            check: SafetyCheck::new(ledger),
-            timeline: result.tally.timeline,
-        }
-    }
-}
-
-impl ProfileReport for Report {
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        vec![
-            (format_count(self.pairs_per_second), "pairs/s"),
-            (format_us(self.acquire.p99_us), "acquire p99"),
-        ]
-    }
-
-    fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.sessions_lost
-    }
-
-    /// Passes if some pairs completed, no session was lost and no disk was full.
-    fn is_success(&self) -> bool {
-        self.pairs > 0 && self.sessions_lost == 0 && !self.errors.contains_key("NO_SPACE")
-    }
-
-    fn has_violation(&self) -> bool {
-        self.check.violations_total > 0
-    }
-}
-
-/// The combined results of several load generators.
-#[derive(Clone, Debug, Serialize)]
-pub struct Merged {
-    /// By operation.
-    latencies: BTreeMap<&'static str, Latency>,
-    /// Throughput by operation.
-    per_second: BTreeMap<&'static str, f64>,
-    /// By kind.
-    errors: BTreeMap<String, u64>,
-    sessions_lost: u64,
-    has_violation: bool,
-    #[serde(skip)]
-    timeline: Timeline,
-}
-
-impl Merged {
-    /// Summarizes a merged log.
-    pub fn new(Log { timeline, sessions_lost, has_violation }: Log) -> Merged {
-        let all = OPERATIONS.map(|operation| (operation, timeline.total(operation)));
-        let all = all.iter().filter(|(_, total)| !total.is_empty());
-        Merged {
-            latencies: all
-                .clone()
-                .map(|(operation, total)| (operation.name(), Latency::new(total)))
-                .collect(),
-            per_second: all
-                .map(|(operation, _)| (operation.name(), timeline.rate(*operation, 0, usize::MAX)))
-                .collect(),
-            errors: timeline
-                .errors
-                .iter()
-                .map(|(kind, counts)| (kind.clone(), counts.iter().sum()))
-                .collect(),
-            sessions_lost,
-            has_violation,
-            timeline,
-        }
-    }
-}
-
-impl ProfileReport for Merged {
-    fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.sessions_lost
-    }
-
-    fn has_violation(&self) -> bool {
-        self.has_violation
-    }
-
-    fn is_success(&self) -> bool {
-        !self.latencies.is_empty() && self.sessions_lost == 0
-    }
-}
-
-impl fmt::Display for Merged {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.latencies
-            .iter()
-            .zip(self.per_second.values())
-            .try_for_each(|((name, latency), rate)| writeln!(f, "{name:<9}  {rate:.0}/s  {latency}"))?;
-        self.errors.iter().try_for_each(|(kind, count)| writeln!(f, "{kind} {count}"))?;
-        if self.has_violation {
-            writeln!(f, "SAFETY VIOLATION: see the summaries of the individual runs")?;
-        }
-        writeln!(f, "sessions lost {}", self.sessions_lost)
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
-pub(crate) fn rate(count: u64, seconds: f64) -> f64 {
-    if seconds > 0.0 { count as f64 / seconds } else { 0.0 }
-}
-
-/// Rounds to the nearest `u32`, saturating.
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-pub(crate) fn rounded(value: f64) -> u32 {
-    value.round() as u32
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{}: {} of {} clients on {} connections and {} cores, {} s",
-            self.profile, self.sessions, self.clients, self.connections, self.cores, self.measured_s
-        )?;
-        writeln!(f, "  pairs/s    {:.0} ({} pairs)", self.pairs_per_second, self.pairs)?;
-        if let [_, _, ..] = self.cells.0[..] {
-            write!(f, "  {}", self.cells)?;
-        }
-        writeln!(f, "  acquire    {}", self.acquire)?;
-        writeln!(f, "  release    {}", self.release)?;
-        writeln!(f, "  max gap    {} ms", self.gap_ms_max)?;
-        writeln!(f, "  pending    {} ms (oldest request at the end)", self.pending_ms_max)?;
-        writeln!(f, "  sessions   {} lost, {} failed to open", self.sessions_lost, self.opens_failed)?;
-        let errors: Vec<String> =
-            self.errors.iter().map(|(status, count)| format!("{status} {count}")).collect();
-        writeln!(
-            f,
-            "  errors     {}",
-            if errors.is_empty() { "none".to_owned() } else { errors.join(", ") }
-        )?;
-        if !self.last_error.is_empty() {
-            writeln!(f, "  last error {}", self.last_error)?;
-        }
-        write!(f, "  {}", self.check)
-    }
-}
-
-impl fmt::Display for Latency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Latency { count, p50_us, p99_us, p999_us, max_us } = *self;
-        if count == 0 {
-            return f.write_str("no samples");
-        }
-        let [p50, p99, p999, max] = [p50_us, p99_us, p999_us, max_us].map(format_us);
-        write!(f, "p50 {p50}  p99 {p99}  p99.9 {p999}  max {max}")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn lag_makes_only_a_missed_objective_inconclusive() {
-        let verdict = |lag_us, error, is_met, flaws: &[String]| {
-            let mut timeline = Timeline { lag_us: Some(lag_us), ..Timeline::default() };
-            timeline.record_error(error, 0);
-            Verdict::new(&Merged::new(Log { timeline, ..Log::default() }), is_met, flaws)
+        let verdict = |lag_us, error: &str, is_met, flaws: &[String]| {
+            let errors = [(error.to_owned(), 1)].into();
+            Report { generator_lag_p99_us: Some(lag_us), errors, flaws: flaws.to_vec(), ..Report::default() }
+                .verdict(is_met)
         };
         assert_eq!(verdict(9_000, "UNSENT", true, &[]), Verdict::Passed);
         assert_eq!(verdict(9_000, "UNSENT", false, &[]), Verdict::Inconclusive);
         assert_eq!(verdict(100, "UNSENT", false, &[]), Verdict::Failed);
         assert_eq!(verdict(9_000, "NO_SPACE", false, &[]), Verdict::Failed);
         assert_eq!(verdict(9_000, "UNSENT", true, &["backlog".to_owned()]), Verdict::Failed);
+    }
+
+    #[test]
+    fn later_success_does_not_hide_earlier_failure() {
+        let mut failed = Report::default();
+        failed.check("rate", false, "");
+        failed.safety.add_violations(1, String::new());
+        let mut report = Report::default();
+        for run in [failed, Report::default()] {
+            report.add_required_run(String::new(), run);
+        }
+        assert!(report.has_violation() && !report.is_success());
+
+        let mut report = Report::default();
+        report.add_run("", Report { sessions_lost: 2, ..Report::default() });
+        assert!(report.sessions_lost == 2 && !report.is_success());
     }
 }

@@ -15,10 +15,12 @@ fn current() -> MutexGuard<'static, Credentials> {
 }
 
 /// Sets the credentials for an external cluster, and whether local clusters use mutual TLS.
-///
-/// # Errors
 /// Fails if the options are incomplete or a file is invalid.
-pub fn configure(tls: TlsOptions, token_file: Option<&Path>, is_local_tls: bool) -> anyhow::Result<()> {
+pub(crate) fn configure(
+    tls: TlsOptions,
+    token_file: Option<&Path>,
+    is_local_tls: bool,
+) -> anyhow::Result<()> {
     IS_LOCAL_TLS.store(is_local_tls, Ordering::Relaxed);
     current().tls = tls.load()?;
     current().load_token(token_file)?;
@@ -26,7 +28,7 @@ pub fn configure(tls: TlsOptions, token_file: Option<&Path>, is_local_tls: bool)
 }
 
 /// Returns the credentials for the cluster under test.
-pub fn credentials() -> Credentials {
+pub(crate) fn credentials() -> Credentials {
     current().clone()
 }
 

@@ -11,8 +11,9 @@ use lockstep_tls::ClientTls;
 use lockstep_tls::rustls::StreamOwned;
 use serde::Serialize;
 
-use crate::report::page::{format_us, grouped};
-use crate::report::rounded;
+use super::credentials;
+use crate::measure::latency::format_us;
+use crate::measure::number::{grouped, rounded};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
@@ -26,8 +27,7 @@ impl Metrics {
     pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Vec<Metrics>> {
         let scrape = |endpoint: &String| {
             // The HTTP port of a TLS cluster can be plaintext. The request carries no secrets.
-            let secure =
-                crate::cluster::credentials::credentials().tls.map(|tls| fetch(endpoint, Some(&tls)));
+            let secure = credentials::credentials().tls.map(|tls| fetch(endpoint, Some(&tls)));
             let plain = || fetch(endpoint, None);
             secure
                 .map_or_else(plain, |secure| secure.or_else(|error| plain().or(Err(error))))
@@ -99,7 +99,7 @@ fn get(mut stream: impl Read + Write, address: SocketAddr) -> anyhow::Result<Met
 
 /// What the nodes have counted since they started, as a cross-check of the generator's results.
 #[derive(Debug, Serialize)]
-pub struct Totals {
+pub(crate) struct Totals {
     grants: u32,
     acquire_mean_us: u32,
     refusals: u32,
@@ -108,10 +108,8 @@ pub struct Totals {
 
 impl Totals {
     /// Sums the metrics of all nodes.
-    ///
-    /// # Errors
     /// Fails if a node does not serve its metrics.
-    pub fn scrape(endpoints: &[String]) -> anyhow::Result<Totals> {
+    pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Totals> {
         let nodes = Metrics::scrape(endpoints)?;
         let sum =
             |name, filter: &[(&str, &str)]| nodes.iter().map(|node| node.sum(name, filter)).sum::<f64>();

@@ -5,116 +5,41 @@
 
 mod calls;
 mod client;
-mod usage;
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use lockstep_client::core::{Event, Outcome, Time};
-use lockstep_local::cluster::Cluster;
-use lockstep_local::process::Process;
-use lockstep_tls::rustls;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 use self::calls::Target;
-pub(crate) use self::client::GrpcClient;
-pub(crate) use self::usage::Sample;
-pub use self::usage::Usage;
+use self::client::GrpcClient;
+use super::{CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
-use crate::cluster::credentials;
-use crate::cluster::local;
-use crate::driver::native::{CLOSE_MS_MAX, SLEEP_MS_MAX};
-use crate::engine::fleet::{self, Factory, Fleet};
-use crate::measure::tally::{Monitor, Tally};
-use crate::profile::{Outage, Workload};
+use crate::cluster::proxy::Proxies;
+use crate::measure::monitor::Monitor;
+use crate::workload::group::Connection;
+use crate::workload::load::Load;
+use crate::workload::{Outage, Workload};
 
-/// Selects the gRPC proxy instead of the native protocol.
-#[derive(Clone, Debug, Default, clap::Args)]
-#[group(skip)]
-#[command(next_help_heading = "gRPC proxy (pairs, heartbeats and storm)")]
-pub struct Options {
-    /// Send the load through these proxies. Without a value, one is started for the local cluster
-    #[arg(long, global = true, num_args = 0.., require_equals = true, value_delimiter = ',')]
-    #[arg(value_name = "HOST:PORT", value_parser = fleet::endpoint)]
-    pub proxy: Option<Vec<String>>,
-    /// Worker threads of the local proxy [default: 1]
-    #[arg(long, global = true, requires = "proxy", value_name = "N")]
-    pub proxy_threads: Option<u16>,
-}
-
-/// The proxies under test.
-#[derive(Debug)]
-pub(crate) struct Proxies {
-    /// Connections are assigned to these round-robin.
-    endpoints: Vec<String>,
-    tls: Option<rustls::ClientConfig>,
-    /// The pid of a local proxy, and the HTTP endpoints of its cluster.
-    local: Option<(u32, Vec<String>)>,
-}
-
-static PROXIES: OnceLock<Proxies> = OnceLock::new();
-
-/// Returns the proxies, or `None` for the native protocol.
-pub(crate) fn selected() -> Option<&'static Proxies> {
-    PROXIES.get()
-}
-
-/// Selects the proxies, if any, for the rest of the process. Returns the one that was started for `cluster`.
-///
-/// # Errors
-/// Fails if the options do not match the kind of cluster, a TLS file is invalid, or the proxy does not start.
-pub fn configure(options: &Options, cluster: Option<&Cluster>) -> anyhow::Result<Option<Process>> {
-    let Some(endpoints) = &options.proxy else { return Ok(None) };
-    let tls = credentials::credentials().tls.map(|tls| calls::tls_config(tls.options())).transpose()?;
-    let (endpoints, local, process) = match (cluster, endpoints.is_empty()) {
-        (Some(cluster), true) => {
-            let threads = Vec::from_iter(options.proxy_threads.map(|count| format!("--threads={count}")));
-            let (process, address) = cluster.start_proxy(&threads).context("failed to start the proxy")?;
-            let local = (process.id(), local::http_endpoints(cluster));
-            (vec![address.to_string()], Some(local), Some(process))
-        }
-        (None, false) if options.proxy_threads.is_none() => (endpoints.clone(), None, None),
-        _ => anyhow::bail!(
-            "use --proxy=HOST:PORT together with --endpoints, or a plain --proxy and --proxy-threads for the \
-             local cluster"
-        ),
-    };
-    PROXIES.get_or_init(|| Proxies { endpoints, tls, local });
-    Ok(process)
-}
-
-/// Drives the connections for which `connection % cores == number`. Blocks, because tonic needs tokio.
-pub(crate) fn run_executor(
-    proxies: &'static Proxies,
-    number: u32,
-    fleet: &Fleet,
-    make: impl Factory<GrpcClient>,
-    monitor: &Arc<Monitor>,
-) -> Tally {
+/// Drives an executor's connections until the run ends. Blocks, because tonic needs tokio.
+pub(crate) fn run(proxies: &'static Proxies, connections: Vec<(&Load, Connection)>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let tally = Rc::new(RefCell::new(Tally::new()));
-    let connections = fleet.connections.iter().zip(proxies.endpoints.iter().cycle());
     LocalSet::new().block_on(&runtime.expect("failed to start a tokio runtime"), async {
         let mut tasks = JoinSet::new();
-        for ((cell, clients), endpoint) in
-            connections.skip(number as usize).step_by(fleet.options.cores as usize)
-        {
+        for (load, connection) in connections {
             let target = Target {
-                endpoint,
+                endpoint: &proxies.endpoints[connection.number % proxies.endpoints.len()],
                 tls: proxies.tls.as_ref(),
-                namespace: fleet.routes.namespace(*cell).into(),
+                namespace: connection.namespace().into(),
             };
-            let workload = make(clients.clone(), Rc::clone(&tally), Arc::clone(monitor));
-            let cell = u16::try_from(*cell).expect("cell count fits in u16");
-            tasks.spawn_local(drive(target, cell, workload, Arc::clone(monitor)));
+            let cell = connection.cell();
+            let monitor = Arc::clone(&connection.recorder.monitor);
+            tasks.spawn_local(drive(target, cell, load.over_sessions(connection, clock::now()), monitor));
         }
         tasks.join_all().await;
     });
-    tally.replace(Tally::new())
 }
 
 /// Runs one connection until the load is over and its sessions are closed.
@@ -125,7 +50,9 @@ async fn drive(
     monitor: Arc<Monitor>,
 ) {
     let mut client = GrpcClient::new(target.clone());
-    let (mut close_deadline, mut is_close_acked, mut had_outage) = (None, false, false);
+    let mut close_deadline = None;
+    let mut is_close_acked = false;
+    let mut had_outage = false;
     let mut timer = std::pin::pin!(sleep(Duration::ZERO));
     let mut timer_at = Time(0);
     loop {

@@ -1,4 +1,4 @@
-//! The task that drives one connection's client core and workload.
+//! Runs workloads over the node protocol, on glommio. Each connection is a task with its own client core.
 //!
 //! Each poll does bounded work and never blocks, so tasks share their executor fairly. The timestamp passed
 //! along with received bytes is taken after they arrived.
@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,21 +15,49 @@ use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Even
 use lockstep_wire::CellId;
 use lockstep_wire::route::Route;
 
+use super::socket::{Socket, SocketEvent};
+use super::{CLIENT_ID, CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
-use crate::driver::socket::{Socket, SocketEvent};
-use crate::measure::tally::Monitor;
-use crate::profile::{Outage, Workload};
+use crate::cluster::credentials::credentials;
+use crate::measure::monitor::Monitor;
+use crate::workload::group::Connection;
+use crate::workload::load::Load;
+use crate::workload::{Outage, Workload};
 
 const READ_BYTES: usize = 16 * 1024;
 const READS_PER_POLL_MAX: usize = 8;
-/// Sleeps are capped because timers pause during suspend and a run can be stopped early.
-pub(crate) const SLEEP_MS_MAX: u64 = 100;
-/// Timeout for closing sessions. Any that remain expire on the server.
-pub(crate) const CLOSE_MS_MAX: u64 = 3_000;
 /// Timeout for closing sessions in a cell that the namespace has left.
 const LEAVE_MS_MAX: u64 = 100;
 
-pub(crate) struct Driver {
+/// Drives an executor's connections until the run ends.
+pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connection)>) {
+    let mut tasks = Vec::new();
+    for (load, mut connection) in connections {
+        let seed = connection.rng.next_u64();
+        let config = ClientConfig::new(CellId(connection.cell()), endpoints.to_vec(), CLIENT_ID, seed);
+        let config = ClientConfig { token: credentials().token, ..config };
+        let monitor = Arc::clone(&connection.recorder.monitor);
+        let driver = Driver::new(config, load.over_core(connection, clock::now()), monitor);
+        tasks.push(glommio::spawn_local(driver.run()));
+    }
+    // On a busy host, a glommio 0.9 executor can stay asleep past its timers until some other event arrives.
+    let waker = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    let (running, finished) = mpsc::channel::<()>();
+    let watchdog = std::thread::spawn(move || {
+        let interval = Duration::from_millis(SLEEP_MS_MAX);
+        while finished.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+            waker.wake_by_ref();
+        }
+        waker
+    });
+    for task in tasks {
+        task.await;
+    }
+    drop(running);
+    watchdog.join().expect("the watchdog does not panic");
+}
+
+struct Driver {
     core: ClientCore,
     workload: Box<dyn Workload>,
     socket: Socket,
@@ -62,7 +91,7 @@ enum OutageState {
 }
 
 impl Driver {
-    pub(crate) fn new(config: ClientConfig, workload: Box<dyn Workload>, monitor: Arc<Monitor>) -> Driver {
+    fn new(config: ClientConfig, workload: Box<dyn Workload>, monitor: Arc<Monitor>) -> Driver {
         let now = clock::now();
         Driver {
             core: ClientCore::new(config.clone(), now),
@@ -84,7 +113,7 @@ impl Driver {
     }
 
     /// Runs until the load is over and the sessions are closed.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         std::future::poll_fn(|cx| self.poll(cx)).await;
         self.monitor.on_closed(self.cell.0, self.is_close_acked || self.is_core_idle());
     }
@@ -287,14 +316,14 @@ mod tests {
 
     #[test]
     fn connecting_starts_in_the_poll_that_requested_it() {
-        lockstep_local::skip_unless!(crate::require_io_uring());
+        lockstep_local::skip_unless!(crate::host::limits::require_io_uring());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let config =
             ClientConfig::new(CellId(0), vec![listener.local_addr().unwrap().to_string()], "test", 7);
         glommio::LocalExecutor::default().run(async {
             let mut driver =
-                Driver::new(config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release)));
+                Driver::new(config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release, 1)));
             driver.core.open_session(10_000, Nonce([1; 16]), clock::now());
             assert!(std::future::poll_fn(|cx| Poll::Ready(driver.poll(cx))).await.is_pending());
             for _ in 0..1_000 {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 /// The host's CPU time since boot, in clock ticks. All zero if `/proc` is unavailable.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CpuTimes {
+pub(crate) struct CpuTimes {
     busy: u64,
     steal: u64,
     total: u64,
@@ -15,7 +15,7 @@ pub struct CpuTimes {
 
 impl CpuTimes {
     /// Reads the current values.
-    pub fn now() -> CpuTimes {
+    pub(crate) fn now() -> CpuTimes {
         let Ok(KernelStats { total: cpu, .. }) = KernelStats::current() else { return CpuTimes::default() };
         let [steal, irq, softirq, iowait] =
             [cpu.steal, cpu.irq, cpu.softirq, cpu.iowait].map(Option::unwrap_or_default);
@@ -33,7 +33,7 @@ impl CpuTimes {
 
 /// The hardware and software that the generator ran on.
 #[derive(Debug, Serialize)]
-pub struct Environment {
+pub(crate) struct Environment {
     version: &'static str,
     cpu: String,
     cores: usize,
@@ -44,7 +44,7 @@ pub struct Environment {
 
 impl Environment {
     /// Describes this host, with its steal time since `start`.
-    pub fn new(start: CpuTimes) -> Environment {
+    pub(crate) fn new(start: CpuTimes) -> Environment {
         let cpu = CpuInfo::current().ok();
         Environment {
             version: env!("CARGO_PKG_VERSION"),

@@ -18,50 +18,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockstep_client::core::Time;
 use lockstep_wire::FencingToken;
+use serde::Serialize;
 
 /// Further violations are only counted.
 const VIOLATIONS_KEPT_MAX: usize = 16;
 
 /// Identifies a lock name within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NameIndex(pub u32);
+pub(crate) struct NameIndex(pub(crate) u32);
 
 /// Identifies a simulated client within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientIndex(pub u32);
+pub(crate) struct ClientIndex(pub(crate) u32);
 
 /// A hold as seen by its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    /// The holder.
-    pub client: ClientIndex,
-    /// The grant's fencing token.
-    pub token: FencingToken,
+pub(crate) struct Lease {
+    pub(crate) client: ClientIndex,
+    pub(crate) token: FencingToken,
     /// The hold is valid at least until this time, unless released.
-    pub until: Time,
+    pub(crate) until: Time,
 }
 
-/// A safety violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Violation {
-    /// A grant's token was not greater than an earlier token.
-    TokenNotIncreasing {
-        /// The lock.
-        name: NameIndex,
-        /// The grant.
-        granted: Lease,
-        /// The greatest earlier token.
-        before: FencingToken,
-    },
+enum Violation {
+    /// A grant's token was not greater than `before`, the greatest earlier token.
+    TokenNotIncreasing { name: NameIndex, granted: Lease, before: FencingToken },
     /// A lock was granted while another client's lease was valid.
-    TwoHolders {
-        /// The lock.
-        name: NameIndex,
-        /// The grant.
-        granted: Lease,
-        /// The conflicting lease.
-        other: Lease,
-    },
+    TwoHolders { name: NameIndex, granted: Lease, other: Lease },
 }
 
 impl fmt::Display for Violation {
@@ -81,6 +65,31 @@ impl fmt::Display for Violation {
     }
 }
 
+/// The results of the safety checks.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Safety {
+    /// Grants that were checked.
+    pub(crate) grants: u64,
+    pub(crate) violations_total: u64,
+    /// Descriptions of the first few violations.
+    pub(crate) violations: Vec<String>,
+}
+
+impl Safety {
+    /// Merges the results of another ledger.
+    pub(crate) fn add(&mut self, other: &Safety) {
+        self.grants += other.grants;
+        self.violations_total += other.violations_total;
+        self.violations.extend_from_slice(&other.violations);
+    }
+
+    /// Records the violations that another check has found, if any.
+    pub(crate) fn add_violations(&mut self, count: u64, description: String) {
+        self.violations_total += count;
+        self.violations.extend((count > 0).then_some(description));
+    }
+}
+
 #[derive(Debug, Default)]
 struct Entry {
     grants: u64,
@@ -90,7 +99,7 @@ struct Entry {
 
 /// The holders and tokens of one run, shared by all executors.
 #[derive(Debug)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     entries: Vec<Mutex<Entry>>,
     violations_total: AtomicU64,
     kept: Mutex<Vec<Violation>>,
@@ -98,7 +107,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// Creates an empty ledger for `names` locks.
-    pub fn new(names: u32) -> Ledger {
+    pub(crate) fn new(names: u32) -> Ledger {
         Ledger {
             entries: (0..names).map(|_| Mutex::default()).collect(),
             violations_total: AtomicU64::new(0),
@@ -110,7 +119,7 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if `name` is out of range.
-    pub fn on_granted(&self, name: NameIndex, granted: Lease, now: Time) {
+    pub(crate) fn on_granted(&self, name: NameIndex, granted: Lease, now: Time) {
         let mut entry = self.entry(name);
         if granted.token <= entry.token_max {
             self.report(Violation::TokenNotIncreasing { name, granted, before: entry.token_max });
@@ -130,26 +139,19 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if `name` is out of range.
-    pub fn on_released(&self, name: NameIndex, client: ClientIndex, token: FencingToken) {
+    pub(crate) fn on_released(&self, name: NameIndex, client: ClientIndex, token: FencingToken) {
         let mut entry = self.entry(name);
         if entry.holder.is_some_and(|holder| holder.client == client && holder.token == token) {
             entry.holder = None;
         }
     }
 
-    /// Returns the number of grants checked.
-    pub fn grants(&self) -> u64 {
-        self.entries.iter().map(|entry| entry.lock().expect("mutex poisoned").grants).sum()
-    }
-
-    /// Returns the number of violations.
-    pub fn violations_total(&self) -> u64 {
-        self.violations_total.load(Ordering::Relaxed)
-    }
-
-    /// Returns the first few violations.
-    pub fn violations(&self) -> Vec<Violation> {
-        self.kept.lock().expect("mutex poisoned").clone()
+    pub(crate) fn safety(&self) -> Safety {
+        Safety {
+            grants: self.entries.iter().map(|entry| entry.lock().expect("mutex poisoned").grants).sum(),
+            violations_total: self.violations_total.load(Ordering::Relaxed),
+            violations: self.kept.lock().expect("mutex poisoned").iter().map(ToString::to_string).collect(),
+        }
     }
 
     fn entry(&self, name: NameIndex) -> std::sync::MutexGuard<'_, Entry> {
@@ -183,7 +185,7 @@ mod tests {
             ledger.on_granted(NAME, lease(client, token, 1_000), Time(token));
             ledger.on_released(NAME, ClientIndex(client), FencingToken(token));
         }
-        assert_eq!(ledger.violations_total(), 0);
+        assert_eq!(ledger.safety().violations_total, 0);
     }
 
     #[test]
@@ -193,7 +195,7 @@ mod tests {
         ledger.on_granted(NAME, lease(2, 6, 1_000), Time(999));
         let other = lease(1, 5, 1_000);
         let granted = lease(2, 6, 1_000);
-        assert_eq!(ledger.violations(), [Violation::TwoHolders { name: NAME, granted, other }]);
+        assert_eq!(*ledger.kept.lock().unwrap(), [Violation::TwoHolders { name: NAME, granted, other }]);
     }
 
     #[test]
@@ -201,7 +203,7 @@ mod tests {
         let ledger = Ledger::new(1);
         ledger.on_granted(NAME, lease(1, 5, 1_000), Time(10));
         ledger.on_granted(NAME, lease(2, 6, 2_000), Time(1_000));
-        assert_eq!(ledger.violations_total(), 0);
+        assert_eq!(ledger.safety().violations_total, 0);
     }
 
     #[test]
@@ -212,14 +214,14 @@ mod tests {
             ledger.on_released(NAME, ClientIndex(1), FencingToken(token));
         }
         ledger.on_granted(NameIndex(1), lease(1, 1, 1_000), Time(10));
-        assert_eq!(ledger.violations_total(), 2, "tokens are tracked per name");
+        assert_eq!(ledger.safety().violations_total, 2, "tokens are tracked per name");
         let before = FencingToken(5);
         let expected = [5, 4].map(|token| Violation::TokenNotIncreasing {
             name: NAME,
             granted: lease(1, token, 1_000),
             before,
         });
-        assert_eq!(ledger.violations(), expected);
+        assert_eq!(*ledger.kept.lock().unwrap(), expected);
     }
 
     #[test]
@@ -229,7 +231,7 @@ mod tests {
         ledger.on_granted(NAME, lease(2, 6, 1_000), Time(200));
         ledger.on_released(NAME, ClientIndex(1), FencingToken(5));
         ledger.on_granted(NAME, lease(3, 7, 1_000), Time(300));
-        assert_eq!(ledger.violations_total(), 1);
+        assert_eq!(ledger.safety().violations_total, 1);
     }
 
     #[test]
@@ -238,7 +240,7 @@ mod tests {
         for _ in 0..100 {
             ledger.on_granted(NAME, lease(1, 1, 0), Time(10));
         }
-        assert_eq!(ledger.violations_total(), 99);
-        assert_eq!(ledger.violations().len(), VIOLATIONS_KEPT_MAX);
+        assert_eq!(ledger.safety().violations_total, 99);
+        assert_eq!(ledger.safety().violations.len(), VIOLATIONS_KEPT_MAX);
     }
 }

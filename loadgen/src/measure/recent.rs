@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::report::rounded;
+use super::number::rounded;
 
 const BUCKETS_PER_DOUBLING: u32 = 8;
 

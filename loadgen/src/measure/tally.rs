@@ -1,18 +1,21 @@
-//! Run statistics: a [`Tally`] per executor and one shared [`Monitor`].
+//! The counts of one executor, and the [`Recorder`] through which its connections update them.
 //!
 //! An open loop counts every scheduled request. A closed loop counts those that complete inside the
 //! measurement window. There a stalled client sends nothing, so a stall shows in the maximum latency and the
 //! gap, not in the quantiles. Lost sessions always count.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use hdrhistogram::Histogram;
 use lockstep_client::core::Time;
 
-use crate::measure::recent::RecentLatencies;
-use crate::measure::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timeline, interval_ms};
+use super::latency::LATENCY_US_MAX;
+use super::monitor::Monitor;
+use super::timeline::{OPERATIONS, Operation, Timeline};
 
 /// The last error message is truncated to this length.
 const ERROR_BYTES_MAX: usize = 300;
@@ -25,10 +28,8 @@ pub(crate) struct Tally {
     pub(crate) timeline: Timeline,
     /// Keep-alive replies. Each covers many sessions.
     pub(crate) keep_alive_frames: u64,
-    /// Completed pairs or heartbeats.
-    pub(crate) done_by_cell: BTreeMap<u32, u64>,
-    /// Counts by error label.
-    pub(crate) errors: BTreeMap<&'static str, u64>,
+    /// Completions of the monitor's counted operation.
+    pub(crate) done_by_cell: BTreeMap<u16, u64>,
     pub(crate) last_error: String,
     pub(crate) sessions_lost: u64,
     /// Age of the oldest request still pending at the end of the window.
@@ -38,11 +39,11 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn new() -> Tally {
         Tally {
-            latencies: OPERATIONS.map(|_| latencies()),
+            latencies: OPERATIONS
+                .map(|_| Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("valid bounds")),
             timeline: Timeline::default(),
             keep_alive_frames: 0,
             done_by_cell: BTreeMap::new(),
-            errors: BTreeMap::new(),
             last_error: String::new(),
             sessions_lost: 0,
             pending_ms_max: 0,
@@ -52,93 +53,6 @@ impl Tally {
     /// Returns an operation's latencies in microseconds.
     pub(crate) fn histogram(&self, operation: Operation) -> &Histogram<u64> {
         &self.latencies[operation as usize]
-    }
-
-    fn record(&mut self, operation: Operation, since: Time, now: Time, count: u32, monitor: &Monitor) {
-        let latency_us = now.0.saturating_sub(since.0) / 1_000;
-        self.latencies[operation as usize].saturating_record_n(latency_us, u64::from(count));
-        if operation == monitor.counted {
-            monitor.done.fetch_add(u64::from(count), Ordering::Relaxed);
-        }
-        // For pairs, the progress line shows acquire latency.
-        let shown = if monitor.counted == Operation::Release { Operation::Acquire } else { monitor.counted };
-        if operation == shown {
-            monitor.recent.record(latency_us, count);
-        }
-        self.timeline.record(operation, monitor.interval(now), latency_us, count);
-    }
-
-    pub(crate) fn on_success(&mut self, operation: Operation, since: Time, now: Time, monitor: &Monitor) {
-        if monitor.is_measuring(now) {
-            self.on_scheduled_success(operation, since, now, monitor);
-        }
-    }
-
-    /// Records an open-loop request, even if it completed after the window.
-    pub(crate) fn on_scheduled_success(
-        &mut self,
-        operation: Operation,
-        due: Time,
-        now: Time,
-        monitor: &Monitor,
-    ) {
-        self.record(operation, due, now, 1, monitor);
-        monitor.gap.on_success(now);
-    }
-
-    /// Records an open-loop request as an error and as infinitely slow.
-    pub(crate) fn on_scheduled_failure(
-        &mut self,
-        operation: Operation,
-        (status, detail): (&'static str, &str),
-        now: Time,
-        monitor: &Monitor,
-    ) {
-        let now = now.min(Time(monitor.end().0 - 1));
-        self.on_error(status, detail, now, monitor);
-        if monitor.is_measuring(now) {
-            self.latencies[operation as usize].saturating_record(LATENCY_US_MAX);
-            self.timeline.record(operation, monitor.interval(now), LATENCY_US_MAX, 1);
-        }
-    }
-
-    /// Records pairs or heartbeats completed by a cell.
-    pub(crate) fn on_done(&mut self, cell: u32, count: u32, now: Time, monitor: &Monitor) {
-        if monitor.is_measuring(now) {
-            *self.done_by_cell.entry(cell).or_default() += u64::from(count);
-            if let Some(gap) = monitor.cell_gaps.get(cell as usize) {
-                gap.on_success(now);
-            }
-        }
-    }
-
-    /// Records that `clients` clients recovered from an outage that ended at `since`.
-    pub(crate) fn on_recovered(&mut self, clients: u32, since: Time, now: Time, monitor: &Monitor) {
-        self.record(Operation::Return, since, now, clients, monitor);
-        monitor.last_return.fetch_max(now.0, Ordering::Relaxed);
-    }
-
-    /// Records a keep-alive reply that renewed `sessions` sessions.
-    pub(crate) fn on_keep_alive(&mut self, sessions: u32, since: Time, now: Time, monitor: &Monitor) {
-        if monitor.is_measuring(now) {
-            self.record(Operation::Heartbeat, since, now, sessions, monitor);
-            self.keep_alive_frames += 1;
-            monitor.gap.on_success(now);
-        }
-    }
-
-    pub(crate) fn on_error(&mut self, status: &'static str, detail: &str, now: Time, monitor: &Monitor) {
-        if !detail.is_empty() {
-            detail.clone_into(&mut self.last_error);
-            let boundary =
-                (0..=ERROR_BYTES_MAX.min(detail.len())).rev().find(|at| detail.is_char_boundary(*at));
-            self.last_error.truncate(boundary.unwrap_or(0));
-        }
-        if monitor.is_measuring(now) {
-            self.timeline.record_error(status, monitor.interval(now));
-            *self.errors.entry(status).or_default() += 1;
-            monitor.errors.fetch_add(1, Ordering::Relaxed);
-        }
     }
 
     /// Adds the counts of another executor.
@@ -152,9 +66,6 @@ impl Tally {
         for (cell, done) in &other.done_by_cell {
             *self.done_by_cell.entry(*cell).or_default() += done;
         }
-        for (status, count) in &other.errors {
-            *self.errors.entry(status).or_default() += count;
-        }
         if !other.last_error.is_empty() {
             self.last_error.clone_from(&other.last_error);
         }
@@ -163,171 +74,128 @@ impl Tally {
     }
 }
 
-fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("valid bounds")
-}
-
-/// State shared by all executors: the measurement window and live counters.
+/// Records the results of one connection.
 #[derive(Debug)]
-pub(crate) struct Monitor {
-    /// Start of the window, or `Time::NEVER` until it is announced.
-    begin: AtomicU64,
-    end: AtomicU64,
-    /// Across all clients.
-    gap: Gap,
-    /// Tracked per cell, because healthy cells would mask a stalled one.
-    pub(crate) cell_gaps: Vec<Gap>,
-    pub(crate) recent: RecentLatencies,
-    /// The operation whose successes `done` counts.
-    counted: Operation,
-    pub(crate) done: AtomicU64,
-    pub(crate) errors: AtomicU64,
-    /// Sessions that are open now.
-    pub(crate) sessions: AtomicU64,
-    /// Long-lived locks granted so far.
-    pub(crate) locks: AtomicU64,
-    /// Includes failures outside the window.
-    pub(crate) opens_failed: AtomicU64,
-    /// When a client last recovered from an outage.
-    last_return: AtomicU64,
-    is_stopped: AtomicBool,
-    /// The last known leader endpoint of each cell, and the changes within the window.
-    leaders: Mutex<Leaders>,
+pub(crate) struct Recorder {
+    /// The namespace's initial cell, under which its results are reported.
+    pub(crate) cell: u16,
+    pub(crate) tally: Rc<RefCell<Tally>>,
+    pub(crate) monitor: Arc<Monitor>,
 }
 
-#[derive(Debug, Default)]
-struct Leaders {
-    known: BTreeMap<u16, String>,
-    changes: Vec<LeaderChange>,
-    /// Whether each cell's leader replied to any client after the load ended.
-    responsive_at_end: BTreeMap<u16, bool>,
-}
-
-impl Monitor {
-    pub(crate) fn new(counted: Operation) -> Monitor {
-        Monitor {
-            counted,
-            begin: AtomicU64::new(Time::NEVER.0),
-            end: AtomicU64::new(Time::NEVER.0),
-            gap: Gap::default(),
-            cell_gaps: Vec::new(),
-            recent: RecentLatencies::new(),
-            done: AtomicU64::new(0),
-            errors: AtomicU64::new(0),
-            sessions: AtomicU64::new(0),
-            locks: AtomicU64::new(0),
-            opens_failed: AtomicU64::new(0),
-            last_return: AtomicU64::new(0),
-            is_stopped: AtomicBool::new(false),
-            leaders: Mutex::default(),
+impl Recorder {
+    fn record(&self, operation: Operation, since: Time, now: Time, count: u32) {
+        let monitor = &*self.monitor;
+        let mut tally = self.tally.borrow_mut();
+        let latency_us = now.0.saturating_sub(since.0) / 1_000;
+        tally.latencies[operation as usize].saturating_record_n(latency_us, u64::from(count));
+        tally.timeline.record(operation, monitor.interval(now), latency_us, count);
+        if operation == monitor.counted {
+            monitor.done.fetch_add(u64::from(count), Ordering::Relaxed);
+            if monitor.is_measuring(now) {
+                *tally.done_by_cell.entry(self.cell).or_default() += u64::from(count);
+                monitor.cell_gaps[usize::from(self.cell)].on_success(now);
+            }
+        }
+        // For pairs, the progress line shows acquire latency.
+        let shown = if monitor.counted == Operation::Release { Operation::Acquire } else { monitor.counted };
+        if operation == shown {
+            monitor.recent.record(latency_us, count);
         }
     }
 
-    /// Enables per-cell gap tracking.
-    pub(crate) fn with_cells(self, cells: u32) -> Monitor {
-        Monitor { cell_gaps: (0..cells).map(|_| Gap::default()).collect(), ..self }
-    }
-
-    /// Announces the window in which the load is measured.
-    pub(crate) fn begin(&self, begin: Time, end: Time) {
-        for gap in self.cell_gaps.iter().chain([&self.gap]) {
-            gap.last_success.store(begin.0, Ordering::Relaxed);
-        }
-        self.end.store(end.0, Ordering::Relaxed);
-        // Stored last, so that a thread that sees `begin` also sees `end`.
-        self.begin.store(begin.0, Ordering::Release);
-    }
-
-    /// Stops the load, even if the measurement has not started.
-    pub(crate) fn stop(&self) {
-        self.is_stopped.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_measuring(&self, now: Time) -> bool {
-        self.begin.load(Ordering::Acquire) <= now.0 && now.0 < self.end.load(Ordering::Relaxed)
-    }
-
-    /// Returns the timeline interval that is closest to `now`.
-    fn interval(&self, now: Time) -> usize {
-        let window_ms = self.end().ms_since(self.started_at()).max(1);
-        let elapsed_ms = now.ms_since(self.started_at()).min(window_ms - 1);
-        usize::try_from(elapsed_ms / interval_ms(window_ms)).expect("interval fits in usize")
-    }
-
-    /// Records that `endpoint` replied as the leader of `cell`.
-    pub(crate) fn on_served(&self, cell: u16, endpoint: &str, now: Time) {
-        let mut leaders = self.leaders.lock().expect("mutex poisoned");
-        let before = leaders.known.insert(cell, endpoint.to_owned());
-        if before.is_some_and(|before| before != endpoint) && self.is_measuring(now) {
-            let (at_ms, endpoint) = (now.ms_since(self.started_at()), endpoint.to_owned());
-            leaders.changes.push(LeaderChange { at_ms, cell, endpoint });
+    /// Records a closed-loop request.
+    pub(crate) fn on_success(&self, operation: Operation, since: Time, now: Time) {
+        if self.monitor.is_measuring(now) {
+            self.on_scheduled_success(operation, since, now);
         }
     }
 
-    /// Records that a connection to `cell` has finished closing.
-    pub(crate) fn on_closed(&self, cell: u16, was_acked: bool) {
-        *self.leaders.lock().expect("mutex poisoned").responsive_at_end.entry(cell).or_default() |= was_acked;
+    /// Records an open-loop request, even if it completed after the window.
+    pub(crate) fn on_scheduled_success(&self, operation: Operation, due: Time, now: Time) {
+        self.record(operation, due, now, 1);
+        self.monitor.gap.on_success(now);
     }
 
-    /// Counts the cells that replied to no client after the load ended.
-    pub(crate) fn unresponsive_cells(&self) -> usize {
-        self.leaders.lock().expect("mutex poisoned").responsive_at_end.values().filter(|has| !**has).count()
+    /// Records an open-loop request as an error and as infinitely slow.
+    pub(crate) fn on_scheduled_failure(&self, operation: Operation, kind: &str, detail: &str, now: Time) {
+        let now = now.min(Time(self.monitor.end().0 - 1));
+        self.on_error(kind, detail, now);
+        if self.monitor.is_measuring(now) {
+            let mut tally = self.tally.borrow_mut();
+            tally.latencies[operation as usize].saturating_record(LATENCY_US_MAX);
+            tally.timeline.record(operation, self.monitor.interval(now), LATENCY_US_MAX, 1);
+        }
     }
 
-    pub(crate) fn leader_changes(&self) -> Vec<LeaderChange> {
-        self.leaders.lock().expect("mutex poisoned").changes.clone()
+    /// Records that `clients` clients recovered from an outage that ended at `since`.
+    pub(crate) fn on_recovered(&self, clients: u32, since: Time, now: Time) {
+        self.record(Operation::Return, since, now, clients);
+        self.monitor.last_return.fetch_max(now.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.is_stopped.load(Ordering::Relaxed)
+    /// Records a keep-alive reply that renewed `sessions` sessions.
+    pub(crate) fn on_keep_alive(&self, sessions: u32, since: Time, now: Time) {
+        if self.monitor.is_measuring(now) {
+            self.record(Operation::Heartbeat, since, now, sessions);
+            self.tally.borrow_mut().keep_alive_frames += 1;
+            self.monitor.gap.on_success(now);
+        }
     }
 
-    /// Returns the start of the window, or `Time::NEVER` until it is announced.
-    pub(crate) fn started_at(&self) -> Time {
-        Time(self.begin.load(Ordering::Acquire))
+    pub(crate) fn on_error(&self, kind: &str, detail: &str, now: Time) {
+        let mut tally = self.tally.borrow_mut();
+        if !detail.is_empty() {
+            let end = (0..=ERROR_BYTES_MAX).rev().find(|at| detail.is_char_boundary(*at));
+            detail[..end.unwrap_or(0)].clone_into(&mut tally.last_error);
+        }
+        if self.monitor.is_measuring(now) {
+            tally.timeline.record_error(kind, self.monitor.interval(now));
+            self.monitor.errors.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
-    /// Returns when a client last recovered from an outage, relative to the start of the window.
-    pub(crate) fn last_return_ms(&self) -> u64 {
-        Time(self.last_return.load(Ordering::Relaxed)).ms_since(self.started_at())
+    /// Records a closed-loop request that is still pending when the load stops.
+    pub(crate) fn on_pending(&self, since: Time, now: Time) {
+        let mut tally = self.tally.borrow_mut();
+        tally.pending_ms_max = tally.pending_ms_max.max(now.ms_since(since));
     }
 
-    pub(crate) fn end(&self) -> Time {
-        Time(self.end.load(Ordering::Relaxed))
+    pub(crate) fn on_session_opened(&self) {
+        self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The longest time in which no client had a success, up to `now`, in ms.
-    pub(crate) fn gap_ms_max(&self, now: Time) -> u64 {
-        self.gap.ms_max(now)
+    pub(crate) fn on_open_failed(&self) {
+        self.monitor.opens_failed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records open sessions that their clients gave up, because of a move or a simulated restart.
+    pub(crate) fn on_sessions_dropped(&self, count: usize) {
+        self.monitor.sessions.fetch_sub(count as u64, Ordering::Relaxed);
+    }
+
+    /// Records an open session that ended without being closed.
+    pub(crate) fn on_session_lost(&self) {
+        self.on_sessions_dropped(1);
+        self.tally.borrow_mut().sessions_lost += 1;
     }
 }
 
-/// Tracks the longest time between successes.
-#[derive(Debug, Default)]
-pub(crate) struct Gap {
-    last_success: AtomicU64,
-    ns_max: AtomicU64,
-}
-
-impl Gap {
-    pub(crate) fn last_success(&self) -> Time {
-        Time(self.last_success.load(Ordering::Relaxed))
+#[cfg(test)]
+impl Recorder {
+    /// Creates a recorder for the first of two cells, which measures from `begin` until `end`.
+    pub(crate) fn measuring(begin: Time, end: Time) -> Recorder {
+        let monitor = Arc::new(Monitor::new(Operation::Release, 2));
+        monitor.begin(begin, end);
+        Recorder { cell: 0, tally: Rc::new(RefCell::new(Tally::new())), monitor }
     }
 
-    pub(crate) fn on_success(&self, now: Time) {
-        let before = self.last_success.fetch_max(now.0, Ordering::Relaxed);
-        self.ns_max.fetch_max(now.0.saturating_sub(before), Ordering::Relaxed);
+    pub(crate) fn errors(&self, kind: &str) -> u64 {
+        self.tally.borrow().timeline.error_totals().get(kind).copied().unwrap_or(0)
     }
 
-    /// Resets the maximum. A gap in progress still counts in full.
-    pub(crate) fn reset_max(&self) {
-        self.ns_max.store(0, Ordering::Relaxed);
-    }
-
-    /// The longest time without a success, up to `now`, in ms.
-    pub(crate) fn ms_max(&self, now: Time) -> u64 {
-        let open = now.0.saturating_sub(self.last_success.load(Ordering::Relaxed));
-        open.max(self.ns_max.load(Ordering::Relaxed)) / 1_000_000
+    pub(crate) fn successes(&self, operation: Operation) -> u64 {
+        self.tally.borrow().histogram(operation).len()
     }
 }
 
@@ -335,79 +203,76 @@ impl Gap {
 mod tests {
     use super::*;
 
-    const MS: u64 = 1_000_000;
+    fn at(ms: u64) -> Time {
+        Time(0).plus_ms(ms)
+    }
 
-    fn monitor() -> Monitor {
-        let monitor = Monitor::new(Operation::Release);
-        monitor.begin(Time(100 * MS), Time(1_100 * MS));
-        monitor
+    fn recorder() -> Recorder {
+        Recorder::measuring(at(100), at(1_100))
     }
 
     #[test]
     fn completions_outside_window_are_ignored() {
-        let (monitor, mut tally) = (monitor(), Tally::new());
+        let recorder = recorder();
         for now in [99, 100, 1_099, 1_100] {
-            tally.on_success(Operation::Release, Time(90 * MS), Time(now * MS), &monitor);
-            tally.on_error("TIMED_OUT", "", Time(now * MS), &monitor);
+            recorder.on_success(Operation::Release, at(90), at(now));
+            recorder.on_error("TIMED_OUT", "", at(now));
         }
-        assert_eq!(tally.histogram(Operation::Release).len(), 2);
-        assert_eq!(tally.histogram(Operation::Acquire).len(), 0);
-        assert_eq!(tally.errors["TIMED_OUT"], 2);
-        assert_eq!(monitor.done.load(Ordering::Relaxed), 2);
+        assert_eq!(recorder.successes(Operation::Release), 2);
+        assert_eq!(recorder.successes(Operation::Acquire), 0);
+        assert_eq!(recorder.errors("TIMED_OUT"), 2);
+        assert_eq!(recorder.monitor.done.load(Ordering::Relaxed), 2);
     }
 
     #[test]
     fn nothing_is_counted_before_the_window_is_known() {
-        let (monitor, mut tally) = (Monitor::new(Operation::Release), Tally::new());
-        tally.on_success(Operation::Release, Time(0), Time(MS), &monitor);
-        assert_eq!(tally.histogram(Operation::Release).len(), 0);
-        assert!(!monitor.is_stopped());
-        monitor.stop();
-        assert!(monitor.is_stopped());
+        let recorder = Recorder { monitor: Arc::new(Monitor::new(Operation::Release, 1)), ..recorder() };
+        recorder.on_success(Operation::Release, at(0), at(1));
+        assert_eq!(recorder.successes(Operation::Release), 0);
+        assert!(!recorder.monitor.is_stopped());
+        recorder.monitor.stop();
+        assert!(recorder.monitor.is_stopped());
     }
 
     #[test]
     fn gap_includes_start_and_end_of_window() {
-        let mut tally = Tally::new();
-        let monitor = monitor();
-        assert_eq!(monitor.gap_ms_max(Time(400 * MS)), 300, "nothing has succeeded");
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(150 * MS), &monitor);
-        tally.on_success(Operation::Release, Time(100 * MS), Time(550 * MS), &monitor);
-        assert_eq!(monitor.gap_ms_max(Time(600 * MS)), 400, "between two successes");
-        assert_eq!(monitor.gap_ms_max(Time(1_100 * MS)), 550, "from the last one on");
+        let recorder = recorder();
+        let gap = &recorder.monitor.gap;
+        assert_eq!(gap.ms_max(at(400)), 300, "nothing has succeeded");
+        recorder.on_success(Operation::Acquire, at(100), at(150));
+        recorder.on_success(Operation::Release, at(100), at(550));
+        assert_eq!(gap.ms_max(at(600)), 400, "between two successes");
+        assert_eq!(gap.ms_max(at(1_100)), 550, "from the last one on");
     }
 
     #[test]
     fn a_busy_cell_does_not_hide_the_gap_of_another() {
-        let (monitor, mut tally) = (Monitor::new(Operation::Release).with_cells(2), Tally::new());
-        monitor.begin(Time(0), Time(1_000 * MS));
-        (1..=50).for_each(|step| tally.on_done(0, 1, Time(step * 10 * MS), &monitor));
-        tally.on_done(1, 1, Time(400 * MS), &monitor);
-        assert_eq!([0, 1].map(|cell| monitor.cell_gaps[cell].ms_max(Time(500 * MS))), [10, 400]);
+        let busy = recorder();
+        let stalled = Recorder { cell: 1, monitor: Arc::clone(&busy.monitor), ..recorder() };
+        (11..=60).for_each(|step| busy.on_success(Operation::Release, at(100), at(step * 10)));
+        stalled.on_success(Operation::Release, at(100), at(500));
+        assert_eq!([0, 1].map(|cell| busy.monitor.cell_gaps[cell].ms_max(at(600))), [10, 400]);
     }
 
     #[test]
     fn a_success_reported_late_by_another_executor_opens_no_gap() {
-        let mut tally = Tally::new();
-        let monitor = monitor();
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(110 * MS), &monitor);
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(105 * MS), &monitor);
-        assert_eq!(monitor.gap_ms_max(Time(112 * MS)), 10);
+        let recorder = recorder();
+        recorder.on_success(Operation::Acquire, at(100), at(110));
+        recorder.on_success(Operation::Acquire, at(100), at(105));
+        assert_eq!(recorder.monitor.gap.ms_max(at(112)), 10);
     }
 
     #[test]
     fn the_counts_of_two_executors_add_up() {
-        let (monitor, mut one, mut two) = (monitor(), Tally::new(), Tally::new());
-        one.on_success(Operation::Acquire, Time(100 * MS), Time(101 * MS), &monitor);
-        two.on_success(Operation::Acquire, Time(100 * MS), Time(104 * MS), &monitor);
-        two.on_error("LIMIT", "too many locks", Time(104 * MS), &monitor);
-        two.sessions_lost = 3;
-        one.add(&two);
-        assert_eq!(
-            (one.histogram(Operation::Acquire).len(), one.sessions_lost, one.errors["LIMIT"]),
-            (2, 3, 1)
-        );
-        assert!(one.histogram(Operation::Acquire).max().abs_diff(4_000) < 10);
-        assert_eq!(one.last_error, "too many locks");
+        let [one, two] = [recorder(), recorder()];
+        one.on_success(Operation::Acquire, at(100), at(101));
+        two.on_success(Operation::Acquire, at(100), at(104));
+        two.on_error("LIMIT", "too many locks", at(104));
+        two.tally.borrow_mut().sessions_lost = 3;
+        one.tally.borrow_mut().add(&two.tally.borrow());
+        let tally = one.tally.borrow();
+        assert_eq!((one.successes(Operation::Acquire), tally.sessions_lost, one.errors("LIMIT")), (2, 3, 1));
+        assert!(tally.histogram(Operation::Acquire).max().abs_diff(4_000) < 10);
+        assert_eq!(tally.last_error, "too many locks");
     }
 }

@@ -7,16 +7,17 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use hdrhistogram::Histogram;
+use serde::Serialize;
+
+use super::latency::{LATENCY_US_MAX, histogram};
+use super::number::rate;
 
 const INTERVALS_MAX: u64 = 600;
-/// Send lag above this is considered high.
-pub(crate) const LAG_US_MAX: u64 = 5_000;
-/// Stands for infinity: the latency of an unsent, refused or unanswered request.
-pub(crate) const LATENCY_US_MAX: u64 = 3_600_000_000;
 
 /// An operation whose latency is measured.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Operation {
     /// An acquire, including time in the wait queue.
     Acquire,
     /// A release.
@@ -30,12 +31,12 @@ pub enum Operation {
 }
 
 /// All operations, in display order.
-pub const OPERATIONS: [Operation; 5] =
+pub(crate) const OPERATIONS: [Operation; 5] =
     [Operation::Acquire, Operation::Release, Operation::Heartbeat, Operation::Read, Operation::Return];
 
 impl Operation {
     /// Returns the name used in reports and logs.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Operation::Acquire => "acquire",
             Operation::Release => "release",
@@ -48,34 +49,28 @@ impl Operation {
 
 /// A leader change, as observed by clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderChange {
+pub(crate) struct LeaderChange {
     /// Time of the new leader's first reply, relative to the start of the measurement.
-    pub at_ms: u64,
-    /// The cell.
-    pub cell: u16,
+    pub(crate) at_ms: u64,
+    pub(crate) cell: u16,
     /// The new leader's client address.
-    pub endpoint: String,
+    pub(crate) endpoint: String,
 }
 
 /// The results of a run, by interval.
 #[derive(Clone, Debug)]
-pub struct Timeline {
+pub(crate) struct Timeline {
     /// Start of the measurement.
-    pub started_at: SystemTime,
-    /// The length of an interval, in ms.
-    pub interval_ms: u64,
+    pub(crate) started_at: SystemTime,
+    pub(crate) interval_ms: u64,
     /// Number of complete intervals.
-    pub intervals: usize,
+    pub(crate) intervals: usize,
     /// Latencies in microseconds, by operation and interval. Trailing empty intervals are omitted.
-    pub latencies: BTreeMap<Operation, Vec<Histogram<u32>>>,
+    pub(crate) latencies: BTreeMap<Operation, Vec<Histogram<u32>>>,
     /// Error counts by kind and interval.
-    pub errors: BTreeMap<String, Vec<u64>>,
+    pub(crate) errors: BTreeMap<String, Vec<u64>>,
     /// In chronological order.
-    pub leader_changes: Vec<LeaderChange>,
-    /// Problems that fail the run regardless of the SLO.
-    pub flaws: Vec<String>,
-    /// The p99 delay of the generator behind its schedule. `None` in a closed loop.
-    pub lag_us: Option<u64>,
+    pub(crate) leader_changes: Vec<LeaderChange>,
 }
 
 impl Default for Timeline {
@@ -87,8 +82,6 @@ impl Default for Timeline {
             latencies: BTreeMap::new(),
             errors: BTreeMap::new(),
             leader_changes: Vec::new(),
-            flaws: Vec::new(),
-            lag_us: None,
         }
     }
 }
@@ -98,20 +91,11 @@ pub(crate) fn interval_ms(measured_ms: u64) -> u64 {
     measured_ms.div_ceil(INTERVALS_MAX).next_multiple_of(1_000)
 }
 
-pub(crate) fn new_interval() -> Histogram<u32> {
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("valid bounds")
-}
-
 impl Timeline {
-    /// Returns whether generator lag may have inflated the latencies.
-    pub fn has_high_lag(&self) -> bool {
-        self.lag_us > Some(LAG_US_MAX)
-    }
-
     pub(crate) fn record(&mut self, operation: Operation, interval: usize, latency_us: u64, count: u32) {
         let intervals = self.latencies.entry(operation).or_default();
         if intervals.len() <= interval {
-            intervals.resize_with(interval + 1, new_interval);
+            intervals.resize_with(interval + 1, histogram);
         }
         intervals[interval].saturating_record_n(latency_us, count);
     }
@@ -132,7 +116,7 @@ impl Timeline {
         for (operation, part) in &other.latencies {
             let total = self.latencies.entry(*operation).or_default();
             if total.len() < part.len() + shift {
-                total.resize_with(part.len() + shift, new_interval);
+                total.resize_with(part.len() + shift, histogram);
             }
             for (total, part) in total[shift..].iter_mut().zip(part) {
                 total.add(part).expect("all histograms have the same bounds");
@@ -146,8 +130,8 @@ impl Timeline {
     }
 
     /// Returns an operation's latencies in the intervals `from..to`.
-    pub fn sum(&self, operation: Operation, from: usize, to: usize) -> Histogram<u64> {
-        let mut sum = Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("valid bounds");
+    pub(crate) fn sum(&self, operation: Operation, from: usize, to: usize) -> Histogram<u64> {
+        let mut sum = histogram();
         let intervals = self.latencies.get(&operation).into_iter().flatten();
         for interval in intervals.take(to).skip(from) {
             for value in interval.iter_recorded() {
@@ -159,16 +143,20 @@ impl Timeline {
     }
 
     /// Returns an operation's latencies over the whole run.
-    pub fn total(&self, operation: Operation) -> Histogram<u64> {
+    pub(crate) fn total(&self, operation: Operation) -> Histogram<u64> {
         self.sum(operation, 0, usize::MAX)
     }
 
     /// Returns an operation's completions per second in the intervals `from..to`.
-    #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
-    pub fn rate(&self, operation: Operation, from: usize, to: usize) -> f64 {
+    pub(crate) fn rate(&self, operation: Operation, from: usize, to: usize) -> f64 {
         let seconds = (to.min(self.intervals).saturating_sub(from)) as f64 * self.interval_ms as f64 / 1e3;
         let sum = self.sum(operation, from, to.min(self.intervals));
-        if seconds > 0.0 { (sum.len() - sum.count_at(LATENCY_US_MAX)) as f64 / seconds } else { 0.0 }
+        rate(sum.len() - sum.count_at(LATENCY_US_MAX), seconds)
+    }
+
+    /// Returns the number of errors of each kind over the whole run.
+    pub(crate) fn error_totals(&self) -> BTreeMap<String, u64> {
+        self.errors.iter().map(|(kind, counts)| (kind.clone(), counts.iter().sum())).collect()
     }
 }
 

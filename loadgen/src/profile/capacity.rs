@@ -1,7 +1,7 @@
 //! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
-mod report;
+mod results;
 mod search;
 mod usage;
 
@@ -12,23 +12,23 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
 
-pub use self::report::Report;
-use self::report::{Pass, Scenario};
+use self::results::{Pass, Results, Scenario};
+use self::search::{HEADROOM, SAMPLES_MIN};
 use self::usage::{Sample, Usage};
-use super::population::{self, Population};
+use super::population;
 use crate::clock;
-use crate::cluster::local;
+use crate::cluster::{local, query};
 use crate::console::{progress, status};
-use crate::engine::fleet::{self, Run, START_DELAY_MS};
-use crate::measure::step::{self, Step};
-use crate::report::page::{format_us, grouped};
-use crate::report::rounded;
+use crate::engine::Run;
+use crate::engine::fleet::Fleet;
+use crate::measure::latency::format_us;
+use crate::measure::number::{grouped, rounded};
+use crate::measure::phase::{Phase, ScheduledPhase};
+use crate::measure::timeline::Timeline;
+use crate::report::Report;
+use crate::workload::paced::Pacing;
 
-/// The recommended fraction of the highest passing rate.
-const HEADROOM: f64 = 0.7;
 const PASS_MS: u32 = 5_000;
-/// Acquires in each pass of a deciding step.
-const SAMPLES_MIN: u32 = 10_000;
 /// Pause after loading the state or changing the set of running nodes.
 const SETTLE_MS: u32 = 10_000;
 const CONFIRMATIONS_MAX: usize = 3;
@@ -39,36 +39,32 @@ const CATCH_UP_MS_MAX: u64 = 300_000;
 /// Options of the `capacity` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub struct Options {
-    /// Target cluster, sessions and locks.
+pub(crate) struct Options {
     #[command(flatten)]
-    pub population: population::Options,
+    pub(crate) population: population::Options,
     /// Required writes per second. An acquire and its release count as two.
     #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
-    pub writes: u32,
+    pub(crate) writes: u32,
     /// Objective for the 99th percentile of acquires and of releases.
     #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
-    pub p99: Duration,
+    pub(crate) p99: Duration,
     /// Never offer more than this many writes per second after loading the state.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
-    pub max_writes: u32,
+    pub(crate) max_writes: u32,
     /// Multiply all durations by this factor (0.01 to 10).
     #[arg(long, default_value_t = 1.0, value_name = "FACTOR")]
-    pub time_scale: f64,
+    pub(crate) time_scale: f64,
     /// Allow overloading the cluster at --endpoints, which affects its other clients.
     #[arg(long)]
-    pub saturate: bool,
+    pub(crate) saturate: bool,
     /// HTTP addresses of the running nodes, to observe resource usage and snapshots.
-    #[arg(long, requires = "endpoints", value_delimiter = ',', value_parser = fleet::endpoint)]
-    pub metrics: Vec<String>,
+    #[arg(long, requires = "endpoints", value_delimiter = ',', value_parser = query::endpoint)]
+    pub(crate) metrics: Vec<String>,
 }
 
 impl Options {
     /// Checks the options before a cluster is started or contacted.
-    ///
-    /// # Errors
-    /// Fails if a value is out of range, or an external cluster is given without `--saturate`.
-    pub fn validate(&self) -> anyhow::Result<()> {
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
         ensure!(
             (0.01..=10.0).contains(&self.time_scale),
             "--time-scale must be between 0.01 and 10, got {}",
@@ -92,39 +88,40 @@ impl Options {
 }
 
 /// Runs the profile to completion. Only a local `cluster` is also measured with one node down.
-///
-/// # Errors
 /// Fails if the state cannot be loaded. Later errors are recorded in the report, with the results so far.
-pub fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
+pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
     let slo_us = u64::try_from(options.p99.as_micros())?;
-    let report = Report::new(options, slo_us, &options.population.fleet.members()?);
+    let population = &options.population;
+    let results =
+        Results::new(options.writes, slo_us, population, &query::members(&population.fleet.endpoints)?);
     // Report a wrong address before loading the state.
     Sample::take(&options.metrics)?;
     if cluster.is_none() && options.metrics.is_empty() {
         progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
     }
-    let mut unbounded = options.population.clone();
-    unbounded.fleet.seconds = u32::MAX;
-    let (population, run) = Population::start(&unbounded, None, 1_000.max(2 * slo_us / 1_000))?;
-    let mut bench = Bench { options, cluster, population, run, report };
+    let pacing = Pacing { backlog_timeout_ms: 1_000.max(2 * slo_us / 1_000), ..Pacing::default() };
+    let fleet = population.populate(Fleet::new(&population.fleet)?, pacing)?;
+    // The search adds its phases one at a time.
+    let run = Run::start(fleet, &[Phase::unpaced(u32::MAX)])?;
+    let mut bench = Bench { options, cluster, run, results };
     let error = bench.measure().err().filter(|_| !is_interrupted());
 
-    let Bench { population, run, mut report, .. } = bench;
-    let tally = step::finish(run, &[])?.tally;
-    (report.sessions_lost, report.check) = (tally.sessions_lost, population.check());
-    (report.timeline.flaws, report.timeline.started_at) = (tally.timeline.flaws, tally.timeline.started_at);
-    report.timeline.flaws.extend(error.map(|error| format!("{error:#}")));
-    report.errors = tally.errors;
-    report.conclude();
+    let mut report = bench.run.finish()?;
+    report.flaws.extend(error.map(|error| format!("{error:#}")));
+    // Totals over passes at different rates mean nothing.
+    report.operations.clear();
+    report.cells.clear();
+    report.timeline = Timeline { started_at: report.timeline.started_at, ..Timeline::default() };
+    bench.results.conclude(report.sessions_lost);
+    bench.results.add_to(&mut report);
     Ok(report)
 }
 
 struct Bench<'b> {
     options: &'b Options,
     cluster: Option<&'b mut Cluster>,
-    population: Population,
     run: Run,
-    report: Report,
+    results: Results,
 }
 
 impl Bench<'_> {
@@ -140,11 +137,11 @@ impl Bench<'_> {
             self.sleep(self.options.scaled(SETTLE_MS))?;
             let Some(rate) = self.search(false, is_degraded, start)? else { return Ok(()) };
             start = rate / 2;
-            if self.report.cells > 1 {
+            if self.results.cells > 1 {
                 self.search(true, is_degraded, start)?;
             }
         }
-        let Some(&Scenario { rate: Some(mut rate), is_degraded, .. }) = self.report.weakest(false) else {
+        let Some(&Scenario { rate: Some(mut rate), is_degraded, .. }) = self.results.weakest(false) else {
             return Ok(());
         };
         if !is_degraded {
@@ -160,66 +157,69 @@ impl Bench<'_> {
     }
 
     fn search(&mut self, is_hot: bool, is_degraded: bool, start: u32) -> anyhow::Result<Option<u32>> {
-        let scenario = Scenario::new(is_hot, is_degraded, &self.options.population.fleet.members()?);
-        let (index, name) = (self.report.scenarios.len(), scenario.name);
-        self.report.scenarios.push(scenario);
+        let scenario =
+            Scenario::new(is_hot, is_degraded, &query::members(&self.options.population.fleet.endpoints)?);
+        let (index, name) = (self.results.scenarios.len(), scenario.name);
+        self.results.scenarios.push(scenario);
         let rate = search::highest_rate(start, self.options.max_writes, |rate, is_deciding| {
             // A pair is two writes. The extra 5% covers the randomness of the arrivals.
             let samples_ms = if is_deciding { SAMPLES_MIN * 2_100 / rate } else { 0 };
             let duration_ms = self.options.scaled(PASS_MS.max(samples_ms));
             let before = self.sample()?;
-            let step =
-                self.population.writers.push(clock::now().plus_ms(START_DELAY_MS), duration_ms, rate, is_hot);
-            self.wait(name, &step, duration_ms)?;
-            let pass = self.finish(name, &step, &before)?;
+            let phase = self.run.start_phase(Phase { is_hot, ..Phase::paced(name, duration_ms, rate) });
+            self.wait(name, &phase, duration_ms)?;
+            let pass = self.finish(&phase, &before)?;
             let is_met = pass.is_met;
-            self.report.scenarios[index].passes.push(pass);
+            self.results.scenarios[index].passes.push(pass);
             Ok(is_met)
         })?;
-        self.report.on_search_done(rate);
+        self.results.on_search_done(rate);
         Ok(rate)
     }
 
     /// Runs for the minimum duration, and then until every replica has completed a snapshot.
     fn confirm(&mut self, rate: u32) -> anyhow::Result<bool> {
         let min_ms = self.options.scaled(self.options.population.fleet.seconds * 1_000);
-        let (before, max_ms) = (self.sample()?, min_ms * EXTENSION_MAX);
-        let step = self.population.writers.push(clock::now().plus_ms(START_DELAY_MS), max_ms, rate, false);
-        self.wait("confirmation", &step, min_ms)?;
-        while clock::now() < step.until() && self.usage(&before)?.nodes.iter().any(|node| node.snapshots == 0)
+        let max_ms = min_ms * EXTENSION_MAX;
+        let before = self.sample()?;
+        let phase = self.run.start_phase(Phase::paced("confirmation", max_ms, rate));
+        self.wait("confirmation", &phase, min_ms)?;
+        while clock::now() < phase.until()
+            && self.usage(&before)?.nodes.iter().any(|node| node.snapshots == 0)
         {
             self.wait(
                 "waiting for snapshots",
-                &step,
-                max_ms.min(clock::now().ms_since(step.from) + min_ms / 4),
+                &phase,
+                max_ms.min(clock::now().ms_since(phase.from) + min_ms / 4),
             )?;
         }
-        step.end_at(clock::now());
-        let pass = self.finish("confirmation", &step, &before)?;
+        phase.end_at(clock::now());
+        let pass = self.finish(&phase, &before)?;
         let is_met = pass.is_met;
-        self.report.confirmations.push(pass);
+        self.results.confirmations.push(pass);
         Ok(is_met)
     }
 
-    /// Shows progress until the step has run for `duration_ms`.
-    fn wait(&self, name: &str, step: &Step, duration_ms: u64) -> anyhow::Result<()> {
-        while let left_ms @ 1.. = step.from.plus_ms(duration_ms).ms_since(clock::now()) {
-            let line = format!("{name}: {} writes/s, {} s left", grouped(step.rate), left_ms / 1_000);
+    /// Shows progress until the phase has run for `duration_ms`.
+    fn wait(&self, name: &str, phase: &ScheduledPhase, duration_ms: u64) -> anyhow::Result<()> {
+        while let left_ms @ 1.. = phase.from.plus_ms(duration_ms).ms_since(clock::now()) {
+            let line = format!("{name}: {} writes/s, {} s left", grouped(phase.spec.rate), left_ms / 1_000);
             status(duration_ms.saturating_sub(left_ms), duration_ms, &line);
             self.sleep(left_ms.min(1_000))?;
         }
         Ok(())
     }
 
-    fn finish(&mut self, name: &str, step: &Step, before: &Sample) -> anyhow::Result<Pass> {
-        // Scrape afterwards, so that the scrape does not disturb the step.
-        let phase = step.finish(&self.run);
+    fn finish(&mut self, phase: &ScheduledPhase, before: &Sample) -> anyhow::Result<Pass> {
+        // Scrape afterwards, so that the scrape does not disturb the phase.
+        let result = self.run.complete(phase);
         self.sleep(0)?;
         self.cluster.as_deref_mut().map_or(Ok(()), local::ensure_running)?;
-        let pass = Pass::new(phase, self.usage(before)?, self.report.slo_p99_us);
+        let pass = Pass::new(result, self.usage(before)?, self.results.slo_p99_us);
         progress(&format!(
-            "{name}: {} writes/s, p99 {}: {}",
-            grouped(step.rate),
+            "{}: {} writes/s, p99 {}: {}",
+            phase.spec.name,
+            grouped(phase.spec.rate),
             format_us(pass.p99_us()),
             pass.result()
         ));

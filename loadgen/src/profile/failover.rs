@@ -21,16 +21,22 @@ use lockstep_local::process::Signal;
 use lockstep_local::summary::median;
 use lockstep_wire::{CellId, namespace_in_cell};
 use serde::Serialize;
+use serde_json::json;
 
 use super::pairs;
 use crate::clock;
-use crate::cluster::credentials;
+use crate::cluster::credentials::credentials;
 use crate::cluster::local;
 use crate::console::progress;
-use crate::engine::fleet::{self, Progress};
-use crate::measure::tally::{Gap, Monitor};
-use crate::measure::timeline::{Operation, Timeline};
-use crate::report::{ProfileReport, Report as PairsReport};
+use crate::engine::Run;
+use crate::engine::fleet::{Fleet, NAMESPACE};
+use crate::engine::options::FleetOptions;
+use crate::engine::progress::Progress;
+use crate::measure::monitor::{Gap, Monitor};
+use crate::measure::phase::Phase;
+use crate::report::Report;
+use crate::workload::load::Load;
+use crate::workload::pairs::Mix;
 
 /// Time budget per fault. The next fault starts as soon as the cluster has recovered.
 const ROUND_S_MAX: u32 = 30;
@@ -38,27 +44,27 @@ const ROUND_S_MAX: u32 = 30;
 const IN_FLIGHT_MS: u64 = 500;
 /// Contended locks per cell, and the fraction of acquires that use them.
 const NAMES: u32 = 4;
-const CONTENDED: f64 = 0.25;
+const CONTENDED_PPM: u32 = 250_000;
 
 /// Options of the `failover` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub struct Options {
+pub(crate) struct Options {
     /// Number of simulated clients, each with its own session. Rounded up to a multiple of the cell count.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4_096))]
-    pub clients: u32,
+    pub(crate) clients: u32,
     /// Faults to inject into leaders, in order.
     #[arg(long, value_delimiter = ',', default_value = "kill,freeze,stop,transfer")]
-    pub faults: Vec<Fault>,
+    pub(crate) faults: Vec<Fault>,
     /// Number of times to inject each fault.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=500))]
-    pub rounds: u32,
+    pub(crate) rounds: u32,
 }
 
 /// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fault {
+pub(crate) enum Fault {
     /// SIGKILL: the node's connections break.
     Kill,
     /// SIGSTOP: the node's connections stay open and silent.
@@ -82,85 +88,33 @@ impl fmt::Display for Fault {
 
 /// The downtime caused by one kind of fault.
 #[derive(Clone, Debug, Serialize)]
-pub struct Downtime {
-    /// The injected fault.
-    pub fault: Fault,
+struct Downtime {
+    fault: Fault,
     /// For each round, the longest time in which some cell completed no pair.
-    pub gaps_ms: Vec<u64>,
+    gaps_ms: Vec<u64>,
     /// The same, as seen through the client library.
-    pub library_gaps_ms: Vec<u64>,
+    library_gaps_ms: Vec<u64>,
 }
 
-/// Results of a `failover` run.
-#[derive(Clone, Debug, Serialize)]
-pub struct Report {
-    /// In the order of `--faults`.
-    pub faults: Vec<Downtime>,
-    /// Why the run ended early, if it did.
-    pub abort_reason: Option<String>,
-    /// Results of the workload over the whole run.
-    pub load: PairsReport,
-}
-
-impl ProfileReport for Report {
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        let highlight = |downtime: &Downtime| {
-            let label = match downtime.fault {
-                Fault::Kill => "median gap after a kill",
-                Fault::Freeze => "median gap after a freeze",
-                Fault::Stop => "median gap after a stop",
-                Fault::Transfer => "median gap after a transfer",
-            };
-            Some((format!("{:.0} ms", median(downtime.gaps_ms.iter().map(|ms| *ms as f64))?), label))
-        };
-        self.faults.iter().filter_map(highlight).collect()
-    }
-
-    fn timeline(&self) -> &Timeline {
-        &self.load.timeline
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.load.sessions_lost
-    }
-
-    /// Passes if every cell recovered from every fault and no session was lost.
-    fn is_success(&self) -> bool {
-        self.load.is_success() && self.abort_reason.is_none()
-    }
-
-    fn has_violation(&self) -> bool {
-        self.load.has_violation()
+impl Downtime {
+    fn describe(&self, report: &mut Report) {
+        let Some(median_ms) = median(self.gaps_ms.iter().map(|ms| *ms as f64)) else { return };
+        let fault = self.fault;
+        let [gaps, library] = [&self.gaps_ms, &self.library_gaps_ms]
+            .map(|gaps| gaps.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
+        report.highlight(format!("{median_ms:.0} ms"), format!("median gap after a leader is {fault}"));
+        report.notes.push(format!(
+            "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms)"
+        ));
     }
 }
 
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Downtime { fault, gaps_ms, library_gaps_ms } in
-            self.faults.iter().filter(|downtime| !downtime.gaps_ms.is_empty())
-        {
-            let [gaps, library] = [gaps_ms, library_gaps_ms]
-                .map(|gaps| gaps.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
-            writeln!(
-                f,
-                "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms)"
-            )?;
-        }
-        self.abort_reason.iter().try_for_each(|abort_reason| writeln!(f, "FAILED: {abort_reason}"))?;
-        self.load.fmt(f)
-    }
-}
-
-/// Runs the profile to completion.
-///
-/// # Errors
-/// Fails if the run cannot start or not all sessions open.
-pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
+pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
     let total = options.faults.len() * options.rounds as usize;
     let cells = u32::from(cluster.layout.cells);
     // One connection per cell: a second one that recovers sooner would hide the gap of the first.
     let sessions_per_connection = options.clients.div_ceil(cells);
-    let fleet = fleet::Options {
+    let clients = FleetOptions {
         endpoints: local::endpoints(cluster),
         clients: sessions_per_connection * cells,
         sessions_per_connection,
@@ -168,36 +122,52 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
         cores: 1,
         ttl_ms: 10_000,
     };
-    let pairs = pairs::Options { fleet, names: NAMES, contended: CONTENDED, hold_ms: None };
-    let downtimes = options
-        .faults
-        .iter()
-        .map(|fault| Downtime { fault: *fault, gaps_ms: Vec::new(), library_gaps_ms: Vec::new() })
-        .collect();
-    let client = Client::connect(Config {
-        credentials: credentials::credentials(),
-        ..pairs.fleet.endpoints.join(",").into()
-    })?;
-    let library_gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
-    for (cell, gap) in (0..).zip(&library_gaps) {
-        let name = format!("/ls/{}/probe", namespace_in_cell("load", CellId(cell), cluster.layout.cells));
+    let library_gaps = start_probes(&clients.endpoints, cluster.layout.cells)?;
+    let downtime =
+        |fault: &Fault| Downtime { fault: *fault, gaps_ms: Vec::new(), library_gaps_ms: Vec::new() };
+    let downtimes = options.faults.iter().map(downtime).collect();
+    let mut nemesis = Nemesis { cluster, library_gaps, downtimes, done: 0, active_fault: None };
+
+    let mix = Mix { names: NAMES, contended_ppm: CONTENDED_PPM, hold_ms: 1, fifo_checker: None };
+    let fleet = Fleet::new(&clients)?.with_clients(Load::Pairs(mix));
+    let run = Run::start(fleet, &[Phase::unpaced(clients.seconds)])?;
+    let mut line = Progress::default();
+    let mut result = Ok(());
+    run.watch_with(|_| {
+        line.print(&run.monitor, nemesis.done as u64, total as u64, "faults");
+        result = nemesis.on_second(&run.monitor);
+        if result.is_ok() && nemesis.done < total {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    let mut report = run.finish()?;
+
+    report.results = json!({ "faults": nemesis.downtimes });
+    nemesis.downtimes.iter().for_each(|downtime| downtime.describe(&mut report));
+    if !is_interrupted() {
+        let detail = match &result {
+            Ok(()) => format!("all cells recovered from {} of {total} faults in time", nemesis.done),
+            Err(error) => format!("{error:#}"),
+        };
+        report.check("recovery", result.is_ok() && nemesis.done == total, detail);
+    }
+    pairs::check_progress(&mut report);
+    report.forbid_errors(|kind| kind == "NO_SPACE");
+    Ok(report)
+}
+
+/// Starts one client of the library per cell. Returns their gaps.
+fn start_probes(endpoints: &[String], cells: u16) -> anyhow::Result<Vec<Arc<Gap>>> {
+    let client = Client::connect(Config { credentials: credentials(), ..endpoints.join(",").into() })?;
+    let gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
+    for (cell, gap) in (0..).zip(&gaps) {
+        let name = format!("/ls/{}/probe", namespace_in_cell(NAMESPACE, CellId(cell), cells));
         let (client, gap) = (client.clone(), Arc::downgrade(gap));
         thread::spawn(move || probe(&client, &name, &gap));
     }
-    let mut nemesis = Nemesis { cluster, library_gaps, downtimes, done: 0, active_fault: None };
-    let mut line = Progress::new(Operation::Release);
-    let mut abort_reason = Some("timed out before all cells recovered".to_owned());
-    let load = pairs::run_with_callback(&pairs, |second, monitor, _| {
-        line.print_with(second, monitor, (nemesis.done as u64, (total - nemesis.done) as u64), "faults");
-        abort_reason = match nemesis.on_second(monitor) {
-            Ok(()) if nemesis.done < total => return ControlFlow::Continue(()),
-            Ok(()) => None,
-            Err(error) => Some(format!("{error:#}")),
-        };
-        ControlFlow::Break(())
-    })?;
-    abort_reason.take_if(|_| is_interrupted());
-    Ok(Report { faults: nemesis.downtimes, abort_reason, load })
+    Ok(gaps)
 }
 
 /// Acquires and releases a lock until `gap` is dropped.
@@ -248,7 +218,8 @@ impl Nemesis<'_> {
         self.downtimes[kind]
             .library_gaps_ms
             .extend(self.library_gaps.iter().map(|gap| gap.ms_max(now)).max());
-        (self.done, self.active_fault) = (self.done + 1, None);
+        self.done += 1;
+        self.active_fault = None;
         match fault {
             Fault::Kill | Fault::Stop => self.cluster.start_node(node),
             Fault::Freeze => self.cluster.process(node).signal(Signal::CONT),

@@ -1,22 +1,23 @@
 //! The `noisy-neighbor` profile: a victim's latency alone, and beside a tenant at ten times its quota in the
 //! same cell. It replaces the policy, so it needs a local cluster.
 
-use std::fmt;
-use std::sync::Arc;
-
 use anyhow::ensure;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::process::{self, error_message};
 use lockstep_local::summary::median;
 use serde::Serialize;
+use serde_json::json;
 
 use crate::cluster::local;
-use crate::engine::fleet::{self, Fleet, Progress, Routes};
-use crate::measure::step::{self, Phase, phase_table};
-use crate::measure::timeline::{Operation, Timeline};
-use crate::report::page::ms;
-use crate::report::{ProfileReport, SafetyCheck, rate};
-use crate::workload::paced::{Paced, Plan, WRITES_MAX};
+use crate::engine::Run;
+use crate::engine::fleet::{Fleet, NAMESPACE};
+use crate::engine::options::FleetOptions;
+use crate::measure::latency::ms;
+use crate::measure::number::rate;
+use crate::measure::phase::{Phase, PhaseReport};
+use crate::report::Report;
+use crate::workload::load::Load;
+use crate::workload::paced::{Pacing, WRITES_MAX};
 
 /// The noisy tenant's attempts, as a multiple of its quota.
 const OVERUSE: u32 = 10;
@@ -28,115 +29,101 @@ const TTL_MS: u32 = 30_000;
 /// Options of the `noisy-neighbor` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub struct Options {
+pub(crate) struct Options {
     /// The victim's writes per second.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
-    pub rate: u32,
+    pub(crate) rate: u32,
     /// The noisy tenant's `max_writes_per_second`, which counts acquires.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(10..=50_000))]
-    pub quota: u32,
+    pub(crate) quota: u32,
     /// Duration of each half of a round, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=600))]
-    pub seconds: u32,
+    pub(crate) seconds: u32,
     /// Number of rounds. The result is their median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
-    pub rounds: u32,
+    pub(crate) rounds: u32,
 }
 
 #[derive(Debug, Serialize)]
 struct Round {
-    alone: Phase,
-    beside: Phase,
+    /// The victim's p99 beside the noisy tenant, divided by its p99 alone.
+    p99_ratio: f64,
     /// Answered acquires of the noisy tenant, including retries.
     noisy_attempts_per_second: f64,
     noisy_grants_per_second: f64,
 }
 
 impl Round {
-    fn ratio(&self) -> f64 {
-        ms(self.beside.acquire.p99_us) / self.alone.acquire.p99_us.max(1) as f64 * 1e3
+    fn new(alone: &PhaseReport, beside: &PhaseReport, noise: &PhaseReport) -> Round {
+        let grants = noise.writes_per_second / 2.0;
+        Round {
+            p99_ratio: ms(beside.acquire.p99_us) / alone.acquire.p99_us.max(1) as f64 * 1e3,
+            noisy_attempts_per_second: grants + rate(noise.refused, noise.seconds),
+            noisy_grants_per_second: grants,
+        }
     }
 }
 
-/// Results of a `noisy-neighbor` run.
-#[derive(Debug, Serialize)]
-pub struct Report {
-    quota: u32,
-    /// The victim's p99 beside the noisy tenant, divided by its p99 alone.
-    p99_ratio: Option<f64>,
-    rounds: Vec<Round>,
-    sessions_lost: u64,
-    check: SafetyCheck,
-    /// Covers only the victim's writes.
-    #[serde(skip)]
-    timeline: Timeline,
-}
-
-/// Runs the profile to completion.
-///
-/// # Errors
-/// Fails if the policy cannot be applied or not all sessions open.
-pub fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report> {
-    let Options { quota, seconds, .. } = *options;
-    let (round_s, half_ms) = (2 * seconds + PAUSE_S, u64::from(seconds) * 1_000);
-    let fleet = Fleet::new(&fleet::Options {
+/// The report's phases and totals cover only the victim's writes.
+pub(crate) fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report> {
+    let Options { rate, quota, seconds, rounds } = *options;
+    let noisy_clients = FleetOptions {
         endpoints: local::endpoints(cluster),
         // A refused client backs off for less than a second on average.
-        clients: WRITES_MAX + (quota * OVERUSE).next_multiple_of(WRITES_MAX),
+        clients: (quota * OVERUSE).next_multiple_of(WRITES_MAX),
         sessions_per_connection: WRITES_MAX,
-        seconds: options.rounds * round_s - PAUSE_S,
+        seconds,
         cores: 1,
         ttl_ms: TTL_MS,
-    })?
-    .in_one_cell();
-    let victim = Plan::new(fleet.seed, &fleet.routes, TTL_MS, &fleet.connections[..1]);
-    let routes = Routes::new("noisy", cluster.layout.cells, WRITES_MAX);
-    let mut noisy = Plan::new(fleet.seed, &routes, TTL_MS, &fleet.connections[1..]);
-    noisy.is_noise = true;
-    apply_policy(cluster, victim.routes.namespace(0), routes.namespace(0), quota)?;
+    };
+    let victim_clients = FleetOptions { clients: WRITES_MAX, ..noisy_clients.clone() };
+    let mut fleet = Fleet::new(&noisy_clients)?.in_one_cell();
+    let victim = fleet.add(Load::Paced(Pacing::default()), NAMESPACE, victim_clients.placements(1));
+    let pacing = Pacing { is_noise: true, ..Pacing::default() };
+    let noisy = fleet.add(Load::Paced(pacing), "noisy", noisy_clients.placements(1));
+    apply_policy(cluster, &victim.namespaces[0], &noisy.namespaces[0], quota)?;
 
-    let plans = [victim, noisy].map(Arc::new);
-    let [victim, noisy] = plans.clone();
-    let run = fleet.start(move |clients, tally, monitor| {
-        Box::new(Paced::new(&plans[usize::from(clients.start > 0)], clients, tally, monitor))
-    })?;
-    let steps = Vec::from_iter((0..options.rounds).map(|round| {
-        let start = run.monitor.started_at().plus_ms(u64::from(round * round_s) * 1_000);
-        let middle = start.plus_ms(half_ms);
-        let halves = [start, middle].map(|from| victim.push(from, half_ms, options.rate, false));
-        (halves, noisy.push(middle, half_ms, 2 * OVERUSE * quota, false))
-    }));
-    let (mut progress, mut rounds, mut phases) = (Progress::new(Operation::Release), Vec::new(), Vec::new());
-    run.measure_with(|second, monitor, at| {
-        if second % round_s == 2 * seconds {
-            let (halves, noise) = &steps[rounds.len()];
-            // Later retries are not part of the round.
-            let noise = noise.summarize();
-            let grants = noise.writes_per_second / 2.0;
-            let [alone, beside] = halves.each_ref().map(|step| step.finish(&run));
-            phases.extend([alone.clone(), beside.clone()]);
-            rounds.push(Round {
-                alone,
-                beside,
-                noisy_attempts_per_second: grants + rate(noise.refused, noise.seconds),
-                noisy_grants_per_second: grants,
-            });
-        }
-        progress.print(second, monitor, at)
-    });
-    let mut tally = step::finish(run, &phases)?.tally;
-    tally.timeline.flaws.extend(phases.iter().find_map(Phase::backlog_flaw));
-    let mut check = SafetyCheck::new(&victim.ledger);
-    check.add(&SafetyCheck::new(&noisy.ledger));
-    let p99_ratio = median(rounds.iter().map(Round::ratio));
-    Ok(Report {
-        quota,
-        p99_ratio,
-        rounds,
-        sessions_lost: tally.sessions_lost,
-        check,
-        timeline: tally.timeline,
-    })
+    let half_ms = u64::from(seconds) * 1_000;
+    let halves = ["alone", "beside"].map(|name| Phase::paced(name, half_ms, rate));
+    let run = Run::start(fleet, &vec![halves.to_vec(); rounds as usize].join(&Phase::unpaced(PAUSE_S)))?;
+    let noise = Phase::paced("noise", half_ms, 2 * OVERUSE * quota);
+    let beside = run.phases.iter().filter(|phase| phase.spec.name == "beside");
+    let noise = Vec::from_iter(beside.map(|phase| noisy.schedule(noise.clone(), phase.from)));
+    run.watch();
+    let mut report = run.finish()?;
+
+    let round = |(halves, noise): (&[PhaseReport], PhaseReport)| Round::new(&halves[0], &halves[1], &noise);
+    let noise = noise.iter().map(|phase| phase.summarize());
+    // After Ctrl-C, the last round may be incomplete.
+    let complete = report.phases.chunks_exact(2).filter(|halves| halves[1].seconds >= f64::from(seconds));
+    let rounds = Vec::from_iter(complete.zip(noise).map(round));
+    assess(&mut report, &rounds, quota);
+    Ok(report)
+}
+
+fn assess(report: &mut Report, rounds: &[Round], quota: u32) {
+    let ratio = median(rounds.iter().map(|round| round.p99_ratio));
+    report.results = json!({ "quota": quota, "p99_ratio": ratio, "rounds": rounds });
+    for (number, round) in (1..).zip(rounds) {
+        report.notes.push(format!(
+            "round {number}    {:.2}x; noisy tenant: {:.0} attempts/s, {:.0} grants/s (quota {quota}/s, plus a 1 s burst)",
+            round.p99_ratio, round.noisy_attempts_per_second, round.noisy_grants_per_second
+        ));
+    }
+    if let Some(ratio) = ratio {
+        report.highlight(format!("{ratio:.2}x"), "victim's p99, relative to alone");
+    }
+    report.check(
+        "victim's p99",
+        ratio.is_some_and(|ratio| ratio <= RATIO_MAX),
+        format!("the limit is {RATIO_MAX}x"),
+    );
+    report.check(
+        "generator lag",
+        !report.has_high_lag(),
+        "high lag inflates the baseline and can improve the ratio",
+    );
+    report.forbid_errors(|_| true);
 }
 
 /// The write quota belongs to a namespace, so both tenants can use the generator's principal.
@@ -154,54 +141,4 @@ fn apply_policy(cluster: &Cluster, victim: &str, noisy: &str, quota: u32) -> any
     let (status, _, stderr) = process::run(arguments.into_iter().chain(cluster.tls_flags("admin")));
     ensure!(status.success(), "failed to apply the policy: {}", error_message(&stderr));
     Ok(())
-}
-
-impl ProfileReport for Report {
-    fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.sessions_lost
-    }
-
-    /// Lag also inflates the baseline, so it can improve the ratio. A run with high lag is inconclusive.
-    fn is_success(&self) -> bool {
-        self.p99_ratio.is_some_and(|ratio| ratio <= RATIO_MAX)
-            && self.timeline.errors.is_empty()
-            && !self.timeline.has_high_lag()
-    }
-
-    fn has_violation(&self) -> bool {
-        self.check.violations_total > 0
-    }
-
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        Vec::from_iter(
-            self.p99_ratio.map(|ratio| (format!("{ratio:.2}x"), "victim's p99, relative to alone")),
-        )
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(ratio) = self.p99_ratio {
-            writeln!(
-                f,
-                "victim's p99 beside the noisy tenant: {ratio:.2}x that alone (limit {RATIO_MAX}x)\n"
-            )?;
-        }
-        let rows = self.rounds.iter().flat_map(|round| [("alone", &round.alone), ("beside", &round.beside)]);
-        writeln!(f, "{}\n", phase_table("victim", rows))?;
-        for (number, round) in (1..).zip(&self.rounds) {
-            let (attempts, grants) = (round.noisy_attempts_per_second, round.noisy_grants_per_second);
-            write!(f, "round {number}    {:.2}x; noisy tenant: ", round.ratio())?;
-            writeln!(
-                f,
-                "{attempts:.0} attempts/s, {grants:.0} grants/s (quota {}/s, plus a 1 s burst)",
-                self.quota
-            )?;
-        }
-        write!(f, "{}", self.check)
-    }
 }

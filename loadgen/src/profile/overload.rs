@@ -4,18 +4,18 @@
 //! The cluster should maintain its throughput, reject the excess, lose no session and return to its earlier
 //! latency.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use anyhow::ensure;
 
-use serde::Serialize;
-
-use super::peak;
-use crate::engine::fleet;
-use crate::measure::step::{Phase, phase_table};
-use crate::measure::timeline::Timeline;
-use crate::report::page::format_us;
-use crate::report::{CellRates, ProfileReport, SafetyCheck, rounded};
-use crate::workload::paced;
+use super::peak::Saturation;
+use crate::engine;
+use crate::engine::fleet::Fleet;
+use crate::engine::options::FleetOptions;
+use crate::measure::latency::format_us;
+use crate::measure::number::rounded;
+use crate::measure::phase::Phase;
+use crate::report::Report;
+use crate::workload::load::Load;
+use crate::workload::paced::Pacing;
 
 /// Each phase's load as a multiple of the saturation point, and its duration as a fraction of `--seconds`.
 const PHASES: [(f64, f64); 4] = [(0.5, 0.15), (1.5, 0.3), (3.0, 0.3), (0.5, 0.25)];
@@ -29,128 +29,42 @@ const SECONDS_MIN: u32 = 8;
 /// Options of the `overload` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub struct Options {
-    /// Target cluster and clients.
+pub(crate) struct Options {
     #[command(flatten)]
-    pub fleet: fleet::Options,
+    pub(crate) fleet: FleetOptions,
     /// The cluster's maximum throughput in writes/s. Measured first if omitted.
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
-    pub saturation: Option<u32>,
+    pub(crate) saturation: Option<u32>,
 }
 
-/// Results of an `overload` run.
-#[derive(Clone, Debug, Serialize)]
-pub struct Report {
-    /// Simulated clients, each with a session.
-    pub clients: u64,
-    /// Maximum throughput in writes per second.
-    pub saturation_per_second: u32,
-    /// Per-phase results, in order.
-    phases: Vec<Phase>,
-    /// Pairs per second by cell, over all phases.
-    pub cells: CellRates,
-    /// Sessions that were lost.
-    pub sessions_lost: u64,
-    /// Error counts by status. `UNSENT` counts pairs for which no client became free within 1 s.
-    pub errors: BTreeMap<&'static str, u64>,
-    /// Results of the safety check.
-    pub check: SafetyCheck,
-    /// Per-interval results.
-    #[serde(skip)]
-    pub timeline: Timeline,
-}
-
-impl Report {
-    /// Describes each pass criterion that was not met.
-    pub fn failures(&self) -> Vec<String> {
-        let mut failures = Vec::new();
-        let saturation = f64::from(self.saturation_per_second);
-        for (phase, (load, _)) in self.phases.iter().zip(PHASES) {
-            if load > 1.0 && phase.writes_per_second < GOODPUT_RATIO_MIN * saturation {
-                let done = phase.writes_per_second / saturation * 100.0;
-                failures.push(format!("at {load}x load, throughput fell to {done:.0}% of the maximum"));
-            }
+pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
+    let seconds = options.fleet.seconds;
+    ensure!(seconds >= SECONDS_MIN, "--seconds must be at least {SECONDS_MIN} to fit four phases");
+    let saturation = Saturation::find(options.saturation, &options.fleet)?;
+    let max = f64::from(saturation.per_second.max(2));
+    let phases = PHASES.map(|(load, share)| {
+        let duration_ms = rounded(share * f64::from(seconds) * 1e3).into();
+        Phase {
+            may_overload: load > 1.0,
+            ..Phase::paced(format!("{load}x"), duration_ms, rounded(load * max))
         }
-        if let [before, _, _, after] = &self.phases[..]
-            && !before.is_recovered(after.final_p50_us)
-        {
-            let [before, after] = [before.acquire.p50_us, after.final_p50_us].map(format_us);
-            failures.push(format!("median acquire latency did not recover: {after}, up from {before}"));
-        }
-        failures
-    }
-}
-
-impl ProfileReport for Report {
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        let percent = |phase: &Phase| phase.writes_per_second / f64::from(self.saturation_per_second) * 100.0;
-        Vec::from_iter(
-            self.phases
-                .get(2)
-                .map(|phase| (format!("{:.0}%", percent(phase)), "of max throughput at 3x load")),
-        )
-    }
-
-    fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
-
-    fn has_violation(&self) -> bool {
-        self.check.violations_total > 0
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.sessions_lost
-    }
-
-    fn is_success(&self) -> bool {
-        self.failures().is_empty()
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{} clients; max throughput: {} writes/s", self.clients, self.saturation_per_second)?;
-        let names = PHASES.iter().map(|(load, _)| format!("{load}x"));
-        writeln!(f, "{}", phase_table("load", names.zip(&self.phases)))?;
-        write!(f, "{}", self.cells)?;
-        writeln!(f, "sessions lost {}", self.sessions_lost)?;
-        write!(f, "{}", self.check)?;
-        self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
-        self.failures().iter().try_for_each(|failure| writeln!(f, "missed: {failure}"))
-    }
-}
-
-/// Runs the profile to completion.
-///
-/// # Errors
-/// Fails if the run cannot start or not all sessions open.
-pub fn run(options: &Options) -> anyhow::Result<Report> {
-    anyhow::ensure!(
-        options.fleet.seconds >= SECONDS_MIN,
-        "--seconds must be at least {SECONDS_MIN} to fit four phases"
-    );
-    let (saturation, mut check) = peak::find_saturation(options.saturation, &options.fleet)?;
-    let saturation = saturation.max(2);
-    let steps = PHASES.map(|(load, share)| {
-        (
-            rounded(share * f64::from(options.fleet.seconds) * 1e3).into(),
-            rounded(load * f64::from(saturation)),
-        )
     });
-    let paced::Results { phases, mut result, cells, check: own_check } =
-        paced::run(&options.fleet, &steps, 0, BACKLOG_TIMEOUT_MS)?;
-    check.add(&own_check);
-    let sustainable = phases.iter().filter(|phase| phase.target_per_second < saturation);
-    result.tally.timeline.flaws.extend(sustainable.filter_map(Phase::backlog_flaw));
-    Ok(Report {
-        clients: result.sessions,
-        saturation_per_second: saturation,
-        phases,
-        cells,
-        sessions_lost: result.tally.sessions_lost,
-        check,
-        errors: result.tally.errors,
-        timeline: result.tally.timeline,
-    })
+    let pacing = Pacing { backlog_timeout_ms: BACKLOG_TIMEOUT_MS, ..Pacing::default() };
+    let mut report = engine::run(Fleet::new(&options.fleet)?.with_clients(Load::Paced(pacing)), &phases)?;
+    saturation.add_to(&mut report);
+
+    let results = report.phases.clone();
+    for (result, _) in results.iter().zip(phases).filter(|(_, phase)| phase.may_overload) {
+        let ratio = result.writes_per_second / max;
+        let percent = format!("{:.0}%", ratio * 100.0);
+        let name = format!("throughput at {} load", result.name);
+        report.check(name, ratio >= GOODPUT_RATIO_MIN, format!("{percent} of the maximum"));
+        report.highlight(percent, format!("of max throughput at {} load", result.name));
+    }
+    if let [before, _, _, after] = &results[..] {
+        let [before_p50, after_p50] = [before.acquire.p50_us, after.final_p50_us].map(format_us);
+        let detail = format!("median acquire latency was {before_p50} before, and {after_p50} after");
+        report.check("recovery", before.is_recovered(after.final_p50_us), detail);
+    }
+    Ok(report)
 }

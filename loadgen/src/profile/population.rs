@@ -2,15 +2,13 @@
 //!
 //! The writers have their own connections, so that a write backlog cannot delay the others' keep-alives.
 
-use std::sync::Arc;
-
 use anyhow::ensure;
 
-use super::Storm;
-use crate::engine::fleet::{self, Fleet, Run};
-use crate::report::SafetyCheck;
-use crate::workload::idle::{self, IdleClients};
-use crate::workload::paced::{self, Paced, WRITES_MAX};
+use crate::engine::fleet::{Fleet, NAMESPACE};
+use crate::engine::options::FleetOptions;
+use crate::workload::group::Placement;
+use crate::workload::load::Load;
+use crate::workload::paced::{Pacing, WRITES_MAX};
 
 /// Stays below the server's limit of 1,024.
 const LOCKS_PER_SESSION_MAX: u32 = 1_000;
@@ -23,61 +21,32 @@ const LOCKS_PER_SESSION_MAX: u32 = 1_000;
     mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
     mut_arg("ttl_ms", |arg| arg.default_value("12000")),
 )]
-pub struct Options {
-    /// Target cluster and idle sessions.
+pub(crate) struct Options {
     #[command(flatten)]
-    pub fleet: fleet::Options,
+    pub(crate) fleet: FleetOptions,
     /// Number of locks that those sessions hold throughout.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100_000_000))]
-    pub locks: u32,
+    pub(crate) locks: u32,
     /// Additional sessions per cell that perform the writes, one at a time each.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    pub writers: u32,
+    pub(crate) writers: u32,
 }
 
-pub(super) struct Population {
-    idle: Arc<idle::Plan>,
-    pub(super) writers: Arc<paced::Plan>,
-}
-
-impl Population {
-    /// Opens the sessions and acquires the long-lived locks.
-    pub(super) fn start(
-        options: &Options,
-        storm: Option<Storm>,
-        backlog_timeout_ms: u64,
-    ) -> anyhow::Result<(Population, Run)> {
-        let (sessions, locks) = (options.fleet.clients, options.locks);
+impl Options {
+    /// Adds the idle sessions and the writers to `fleet`.
+    pub(super) fn populate(&self, fleet: Fleet, pacing: Pacing) -> anyhow::Result<Fleet> {
+        let (sessions, locks) = (self.fleet.clients, self.locks);
         ensure!(
             locks.div_ceil(sessions) <= LOCKS_PER_SESSION_MAX,
             "{locks} locks over {sessions} sessions exceeds {LOCKS_PER_SESSION_MAX} per session; lower --locks"
         );
-        let mut fleet = Fleet::new(&options.fleet)?;
         // Every executor gets connections to every cell, so that all of them can load a hot cell.
-        let per_cell = options.writers.div_ceil(WRITES_MAX).next_multiple_of(options.fleet.cores);
-        let first_client = |connection| sessions + connection * options.writers.div_ceil(per_cell);
-        let connections: Vec<_> = (0..fleet.routes.cells() * per_cell)
-            .map(|at| (at / per_cell, first_client(at)..first_client(at + 1)))
-            .collect();
-        let mut writers = paced::Plan::new(fleet.seed, &fleet.routes, options.fleet.ttl_ms, &connections);
-        (writers.storm, writers.backlog_timeout_ms) = (storm, backlog_timeout_ms);
-        fleet.connections.extend(connections);
-
-        let (idle, writers) = (idle::Plan::new(&fleet, locks, storm), Arc::new(writers));
-        let population = Population { idle: Arc::clone(&idle), writers: Arc::clone(&writers) };
-        let run = fleet.start(move |clients, tally, monitor| {
-            if clients.start < sessions {
-                Box::new(IdleClients::new(&idle, clients, tally, monitor))
-            } else {
-                Box::new(Paced::new(&writers, clients, tally, monitor))
-            }
-        })?;
-        Ok((population, run))
-    }
-
-    pub(super) fn check(&self) -> SafetyCheck {
-        let mut check = SafetyCheck::new(&self.idle.ledger);
-        check.add(&SafetyCheck::new(&self.writers.ledger));
-        check
+        let per_cell = self.writers.div_ceil(WRITES_MAX).next_multiple_of(self.fleet.cores);
+        let per_connection = self.writers.div_ceil(per_cell);
+        let cells = (0..fleet.cells).flat_map(|cell| std::iter::repeat_n(cell, per_cell as usize));
+        let place = |(cell, at)| Placement { cell, clients: at * per_connection..(at + 1) * per_connection };
+        let mut fleet = fleet.with_clients(Load::Idle { locks });
+        fleet.add(Load::Paced(pacing), NAMESPACE, cells.zip(0..).map(place).collect());
+        Ok(fleet)
     }
 }

@@ -2,7 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::page::{escape, format_count, format_ms};
+use crate::measure::latency::format_ms;
+use crate::measure::number::format_count;
 
 /// The width of a chart that stands alone.
 pub(crate) const FIGURE_WIDTH: f64 = 840.0;
@@ -181,6 +182,10 @@ fn format_time(seconds: f64) -> String {
         120..7_200 => format!("{}:{:02} min", whole / 60, whole % 60),
         _ => format!("{}:{:02} h", whole / 3_600, whole / 60 % 60),
     }
+}
+
+pub(super) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&#39;")
 }
 
 pub(super) fn append(text: &mut String, args: std::fmt::Arguments<'_>) {

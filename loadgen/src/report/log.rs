@@ -19,24 +19,16 @@ use hdrhistogram::serialization::interval_log::{
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
-use crate::measure::timeline::{OPERATIONS, Timeline, new_interval};
+use super::Report;
+use crate::measure::latency::histogram;
+use crate::measure::ledger::Safety;
+use crate::measure::timeline::{OPERATIONS, Timeline};
 
 /// Prefix of the comment line that holds the [`Outcome`].
 const OUTCOME: &str = "Lockstep outcome ";
 /// Sanity limits for parsing.
 const INTERVALS_MAX: usize = 100_000;
 const INTERVAL_MS_MAX: u64 = 86_400_000;
-
-/// The contents of one log, or of several merged logs.
-#[derive(Clone, Debug, Default)]
-pub struct Log {
-    /// Per-interval results.
-    pub timeline: Timeline,
-    /// Sessions that ended without being closed.
-    pub sessions_lost: u64,
-    /// Whether a safety violation was detected.
-    pub has_violation: bool,
-}
 
 /// The results that histograms cannot represent.
 #[derive(Deserialize, Serialize)]
@@ -51,19 +43,16 @@ struct Outcome {
 }
 
 /// Writes a run's latencies in microseconds, tagged by operation.
-///
-/// # Errors
-/// Fails if the file cannot be written.
-pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
-    let timeline = &log.timeline;
+pub(crate) fn write(path: &Path, report: &Report) -> anyhow::Result<()> {
+    let timeline = &report.timeline;
     let outcome = serde_json::to_string(&Outcome {
         interval_ms: timeline.interval_ms,
         intervals: timeline.intervals,
         errors: timeline.errors.clone(),
-        flaws: timeline.flaws.clone(),
-        lag_us: timeline.lag_us,
-        sessions_lost: log.sessions_lost,
-        has_violation: log.has_violation,
+        flaws: report.flaws.clone(),
+        lag_us: report.generator_lag_p99_us,
+        sessions_lost: report.sessions_lost,
+        has_violation: report.has_violation(),
     })?;
     let error_context = || format!("failed to write histogram log {}", path.display());
     let mut file = BufWriter::new(fs::File::create(path).with_context(error_context)?);
@@ -86,23 +75,23 @@ pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
 }
 
 /// Reads and merges the logs of concurrent load generators.
-///
-/// # Errors
 /// Fails if a file is unreadable, malformed, a duplicate or from a different run.
-pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
+pub(crate) fn read(paths: &[PathBuf]) -> anyhow::Result<Report> {
     let mut seen = BTreeSet::new();
     let logs = paths.iter().map(|path| {
         let text = fs::read(path).with_context(|| format!("failed to read log {}", path.display()))?;
         ensure!(seen.insert(text.clone()), "{} duplicates another log; pass each log once", path.display());
         parse(&text).with_context(|| format!("{} is not a lockstep-loadgen histogram log", path.display()))
     });
-    let logs: Vec<Log> = logs.collect::<Result<_, _>>()?;
-    let all = || logs.iter().map(|log| &log.timeline).zip(paths);
-    let (first, first_path) = all().min_by_key(|(log, _)| log.started_at).context("no logs given")?;
+    let logs: Vec<Report> = logs.collect::<Result<_, _>>()?;
+    let timelines = logs.iter().map(|log| &log.timeline).zip(paths);
+    let (first, first_path) = timelines.min_by_key(|(log, _)| log.started_at).context("no logs given")?;
+    let mut merged = Report::default();
     let mut sum =
         Timeline { started_at: first.started_at, interval_ms: first.interval_ms, ..Timeline::default() };
     let interval_ms = u128::from(sum.interval_ms);
-    for (log, path) in all() {
+    for (report, path) in logs.iter().zip(paths) {
+        let log = &report.timeline;
         let offset = log.started_at.duration_since(first.started_at)?;
         ensure!(
             offset.as_millis() <= interval_ms * first.intervals as u128 && log.interval_ms == sum.interval_ms,
@@ -115,18 +104,23 @@ pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
         );
         let shift = usize::try_from((offset.as_millis() + interval_ms / 2) / interval_ms)?;
         sum.add(log, shift);
-        sum.lag_us = sum.lag_us.max(log.lag_us);
         sum.intervals = sum.intervals.max(log.intervals + shift);
-        sum.flaws.extend(log.flaws.iter().map(|flaw| format!("{}: {flaw}", path.display())));
+        merged.generator_lag_p99_us = merged.generator_lag_p99_us.max(report.generator_lag_p99_us);
+        merged.flaws.extend(report.flaws.iter().map(|flaw| format!("{}: {flaw}", path.display())));
+        merged.sessions_lost = merged.sessions_lost.saturating_add(report.sessions_lost);
+        let description = format!("see the summary of the run that wrote {}", path.display());
+        merged.safety.add_violations(report.safety.violations_total, description);
     }
-    Ok(Log {
-        timeline: sum,
-        sessions_lost: logs.iter().map(|log| log.sessions_lost).fold(0, u64::saturating_add),
-        has_violation: logs.iter().any(|log| log.has_violation),
-    })
+    merged.seconds = sum.intervals as f64 * sum.interval_ms as f64 / 1e3;
+    merged.set_operations(|operation| sum.total(operation));
+    merged.errors = sum.error_totals();
+    merged.timeline = sum;
+    merged.check("samples", !merged.operations.is_empty(), format!("{} logs", logs.len()));
+    Ok(merged)
 }
 
-fn parse(text: &[u8]) -> anyhow::Result<Log> {
+/// Reads the parts of a report that a log stores.
+fn parse(text: &[u8]) -> anyhow::Result<Report> {
     let outcome =
         str::from_utf8(text)?.lines().find_map(|line| line.strip_prefix('#')?.strip_prefix(OUTCOME));
     let Outcome { interval_ms, intervals, errors, flaws, lag_us, sessions_lost, has_violation } =
@@ -135,7 +129,7 @@ fn parse(text: &[u8]) -> anyhow::Result<Log> {
         intervals <= INTERVALS_MAX && (1..=INTERVAL_MS_MAX).contains(&interval_ms),
         "interval count or length out of range"
     );
-    let mut timeline = Timeline { interval_ms, intervals, errors, flaws, lag_us, ..Timeline::default() };
+    let mut timeline = Timeline { interval_ms, intervals, errors, ..Timeline::default() };
     let mut deserializer = Deserializer::new();
     for entry in IntervalLogIterator::new(text) {
         let interval = match entry {
@@ -157,12 +151,13 @@ fn parse(text: &[u8]) -> anyhow::Result<Log> {
         let read: Histogram<u32> = deserializer.deserialize(&mut &bytes[..]).context("corrupt histogram")?;
         let intervals = timeline.latencies.entry(operation).or_default();
         if intervals.len() <= at {
-            intervals.resize_with(at + 1, new_interval);
+            intervals.resize_with(at + 1, histogram);
         }
         intervals[at].add(&read).context("histogram values out of range")?;
     }
     ensure!(timeline.started_at != SystemTime::UNIX_EPOCH, "missing base time");
-    Ok(Log { timeline, sessions_lost, has_violation })
+    let safety = Safety { violations_total: has_violation.into(), ..Safety::default() };
+    Ok(Report { timeline, flaws, generator_lag_p99_us: lag_us, sessions_lost, safety, ..Report::default() })
 }
 
 #[cfg(test)]
@@ -178,15 +173,10 @@ mod tests {
         let mut timeline = Timeline { started_at, intervals: 2, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record(Operation::Heartbeat, 1, 9_000, 70_000);
-        write(&one, &Log { timeline: timeline.clone(), ..Log::default() }).expect("write file");
-        write(
-            &two,
-            &Log {
-                timeline: Timeline { started_at: started_at + Duration::from_millis(1_900), ..timeline },
-                ..Log::default()
-            },
-        )
-        .expect("write file");
+        let mut report = Report { timeline, ..Report::default() };
+        write(&one, &report).expect("write file");
+        report.timeline.started_at += Duration::from_millis(1_900);
+        write(&two, &report).expect("write file");
         let sum = read(&[two.clone(), one.clone()]).expect("both are read").timeline;
         assert_eq!((sum.started_at, sum.intervals), (started_at, 4));
         let counts = |operation| sum.latencies[&operation].iter().map(Histogram::len).collect::<Vec<_>>();
@@ -200,16 +190,15 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let (one, later) = (directory.path().join("one"), directory.path().join("later"));
         let flaws = vec!["late".to_owned()];
-        let mut timeline =
-            Timeline { started_at: SystemTime::now(), intervals: 8, flaws, ..Timeline::default() };
+        let mut timeline = Timeline { started_at: SystemTime::now(), intervals: 8, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record_error("TIMED_OUT", 1);
-        let mut log = Log { timeline, sessions_lost: 3, has_violation: true };
+        let mut log = Report { timeline, flaws, sessions_lost: 3, ..Report::default() };
+        log.safety.add_violations(1, String::new());
         write(&one, &log).expect("write file");
-        let Log { timeline, sessions_lost, has_violation } =
-            read(std::slice::from_ref(&one)).expect("read log");
-        assert_eq!((timeline.intervals, timeline.flaws.len(), sessions_lost, has_violation), (8, 1, 3, true));
-        assert_eq!(timeline.errors, log.timeline.errors);
+        let merged = read(std::slice::from_ref(&one)).expect("read log");
+        assert_eq!((merged.timeline.intervals, merged.flaws.len(), merged.sessions_lost), (8, 1, 3));
+        assert!(merged.has_violation() && merged.timeline.errors == log.timeline.errors);
         log.timeline.started_at += Duration::from_secs(60);
         write(&later, &log).expect("write file");
         assert!(read(&[one.clone(), later]).is_err() && read(&[one.clone(), one]).is_err());

@@ -2,9 +2,11 @@
 
 use std::time::SystemTime;
 
-use super::chart::{Chart, Series, append, document};
-use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
-use crate::report::Verdict;
+use super::chart::{Chart, Series, append, document, escape};
+use super::{Highlight, Report, Verdict};
+use crate::measure::latency::{format_us, ms};
+use crate::measure::number::{format_count, grouped};
+use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
 
 const STYLE: &str = include_str!("page.css");
 const CHART_WIDTH: f64 = 600.0;
@@ -14,114 +16,85 @@ const QUANTILES: [(&str, f64); 5] =
 /// Maximum number of leader changes listed.
 const CHANGES_MAX: usize = 50;
 
-/// The contents of an HTML report.
-#[derive(Debug)]
-pub struct Page<'p> {
-    /// Profile name.
-    pub profile: &'p str,
-    /// The text summary of the run.
-    pub summary: &'p str,
-    /// The overall result.
-    pub verdict: Verdict,
-    /// The main results, as `(value, label)`.
-    pub highlights: &'p [(String, &'p str)],
-    /// The profile's own chart.
-    pub figure: Option<&'p str>,
-    /// Per-interval results.
-    pub timeline: &'p Timeline,
-}
-
-impl Page<'_> {
-    /// Renders the page as HTML.
-    pub fn draw(&self) -> String {
-        let (profile, timeline) = (escape(self.profile), self.timeline);
-        let (started_at, verdict) = (iso_time(timeline.started_at), self.verdict.name());
-        let mut html = format!(
-            "<!doctype html>\n<html lang='en'><head><meta charset='utf-8'><meta name='viewport' content='width=device-width'>\
+/// Renders a report, with its text `summary`.
+pub(crate) fn draw(report: &Report, summary: &str, verdict: Verdict) -> String {
+    let timeline = &report.timeline;
+    let profile = escape(&report.name);
+    let started_at = iso_time(timeline.started_at);
+    let verdict = verdict.name();
+    let mut html = format!(
+        "<!doctype html>\n<html lang='en'><head><meta charset='utf-8'><meta name='viewport' content='width=device-width'>\
              <title>{profile} \u{b7} Lockstep load</title><style>{STYLE}</style></head><body><header><h1>{profile}</h1>\
              <p>{started_at} \u{b7} <strong class='{verdict}'>{verdict}</strong></p></header><div class='highlights'>",
-        );
-        for (value, label) in self.highlights {
-            append(&mut html, format_args!("<section><b>{}</b>{}</section>", escape(value), escape(label)));
-        }
-        html += "</div>";
-        html.extend(self.figure.map(|svg| format!("<section class='figure'>{svg}</section>")));
-        append(&mut html, format_args!("<section><pre>{}</pre></section>", escape(self.summary)));
-        let present: Vec<Operation> =
-            OPERATIONS.into_iter().filter(|operation| !timeline.total(*operation).is_empty()).collect();
-        if !present.is_empty() {
-            self.draw_table(&present, &mut html);
-        }
-        for operation in present {
-            append(&mut html, format_args!("<section><h2>{}</h2><div class='charts'>", operation.name()));
-            html += &document(
-                CHART_WIDTH,
-                &[rate_chart(timeline, "Operations per second", &[("rate", &[operation])])],
-            );
-            html += &document(
-                CHART_WIDTH,
-                &[latency_chart(
-                    timeline,
-                    "Latency",
-                    operation,
-                    &[("p50", 0.5), ("p99", 0.99), ("max", 1.0)],
-                )],
-            );
-            html += "</div></section>";
-        }
-        self.draw_changes(&mut html);
-        self.draw_errors(&mut html);
-        html + "</body></html>\n"
+    );
+    let lost = Highlight { value: report.sessions_lost.to_string(), label: "sessions lost".to_owned() };
+    for Highlight { value, label } in report.highlights.iter().chain([&lost]) {
+        append(&mut html, format_args!("<section><b>{}</b>{}</section>", escape(value), escape(label)));
     }
+    html += "</div>";
+    html.extend(report.figure.as_ref().map(|svg| format!("<section class='figure'>{svg}</section>")));
+    append(&mut html, format_args!("<section><pre>{}</pre></section>", escape(summary)));
+    let present: Vec<Operation> =
+        OPERATIONS.into_iter().filter(|operation| !timeline.total(*operation).is_empty()).collect();
+    if !present.is_empty() {
+        draw_table(timeline, &present, &mut html);
+    }
+    for operation in present {
+        append(&mut html, format_args!("<section><h2>{}</h2><div class='charts'>", operation.name()));
+        let rates = rate_chart(timeline, "Operations per second", &[("rate", &[operation])]);
+        let latencies =
+            latency_chart(timeline, "Latency", operation, &[("p50", 0.5), ("p99", 0.99), ("max", 1.0)]);
+        html.extend([rates, latencies].map(|chart| document(CHART_WIDTH, &[chart])));
+        html += "</div></section>";
+    }
+    draw_changes(timeline, &mut html);
+    draw_errors(timeline, &mut html);
+    html + "</body></html>\n"
+}
 
-    fn draw_table(&self, present: &[Operation], html: &mut String) {
-        html.push_str("<table><thead><tr><th>latency</th><th>count</th><th>per second</th>");
-        QUANTILES.iter().for_each(|(name, _)| append(html, format_args!("<th>{name}</th>")));
-        html.push_str("</tr></thead><tbody>");
-        for operation in present {
-            let total = self.timeline.total(*operation);
-            let (name, rate) = (operation.name(), self.timeline.rate(*operation, 0, usize::MAX));
-            let (count, rate) = (grouped(total.len()), format_count(rate));
-            append(html, format_args!("<tr><th>{name}</th><td>{count}</td><td>{rate}</td>"));
-            for (_, quantile) in QUANTILES {
-                append(html, format_args!("<td>{}</td>", format_us(total.value_at_quantile(quantile))));
-            }
-            html.push_str("</tr>");
+fn draw_table(timeline: &Timeline, present: &[Operation], html: &mut String) {
+    html.push_str("<table><thead><tr><th>latency</th><th>count</th><th>per second</th>");
+    QUANTILES.iter().for_each(|(name, _)| append(html, format_args!("<th>{name}</th>")));
+    html.push_str("</tr></thead><tbody>");
+    for operation in present {
+        let total = timeline.total(*operation);
+        let (name, rate) = (operation.name(), timeline.rate(*operation, 0, usize::MAX));
+        let (count, rate) = (grouped(total.len()), format_count(rate));
+        append(html, format_args!("<tr><th>{name}</th><td>{count}</td><td>{rate}</td>"));
+        for (_, quantile) in QUANTILES {
+            append(html, format_args!("<td>{}</td>", format_us(total.value_at_quantile(quantile))));
         }
-        html.push_str("</tbody></table>");
+        html.push_str("</tr>");
     }
+    html.push_str("</tbody></table>");
+}
 
-    fn draw_changes(&self, html: &mut String) {
-        let changes = &self.timeline.leader_changes;
-        if changes.is_empty() {
-            return;
-        }
-        append(
-            html,
-            format_args!("<section><h2>{} leader changes (the dashed lines)</h2><ul>", changes.len()),
-        );
-        for change in changes.iter().take(CHANGES_MAX) {
-            let (at, endpoint) = (seconds(change.at_ms), escape(&change.endpoint));
-            append(html, format_args!("<li>{at:.1} s: cell {} is served by {endpoint}</li>", change.cell));
-        }
-        html.push_str("</ul></section>");
+fn draw_changes(timeline: &Timeline, html: &mut String) {
+    let changes = &timeline.leader_changes;
+    if changes.is_empty() {
+        return;
     }
+    append(html, format_args!("<section><h2>{} leader changes (the dashed lines)</h2><ul>", changes.len()));
+    for change in changes.iter().take(CHANGES_MAX) {
+        let (at, endpoint) = (seconds(change.at_ms), escape(&change.endpoint));
+        append(html, format_args!("<li>{at:.1} s: cell {} is served by {endpoint}</li>", change.cell));
+    }
+    html.push_str("</ul></section>");
+}
 
-    #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
-    fn draw_errors(&self, html: &mut String) {
-        if self.timeline.errors.is_empty() {
-            return;
-        }
-        html.push_str("<section><h2>Errors</h2><div class='charts'>");
-        for (kind, counts) in &self.timeline.errors {
-            let total: u64 = counts.iter().sum();
-            let count = |at: usize| Some(counts.get(at).copied().unwrap_or(0) as f64);
-            let series = vec![time_series(self.timeline, "errors", count)];
-            let title = format!("{kind}: {} total", grouped(total));
-            html.push_str(&document(CHART_WIDTH, &[time_chart(self.timeline, &title, series)]));
-        }
-        html.push_str("</div></section>");
+fn draw_errors(timeline: &Timeline, html: &mut String) {
+    if timeline.errors.is_empty() {
+        return;
     }
+    html.push_str("<section><h2>Errors</h2><div class='charts'>");
+    for (kind, counts) in &timeline.errors {
+        let total: u64 = counts.iter().sum();
+        let count = |at: usize| Some(counts.get(at).copied().unwrap_or(0) as f64);
+        let series = vec![time_series(timeline, "errors", count)];
+        let title = format!("{kind}: {} total", grouped(total));
+        html.push_str(&document(CHART_WIDTH, &[time_chart(timeline, &title, series)]));
+    }
+    html.push_str("</div></section>");
 }
 
 /// Charts completions per second. Each line is the sum of some operations.
@@ -161,52 +134,8 @@ fn time_chart(timeline: &Timeline, title: &str, series: Vec<Series>) -> Chart {
     Chart { title: title.to_owned(), x_max, series, markers, ..Chart::default() }
 }
 
-pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&#39;")
-}
-
-#[allow(clippy::cast_precision_loss, reason = "a run lasts a day at most")]
 fn seconds(ms: u64) -> f64 {
     ms as f64 / 1e3
-}
-
-/// Converts a recorded latency to milliseconds, which may be infinite.
-pub(crate) fn ms(us: u64) -> f64 {
-    if us < LATENCY_US_MAX { us as f64 / 1e3 } else { f64::INFINITY }
-}
-
-/// Formats a recorded latency with its unit.
-pub fn format_us(us: u64) -> String {
-    format_ms(ms(us))
-}
-
-pub(super) fn format_ms(ms: f64) -> String {
-    match ms {
-        f64::INFINITY => "\u{221e}".to_owned(),
-        1_000.0.. => format!("{} s", (ms / 100.0).round() / 10.0),
-        100.0.. => format!("{ms:.0} ms"),
-        10.0.. => format!("{} ms", (ms * 10.0).round() / 10.0),
-        1.0.. => format!("{} ms", (ms * 100.0).round() / 100.0),
-        _ => format!("{:.0} \u{b5}s", ms * 1e3),
-    }
-}
-
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are not negative")]
-pub(crate) fn format_count(count: f64) -> String {
-    if count > 0.0 && count < 10.0 { format!("{count:.1}") } else { grouped(count.round() as u64) }
-}
-
-/// Formats a number with thousands separators.
-pub(crate) fn grouped(count: impl Into<u64>) -> String {
-    let digits = count.into().to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 /// Formats a time in UTC, to the second.
@@ -227,15 +156,7 @@ mod tests {
         timeline.record_error("TIMED_OUT", 1);
         let endpoint = "<b>:7400".to_owned();
         timeline.leader_changes.push(LeaderChange { at_ms: 1_200, cell: 3, endpoint });
-        let page = Page {
-            profile: "pairs",
-            summary: "<script>",
-            verdict: Verdict::Passed,
-            highlights: &[],
-            figure: None,
-            timeline: &timeline,
-        }
-        .draw();
+        let page = draw(&Report { timeline, ..Report::default() }, "<script>", Verdict::Passed);
         for part in [
             "2,010",
             "670",
@@ -251,23 +172,6 @@ mod tests {
 
     #[test]
     fn empty_run_renders() {
-        let page = Page {
-            profile: "pairs",
-            summary: "",
-            verdict: Verdict::Failed,
-            highlights: &[],
-            figure: None,
-            timeline: &Timeline::default(),
-        };
-        assert!(page.draw().contains(">failed<"));
-    }
-
-    #[test]
-    fn values_are_rounded_for_display() {
-        assert_eq!(
-            [0.04, 1.234, 45.67, 456.7, 4_567.0].map(format_ms),
-            ["40 \u{b5}s", "1.23 ms", "45.7 ms", "457 ms", "4.6 s"]
-        );
-        assert_eq!([999_u64, 1_000, 1_234_567].map(grouped), ["999", "1,000", "1,234,567"]);
+        assert!(draw(&Report::default(), "", Verdict::Failed).contains(">failed<"));
     }
 }

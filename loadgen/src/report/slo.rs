@@ -2,16 +2,15 @@
 //!
 //! A latency or rate objective without samples counts as missed.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::measure::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
-use crate::report::page::format_us;
+use crate::measure::latency::{LATENCY_US_MAX, format_us};
+use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
 
 /// A comma-separated list of objectives.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Slo(Vec<Objective>);
+pub(crate) struct Slo(Vec<Objective>);
 
 #[derive(Clone, Debug, PartialEq)]
 struct Objective {
@@ -74,7 +73,7 @@ fn parse(objective: &str) -> Option<Target> {
 
 impl Slo {
     /// Describes each missed objective, with the observed value.
-    pub fn missed(&self, timeline: &Timeline, sessions_lost: u64) -> Vec<String> {
+    pub(crate) fn missed(&self, timeline: &Timeline, sessions_lost: u64) -> Vec<String> {
         let describe = |objective: &Objective| {
             Some(format!(
                 "SLO {} missed: {}",
@@ -116,17 +115,10 @@ impl Target {
             }
             Target::Lost(max) => (sessions_lost > max).then(|| format!("{sessions_lost} sessions were lost")),
             Target::Errors(max) => {
-                let errors: u64 = timeline.errors.values().flatten().sum();
+                let errors: u64 = timeline.error_totals().values().sum();
                 (errors > max).then(|| format!("{errors} calls failed"))
             }
         }
-    }
-}
-
-impl fmt::Display for Slo {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let objectives: Vec<&str> = self.0.iter().map(|objective| &*objective.text).collect();
-        f.write_str(&objectives.join(","))
     }
 }
 
@@ -159,6 +151,13 @@ mod tests {
                 "{missed:?}"
             );
         }
+    }
+
+    #[test]
+    fn failed_requests_miss_every_latency_and_rate_objective() {
+        let mut timeline = Timeline { intervals: 1, ..Timeline::default() };
+        timeline.record(Operation::Acquire, 0, LATENCY_US_MAX, 500);
+        assert_eq!("p50=2h,rate=1".parse::<Slo>().unwrap().missed(&timeline, 0).len(), 2);
     }
 
     #[test]

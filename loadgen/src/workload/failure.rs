@@ -3,7 +3,7 @@
 use lockstep_client::core::{Failure, Outcome};
 
 /// Returns the label and the detail message of a failure.
-pub(crate) fn describe(outcome: &Outcome) -> (&'static str, String) {
+pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
     match outcome {
         Outcome::TimedOut => ("TIMED_OUT", String::new()),
         Outcome::Lost { reason, .. } => ("LOST", reason.name().to_owned()),

@@ -5,24 +5,15 @@
 //! Its clients then either resume their sessions or restart with new ones. A restarted client gets its lock
 //! once the old session expires.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Range;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
-use lockstep_wire::Nonce;
-use lockstep_wire::rng::Rng;
 
-use crate::clock;
-use crate::engine::fleet::{Fleet, Routes};
-use crate::measure::ledger::{ClientIndex, Lease, Ledger, NameIndex};
-use crate::measure::tally::{Monitor, Tally};
+use super::group::Connection;
+use super::{Outage, Sessions, Workload, exclusive};
+use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
 use crate::measure::timeline::Operation;
-use crate::profile::{Outage, Sessions, Storm, Workload, exclusive};
-use crate::workload::failure;
 
 /// Maximum number of clients per connection that start up concurrently.
 const STARTING_MAX: usize = 64;
@@ -33,48 +24,21 @@ const BACKOFF_MS: u64 = 100;
 /// Acquire timeout. Longer than any abandoned session can survive.
 const WAIT_MS: u32 = 90_000;
 
-/// Parameters shared by all clients of a run.
-#[derive(Debug)]
-pub(crate) struct Plan {
-    /// Makes lock names unique to this run.
-    run_id: u64,
-    routes: Routes,
-    ttl_ms: u32,
-    clients: u32,
-    /// Lock `n` belongs to client `n % clients`.
-    locks: u32,
-    /// One entry per lock.
-    pub(crate) ledger: Ledger,
-    /// The first client's start time, and the interval between clients in nanoseconds.
-    arrivals: (Time, u64),
-    storm: Option<Storm>,
-}
-
-impl Plan {
-    pub(crate) fn new(fleet: &Fleet, locks: u32, storm: Option<Storm>) -> Arc<Plan> {
-        let (clients, ttl_ms) = (fleet.options.clients, fleet.options.ttl_ms);
-        // Spread the opens over one keep-alive interval to even out the load.
-        let spread_ns = u64::from(SPREAD_MS_MAX.min(ttl_ms / 3)) * 1_000_000;
-        let arrivals = (clock::now(), spread_ns / u64::from(clients));
-        let (routes, ledger) = (fleet.routes.clone(), Ledger::new(locks));
-        Arc::new(Plan { run_id: fleet.seed, routes, ttl_ms, clients, locks, ledger, arrivals, storm })
-    }
-}
-
 /// A client that is opening its session or acquiring its lock.
 #[derive(Clone, Copy, Debug)]
 struct Starting {
     client: u32,
     session: SessionKey,
+    is_open: bool,
     /// The next lock to acquire.
     lock: u32,
 }
 
 /// The clients of one connection.
-pub(crate) struct IdleClients {
-    plan: Arc<Plan>,
-    rng: Rng,
-    cell: u32,
+pub(super) struct IdleClients {
+    connection: Connection,
+    /// Lock `n` belongs to client `n % clients`.
+    locks: u32,
     /// Clients without a session.
     unopened: Vec<u32>,
     /// The earliest time for the next open.
@@ -82,36 +46,34 @@ pub(crate) struct IdleClients {
     /// Keyed by the pending call: first the open, then the acquire.
     starting: BTreeMap<CallId, Starting>,
     ready: BTreeMap<SessionKey, u32>,
-    clients_end: u32,
-    /// The end of the outage, and the number of clients yet to recover.
-    recovery: Option<(Time, u32)>,
+    /// When the outage ended.
+    returned_at: Option<Time>,
+    /// Clients that have yet to recover from the outage.
+    missing: u32,
     is_closing: bool,
-    tally: Rc<RefCell<Tally>>,
-    monitor: Arc<Monitor>,
 }
 
 impl IdleClients {
-    pub(crate) fn new(
-        plan: &Arc<Plan>,
-        clients: Range<u32>,
-        tally: Rc<RefCell<Tally>>,
-        monitor: Arc<Monitor>,
-    ) -> IdleClients {
-        let rng = Rng::new(plan.run_id ^ (u64::from(clients.start) << 32));
+    pub(super) fn new(connection: Connection, locks: u32, now: Time) -> IdleClients {
+        // Spread the opens over one keep-alive interval to even out the load.
+        let spread_ns = u64::from(SPREAD_MS_MAX.min(connection.group.ttl_ms / 3)) * 1_000_000;
+        let interval_ns = spread_ns / u64::from(connection.group.clients);
         IdleClients {
-            plan: Arc::clone(plan),
-            clients_end: clients.end,
-            rng,
-            cell: plan.routes.cell_of(clients.start),
-            due: plan.arrivals.0.plus_ns(plan.arrivals.1 * u64::from(clients.start)),
-            unopened: clients.rev().collect(),
+            locks,
+            due: now.plus_ns(interval_ns * u64::from(connection.clients.start)),
+            unopened: connection.clients.clone().rev().collect(),
             starting: BTreeMap::new(),
             ready: BTreeMap::new(),
-            recovery: None,
+            returned_at: None,
+            missing: 0,
             is_closing: false,
-            tally,
-            monitor,
+            connection,
         }
+    }
+
+    /// Returns whether the clients lose their sessions in the outage.
+    fn is_restart(&self) -> bool {
+        self.connection.group.storm.is_some_and(|storm| storm.is_restart)
     }
 
     /// Opens sessions a few at a time, to avoid flooding the cell.
@@ -120,45 +82,50 @@ impl IdleClients {
             && self.due <= now
             && let Some(client) = self.unopened.pop()
         {
-            let (session, call) = core.open_session(self.plan.ttl_ms, Nonce(self.rng.bytes_16()), now);
-            self.starting.insert(call, Starting { client, session, lock: client });
+            let (session, call) = self.connection.open_session(core, now);
+            self.starting.insert(call, Starting { client, session, is_open: false, lock: client });
         }
     }
 
     fn acquire(&mut self, starting: Starting, core: &mut impl Sessions, now: Time) {
-        let namespace = self.plan.routes.namespace(self.cell);
-        let name = format!("/ls/{namespace}/{:016x}/held-{}", self.plan.run_id, starting.lock);
+        let name = self.connection.lock_name(format_args!("held-{}", starting.lock));
         let call = core.acquire(starting.session, exclusive(name, WAIT_MS), now);
-        self.starting.insert(call, starting);
+        self.starting.insert(call, Starting { is_open: true, ..starting });
     }
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
         let Some(mut starting) = self.starting.remove(&call) else { return };
         if let Outcome::Granted(grant) = outcome {
             // A restarted client is a different holder: the old lease must have expired.
-            let is_new = self.recovery.is_some() && self.plan.storm.is_some_and(|storm| storm.is_restart);
+            let is_new = self.returned_at.is_some() && self.is_restart();
             let client = ClientIndex(2 * starting.client + u32::from(is_new));
             let lease = Lease { client, token: grant.token, until: core.safe_until(call).unwrap_or(now) };
-            self.plan.ledger.on_granted(NameIndex(starting.lock), lease, now);
-            starting.lock += self.plan.clients;
+            self.connection.group.ledger.on_granted(NameIndex(starting.lock), lease, now);
+            starting.lock += self.connection.group.clients;
             // Capped, so that endless retries do not look like progress.
-            let count = |locks: u64| (locks < u64::from(self.plan.locks)).then_some(locks + 1);
-            let _ = self.monitor.locks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+            let count = |locks: u64| (locks < u64::from(self.locks)).then_some(locks + 1);
+            let _ = self.connection.recorder.monitor.locks.fetch_update(
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+                count,
+            );
         }
         match outcome {
-            Outcome::Opened { .. } | Outcome::Granted(_) if starting.lock < self.plan.locks => {
+            Outcome::Opened { .. } | Outcome::Granted(_) if starting.lock < self.locks => {
                 self.acquire(starting, core, now)
             }
             Outcome::Opened { .. } | Outcome::Granted(_) => {
                 self.ready.insert(starting.session, starting.client);
-                self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
-                if self.plan.storm.is_some_and(|storm| storm.is_restart) {
+                self.connection.recorder.on_session_opened();
+                if self.is_restart() {
                     self.on_recovered(1, now);
                 }
             }
             _ => {
-                let (status, detail) = failure::describe(outcome);
-                self.tally.borrow_mut().on_error(status, &detail, now, &self.monitor);
+                if !starting.is_open {
+                    self.connection.recorder.on_open_failed();
+                }
+                self.connection.on_failed(outcome, now);
                 core.close_session(starting.session, now);
                 self.unopened.push(starting.client);
                 self.due = now.plus_ms(BACKOFF_MS);
@@ -169,20 +136,19 @@ impl IdleClients {
 
     /// Records that `clients` clients have recovered from the outage.
     fn on_recovered(&mut self, clients: u32, now: Time) {
-        if let Some((since, missing)) = &mut self.recovery {
-            let clients = clients.min(*missing);
-            *missing -= clients;
-            if clients > 0 {
-                self.tally.borrow_mut().on_recovered(clients, *since, now, &self.monitor);
-            }
+        let clients = clients.min(self.missing);
+        if let Some(since) = self.returned_at
+            && clients > 0
+        {
+            self.missing -= clients;
+            self.connection.recorder.on_recovered(clients, since, now);
         }
     }
 
     /// Counts a ready client's session as lost and queues the client to reopen.
     fn on_session_lost(&mut self, session: SessionKey) {
         if let Some(client) = self.ready.remove(&session) {
-            self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
-            self.tally.borrow_mut().sessions_lost += 1;
+            self.connection.recorder.on_session_lost();
             self.unopened.push(client);
         }
     }
@@ -190,7 +156,7 @@ impl IdleClients {
 
 impl<C: Sessions> Workload<C> for IdleClients {
     fn on_moved(&mut self, core: &mut C, now: Time) {
-        self.monitor.sessions.fetch_sub(self.ready.len() as u64, Ordering::Relaxed);
+        self.connection.recorder.on_sessions_dropped(self.ready.len());
         let starting = std::mem::take(&mut self.starting).into_values().map(|it| (it.session, it.client));
         for (session, client) in std::mem::take(&mut self.ready).into_iter().chain(starting) {
             core.close_session(session, now);
@@ -204,9 +170,8 @@ impl<C: Sessions> Workload<C> for IdleClients {
         }
         match event {
             Event::Confirmed { sessions, sent_at } => {
-                self.tally.borrow_mut().on_keep_alive(sessions, sent_at, now, &self.monitor);
-                self.tally.borrow_mut().on_done(self.cell, sessions, now, &self.monitor);
-                if self.plan.storm.is_some_and(|storm| !storm.is_restart) {
+                self.connection.recorder.on_keep_alive(sessions, sent_at, now);
+                if !self.is_restart() {
                     self.on_recovered(sessions, now);
                 }
             }
@@ -216,11 +181,11 @@ impl<C: Sessions> Workload<C> for IdleClients {
                 self.open_sessions(core, now);
             }
             Event::SessionChanged { condition: Condition::Jeopardy, .. } => {
-                let error = ("JEOPARDY", "no keep-alive was acknowledged within the TTL");
-                self.tally.borrow_mut().on_scheduled_failure(Operation::Heartbeat, error, now, &self.monitor);
+                let detail = "no keep-alive was acknowledged within the TTL";
+                self.connection.recorder.on_scheduled_failure(Operation::Heartbeat, "JEOPARDY", detail, now);
             }
             Event::HoldLost { .. } => {
-                self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.monitor);
+                self.connection.recorder.on_error("HOLD_LOST", "", now);
             }
             Event::SessionChanged { .. }
             | Event::Queued { .. }
@@ -241,13 +206,14 @@ impl<C: Sessions> Workload<C> for IdleClients {
     }
 
     fn outage(&self) -> Option<Outage> {
-        Some(self.plan.storm?.outage(self.monitor.started_at(), self.clients_end, self.plan.clients))
+        self.connection.outage()
     }
 
     fn on_outage_end(&mut self, core: &mut C, now: Time) {
-        self.recovery = Some((now, u32::try_from(self.ready.len()).expect("a connection has few clients")));
-        if self.plan.storm.is_some_and(|storm| storm.is_restart) {
-            self.monitor.sessions.fetch_sub(self.ready.len() as u64, Ordering::Relaxed);
+        self.returned_at = Some(now);
+        self.missing = u32::try_from(self.ready.len()).expect("a connection has few clients");
+        if self.is_restart() {
+            self.connection.recorder.on_sessions_dropped(self.ready.len());
             self.unopened.extend(std::mem::take(&mut self.ready).into_values());
             self.unopened
                 .extend(std::mem::take(&mut self.starting).into_values().map(|starting| starting.client));

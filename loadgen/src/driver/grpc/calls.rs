@@ -1,21 +1,16 @@
 //! The gRPC connection, and calls that retry as the proto file prescribes.
 
-use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use lockstep_client::TlsOptions;
 use lockstep_client::core::{Failure, LossReason, Outcome};
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_proxy::v1::{self, AcquireRequest, CancelRequest, ReleaseRequest};
-use lockstep_tls::PemFile;
-use lockstep_tls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+use lockstep_tls::rustls::{ClientConfig, RootCertStore};
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::{EndReason, Grant};
 use tokio::time::{sleep, timeout};
@@ -26,6 +21,7 @@ use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
 use crate::cluster::credentials;
+use crate::cluster::proxy::tls_builder;
 
 /// Time allowed for a call and its retries, besides waiting for a lock.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,27 +72,6 @@ impl Target {
         let origin = origin.parse().expect("the endpoint was validated");
         LockServiceClient::with_origin(InterceptedService::new(client, bearer), origin)
     }
-}
-
-#[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
-fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("ring supports TLS 1.3")
-}
-
-/// Builds an ordinary gRPC client's settings. The native client's accept only the certificates of nodes.
-pub(super) fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
-    let read = |path: &PathBuf| PemFile::read(path)?.chain();
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(read(options.ca.as_ref().context("TLS needs a CA bundle")?)?);
-    let builder = tls_builder().with_root_certificates(roots);
-    Ok(match options.cert.as_ref().zip(options.key.as_ref()) {
-        Some((cert, key)) => {
-            builder.with_client_auth_cert(read(cert)?, PemFile::read(key)?.private_key()?)?
-        }
-        None => builder.with_no_client_auth(),
-    })
 }
 
 /// Converts an error that the proxy gave a `reason`.

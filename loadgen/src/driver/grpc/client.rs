@@ -23,8 +23,8 @@ use tonic::{Code, Response, Status};
 
 use super::calls::{self, Api, RETRY_DELAY_MS, Target, unary};
 use crate::clock;
-use crate::engine::fleet::CLIENT_ID;
-use crate::profile::Sessions;
+use crate::driver::CLIENT_ID;
+use crate::workload::Sessions;
 
 /// A connection's keep-alives that are due within this interval share a write.
 const TICK_NS: u64 = 10_000_000;
@@ -68,7 +68,7 @@ struct KeepAliveStream {
 }
 
 /// The simulated clients' side of one connection.
-pub(crate) struct GrpcClient {
+pub(super) struct GrpcClient {
     target: Target,
     api: Api,
     stream: Option<KeepAliveStream>,
@@ -81,8 +81,9 @@ pub(crate) struct GrpcClient {
     /// When to send each keep-alive, and whether it is periodic rather than a retry.
     due: BinaryHeap<Reverse<(Time, SessionKey, bool)>>,
     calls: FuturesUnordered<LocalBoxFuture<'static, Completion>>,
-    /// Handles of the sessions to close, and the number of closes in flight.
-    closing: (Vec<String>, usize),
+    /// Handles of the sessions that wait to be closed.
+    unclosed: Vec<String>,
+    closes_in_flight: usize,
     events: VecDeque<Event>,
     has_moved: bool,
 }
@@ -100,7 +101,8 @@ impl GrpcClient {
             holds: BTreeMap::new(),
             due: BinaryHeap::new(),
             calls: FuturesUnordered::new(),
-            closing: (Vec::new(), 0),
+            unclosed: Vec::new(),
+            closes_in_flight: 0,
             events: VecDeque::new(),
             has_moved: false,
         }
@@ -108,7 +110,8 @@ impl GrpcClient {
 
     /// Drops the connection. The next call opens another.
     pub(super) fn disconnect(&mut self) {
-        (self.api, self.stream) = (self.target.connect(), None);
+        self.api = self.target.connect();
+        self.stream = None;
     }
 
     /// Restarts every open session's keep-alives at `at`.
@@ -127,7 +130,7 @@ impl GrpcClient {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.calls.is_empty() && self.closing.0.is_empty()
+        self.calls.is_empty() && self.unclosed.is_empty()
     }
 
     /// Returns when [`GrpcClient::on_tick`] is next due.
@@ -226,7 +229,8 @@ impl GrpcClient {
         let (call, key, outcome) = match completion {
             Completion::Opened(call, key, sent_at, Ok(reply)) => {
                 let Some(session) = self.sessions.get_mut(&key) else { return self.close(reply.session) };
-                (session.handle, session.ttl_ms) = (reply.session, reply.ttl_ms);
+                session.handle = reply.session;
+                session.ttl_ms = reply.ttl_ms;
                 session.safe_until = sent_at.plus_ms(reply.waited_ms.into()).plus_ms(reply.valid_ms.into());
                 self.due.push(Reverse((sent_at.plus_ms(u64::from(reply.ttl_ms / 3)), key, true)));
                 (call, key, Outcome::Opened { ttl_ms: reply.ttl_ms })
@@ -248,8 +252,8 @@ impl GrpcClient {
                 return missing.into_iter().for_each(|acquire| self.lose_hold(acquire, LossReason::Unknown));
             }
             Completion::Closed(outcome) => {
-                self.closing.1 -= 1;
-                if let Some(handle) = self.closing.0.pop() {
+                self.closes_in_flight -= 1;
+                if let Some(handle) = self.unclosed.pop() {
                     self.close(handle);
                 }
                 let call = self.next_call();
@@ -287,10 +291,10 @@ impl GrpcClient {
     }
 
     fn close(&mut self, session: String) {
-        if self.closing.1 == CLOSING_MAX {
-            return self.closing.0.push(session);
+        if self.closes_in_flight == CLOSING_MAX {
+            return self.unclosed.push(session);
         }
-        self.closing.1 += 1;
+        self.closes_in_flight += 1;
         let (mut api, request) = (self.api.clone(), CloseSessionRequest { session });
         self.calls.push(Box::pin(async move {
             Completion::Closed(match unary(async || api.close_session(request.clone()).await).await {

@@ -1,5 +1,9 @@
 //! The search for the highest rate that meets the objective.
 
+/// The recommended fraction of the highest passing rate.
+pub(super) const HEADROOM: f64 = 0.7;
+/// Acquires in each deciding pass.
+pub(super) const SAMPLES_MIN: u32 = 10_000;
 /// The search gives up below this rate, unless it started lower.
 const RATE_MIN: u32 = 1_000;
 pub(super) const DECIDING_PASSES: usize = 3;
@@ -32,7 +36,8 @@ pub(super) fn highest_rate(
         } else if low == min {
             return Ok(None);
         } else {
-            (low, passed) = ((low - low / 5).max(min), 0);
+            low = (low - low / 5).max(min);
+            passed = 0;
         }
     }
     Ok(Some(low))

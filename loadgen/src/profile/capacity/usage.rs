@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use crate::cluster::metrics::Metrics;
 use crate::host::environment::CpuTimes;
-use crate::report::rounded;
+use crate::measure::latency::format_us;
+use crate::measure::number::rounded;
 
 const MIB: f64 = 1024.0 * 1024.0;
 const SHARD_CPU: &str = "lockstep_shard_cpu_seconds_total";
@@ -104,8 +105,7 @@ impl Usage {
             .map_or("no saturated resource; check the network and --writers", |cause| cause.1);
         let [host, generator, shard] =
             [self.host_cpu, self.generator_cpu, shard_cpu].map(|cpu| rounded(cpu * 100.0));
-        let nodes =
-            format!(", busiest shard {shard}%, WAL p99 under {}", crate::report::page::format_us(wal_us));
+        let nodes = format!(", busiest shard {shard}%, WAL p99 under {}", format_us(wal_us));
         format!(
             "{cause} (host {host}%, generator {generator}%{})",
             if self.nodes.is_empty() { "" } else { &nodes }

@@ -1,7 +1,6 @@
 //! `soak --check`: stops one node of a local cluster for the middle third of the writes, and checks catch-up,
 //! resource bounds and convergence.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -14,11 +13,12 @@ use lockstep_local::process::{SINGLE_CELL, Signal, rss_bytes};
 use lockstep_local::{WAIT_TIMEOUT, cleanup};
 use lockstep_wire::CellId;
 
-use super::report::Check;
 use super::usage::{DiskUsage, check_memory};
-use super::{Progress, Report, run_with_callback};
-use crate::cluster::local;
+use super::{Options, run_with};
+use crate::cluster::{credentials, local};
 use crate::console::progress;
+use crate::report::{Check, Report};
+use crate::workload::soak::plan::Progress;
 
 const NODES: usize = 3;
 const CELL: CellId = CellId(0);
@@ -27,36 +27,14 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The server's log message for a snapshot install.
 const INSTALLED: &str = "installed snapshot from the leader";
 
-/// Options of `soak --check`.
-#[derive(Clone, Debug, clap::Args)]
-#[group(skip)]
-pub struct Options {
-    /// Run three local nodes with one cell, and kill the leader for the middle third of the writes. Fail unless
-    /// it catches up and disk, memory and snapshot sizes stay bounded.
-    #[arg(long = "check", conflicts_with = "endpoints")]
-    pub is_enabled: bool,
-    /// With --check: WAL segment size in MiB.
-    #[arg(long, requires = "is_enabled", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=1_024))]
-    pub segment_mib: u64,
-    /// With --check: stop a follower instead of the leader.
-    #[arg(long, requires = "is_enabled")]
-    pub follower: bool,
-    /// With --check: stop the node with SIGTERM instead of SIGKILL.
-    #[arg(long, requires = "is_enabled")]
-    pub graceful: bool,
-}
-
 /// Starts a cluster with its data under `disk`, and runs the soak and its checks.
-///
-/// # Errors
 /// Fails if the run cannot start or a node exits unexpectedly. Failed checks are recorded in the report.
-pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<Report> {
+pub(crate) fn run(mut options: Options, disk: Option<&Path>) -> anyhow::Result<Report> {
     let (directory, segment_mib) = (local::directory(disk)?, options.check.segment_mib);
     cleanup::install_signal_handler();
     let addresses = [(); NODES].map(|()| (free_port(), free_port()));
     let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")
-        .map(crate::cluster::credentials::use_local)?;
+        .map(credentials::use_local)?;
     cluster.start_all();
     local::leaders(&mut cluster)?;
     options.fleet.endpoints = local::endpoints(&cluster);
@@ -65,42 +43,38 @@ pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<R
 
     let (stop_sampling, stopped) = mpsc::channel();
     let sampler = thread::spawn(move || sample_disks(&data, &stopped));
-    let mut run = Run { cluster, outage: Outage::Pending, memory_kib: Default::default(), steady: None };
+    let mut nemesis =
+        Nemesis { cluster, outage: Outage::Pending, memory_kib: Default::default(), steady: None };
     let mut result = Ok(());
-    let report = run_with_callback(&options, |now| {
+    let outcome = run_with(&options, |now| {
         if result.is_ok() {
-            result = run.on_second(&options, now);
+            result = nemesis.on_second(&options, now);
         }
         if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     drop(stop_sampling);
     let disks =
         sampler.join().expect("the sampler does not panic").context("failed to read a data directory")?;
-    let mut report = result.and(report)?;
+    let (mut report, end) = result.and(outcome)?;
     if cleanup::is_interrupted() {
         return Ok(report);
     }
 
-    let Report { writes, names_new, names_reused, .. } = report;
-    let checks = [
-        ("load", Check::new(writes >= options.writes, format!("{writes} of {} writes", options.writes))),
-        (
-            "tokens",
-            Check::new(names_new > 0 && names_reused > 0, format!("{names_reused} increases verified")),
-        ),
-        ("catch-up", run.outage.check()),
-        ("convergence", check_convergence(&run.cluster)),
-    ];
-    report.checks = BTreeMap::from(checks.map(|(name, check)| (name.to_owned(), check)));
-    let (first, last) = run.steady.unwrap_or_default();
+    let Progress { writes, names_new, names_reused, .. } = end;
+    report.check("load", writes >= options.writes, format!("{writes} of {} writes", options.writes));
+    report.check("tokens", names_new > 0 && names_reused > 0, format!("{names_reused} increases verified"));
+    report.checks.extend([nemesis.outage.check(), check_convergence(&nemesis.cluster)]);
+    let (first, last) = nemesis.steady.unwrap_or_default();
     for (node, disk) in disks.iter().enumerate() {
         let checks = [
-            ("disk", disk.check_peak(segment_mib << 20)),
-            ("memory", check_memory(&run.memory_kib[node])),
-            ("snapshots", disk.check_snapshots(first..=last, options.fleet.clients)),
+            disk.check_peak(segment_mib << 20),
+            check_memory(&nemesis.memory_kib[node]),
+            disk.check_snapshots(first..=last, options.fleet.clients),
         ];
-        report.checks.extend(checks.map(|(name, check)| (format!("node {} {name}", node + 1), check)));
-        run.terminate(node)?;
+        report
+            .checks
+            .extend(checks.map(|check| Check { name: format!("node {} {}", node + 1, check.name), ..check }));
+        nemesis.terminate(node)?;
     }
     Ok(report)
 }
@@ -124,20 +98,23 @@ enum Outage {
 
 impl Outage {
     fn check(self) -> Check {
-        match self {
+        let detail = match self {
             Outage::CaughtUp { after, used_snapshot: true } => {
-                Check::new(true, format!("installed a snapshot and caught up in {after:.1?}"))
+                return Check::new(
+                    "catch-up",
+                    true,
+                    format!("installed a snapshot and caught up in {after:.1?}"),
+                );
             }
-            Outage::CaughtUp { .. } => {
-                Check::new(false, "no snapshot was needed; increase --writes or reduce --segment-mib")
-            }
-            Outage::CatchingUp { .. } => Check::new(false, "the node was still behind when the load ended"),
-            Outage::Pending | Outage::Down { .. } => Check::new(false, "the load ended before the restart"),
-        }
+            Outage::CaughtUp { .. } => "no snapshot was needed; increase --writes or reduce --segment-mib",
+            Outage::CatchingUp { .. } => "the node was still behind when the load ended",
+            Outage::Pending | Outage::Down { .. } => "the load ended before the restart",
+        };
+        Check::new("catch-up", false, detail)
     }
 }
 
-struct Run {
+struct Nemesis {
     cluster: Cluster,
     outage: Outage,
     /// RSS samples per node, taken while all long-lived locks were held.
@@ -146,8 +123,8 @@ struct Run {
     steady: Option<(u64, u64)>,
 }
 
-impl Run {
-    fn on_second(&mut self, options: &super::Options, now: Progress) -> anyhow::Result<()> {
+impl Nemesis {
+    fn on_second(&mut self, options: &Options, now: Progress) -> anyhow::Result<()> {
         local::ensure_running(&mut self.cluster)?;
         if now.is_draining {
             return Ok(());
@@ -207,7 +184,7 @@ fn check_convergence(cluster: &Cluster) -> Check {
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
         let all: Option<Vec<_>> = (0..NODES).map(|node| cluster.node_status(node, CELL)).collect();
-        let Some(all) = all else { return Check::new(false, "a node is unreachable") };
+        let Some(all) = all else { return Check::new("convergence", false, "a node is unreachable") };
         let first = &all[0];
         let is_same = all.iter().all(|other| (other.applied, other.digest) == (first.applied, first.digest));
         let passed = is_same && first.locks == 0 && first.sessions == 0;
@@ -215,7 +192,7 @@ fn check_convergence(cluster: &Cluster) -> Check {
             let states = if is_same { "match" } else { "differ" };
             let detail =
                 format!("states {states}; {} locks and {} sessions remain", first.locks, first.sessions);
-            return Check::new(passed, detail);
+            return Check::new("convergence", passed, detail);
         }
         thread::sleep(POLL_INTERVAL);
     }

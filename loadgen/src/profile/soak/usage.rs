@@ -9,8 +9,8 @@ use lockstep_local::summary::median;
 use lockstep_wal::disk::FileName;
 use lockstep_wal::layout::LIVE_SEGMENTS_MAX;
 
-use super::report::Check;
 use crate::host::gauge::allocated_bytes;
+use crate::report::Check;
 
 /// Includes the segment that is being zero-filled.
 const SEGMENTS_MAX: u64 = LIVE_SEGMENTS_MAX + 1;
@@ -65,6 +65,7 @@ impl DiskUsage {
         let largest = self.snapshot_bytes.values().max().unwrap_or(&0);
         let limit = SEGMENTS_MAX * segment_bytes + SNAPSHOTS_MAX * largest + OTHER_BYTES_MAX;
         Check::new(
+            "disk",
             (1..=SEGMENTS_MAX).contains(&segments) && snapshots <= SNAPSHOTS_MAX && bytes <= limit,
             format!(
                 "peak of {}/{} MiB, {segments}/{SEGMENTS_MAX} segments, {snapshots}/{SNAPSHOTS_MAX} snapshots",
@@ -78,10 +79,14 @@ impl DiskUsage {
     pub(super) fn check_snapshots(&self, indexes: RangeInclusive<u64>, clients: u32) -> Check {
         let mut sizes = self.snapshot_bytes.iter().filter(|(index, _)| indexes.contains(index));
         let (Some((_, first)), Some((_, last))) = (sizes.next(), sizes.next_back()) else {
-            return Check::new(false, "too few snapshots; increase --writes or reduce --segment-mib");
+            return Check::new(
+                "snapshots",
+                false,
+                "too few snapshots; increase --writes or reduce --segment-mib",
+            );
         };
         let limit = first + u64::from(clients) * CLIENT_BYTES_MAX;
-        Check::new(*last <= limit, format!("{first} bytes, then {last} (limit {limit})"))
+        Check::new("snapshots", *last <= limit, format!("{first} bytes, then {last} (limit {limit})"))
     }
 }
 
@@ -93,10 +98,10 @@ pub(super) fn check_memory(kib: &[u64]) -> Check {
         median(samples.iter().map(|kib| *kib as f64 / 1024.0))
     };
     let (Some(before), Some(after)) = (quarter(2), quarter(4)) else {
-        return Check::new(false, "too few samples; increase --writes");
+        return Check::new("memory", false, "too few samples; increase --writes");
     };
     let limit = before * GROWTH_FACTOR_MAX + GROWTH_MIB_MAX;
-    Check::new(after <= limit, format!("{before:.1} MiB, then {after:.1} (limit {limit:.1})"))
+    Check::new("memory", after <= limit, format!("{before:.1} MiB, then {after:.1} (limit {limit:.1})"))
 }
 
 #[cfg(test)]

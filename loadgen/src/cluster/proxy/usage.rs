@@ -7,6 +7,7 @@ use anyhow::Context;
 use lockstep_local::process::cpu_time;
 use serde::Serialize;
 
+use super::{LocalProxy, selected};
 use crate::cluster::metrics::Metrics;
 
 /// The counters of a local proxy and its cluster.
@@ -22,7 +23,7 @@ pub(crate) struct Sample {
 impl Sample {
     /// Returns `None` unless the load goes through a local proxy.
     pub(crate) fn now() -> Option<anyhow::Result<Sample>> {
-        let (pid, nodes) = super::selected()?.local.as_ref()?;
+        let LocalProxy { pid, nodes } = selected()?.local.as_ref()?;
         let sample = || {
             let status =
                 procfs::process::Process::new(pid.cast_signed()).and_then(|process| process.status());
@@ -47,13 +48,13 @@ impl Sample {
 
 /// A local proxy's usage during the measurement.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Usage {
+pub(crate) struct Usage {
     /// Average number of busy CPUs.
-    pub cpus: f64,
+    pub(crate) cpus: f64,
     /// Peak resident memory, including while the sessions opened.
-    pub memory_mib_max: u64,
+    pub(crate) memory_mib_max: u64,
     /// Requests of any kind that the nodes answered.
-    pub upstream_frames_per_second: f64,
+    pub(crate) upstream_frames_per_second: f64,
 }
 
 impl fmt::Display for Usage {

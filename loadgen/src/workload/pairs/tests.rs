@@ -1,12 +1,13 @@
 //! Tests the workload with injected events, using a real client core but no server.
 
-use lockstep_client::core::{ClientConfig, ClientCore, Failure, LossReason};
-use lockstep_wire::CellId;
+use std::sync::atomic::Ordering;
+
+use lockstep_client::core::{ClientCore, Failure, LossReason};
 use lockstep_wire::reply::EndReason;
 
 use super::*;
-
-const START: Time = Time(1_000_000_000);
+use crate::measure::tally::Recorder;
+use crate::workload::group::testing::{START, connection, core, granted};
 
 struct Harness {
     pairs: Pairs,
@@ -17,25 +18,8 @@ struct Harness {
 impl Harness {
     /// Creates clients that are opening their sessions and contend for one lock.
     fn new(clients: u32, hold_ms: u32) -> Harness {
-        let plan = Arc::new(Plan {
-            run_id: 7,
-            routes: Routes::new("load", 1, 16),
-            ttl_ms: 10_000,
-            names: 1,
-            contended_ppm: 1_000_000,
-            hold_ms,
-            ledger: Arc::new(Ledger::new(1 + clients)),
-            fifo_checker: None,
-        });
-        let monitor = Arc::new(Monitor::new(Operation::Release));
-        monitor.begin(START, START.plus_ms(60_000));
-        let tally = Rc::new(RefCell::new(Tally::new()));
-        let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
-        let mut harness = Harness {
-            pairs: Pairs::new(&plan, 0..clients, tally, monitor),
-            core: ClientCore::new(config, START),
-            now: START,
-        };
+        let mix = Mix { names: 1, contended_ppm: 1_000_000, hold_ms, fifo_checker: None };
+        let mut harness = Harness { pairs: Pairs::new(connection(clients), mix), core: core(), now: START };
         harness.tick();
         harness
     }
@@ -58,10 +42,7 @@ impl Harness {
     }
 
     fn grant(&mut self, at: usize, token: u64) {
-        let token = FencingToken(token);
-        let grant =
-            Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1, is_release_requested: false };
-        self.finish(at, Outcome::Granted(grant));
+        self.finish(at, granted(token));
     }
 
     fn end_session(&mut self, at: usize) {
@@ -74,12 +55,12 @@ impl Harness {
         self.pairs.clients[at].state
     }
 
-    fn error(&self, status: &str) -> u64 {
-        self.pairs.tally.borrow().errors.get(status).copied().unwrap_or(0)
+    fn recorder(&self) -> &Recorder {
+        &self.pairs.connection.recorder
     }
 
     fn violations(&self) -> u64 {
-        self.pairs.plan.ledger.violations_total()
+        self.pairs.connection.group.ledger.safety().violations_total
     }
 }
 
@@ -93,7 +74,7 @@ fn client_has_one_request_in_flight() {
     harness.finish(0, Outcome::Released);
     assert!(matches!(harness.state(0), State::Acquiring { .. }));
     assert_eq!(harness.pairs.by_call.len(), 3);
-    let tally = harness.pairs.tally.borrow();
+    let tally = harness.recorder().tally.borrow();
     assert_eq!(
         (tally.histogram(Operation::Acquire).len(), tally.histogram(Operation::Release).len()),
         (1, 1)
@@ -117,7 +98,7 @@ fn lock_is_held_for_hold_ms() {
 fn client_backs_off_after_failure() {
     let mut harness = Harness::opened(1, 0);
     harness.finish(0, Outcome::TimedOut);
-    assert_eq!(harness.error("TIMED_OUT"), 1);
+    assert_eq!(harness.recorder().errors("TIMED_OUT"), 1);
     harness.tick();
     assert!(matches!(harness.state(0), State::Ready), "still backing off");
     let due = <Pairs as Workload>::deadline(&harness.pairs).expect("a retry is scheduled");
@@ -133,8 +114,8 @@ fn lost_session_is_counted_and_reopened() {
     harness.grant(0, 5);
     let lost = harness.pairs.clients[0].session;
     harness.end_session(0);
-    assert_eq!(harness.pairs.tally.borrow().sessions_lost, 1);
-    assert_eq!(harness.pairs.monitor.sessions.load(Ordering::Relaxed), 1);
+    assert_eq!(harness.recorder().tally.borrow().sessions_lost, 1);
+    assert_eq!(harness.recorder().monitor.sessions.load(Ordering::Relaxed), 1);
     harness.grant(1, 6);
     assert_eq!(harness.violations(), 0, "a lost session's lease has ended");
     harness.now = <Pairs as Workload>::deadline(&harness.pairs).expect("a reopen is scheduled");
@@ -147,9 +128,9 @@ fn lost_session_is_counted_and_reopened() {
 fn failed_open_is_retried_and_not_counted_as_lost() {
     let mut harness = Harness::new(1, 0);
     harness.finish(0, Outcome::Failed(Failure::NotExecuted { last_error: "no leader".to_owned() }));
-    assert_eq!(harness.pairs.monitor.opens_failed.load(Ordering::Relaxed), 1);
-    assert_eq!(harness.pairs.tally.borrow().sessions_lost, 0);
-    assert_eq!(harness.pairs.tally.borrow().last_error, "no leader");
+    assert_eq!(harness.recorder().monitor.opens_failed.load(Ordering::Relaxed), 1);
+    assert_eq!(harness.recorder().tally.borrow().sessions_lost, 0);
+    assert_eq!(harness.recorder().tally.borrow().last_error, "no leader");
     harness.now = harness.now.plus_ms(2 * BACKOFF_MS);
     harness.tick();
     assert!(matches!(harness.state(0), State::Opening { .. }));
@@ -171,7 +152,7 @@ fn lost_hold_is_an_error() {
     let session = harness.pairs.clients[0].session.expect("session is open");
     let reason = LossReason::Ended(EndReason::Revoked);
     harness.pairs.on_event(Event::HoldLost { session, acquire, reason }, &mut harness.core, harness.now);
-    assert_eq!(harness.error("HOLD_LOST"), 1);
+    assert_eq!(harness.recorder().errors("HOLD_LOST"), 1);
     assert!(matches!(harness.state(0), State::Ready));
 }
 
@@ -182,7 +163,7 @@ fn close_stops_requests_and_records_oldest_pending() {
     harness.grant(0, 5);
     harness.pairs.close(&mut harness.core, harness.now);
     assert_eq!(<Pairs as Workload>::deadline(&harness.pairs), None);
-    assert_eq!(harness.pairs.tally.borrow().pending_ms_max, 300);
+    assert_eq!(harness.recorder().tally.borrow().pending_ms_max, 300);
     while let Some(event) = harness.core.poll_event() {
         harness.pairs.on_event(event, &mut harness.core, harness.now);
     }
@@ -191,24 +172,9 @@ fn close_stops_requests_and_records_oldest_pending() {
 
 #[test]
 fn private_and_shared_names_are_distinct() {
-    let plan = Plan {
-        run_id: 7,
-        routes: Routes::new("load", 3, 2),
-        ttl_ms: 10_000,
-        names: 2,
-        contended_ppm: 0,
-        hold_ms: 0,
-        ledger: Arc::new(Ledger::new(0)),
-        fifo_checker: None,
-    };
-    let mut distinct = BTreeSet::new();
-    for client in (0..6).map(ClientIndex) {
-        for index in [plan.shared(client, 0), plan.shared(client, 1), plan.private(client)] {
-            let name = plan.name(index);
-            let cell = lockstep_wire::Name::parse(&name).expect("a name").cell(3);
-            assert_eq!(u32::from(cell.0), plan.routes.cell_of(client.0), "{name}");
-            distinct.insert(name);
-        }
-    }
-    assert_eq!(distinct.len(), 3 * 2 + 6, "two clients of a cell share two names");
+    let mix = Mix { names: 2, contended_ppm: 500_000, ..Mix::default() };
+    let mut pairs = Pairs::new(connection(3), mix);
+    let chosen: BTreeSet<_> = (0..300).map(|at| pairs.choose(ClientIndex(at % 3))).collect();
+    let (indexes, names): (BTreeSet<_>, BTreeSet<_>) = chosen.iter().cloned().unzip();
+    assert_eq!([chosen.len(), indexes.len(), names.len()], [3 + 2; 3], "{chosen:?}");
 }

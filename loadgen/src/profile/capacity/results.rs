@@ -9,27 +9,28 @@ use lockstep_local::summary::table;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::Serialize;
 
-use super::search::DECIDING_PASSES;
+use super::search::{DECIDING_PASSES, HEADROOM, SAMPLES_MIN};
 use super::usage::Usage;
-use super::{HEADROOM, Options, SAMPLES_MIN};
-use crate::measure::step::{Phase, phase_table};
-use crate::measure::timeline::{LAG_US_MAX, Timeline};
+use crate::measure::latency::{format_us, ms};
+use crate::measure::number::{grouped, rounded};
+use crate::measure::phase::PhaseReport;
+use crate::profile::population;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
-use crate::report::page::{format_us, grouped, ms};
-use crate::report::{ProfileReport, SafetyCheck, rounded};
+use crate::report::text::phase_table;
+use crate::report::{LAG_US_MAX, Report};
 
 /// One measurement at one rate.
 #[derive(Debug, Serialize)]
 pub(super) struct Pass {
     #[serde(flatten)]
-    phase: Phase,
+    phase: PhaseReport,
     pub(super) is_met: bool,
     has_high_lag: bool,
     usage: Usage,
 }
 
 impl Pass {
-    pub(super) fn new(phase: Phase, usage: Usage, slo_us: u64) -> Pass {
+    pub(super) fn new(phase: PhaseReport, usage: Usage, slo_us: u64) -> Pass {
         let has_high_lag = phase.send_lag.p99_us > LAG_US_MAX.min(slo_us / 2);
         let pass = Pass { phase, is_met: false, has_high_lag, usage };
         Pass { is_met: pass.p99_us() <= slo_us && !pass.phase.is_backlog_growing, ..pass }
@@ -128,9 +129,9 @@ struct Sizing {
     cells: u32,
 }
 
-/// Results of a `capacity` run.
+/// The searches and confirmations of a run.
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
+pub(super) struct Results {
     target_per_second: u32,
     pub(super) slo_p99_us: u64,
     sessions: u32,
@@ -146,28 +147,26 @@ pub struct Report {
     pub(super) scenarios: Vec<Scenario>,
     pub(super) confirmations: Vec<Pass>,
     notes: Vec<&'static str>,
-    pub(super) sessions_lost: u64,
-    /// Includes the passes that overloaded the cluster.
-    pub(super) errors: BTreeMap<&'static str, u64>,
-    pub(super) check: SafetyCheck,
-    /// Has no intervals, because the passes are reported separately.
-    #[serde(skip)]
-    pub(super) timeline: Timeline,
 }
 
-impl Report {
-    pub(super) fn new(options: &Options, slo_p99_us: u64, cluster: &MembersInfo) -> Report {
+impl Results {
+    pub(super) fn new(
+        target_per_second: u32,
+        slo_p99_us: u64,
+        population: &population::Options,
+        cluster: &MembersInfo,
+    ) -> Results {
         let hosts = cluster.members.iter().filter_map(|member| member.client_address.rsplit_once(':'));
         let hosts: BTreeSet<_> =
             hosts.map(|(host, _)| if host.starts_with("127.") { "localhost" } else { host }).collect();
-        Report {
-            target_per_second: options.writes,
+        Results {
+            target_per_second,
             slo_p99_us,
-            sessions: options.population.fleet.clients,
-            locks: options.population.locks,
+            sessions: population.fleet.clients,
+            locks: population.locks,
             cells: cluster.cells,
             nodes_share_a_host: hosts.len() < cluster.members.len(),
-            ..Report::default()
+            ..Results::default()
         }
     }
 
@@ -190,10 +189,8 @@ impl Report {
             .min_by_key(|scenario| scenario.rate)
     }
 
-    pub(super) fn conclude(&mut self) {
-        let last = self.confirmations.last().or_else(|| self.scenarios.last()?.passes.last());
-        self.timeline.lag_us = last.map(|pass| pass.phase.send_lag.p99_us);
-        let held = self.confirmations.last().filter(|pass| pass.is_met && self.sessions_lost == 0);
+    pub(super) fn conclude(&mut self, sessions_lost: u64) {
+        let held = self.confirmations.last().filter(|pass| pass.is_met && sessions_lost == 0);
         self.recommended_per_second = held.map(Pass::rate);
         self.is_confirmed = held.is_some_and(Pass::has_snapshot);
         self.target_fits = self.is_confirmed && self.recommended_per_second >= Some(self.target_per_second);
@@ -270,23 +267,20 @@ impl Report {
         }
         if nodes.is_empty() { writeln!(f) } else { writeln!(f, "\n{}\n", nodes.trim_fmt()) }
     }
-}
 
-impl ProfileReport for Report {
-    fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
-
-    fn sessions_lost(&self) -> u64 {
-        self.sessions_lost
-    }
-
-    fn is_success(&self) -> bool {
-        self.target_fits
-    }
-
-    fn has_violation(&self) -> bool {
-        self.check.violations_total > 0
+    /// Adds the conclusions to the engine's report.
+    pub(super) fn add_to(&self, report: &mut Report) {
+        let last = self.confirmations.last().or_else(|| self.scenarios.last()?.passes.last());
+        report.generator_lag_p99_us = last.map(|pass| pass.phase.send_lag.p99_us);
+        report.results = serde_json::json!(self);
+        report.notes.push(self.to_string());
+        let label = if self.is_confirmed { "writes/s recommended" } else { "writes/s, unconfirmed" };
+        report.highlight(self.recommended_per_second.map_or("none".to_owned(), grouped), label);
+        report.highlight(format_us(self.slo_p99_us), "p99 objective");
+        report.highlight(self.fit().to_owned(), "(target rate)");
+        report.check("target rate", self.target_fits, self.fit());
+        report.inconclusive_override = Some(self.is_inconclusive());
+        report.figure = Some(self.figure());
     }
 
     fn is_inconclusive(&self) -> bool {
@@ -298,16 +292,7 @@ impl ProfileReport for Report {
             || miss.map_or(scenario.is_lower_bound, |pass| pass.has_high_lag)
     }
 
-    fn highlights(&self) -> Vec<(String, &'static str)> {
-        let label = if self.is_confirmed { "writes/s recommended" } else { "writes/s, unconfirmed" };
-        vec![
-            (self.recommended_per_second.map_or("none".to_owned(), grouped), label),
-            (format_us(self.slo_p99_us), "p99 objective"),
-            (self.fit().to_owned(), "target rate"),
-        ]
-    }
-
-    fn figure(&self) -> Option<String> {
+    fn figure(&self) -> String {
         let series = self.scenarios.iter().map(|scenario| Series {
             name: scenario.name.to_owned(),
             points: scenario
@@ -327,11 +312,11 @@ impl ProfileReport for Report {
             band: None,
             slo: Some(ms(self.slo_p99_us)),
         };
-        Some(document(FIGURE_WIDTH, &[chart]))
+        document(FIGURE_WIDTH, &[chart])
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [target, sessions, locks] = [self.target_per_second, self.sessions, self.locks].map(grouped);
         let (slo, fit) = (format_us(self.slo_p99_us), self.fit());
@@ -369,10 +354,6 @@ impl fmt::Display for Report {
             writeln!(f, "{}", phase_table("SLO", rows))?;
             writeln!(f, " limit: {}\n", scenario.limited_by.as_deref().unwrap_or("not reached"))?;
         }
-        writeln!(f, "sessions   {} lost", self.sessions_lost)?;
-        write!(f, "{}", self.check)?;
-        let mut errors = self.errors.iter();
-        errors
-            .try_for_each(|(status, count)| writeln!(f, "{status} {count}, including the overloaded passes"))
+        write!(f, "The totals below include the overloaded passes.")
     }
 }

@@ -2,19 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_client::core::{ClientConfig, Failure, LossReason};
-use lockstep_wire::reply::{EndReason, Grant};
-use lockstep_wire::{CellId, FencingToken};
+use lockstep_client::core::{Failure, LossReason};
+use lockstep_wire::reply::EndReason;
 
+use super::plan::Counters;
 use super::*;
-use crate::engine::fleet::Routes;
-
-const START: Time = Time(1_000_000_000);
+use crate::workload::group::testing::{START, connection, core, granted};
 
 fn plan(clients: u32, live: u32, writes_target: u64) -> Plan {
-    let counters = Counters::default();
-    let routes = Routes::new("load", 1, 16);
-    Plan { run_id: 7, routes, ttl_ms: 10_000, clients, live, writes_target, names_per_client: 2, counters }
+    Plan { clients, live, writes_target, names_per_client: 2, counters: Counters::default() }
 }
 
 struct Harness {
@@ -27,13 +23,8 @@ struct Harness {
 impl Harness {
     /// Creates clients with open sessions.
     fn opened(plan: Plan) -> Harness {
-        let plan = Arc::new(plan);
-        let monitor = Arc::new(Monitor::new(Operation::Release));
-        monitor.begin(START, START.plus_ms(60_000));
-        let tally = Rc::new(RefCell::new(Tally::new()));
-        let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
-        let soak = Soak::new(&plan, 0..plan.clients, tally, monitor);
-        let mut harness = Harness { soak, core: ClientCore::new(config, START), token: FencingToken(0) };
+        let soak = Soak::new(connection(plan.clients), Arc::new(plan));
+        let mut harness = Harness { soak, core: core(), token: FencingToken(0) };
         assert_eq!(harness.soak.deadline(), Some(Time(0)));
         harness.soak.on_tick(&mut harness.core, START);
         assert_eq!(harness.soak.deadline(), None);
@@ -58,10 +49,7 @@ impl Harness {
     }
 
     fn grant(&mut self, at: usize) {
-        let token = self.token;
-        let grant =
-            Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1, is_release_requested: false };
-        self.finish(at, Outcome::Granted(grant));
+        self.finish(at, granted(self.token.0));
     }
 
     /// Completes the client's pending call successfully. Returns `false` if there is none.
@@ -91,11 +79,10 @@ fn long_lived_locks_are_divided_evenly() {
 #[test]
 fn fresh_and_reused_names_alternate() {
     let plan = plan(2, 0, 1);
-    let names: Vec<String> = (0..40).map(|pair| plan.short_lived_name(1, pair)).collect();
+    let connection = connection(2);
+    let names: Vec<String> = (0..40).map(|pair| plan.short_lived_name(&connection, 1, pair)).collect();
     assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), 20 + 2);
-    assert!(
-        names.iter().all(|name| *name != plan.short_lived_name(0, 0) && *name != plan.name(1, "lasting", 0))
-    );
+    assert!(!names.contains(&plan.short_lived_name(&connection, 0, 0)));
 }
 
 #[test]
@@ -105,18 +92,15 @@ fn reused_name_needs_greater_token() {
     (0..8).for_each(|_| assert!(harness.succeed(0)));
     harness.grant(0);
     assert_eq!(harness.counters().names_new.load(Ordering::Relaxed), 4);
-    assert!(!harness.counters().has_failed(), "the token increased");
+    assert!(!harness.soak.plan.has_failed(), "the token increased");
     assert_eq!(harness.counters().names_reused.load(Ordering::Relaxed), 1);
     harness.finish(0, Outcome::Released);
     (0..2).for_each(|_| assert!(harness.succeed(0)));
     harness.token = FencingToken(2);
     harness.grant(0);
-    assert_eq!(harness.soak.tally.borrow().errors["TOKEN_NOT_GREATER"], 1);
-    assert!(
-        harness.soak.tally.borrow().last_error.contains("again-0-1"),
-        "{}",
-        harness.soak.tally.borrow().last_error
-    );
+    assert_eq!(harness.soak.connection.recorder.errors("TOKEN_NOT_GREATER"), 1);
+    let tally = harness.soak.connection.recorder.tally.borrow();
+    assert!(tally.last_error.contains("again-0-1"), "{}", tally.last_error);
 }
 
 #[test]
@@ -132,7 +116,7 @@ fn long_lived_locks_are_held_until_write_target() {
     let last_full = held.iter().rposition(|held| *held == 4).expect("a sample has all locks held");
     assert!(held[first_full..=last_full].iter().all(|held| *held == 4), "{held:?}");
     assert_eq!(held.last(), Some(&0));
-    assert!(harness.counters().is_drained() && !harness.counters().has_failed());
+    assert!(harness.soak.plan.is_drained() && !harness.soak.plan.has_failed());
     assert!((24..=32).contains(&harness.counters().writes.load(Ordering::Relaxed)));
     assert!((0..2).all(|at| matches!(harness.state(at), State::Stopped)));
 }
@@ -141,10 +125,10 @@ fn long_lived_locks_are_held_until_write_target() {
 fn failed_call_stops_its_client() {
     let mut harness = Harness::opened(plan(2, 4, 24));
     harness.finish(0, Outcome::Failed(Failure::NotExecuted { last_error: "no leader".to_owned() }));
-    assert!(harness.counters().has_failed() && !harness.counters().is_drained());
+    assert!(harness.soak.plan.has_failed() && !harness.soak.plan.is_drained());
     assert!(matches!(harness.state(0), State::Stopped));
-    assert_eq!(harness.soak.tally.borrow().errors["NOT_EXECUTED"], 1);
-    assert_eq!(harness.soak.tally.borrow().last_error, "no leader");
+    assert_eq!(harness.soak.connection.recorder.errors("NOT_EXECUTED"), 1);
+    assert_eq!(harness.soak.connection.recorder.tally.borrow().last_error, "no leader");
     assert!(harness.succeed(1), "other clients continue");
 }
 
@@ -154,7 +138,7 @@ fn lost_long_lived_lock_is_a_failure() {
     assert!(harness.succeed(0));
     assert!(matches!(harness.state(0), State::Releasing { is_long_lived: true, .. }));
     harness.finish(0, Outcome::StaleToken);
-    assert_eq!(harness.soak.tally.borrow().errors["STALE_TOKEN"], 1);
+    assert_eq!(harness.soak.connection.recorder.errors("STALE_TOKEN"), 1);
 
     let mut harness = Harness::opened(plan(1, 1, 100));
     assert!(harness.succeed(0));
@@ -162,8 +146,8 @@ fn lost_long_lived_lock_is_a_failure() {
         (harness.soak.clients[0].session.expect("open"), harness.soak.clients[0].long_lived[0]);
     let lost = Event::HoldLost { session, acquire, reason: LossReason::Ended(EndReason::Expired) };
     harness.soak.on_event(lost, &mut harness.core, START);
-    assert!(harness.counters().has_failed());
-    assert_eq!(harness.soak.tally.borrow().errors["HOLD_LOST"], 1);
+    assert!(harness.soak.plan.has_failed());
+    assert_eq!(harness.soak.connection.recorder.errors("HOLD_LOST"), 1);
 }
 
 #[test]
@@ -171,6 +155,6 @@ fn session_that_never_opened_is_not_counted_as_lost() {
     let Harness { mut soak, mut core, .. } = Harness::opened(plan(1, 0, 1));
     soak.open(0, &mut core, START);
     soak.on_session_ended(soak.clients[0].session.expect("an open is pending"), "rejected", START);
-    assert_eq!(soak.monitor.sessions.load(Ordering::Relaxed), 1);
-    assert_eq!(soak.tally.borrow().sessions_lost, 0);
+    assert_eq!(soak.connection.recorder.monitor.sessions.load(Ordering::Relaxed), 1);
+    assert_eq!(soak.connection.recorder.tally.borrow().sessions_lost, 0);
 }
