@@ -2,6 +2,7 @@
 //!
 //! Workloads are sans-io, like the client core: a driver supplies events and time. [`load::Load`] lists them.
 
+pub(crate) mod connection;
 mod failure;
 pub(crate) mod group;
 mod idle;
@@ -14,6 +15,8 @@ pub(crate) mod soak;
 use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
 use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
+
+use crate::measure::ledger::NameIndex;
 
 /// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
 pub(crate) trait Sessions {
@@ -93,6 +96,23 @@ pub(crate) struct Storm {
     pub(crate) window_ms: u32,
     /// Whether clients restart and lose their sessions.
     pub(crate) is_restart: bool,
+}
+
+/// A lock that a closed-loop client is about to acquire.
+#[derive(Debug)]
+struct Lock {
+    name: String,
+    usage: Usage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Usage {
+    /// Acquired many times. The ledger checks its grants.
+    Repeated(NameIndex),
+    /// Acquired once, and released at once.
+    Once,
+    /// Acquired once, and held until the end of a soak.
+    LongLived,
 }
 
 /// Returns the options for an exclusive acquire without a value.

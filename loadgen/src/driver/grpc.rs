@@ -19,7 +19,7 @@ use super::{CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::proxy::Proxies;
 use crate::measure::monitor::Monitor;
-use crate::workload::group::Connection;
+use crate::workload::connection::Connection;
 use crate::workload::load::Load;
 use crate::workload::{Outage, Workload};
 

@@ -20,7 +20,7 @@ use super::{CLIENT_ID, CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::credentials::credentials;
 use crate::measure::monitor::Monitor;
-use crate::workload::group::Connection;
+use crate::workload::connection::Connection;
 use crate::workload::load::Load;
 use crate::workload::{Outage, Workload};
 

@@ -14,7 +14,8 @@ use crate::measure::ledger::Ledger;
 use crate::measure::monitor::Monitor;
 use crate::measure::tally::{Recorder, Tally};
 use crate::workload::Storm;
-use crate::workload::group::{Connection, Group, Placement};
+use crate::workload::connection::Connection;
+use crate::workload::group::{Group, Placement};
 use crate::workload::load::Load;
 
 /// The generator's namespaces start with this.

@@ -20,6 +20,8 @@ pub(crate) struct Latency {
     #[serde(serialize_with = "finite")]
     pub(crate) p50_us: u64,
     #[serde(serialize_with = "finite")]
+    pub(crate) p90_us: u64,
+    #[serde(serialize_with = "finite")]
     pub(crate) p99_us: u64,
     #[serde(serialize_with = "finite")]
     pub(crate) p999_us: u64,
@@ -32,6 +34,7 @@ impl Latency {
         Latency {
             count: us.len(),
             p50_us: us.value_at_quantile(0.5),
+            p90_us: us.value_at_quantile(0.9),
             p99_us: us.value_at_quantile(0.99),
             p999_us: us.value_at_quantile(0.999),
             max_us: us.max(),
@@ -41,7 +44,7 @@ impl Latency {
 
 impl fmt::Display for Latency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Latency { count, p50_us, p99_us, p999_us, max_us } = *self;
+        let Latency { count, p50_us, p99_us, p999_us, max_us, .. } = *self;
         if count == 0 {
             return f.write_str("no samples");
         }

@@ -146,6 +146,15 @@ impl Ledger {
         }
     }
 
+    pub(crate) fn has_violation(&self) -> bool {
+        self.violations_total.load(Ordering::Relaxed) > 0
+    }
+
+    /// Counts the locks that have been granted at least once.
+    pub(crate) fn names_granted(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.lock().expect("mutex poisoned").grants.min(1)).sum()
+    }
+
     pub(crate) fn safety(&self) -> Safety {
         Safety {
             grants: self.entries.iter().map(|entry| entry.lock().expect("mutex poisoned").grants).sum(),

@@ -23,6 +23,8 @@ pub(crate) struct Monitor {
     pub(crate) counted: Operation,
     pub(crate) done: AtomicU64,
     pub(crate) errors: AtomicU64,
+    /// Errors and lost sessions, including those outside the window.
+    pub(crate) failures: AtomicU64,
     /// Sessions that are open now.
     pub(crate) sessions: AtomicU64,
     /// Long-lived locks granted so far.
@@ -55,6 +57,7 @@ impl Monitor {
             recent: RecentLatencies::new(),
             done: AtomicU64::new(0),
             errors: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
             sessions: AtomicU64::new(0),
             locks: AtomicU64::new(0),
             opens_failed: AtomicU64::new(0),

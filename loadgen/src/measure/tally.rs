@@ -144,6 +144,7 @@ impl Recorder {
     }
 
     pub(crate) fn on_error(&self, kind: &str, detail: &str, now: Time) {
+        self.monitor.failures.fetch_add(1, Ordering::Relaxed);
         let mut tally = self.tally.borrow_mut();
         if !detail.is_empty() {
             let end = (0..=ERROR_BYTES_MAX).rev().find(|at| detail.is_char_boundary(*at));
@@ -165,6 +166,13 @@ impl Recorder {
         self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Records a lock that a starting client acquired. The count stops at `total`, so that endless retries do not
+    /// look like progress.
+    pub(crate) fn on_lock_held(&self, total: u32) {
+        let count = |locks: u64| (locks < total.into()).then_some(locks + 1);
+        let _ = self.monitor.locks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+    }
+
     pub(crate) fn on_open_failed(&self) {
         self.monitor.opens_failed.fetch_add(1, Ordering::Relaxed);
     }
@@ -177,6 +185,7 @@ impl Recorder {
     /// Records an open session that ended without being closed.
     pub(crate) fn on_session_lost(&self) {
         self.on_sessions_dropped(1);
+        self.monitor.failures.fetch_add(1, Ordering::Relaxed);
         self.tally.borrow_mut().sessions_lost += 1;
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
     let checker = Arc::new(FifoChecker::default());
     let fifo_checker = Some(Arc::clone(&checker));
-    let mix = Mix { names: 1, contended_ppm: 1_000_000, hold_ms: options.hold_ms, fifo_checker };
+    let mix = Mix { names: 1, contended_ppm: 1_000_000, hold_ms: options.hold_ms, fifo_checker, soak: None };
     let fleet = Fleet::new(&options.fleet)?.in_one_cell().with_clients(Load::Pairs(mix));
     let mut report = engine::run(fleet, &[Phase::unpaced(options.fleet.seconds)])?;
 

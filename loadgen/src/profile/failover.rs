@@ -128,7 +128,7 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
     let downtimes = options.faults.iter().map(downtime).collect();
     let mut nemesis = Nemesis { cluster, library_gaps, downtimes, done: 0, active_fault: None };
 
-    let mix = Mix { names: NAMES, contended_ppm: CONTENDED_PPM, hold_ms: 1, fifo_checker: None };
+    let mix = Mix { names: NAMES, contended_ppm: CONTENDED_PPM, hold_ms: 1, ..Mix::default() };
     let fleet = Fleet::new(&clients)?.with_clients(Load::Pairs(mix));
     let run = Run::start(fleet, &[Phase::unpaced(clients.seconds)])?;
     let mut line = Progress::default();

@@ -39,7 +39,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
         names: options.names,
         contended_ppm: rounded(options.contended * 1e6),
         hold_ms: options.hold_ms.unwrap_or(u32::from(options.contended > 0.0)),
-        fifo_checker: None,
+        ..Mix::default()
     };
     measure(&options.fleet, Load::Pairs(mix))
 }

@@ -17,14 +17,15 @@ use serde_json::json;
 use self::gauges::Gauges;
 use crate::console::status;
 use crate::engine::Run;
-use crate::engine::fleet::Fleet;
+use crate::engine::fleet::{Fleet, NAMESPACE};
 use crate::engine::options::FleetOptions;
+use crate::measure::ledger::Ledger;
 use crate::measure::number::{format_count, rate};
 use crate::measure::phase::Phase;
 use crate::report::Report;
 use crate::workload::load::Load;
-use crate::workload::soak::TOKEN_NOT_GREATER;
-use crate::workload::soak::plan::{Plan, Progress};
+use crate::workload::pairs::Mix;
+use crate::workload::soak::Soak;
 
 /// Stays below the server's limit of 1,024 locks per session.
 const LONG_LIVED_PER_CLIENT_MAX: u32 = 1_000;
@@ -81,14 +82,14 @@ pub(crate) struct CheckOptions {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
-    Ok(run_with(options, |_| ControlFlow::Continue(()))?.0)
+    run_with(options, |_| ControlFlow::Continue(()))
 }
 
-/// Like [`run`], but calls `on_second` every second, and returns the final progress. The callback can stop the run.
+/// Like [`run`], but calls `on_second` every second. The callback can stop the run.
 fn run_with(
     options: &Options,
-    mut on_second: impl FnMut(Progress) -> ControlFlow<()>,
-) -> anyhow::Result<(Report, Progress)> {
+    mut on_second: impl FnMut(&Soak) -> ControlFlow<()>,
+) -> anyhow::Result<Report> {
     let FleetOptions { clients, seconds, .. } = options.fleet;
     ensure!(
         options.live.div_ceil(clients) <= LONG_LIVED_PER_CLIENT_MAX,
@@ -97,24 +98,31 @@ fn run_with(
         options.live
     );
     let mut gauges = Gauges::new(&options.pids, &options.data)?;
-    let plan = Arc::new(Plan {
-        clients,
+    let names_per_client = (options.names / clients).max(1);
+    let soak = Arc::new(Soak {
         live: options.live,
         writes_target: options.writes,
-        names_per_client: (options.names / clients).max(1),
-        counters: Default::default(),
+        names_per_client,
+        ..Soak::default()
     });
-    let fleet = Fleet::new(&options.fleet)?.with_clients(Load::Soak(Arc::clone(&plan)));
+    let mix = Mix { soak: Some(Arc::clone(&soak)), ..Mix::default() };
+    let mut fleet = Fleet::new(&options.fleet)?;
+    let group = fleet.add(Load::Pairs(mix), NAMESPACE, options.fleet.placements(fleet.cells));
     // Both phases can end early: the writes at their target, and the drain once no lock is held.
     let run = Run::start(fleet, &[Phase::unpaced(seconds), Phase::unpaced(DRAIN_TIMEOUT_S)])?;
+    let monitor = Arc::clone(&run.monitor);
+
     let mut printed_s = 0;
     let mut printed_writes = 0;
     run.watch_with(|second| {
-        let is_over = plan.has_failed() || plan.is_drained();
+        let is_over = monitor.failures.load(Ordering::Relaxed) > 0
+            || group.ledger.has_violation()
+            || soak.is_drained(clients);
         if second >= seconds.into() {
-            plan.counters.is_draining.store(true, Ordering::Relaxed);
+            soak.is_draining.store(true, Ordering::Relaxed);
         }
-        let now @ Progress { writes, held, .. } = plan.progress();
+        let writes = soak.writes.load(Ordering::Relaxed);
+        let held = soak.held.load(Ordering::Relaxed);
         gauges.sample(held == u64::from(options.live));
         if is_over || second.is_multiple_of(options.every.into()) {
             let per_second = rate(writes - printed_writes, (second - printed_s) as f64);
@@ -126,17 +134,30 @@ fn run_with(
             printed_s = second;
             printed_writes = writes;
         }
-        if on_second(now).is_break() || is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if on_second(&soak).is_break() || is_over {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     });
     let mut report = run.finish()?;
-    assess(&mut report, &plan, &gauges);
-    Ok((report, plan.progress()))
+    assess(&mut report, options, &soak, &group.ledger, &gauges, monitor.failures.load(Ordering::Relaxed));
+    Ok(report)
 }
 
-fn assess(report: &mut Report, plan: &Plan, gauges: &Gauges) {
-    let Progress { writes, names_new, names_reused, failures, .. } = plan.progress();
+fn assess(
+    report: &mut Report,
+    options: &Options,
+    soak: &Soak,
+    ledger: &Ledger,
+    gauges: &Gauges,
+    failures: u64,
+) {
+    let writes = soak.writes.load(Ordering::Relaxed);
     let per_second = rate(writes, report.seconds);
-    let is_complete = report.seconds >= 1.0 && plan.is_drained();
+    let is_complete = report.seconds >= 1.0 && soak.is_drained(report.clients);
+    let names_new = soak.fresh.load(Ordering::Relaxed) + ledger.names_granted();
+    let names_reused = report.safety.grants - ledger.names_granted();
     report.results = json!({
         "writes": writes,
         "writes_per_second": per_second,
@@ -150,10 +171,15 @@ fn assess(report: &mut Report, plan: &Plan, gauges: &Gauges) {
     report.highlight(format_count(per_second), "writes/s");
     report.notes.push(format!("names      {names_new} new, {names_reused} reacquired with a greater token"));
     report.notes.extend(gauges.history());
-    report.safety.grants = names_new + names_reused;
-    let violations = report.errors.get(TOKEN_NOT_GREATER).copied().unwrap_or(0);
-    report.safety.add_violations(violations, "a reused name did not get a greater token".to_owned());
     let end = if is_complete { "all long-lived locks released" } else { "incomplete" };
     report.check("completion", is_complete && writes > 0, format!("{writes} writes, {end}"));
     report.check("failures", failures == 0, format!("{failures} failed calls, lost holds and lost sessions"));
+    if options.check.is_enabled {
+        report.check("load", writes >= options.writes, format!("{writes} of {} writes", options.writes));
+        report.check(
+            "tokens",
+            names_new > 0 && names_reused > 0,
+            format!("{names_reused} increases verified"),
+        );
+    }
 }

@@ -4,15 +4,12 @@ use std::time::SystemTime;
 
 use super::chart::{Chart, Series, append, document, escape};
 use super::{Highlight, Report, Verdict};
-use crate::measure::latency::{format_us, ms};
-use crate::measure::number::{format_count, grouped};
-use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
+use crate::measure::latency::ms;
+use crate::measure::number::grouped;
+use crate::measure::timeline::{Operation, Timeline};
 
 const STYLE: &str = include_str!("page.css");
 const CHART_WIDTH: f64 = 600.0;
-/// The columns of the latency table.
-const QUANTILES: [(&str, f64); 5] =
-    [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
 /// Maximum number of leader changes listed.
 const CHANGES_MAX: usize = 50;
 
@@ -34,12 +31,7 @@ pub(crate) fn draw(report: &Report, summary: &str, verdict: Verdict) -> String {
     html += "</div>";
     html.extend(report.figure.as_ref().map(|svg| format!("<section class='figure'>{svg}</section>")));
     append(&mut html, format_args!("<section><pre>{}</pre></section>", escape(summary)));
-    let present: Vec<Operation> =
-        OPERATIONS.into_iter().filter(|operation| !timeline.total(*operation).is_empty()).collect();
-    if !present.is_empty() {
-        draw_table(timeline, &present, &mut html);
-    }
-    for operation in present {
+    for operation in report.operations.keys().copied() {
         append(&mut html, format_args!("<section><h2>{}</h2><div class='charts'>", operation.name()));
         let rates = rate_chart(timeline, "Operations per second", &[("rate", &[operation])]);
         let latencies =
@@ -50,23 +42,6 @@ pub(crate) fn draw(report: &Report, summary: &str, verdict: Verdict) -> String {
     draw_changes(timeline, &mut html);
     draw_errors(timeline, &mut html);
     html + "</body></html>\n"
-}
-
-fn draw_table(timeline: &Timeline, present: &[Operation], html: &mut String) {
-    html.push_str("<table><thead><tr><th>latency</th><th>count</th><th>per second</th>");
-    QUANTILES.iter().for_each(|(name, _)| append(html, format_args!("<th>{name}</th>")));
-    html.push_str("</tr></thead><tbody>");
-    for operation in present {
-        let total = timeline.total(*operation);
-        let (name, rate) = (operation.name(), timeline.rate(*operation, 0, usize::MAX));
-        let (count, rate) = (grouped(total.len()), format_count(rate));
-        append(html, format_args!("<tr><th>{name}</th><td>{count}</td><td>{rate}</td>"));
-        for (_, quantile) in QUANTILES {
-            append(html, format_args!("<td>{}</td>", format_us(total.value_at_quantile(quantile))));
-        }
-        html.push_str("</tr>");
-    }
-    html.push_str("</tbody></table>");
 }
 
 fn draw_changes(timeline: &Timeline, html: &mut String) {
@@ -156,14 +131,12 @@ mod tests {
         timeline.record_error("TIMED_OUT", 1);
         let endpoint = "<b>:7400".to_owned();
         timeline.leader_changes.push(LeaderChange { at_ms: 1_200, cell: 3, endpoint });
-        let page = draw(&Report { timeline, ..Report::default() }, "<script>", Verdict::Passed);
-        for part in [
-            "2,010",
-            "670",
-            "TIMED_OUT: 1 total",
-            "1.2 s: cell 3 is served by &lt;b&gt;:7400",
-            "&lt;script&gt;",
-        ] {
+        let mut report = Report { timeline: timeline.clone(), ..Report::default() };
+        report.set_operations(|operation| timeline.total(operation));
+        let page = draw(&report, "<script>", Verdict::Passed);
+        for part in
+            ["2,000", "TIMED_OUT: 1 total", "1.2 s: cell 3 is served by &lt;b&gt;:7400", "&lt;script&gt;"]
+        {
             assert!(page.contains(part), "{part} is missing");
         }
         assert_eq!(page.matches("<svg").count(), 3);

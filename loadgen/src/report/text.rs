@@ -42,12 +42,12 @@ impl fmt::Display for Report {
 
 impl Report {
     fn operation_table(&self) -> String {
-        let mut table = table(["operation", "count", "per second", "p50", "p99", "p99.9", "max"]);
+        let mut table = table(["operation", "count", "per second", "p50", "p90", "p99", "p99.9", "max"]);
         for (operation, throughput) in &self.operations {
-            let Latency { count, p50_us, p99_us, p999_us, max_us } = throughput.latency;
+            let Latency { count, p50_us, p90_us, p99_us, p999_us, max_us } = throughput.latency;
             let mut row =
                 vec![operation.name().to_owned(), grouped(count), format_count(throughput.per_second)];
-            row.extend([p50_us, p99_us, p999_us, max_us].map(format_us));
+            row.extend([p50_us, p90_us, p99_us, p999_us, max_us].map(format_us));
             table.add_row(row);
         }
         table.trim_fmt()

@@ -19,26 +19,6 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::Moved(route)) => ("WRONG_CELL", format!("moved to cell {}", route.cell)),
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
         Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),
-        Outcome::Opened { .. }
-        | Outcome::Granted(_)
-        | Outcome::Leased(_)
-        | Outcome::Namespaces(_)
-        | Outcome::Done
-        | Outcome::Released
-        | Outcome::ValueSet
-        | Outcome::Closed { .. }
-        | Outcome::Checked { .. }
-        | Outcome::Lock(_)
-        | Outcome::Session(_)
-        | Outcome::Page(_)
-        | Outcome::Revoked { .. }
-        | Outcome::Status(_)
-        | Outcome::Members(_)
-        | Outcome::MembersChanged
-        | Outcome::Policy(_)
-        | Outcome::PolicyAccepted
-        | Outcome::Transferred { .. }
-        | Outcome::Chunk(_)
-        | Outcome::SnapshotGone => ("UNEXPECTED", format!("{outcome:?}")),
+        _ => ("UNEXPECTED", format!("{outcome:?}")),
     }
 }

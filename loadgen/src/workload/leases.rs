@@ -9,7 +9,7 @@ use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;
 
 use super::Workload;
-use super::group::Connection;
+use super::connection::Connection;
 use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
 use crate::measure::timeline::Operation;
 
@@ -30,14 +30,13 @@ pub(super) struct LeasePairs {
     /// Clients without a pending call, by the time of their next acquire.
     waiting: VecDeque<(Time, Client)>,
     calls: HashMap<CallId, Client>,
-    is_closing: bool,
 }
 
 impl LeasePairs {
     pub(super) fn new(connection: Connection) -> LeasePairs {
         let new_client = |index| Client { index, key: [0; 16], since: Time(0), is_ready: false };
         let waiting = connection.clients.clone().map(|index| (Time(0), new_client(index))).collect();
-        LeasePairs { connection, waiting, calls: HashMap::new(), is_closing: false }
+        LeasePairs { connection, waiting, calls: HashMap::new() }
     }
 
     fn acquire(&mut self, client: Client, core: &mut ClientCore, now: Time) {
@@ -78,7 +77,7 @@ impl Workload for LeasePairs {
                 self.connection.recorder.on_success(Operation::Acquire, client.since, now);
                 self.send(client, LeaseOperation::Release, core, now);
             }
-            _ if self.is_closing => {}
+            _ if self.connection.is_closing => {}
             Outcome::Released => {
                 self.connection.recorder.on_success(Operation::Release, client.since, now);
                 self.acquire(client, core, now);
@@ -103,7 +102,7 @@ impl Workload for LeasePairs {
     }
 
     fn close(&mut self, _: &mut ClientCore, now: Time) {
-        self.is_closing = true;
+        self.connection.is_closing = true;
         self.waiting.clear();
         self.calls.values().for_each(|client| self.connection.recorder.on_pending(client.since, now));
     }

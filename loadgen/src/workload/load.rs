@@ -1,16 +1,13 @@
 //! The workloads that a profile can choose from.
 
-use std::sync::Arc;
-
 use lockstep_client::core::Time;
 
-use super::group::Connection;
+use super::connection::Connection;
 use super::idle::IdleClients;
 use super::leases::LeasePairs;
 use super::paced::{Paced, Pacing};
 use super::pairs::{Mix, Pairs};
-use super::soak::Soak;
-use super::soak::plan::Plan;
+
 use super::{Sessions, Workload};
 
 /// A workload and its parameters.
@@ -24,19 +21,16 @@ pub(crate) enum Load {
     Paced(Pacing),
     /// Sessions that share `locks` locks among them, and then only send keep-alives.
     Idle { locks: u32 },
-    /// Long-lived locks plus closed-loop pairs.
-    Soak(Arc<Plan>),
 }
 
 impl Load {
     /// Returns the number of locks that the group's ledger must track.
     pub(crate) fn names(&self, clients: u32, cells: u16) -> u32 {
         match self {
+            Load::Pairs(Mix { soak: Some(soak), .. }) => clients * soak.names_per_client,
             Load::Pairs(mix) => clients + mix.names * u32::from(cells),
             Load::Leases | Load::Paced(_) => clients,
             Load::Idle { locks } => *locks,
-            // Each client checks the tokens of its own names.
-            Load::Soak(_) => 0,
         }
     }
 
@@ -46,7 +40,6 @@ impl Load {
             Load::Pairs(_) | Load::Idle { .. } => self.over_sessions(connection, now),
             Load::Leases => Box::new(LeasePairs::new(connection)),
             Load::Paced(pacing) => Box::new(Paced::new(connection, *pacing)),
-            Load::Soak(plan) => Box::new(Soak::new(connection, Arc::clone(plan))),
         }
     }
 
@@ -62,7 +55,7 @@ impl Load {
         match self {
             Load::Pairs(mix) => Box::new(Pairs::new(connection, mix.clone())),
             Load::Idle { locks } => Box::new(IdleClients::new(connection, *locks, now)),
-            Load::Leases | Load::Paced(_) | Load::Soak(_) => panic!("{self:?} needs the client core"),
+            Load::Leases | Load::Paced(_) => panic!("{self:?} needs the client core"),
         }
     }
 }

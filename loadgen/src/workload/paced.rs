@@ -5,10 +5,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Query, SessionKey, Time};
+use lockstep_client::core::{CallId, ClientCore, Event, Outcome, Query, SessionKey, Time};
 use lockstep_local::cleanup::is_interrupted;
 
-use super::group::Connection;
+use super::connection::{Connection, SessionChange};
 use super::{Outage, Workload, exclusive, failure};
 use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
 use crate::measure::phase::ScheduledPhase;
@@ -16,8 +16,6 @@ use crate::measure::timeline::Operation;
 
 /// Acquire timeout. The locks are uncontended.
 const WAIT_MS: u32 = 10_000;
-/// Maximum number of concurrent session opens per connection.
-const OPENING_MAX: usize = 64;
 /// Maximum writes in flight per connection. The rest wait in the generator, where they delay no keep-alive.
 pub(crate) const WRITES_MAX: u32 = 256;
 /// Bounds the work of one tick when the generator is behind.
@@ -60,12 +58,6 @@ struct Write {
 pub(super) struct Paced {
     connection: Connection,
     pacing: Pacing,
-    /// Clients without a session.
-    unopened: Vec<u32>,
-    /// The session and client of each pending open.
-    opening: HashMap<CallId, (SessionKey, u32)>,
-    /// The client of each open session.
-    sessions: HashMap<SessionKey, u32>,
     /// Sessions without a pending call. Lost ones are skipped when they come up.
     free: Vec<SessionKey>,
     writes: HashMap<CallId, Write>,
@@ -83,17 +75,14 @@ pub(super) struct Paced {
     refusals: u64,
     /// Arrivals to skip; see [`Pacing::is_noise`].
     retries: u64,
-    is_closing: bool,
 }
 
 impl Paced {
     pub(super) fn new(connection: Connection, pacing: Pacing) -> Paced {
         Paced {
-            unopened: connection.clients.clone().rev().collect(),
             connection,
             pacing,
-            opening: HashMap::new(),
-            sessions: HashMap::new(),
+
             free: Vec::new(),
             writes: HashMap::new(),
             reads: HashMap::new(),
@@ -104,7 +93,6 @@ impl Paced {
             next: None,
             refusals: 0,
             retries: 0,
-            is_closing: false,
         }
     }
 
@@ -183,16 +171,9 @@ impl Paced {
         while let Some(request) = self.moved_reads.pop() {
             self.read(request, core, now);
         }
-        while self.opening.len() < OPENING_MAX
-            && let Some(client) = self.unopened.pop()
-        {
-            let (session, call) = self.connection.open_session(core, now);
-            self.opening.insert(call, (session, client));
-        }
-        while self
-            .backlog
-            .front()
-            .is_some_and(|request| now.ms_since(request.due) > self.pacing.backlog_timeout_ms)
+        self.connection.open_sessions(core, now);
+        let timeout_ms = self.pacing.backlog_timeout_ms;
+        while self.backlog.front().is_some_and(|request| now.ms_since(request.due) > timeout_ms)
             && let Some(request) = self.backlog.pop_front()
         {
             self.on_failure(&request, "UNSENT", "", now);
@@ -201,7 +182,7 @@ impl Paced {
             && self.writes.len() < WRITES_MAX as usize
             && let Some(session) = self.free.pop()
         {
-            if let Some(&client) = self.sessions.get(&session)
+            if let Some(client) = self.connection.client_of(session)
                 && let Some(request) = self.backlog.pop_front()
             {
                 let options = exclusive(self.connection.lock_name(client), WAIT_MS);
@@ -261,36 +242,13 @@ impl Paced {
             self.writes.insert(core.release(call, now), Write { client, session, request: release });
         } else if let Some(request) = self.reads.remove(&call) {
             self.record(&request, outcome, now);
-        } else if let Some((session, client)) = self.opening.remove(&call) {
-            if let Outcome::Opened { .. } = outcome {
-                self.connection.recorder.on_session_opened();
-                self.sessions.insert(session, client);
-                self.free.push(session);
-            } else {
-                self.connection.recorder.on_open_failed();
-                self.connection.on_failed(outcome, now);
-                self.unopened.push(client);
-            }
-        }
-    }
-
-    /// Counts a lost session and queues its client to reopen. The core fails its pending call.
-    fn on_session_lost(&mut self, session: SessionKey) {
-        if let Some(client) = self.sessions.remove(&session) {
-            self.connection.recorder.on_session_lost();
-            self.unopened.push(client);
         }
     }
 }
 
 impl Workload for Paced {
     fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
-        self.connection.recorder.on_sessions_dropped(self.sessions.len());
-        let opening = self.opening.drain().map(|(_, opening)| opening);
-        for (session, client) in self.sessions.drain().chain(opening) {
-            core.close_session(session, now);
-            self.unopened.push(client);
-        }
+        self.connection.close_sessions(core, now);
         self.free.clear();
         self.refusals = 0;
         for Write { request, .. } in std::mem::take(&mut self.writes).into_values() {
@@ -305,15 +263,16 @@ impl Workload for Paced {
     }
 
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
-        if self.is_closing {
+        if self.connection.is_closing {
             return;
         }
         self.record_refusals(core, now);
+        if let Some(SessionChange::Opened { session, .. }) = self.connection.on_event(&event, core, now) {
+            self.connection.on_ready(session);
+            self.free.push(session);
+        }
         match event {
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
-            Event::SessionChanged { session, condition: Condition::Ended(_) } => {
-                self.on_session_lost(session)
-            }
             Event::Confirmed { sessions, sent_at } => {
                 self.connection.recorder.on_keep_alive(sessions, sent_at, now);
             }
@@ -334,8 +293,12 @@ impl Workload for Paced {
     }
 
     fn deadline(&self) -> Option<Time> {
-        let can_open = !self.unopened.is_empty() && self.opening.len() < OPENING_MAX;
-        if can_open { Some(Time(0)) } else { self.next_due() }.filter(|_| !self.is_closing)
+        self.connection
+            .deadline()
+            .into_iter()
+            .chain(self.next_due())
+            .min()
+            .filter(|_| !self.connection.is_closing)
     }
 
     fn outage(&self) -> Option<Outage> {
@@ -343,7 +306,7 @@ impl Workload for Paced {
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {
-        self.is_closing = true;
+        self.connection.close(core, now);
         if !is_interrupted() {
             self.backlog.iter().for_each(|request| self.on_failure(request, "UNSENT", "", now));
             let writes = self.writes.values().map(|write| &write.request);
@@ -351,43 +314,23 @@ impl Workload for Paced {
                 self.on_failure(request, "UNANSWERED", "", now);
             }
         }
-        for session in self.sessions.keys().chain(self.opening.values().map(|(session, _)| session)) {
-            core.close_session(*session, now);
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
 
     use super::*;
     use crate::measure::latency::LATENCY_US_MAX;
     use crate::measure::phase::Phase;
-    use crate::workload::group::testing::{START, connection, core};
-
-    /// Returns one client that is opening its session.
-    fn opening() -> (Paced, ClientCore) {
-        let mut paced = Paced::new(connection(1), Pacing::default());
-        let mut core = core();
-        paced.on_tick(&mut core, START);
-        (paced, core)
-    }
-
-    #[test]
-    fn session_that_never_opened_is_not_counted_as_lost() {
-        let (mut paced, _) = opening();
-        let (session, _) = *paced.opening.values().next().expect("an open is pending");
-        paced.on_session_lost(session);
-        assert_eq!(paced.connection.recorder.monitor.sessions.load(Ordering::Relaxed), 0);
-        assert_eq!(paced.connection.recorder.tally.borrow().sessions_lost, 0);
-    }
+    use crate::workload::connection::testing::{START, connection, core, finish_opens};
 
     #[test]
     fn unsent_and_unanswered_requests_are_infinitely_slow() {
-        let (mut paced, mut core) = opening();
-        let open = *paced.opening.keys().next().expect("an open is pending");
-        paced.on_finished(open, &Outcome::Opened { ttl_ms: 10_000 }, &mut core, START);
+        let (mut paced, mut core) = (Paced::new(connection(1), Pacing::default()), core());
+        paced.on_tick(&mut core, START);
+        let opened = finish_opens(&paced.connection, &Outcome::Opened { ttl_ms: 10_000 }).remove(0);
+        paced.on_event(opened, &mut core, START);
         let phase = paced.connection.group.schedule(Phase::paced("steady", 1_000, 1_000), START);
         let late = START.plus_ms(2_000);
         paced.on_tick(&mut core, late);

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_client::core::{CallId, Event, LossReason, Outcome, SessionKey, Time};
 use lockstep_wire::FencingToken;
-use lockstep_wire::reply::Grant;
 
-use super::group::Connection;
-use super::{Sessions, Workload, exclusive};
+use super::connection::{Connection, SessionChange};
+use super::soak::Soak;
+use super::{Lock, Sessions, Usage, Workload, exclusive};
 use crate::measure::fifo::{FifoChecker, Handoff};
 use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
 use crate::measure::timeline::Operation;
@@ -30,20 +31,17 @@ pub(crate) struct Mix {
     pub(crate) contended_ppm: u32,
     pub(crate) hold_ms: u32,
     pub(crate) fifo_checker: Option<Arc<FifoChecker>>,
+    /// Chooses the locks instead of `names` and `contended_ppm`.
+    pub(crate) soak: Option<Arc<Soak>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// Waiting to open a session.
-    NoSession,
-    Opening {
-        call: CallId,
-    },
-    /// Waiting to start the next acquire.
-    Ready,
+    /// Waiting for a session, or for a backoff to pass.
+    Waiting,
     Acquiring {
         call: CallId,
-        name: NameIndex,
+        usage: Usage,
         since: Time,
         /// When the client learned that it was queued.
         queued: Option<Time>,
@@ -51,22 +49,23 @@ enum State {
     /// Waiting for the hold time to pass.
     Holding {
         acquire: CallId,
-        name: NameIndex,
+        usage: Usage,
         token: FencingToken,
     },
     Releasing {
         call: CallId,
+        usage: Usage,
         since: Time,
     },
+    /// Finished its part of a soak.
+    Done,
 }
 
 impl State {
     fn call(&self) -> Option<CallId> {
         match self {
-            State::NoSession | State::Ready | State::Holding { .. } => None,
-            State::Opening { call } | State::Acquiring { call, .. } | State::Releasing { call, .. } => {
-                Some(*call)
-            }
+            State::Waiting | State::Holding { .. } | State::Done => None,
+            State::Acquiring { call, .. } | State::Releasing { call, .. } => Some(*call),
         }
     }
 }
@@ -76,8 +75,12 @@ struct Client {
     index: ClientIndex,
     session: Option<SessionKey>,
     state: State,
-    /// Time of the next step. `None` while a call is pending.
+    /// The end of the backoff or hold time.
     due: Option<Time>,
+    /// Completed pairs.
+    pairs: u64,
+    /// The acquires of its long-lived locks.
+    long_lived: Vec<CallId>,
 }
 
 /// The clients of one connection.
@@ -87,8 +90,6 @@ pub(super) struct Pairs {
     clients: Vec<Client>,
     due: BTreeSet<(Time, usize)>,
     by_call: HashMap<CallId, usize>,
-    by_session: HashMap<SessionKey, usize>,
-    is_closing: bool,
 }
 
 impl Pairs {
@@ -96,132 +97,124 @@ impl Pairs {
         let new_client = |index| Client {
             index: ClientIndex(index),
             session: None,
-            state: State::NoSession,
-            due: Some(Time(0)),
+            state: State::Waiting,
+            due: None,
+            pairs: 0,
+            long_lived: Vec::new(),
         };
-        let clients: Vec<Client> = connection.clients.clone().map(new_client).collect();
-        Pairs {
-            connection,
-            mix,
-            due: (0..clients.len()).map(|at| (Time(0), at)).collect(),
-            clients,
-            by_call: HashMap::new(),
-            by_session: HashMap::new(),
-            is_closing: false,
-        }
+        let clients = connection.clients.clone().map(new_client).collect();
+        Pairs { connection, mix, clients, due: BTreeSet::new(), by_call: HashMap::new() }
     }
 
-    fn open(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
-        let (session, call) = self.connection.open_session(core, now);
-        self.clients[at].session = Some(session);
-        self.by_session.insert(session, at);
-        self.by_call.insert(call, at);
-        self.set_state(at, State::Opening { call }, None);
+    /// Returns a client's position in `clients`.
+    fn position(&self, client: u32) -> usize {
+        (client - self.connection.clients.start) as usize
     }
 
     /// Chooses the next lock. In the ledger, the clients' own locks come first, then the contended ones by cell.
-    fn choose(&mut self, client: ClientIndex) -> (NameIndex, String) {
-        let connection = &mut self.connection;
+    fn choose(&mut self, at: usize) -> Lock {
+        let (connection, client) = (&mut self.connection, &self.clients[at]);
+        let ClientIndex(index) = client.index;
+        if let Some(soak) = &self.mix.soak {
+            return soak.choose(connection, index, client.long_lived.len(), client.pairs);
+        }
         if !connection.rng.bool_ppm(self.mix.contended_ppm) {
-            return (NameIndex(client.0), connection.lock_name(format_args!("own-{}", client.0)));
+            let name = connection.lock_name(format_args!("own-{index}"));
+            return Lock { name, usage: Usage::Repeated(NameIndex(index)) };
         }
         let number = connection.rng.below_u32(self.mix.names);
         let first = connection.group.clients + self.mix.names * u32::from(connection.cell());
-        (NameIndex(first + number), connection.lock_name(format_args!("shared-{number}")))
+        let name = connection.lock_name(format_args!("shared-{number}"));
+        Lock { name, usage: Usage::Repeated(NameIndex(first + number)) }
     }
 
-    fn acquire(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
-        let Some(session) = self.clients[at].session else { return };
-        let (name, text) = self.choose(self.clients[at].index);
-        let call = core.acquire(session, exclusive(text, WAIT_MS), now);
+    /// Issues the next request of a client that holds no short-lived lock.
+    fn advance(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
+        let session = self.clients[at].session.expect("only a client with a session advances");
+        if let Some(soak) = self.mix.soak.as_ref().filter(|soak| soak.is_draining.load(Ordering::Relaxed)) {
+            if let Some(acquire) = self.clients[at].long_lived.pop() {
+                return self.release(at, acquire, Usage::LongLived, core, now);
+            }
+            soak.clients_done.fetch_add(1, Ordering::Relaxed);
+            return self.set_state(at, State::Done, None);
+        }
+        let Lock { name, usage } = self.choose(at);
+        let call = core.acquire(session, exclusive(name, WAIT_MS), now);
         self.by_call.insert(call, at);
-        self.set_state(at, State::Acquiring { call, name, since: now, queued: None }, None);
+        self.set_state(at, State::Acquiring { call, usage, since: now, queued: None }, None);
     }
 
-    fn release(&mut self, at: usize, acquire: CallId, core: &mut impl Sessions, now: Time) {
+    fn release(&mut self, at: usize, acquire: CallId, usage: Usage, core: &mut impl Sessions, now: Time) {
         self.end_lease(at);
         let call = core.release(acquire, now);
         self.by_call.insert(call, at);
-        self.set_state(at, State::Releasing { call, since: now }, None);
+        self.set_state(at, State::Releasing { call, usage, since: now }, None);
     }
 
-    fn on_finished(&mut self, at: usize, outcome: Outcome, core: &mut impl Sessions, now: Time) {
+    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
+        let Some(at) = self.by_call.get(&call).copied() else { return };
         match (self.clients[at].state, outcome) {
-            (State::Opening { .. }, Outcome::Opened { .. }) => {
-                self.connection.recorder.on_session_opened();
-                self.acquire(at, core, now);
-            }
-            (State::Opening { .. }, outcome) => {
-                self.connection.recorder.on_open_failed();
-                self.connection.on_failed(&outcome, now);
-                self.schedule_reopen(at, now);
-            }
-            (State::Acquiring { call, name, since, queued }, Outcome::Granted(grant)) => {
+            (State::Acquiring { usage, since, queued, .. }, Outcome::Granted(grant)) => {
+                let token = grant.token;
                 if let Some(fifo_checker) = &self.mix.fifo_checker {
                     fifo_checker.on_granted(Handoff {
-                        token: grant.token,
+                        token,
                         requested: since,
                         queued: queued.unwrap_or(now),
                     });
                 }
-                self.on_granted(at, call, name, grant, core, now);
+                self.mix.soak.iter().for_each(|soak| soak.on_granted(usage));
                 self.connection.recorder.on_success(Operation::Acquire, since, now);
-                if self.mix.hold_ms == 0 {
-                    self.release(at, call, core, now);
-                }
+                self.hold(at, call, usage, token, core, now);
             }
-            (State::Releasing { since, .. }, Outcome::Released) => {
+            (State::Releasing { usage, since, .. }, Outcome::Released) => {
+                self.mix.soak.iter().for_each(|soak| soak.on_released(usage));
                 self.connection.recorder.on_success(Operation::Release, since, now);
-                self.acquire(at, core, now);
+                self.clients[at].pairs += 1;
+                self.advance(at, core, now);
             }
-            (State::Acquiring { .. } | State::Releasing { .. }, outcome) => {
-                self.connection.on_failed(&outcome, now);
+            _ => {
+                self.connection.on_failed(outcome, now);
                 self.back_off(at, now);
-            }
-            (State::NoSession | State::Ready | State::Holding { .. }, _) => {
-                unreachable!("`by_call` contains only pending calls")
             }
         }
     }
 
-    fn on_granted(
+    fn hold(
         &mut self,
         at: usize,
         acquire: CallId,
-        name: NameIndex,
-        grant: Grant,
-        core: &impl Sessions,
+        usage: Usage,
+        token: FencingToken,
+        core: &mut impl Sessions,
         now: Time,
     ) {
-        let token = grant.token;
-        // No deadline means that the hold is already lost. Its token is still checked.
-        let until = core.safe_until(acquire).unwrap_or(Time(0));
-        self.connection.group.ledger.on_granted(
-            name,
-            Lease { client: self.clients[at].index, token, until },
-            now,
-        );
-        let due = now.plus_ms(u64::from(self.mix.hold_ms));
-        self.set_state(at, State::Holding { acquire, name, token }, Some(due));
-    }
-
-    /// Handles a session that ended without being closed.
-    fn on_session_ended(&mut self, session: SessionKey, now: Time) {
-        let Some(at) = self.by_session.get(&session).copied() else { return };
-        if matches!(self.clients[at].state, State::Opening { .. }) {
-            self.connection.recorder.on_open_failed();
-        } else {
-            self.connection.recorder.on_session_lost();
+        if usage == Usage::LongLived {
+            self.clients[at].long_lived.push(acquire);
+            return self.advance(at, core, now);
         }
-        self.end_lease(at);
-        self.schedule_reopen(at, now);
+        if let Usage::Repeated(name) = usage {
+            // No deadline means that the hold is already lost. Its token is still checked.
+            let until = core.safe_until(acquire).unwrap_or(Time(0));
+            let lease = Lease { client: self.clients[at].index, token, until };
+            self.connection.group.ledger.on_granted(name, lease, now);
+        }
+        let due = (self.mix.hold_ms > 0).then(|| now.plus_ms(self.mix.hold_ms.into()));
+        self.set_state(at, State::Holding { acquire, usage, token }, due);
+        if due.is_none() {
+            self.release(at, acquire, usage, core, now);
+        }
     }
 
-    fn on_hold_lost(&mut self, session: SessionKey, lost: CallId, now: Time) {
-        let Some(at) = self.by_session.get(&session).copied() else { return };
-        if matches!(self.clients[at].state, State::Holding { acquire, .. } if acquire == lost) {
+    fn on_hold_lost(&mut self, session: SessionKey, lost: CallId, reason: LossReason, now: Time) {
+        let Some(at) = self.connection.client_of(session).map(|client| self.position(client)) else { return };
+        let is_current = matches!(self.clients[at].state, State::Holding { acquire, .. } if acquire == lost);
+        // A soak tolerates no loss, even of a lock that is being released.
+        if is_current || self.mix.soak.is_some() {
+            self.connection.recorder.on_error("HOLD_LOST", &reason.to_string(), now);
+        }
+        if is_current {
             self.end_lease(at);
-            self.connection.recorder.on_error("HOLD_LOST", "", now);
             self.back_off(at, now);
         }
     }
@@ -229,28 +222,25 @@ impl Pairs {
     /// Removes the client's hold from the ledger.
     fn end_lease(&self, at: usize) {
         let client = &self.clients[at];
-        if let State::Holding { name, token, .. } = client.state {
+        if let State::Holding { usage: Usage::Repeated(name), token, .. } = client.state {
             self.connection.group.ledger.on_released(name, client.index, token);
         }
     }
 
-    /// Forgets the client's session and opens a new one after a backoff.
-    fn schedule_reopen(&mut self, at: usize, now: Time) {
-        if let Some(session) = self.clients[at].session.take() {
-            self.by_session.remove(&session);
+    /// Forgets the client's session, its holds and its pending call.
+    fn reset(&mut self, at: usize) {
+        self.end_lease(at);
+        self.clients[at].session = None;
+        self.clients[at].long_lived.clear();
+        if !matches!(self.clients[at].state, State::Done) {
+            self.set_state(at, State::Waiting, None);
         }
-        let due = self.backoff_deadline(now);
-        self.set_state(at, State::NoSession, Some(due));
     }
 
     /// Starts the client's next pair after a backoff.
     fn back_off(&mut self, at: usize, now: Time) {
-        let due = self.backoff_deadline(now);
-        self.set_state(at, State::Ready, Some(due));
-    }
-
-    fn backoff_deadline(&mut self, now: Time) -> Time {
-        now.plus_ms(BACKOFF_MS + u64::from(self.connection.rng.below_u32(10)) * BACKOFF_MS / 10)
+        let jitter_ms = self.connection.rng.below(BACKOFF_MS);
+        self.set_state(at, State::Waiting, Some(now.plus_ms(BACKOFF_MS + jitter_ms)));
     }
 
     fn set_state(&mut self, at: usize, state: State, due: Option<Time>) {
@@ -271,22 +261,31 @@ impl Pairs {
 
 impl<C: Sessions> Workload<C> for Pairs {
     fn on_moved(&mut self, core: &mut C, now: Time) {
-        self.by_session.clear();
+        self.connection.close_sessions(core, now);
         for at in 0..self.clients.len() {
-            let client = &mut self.clients[at];
-            if let Some(session) = client.session.take() {
-                core.close_session(session, now);
-                let was_open = !matches!(client.state, State::Opening { .. });
-                self.connection.recorder.on_sessions_dropped(was_open.into());
+            if let (Some(soak), State::Releasing { usage, .. }) = (&self.mix.soak, self.clients[at].state) {
+                // The namespace could not have left before.
+                soak.on_released(usage);
             }
-            self.end_lease(at);
-            self.set_state(at, State::NoSession, Some(now));
+            self.reset(at);
         }
     }
 
     fn on_event(&mut self, event: Event, core: &mut C, now: Time) {
-        if self.is_closing {
+        if self.connection.is_closing {
             return;
+        }
+        match self.connection.on_event(&event, core, now) {
+            Some(SessionChange::Opened { client, session }) => {
+                let at = self.position(client);
+                self.connection.on_ready(session);
+                self.clients[at].session = Some(session);
+                if let State::Waiting = self.clients[at].state {
+                    self.advance(at, core, now);
+                }
+            }
+            Some(SessionChange::Lost { client }) => self.reset(self.position(client)),
+            None => {}
         }
         match event {
             Event::Queued { call, .. } => {
@@ -295,51 +294,36 @@ impl<C: Sessions> Workload<C> for Pairs {
                     queued.get_or_insert(now);
                 }
             }
-            Event::Confirmed { .. } | Event::MembersLearned { .. } | Event::ReleaseRequested { .. } => {}
-            Event::Finished { call, outcome } => {
-                if let Some(at) = self.by_call.get(&call).copied() {
-                    self.on_finished(at, outcome, core, now);
-                }
-            }
-            Event::SessionChanged { session, condition } => match condition {
-                Condition::Ended(_) => self.on_session_ended(session, now),
-                Condition::Opening | Condition::Safe | Condition::Jeopardy => {}
-            },
-            Event::HoldLost { session, acquire, reason: _ } => self.on_hold_lost(session, acquire, now),
+            Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
+            Event::HoldLost { session, acquire, reason } => self.on_hold_lost(session, acquire, reason, now),
+            _ => {}
         }
     }
 
     fn on_tick(&mut self, core: &mut C, now: Time) {
+        self.connection.open_sessions(core, now);
         while let Some((due, at)) = self.due.first().copied()
             && due <= now
         {
             match self.clients[at].state {
-                State::NoSession => self.open(at, core, now),
-                State::Ready => self.acquire(at, core, now),
-                State::Holding { acquire, .. } => self.release(at, acquire, core, now),
-                State::Opening { .. } | State::Acquiring { .. } | State::Releasing { .. } => {
-                    unreachable!("a client with a pending call has no timer")
-                }
+                State::Holding { acquire, usage, .. } => self.release(at, acquire, usage, core, now),
+                _ => self.advance(at, core, now),
             }
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.due.first().map(|(due, _)| *due)
+        self.due.first().map(|(due, _)| *due).into_iter().chain(self.connection.deadline()).min()
     }
 
     fn close(&mut self, core: &mut C, now: Time) {
-        self.is_closing = true;
-        self.due.clear();
-        (0..self.clients.len()).for_each(|at| self.end_lease(at));
-        for client in &mut self.clients {
-            if let State::Acquiring { since, .. } | State::Releasing { since, .. } = client.state {
+        for at in 0..self.clients.len() {
+            if let State::Acquiring { since, .. } | State::Releasing { since, .. } = self.clients[at].state {
                 self.connection.recorder.on_pending(since, now);
             }
-            if let Some(session) = client.session.take() {
-                core.close_session(session, now);
-            }
+            self.reset(at);
         }
+        self.connection.close(core, now);
     }
 }
 

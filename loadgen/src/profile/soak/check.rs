@@ -3,6 +3,7 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use super::{Options, run_with};
 use crate::cluster::{credentials, local};
 use crate::console::progress;
 use crate::report::{Check, Report};
-use crate::workload::soak::plan::Progress;
+use crate::workload::soak::Soak;
 
 const NODES: usize = 3;
 const CELL: CellId = CellId(0);
@@ -46,23 +47,20 @@ pub(crate) fn run(mut options: Options, disk: Option<&Path>) -> anyhow::Result<R
     let mut nemesis =
         Nemesis { cluster, outage: Outage::Pending, memory_kib: Default::default(), steady: None };
     let mut result = Ok(());
-    let outcome = run_with(&options, |now| {
+    let outcome = run_with(&options, |soak| {
         if result.is_ok() {
-            result = nemesis.on_second(&options, now);
+            result = nemesis.on_second(&options, soak);
         }
         if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     drop(stop_sampling);
     let disks =
         sampler.join().expect("the sampler does not panic").context("failed to read a data directory")?;
-    let (mut report, end) = result.and(outcome)?;
+    let mut report = result.and(outcome)?;
     if cleanup::is_interrupted() {
         return Ok(report);
     }
 
-    let Progress { writes, names_new, names_reused, .. } = end;
-    report.check("load", writes >= options.writes, format!("{writes} of {} writes", options.writes));
-    report.check("tokens", names_new > 0 && names_reused > 0, format!("{names_reused} increases verified"));
     report.checks.extend([nemesis.outage.check(), check_convergence(&nemesis.cluster)]);
     let (first, last) = nemesis.steady.unwrap_or_default();
     for (node, disk) in disks.iter().enumerate() {
@@ -124,18 +122,19 @@ struct Nemesis {
 }
 
 impl Nemesis {
-    fn on_second(&mut self, options: &Options, now: Progress) -> anyhow::Result<()> {
+    fn on_second(&mut self, options: &Options, soak: &Soak) -> anyhow::Result<()> {
         local::ensure_running(&mut self.cluster)?;
-        if now.is_draining {
+        if soak.is_draining.load(Ordering::Relaxed) {
             return Ok(());
         }
         let Some(leader) = self.cluster.leader_among(&[0, 1, 2], CELL) else { return Ok(()) };
         let Some(status) = self.cluster.node_status(leader, CELL) else { return Ok(()) };
         let committed = status.committed;
+        let writes = soak.writes.load(Ordering::Relaxed);
         match self.outage {
-            Outage::Pending if now.writes >= options.writes / 3 => {
+            Outage::Pending if writes >= options.writes / 3 => {
                 let node = if options.check.follower { (leader + 1) % NODES } else { leader };
-                progress(&format!("Stopping node {} after {} writes.", node + 1, now.writes));
+                progress(&format!("Stopping node {} after {writes} writes.", node + 1));
                 if options.check.graceful {
                     self.terminate(node)?;
                 } else {
@@ -143,8 +142,8 @@ impl Nemesis {
                 }
                 self.outage = Outage::Down { node };
             }
-            Outage::Down { node } if now.writes >= options.writes / 3 * 2 => {
-                progress(&format!("Restarting node {} after {} writes.", node + 1, now.writes));
+            Outage::Down { node } if writes >= options.writes / 3 * 2 => {
+                progress(&format!("Restarting node {} after {writes} writes.", node + 1));
                 self.cluster.start_node(node);
                 self.outage = Outage::CatchingUp { node, since: Instant::now() };
             }
@@ -159,7 +158,7 @@ impl Nemesis {
             }
             _ => {}
         }
-        if now.held == u64::from(options.live) {
+        if soak.held.load(Ordering::Relaxed) == u64::from(options.live) {
             self.steady = Some((self.steady.map_or(committed, |(first, _)| first), committed));
             for (samples, process) in self.memory_kib.iter_mut().zip(&self.cluster.processes) {
                 samples

@@ -1,0 +1,271 @@
+//! The clients of one connection, and the life cycle of their sessions, which is the same in every workload.
+//!
+//! A client is *starting* from its open until the workload calls [`Connection::on_ready`]. Only the session of a
+//! ready client counts as open, or as lost. A client whose session is gone opens another.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_wire::Nonce;
+use lockstep_wire::rng::Rng;
+
+use super::group::Group;
+use super::{Outage, Sessions, Storm, failure};
+use crate::measure::tally::Recorder;
+
+/// Clients start a few at a time, to avoid flooding the cell.
+const STARTING_MAX: usize = 64;
+/// Retry delay after a failed start.
+const BACKOFF_MS: u64 = 100;
+
+/// A change in a client's session.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SessionChange {
+    Opened {
+        client: u32,
+        session: SessionKey,
+    },
+    /// The core also fails the session's pending calls.
+    Lost {
+        client: u32,
+    },
+}
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    /// Unique within the run.
+    pub(crate) number: usize,
+    pub(crate) rng: Rng,
+    pub(crate) recorder: Recorder,
+    pub(super) group: Arc<Group>,
+    pub(super) clients: Range<u32>,
+    /// The earliest time for the next open.
+    pub(super) open_at: Time,
+    pub(super) is_closing: bool,
+    name_prefix: String,
+    /// Clients without a session.
+    unopened: Vec<u32>,
+    opens: HashMap<CallId, SessionKey>,
+    starting: HashMap<SessionKey, u32>,
+    ready: HashMap<SessionKey, u32>,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        number: usize,
+        group: Arc<Group>,
+        clients: Range<u32>,
+        recorder: Recorder,
+    ) -> Connection {
+        let namespace = &group.namespaces[usize::from(recorder.cell)];
+        Connection {
+            number,
+            rng: Rng::new(group.run_id ^ ((number as u64) << 32)),
+            name_prefix: format!("/ls/{namespace}/{:016x}", group.run_id),
+            unopened: clients.clone().rev().collect(),
+            recorder,
+            group,
+            clients,
+            open_at: Time(0),
+            is_closing: false,
+            opens: HashMap::new(),
+            starting: HashMap::new(),
+            ready: HashMap::new(),
+        }
+    }
+
+    pub(crate) fn cell(&self) -> u16 {
+        self.recorder.cell
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.group.namespaces[usize::from(self.cell())]
+    }
+
+    /// Returns the full name of a lock in this connection's namespace.
+    pub(super) fn lock_name(&self, name: impl fmt::Display) -> String {
+        format!("{}/{name}", self.name_prefix)
+    }
+
+    /// Records a failed call as an error.
+    pub(super) fn on_failed(&self, outcome: &Outcome, now: Time) {
+        let (kind, detail) = failure::describe(outcome);
+        self.recorder.on_error(kind, &detail, now);
+    }
+
+    /// Returns this connection's part in the group's storm.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        let Storm { after_ms, window_ms, is_restart } = self.group.storm?;
+        let from = self.recorder.monitor.started_at().plus_ms(after_ms);
+        let down_ms = u64::from(window_ms) * u64::from(self.clients.end) / u64::from(self.group.clients);
+        Some(Outage { from, until: from.plus_ms(down_ms), is_restart })
+    }
+
+    /// Returns the client of a session, if it is ready.
+    pub(super) fn client_of(&self, session: SessionKey) -> Option<u32> {
+        self.ready.get(&session).copied()
+    }
+
+    pub(super) fn ready_clients(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// Returns when [`Connection::open_sessions`] is next due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        (!self.unopened.is_empty() && self.starting.len() < STARTING_MAX && !self.is_closing)
+            .then_some(self.open_at)
+    }
+
+    pub(super) fn open_sessions(&mut self, core: &mut impl Sessions, now: Time) {
+        while self.deadline().is_some_and(|at| at <= now)
+            && let Some(client) = self.unopened.pop()
+        {
+            let (session, call) = core.open_session(self.group.ttl_ms, Nonce(self.rng.bytes_16()), now);
+            self.opens.insert(call, session);
+            self.starting.insert(session, client);
+        }
+    }
+
+    /// Handles the events that open and end sessions.
+    pub(super) fn on_event(
+        &mut self,
+        event: &Event,
+        core: &mut impl Sessions,
+        now: Time,
+    ) -> Option<SessionChange> {
+        match event {
+            Event::Finished { call, outcome } if !self.opens.is_empty() => {
+                let session = self.opens.remove(call)?;
+                if let Outcome::Opened { .. } = outcome {
+                    return Some(SessionChange::Opened { client: self.starting[&session], session });
+                }
+                self.recorder.on_open_failed();
+                self.on_start_failed(session, outcome, core, now);
+                None
+            }
+            Event::SessionChanged { session, condition: Condition::Ended(_) } => {
+                let client = self.ready.remove(session)?;
+                self.recorder.on_session_lost();
+                self.unopened.push(client);
+                Some(SessionChange::Lost { client })
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn on_ready(&mut self, session: SessionKey) {
+        self.ready.extend(self.starting.remove_entry(&session));
+        self.recorder.on_session_opened();
+    }
+
+    /// Records the error of a starting client, which starts over after a backoff.
+    pub(super) fn on_start_failed(
+        &mut self,
+        session: SessionKey,
+        outcome: &Outcome,
+        core: &mut impl Sessions,
+        now: Time,
+    ) {
+        self.on_failed(outcome, now);
+        core.close_session(session, now);
+        self.unopened.extend(self.starting.remove(&session));
+        self.open_at = now.plus_ms(BACKOFF_MS);
+    }
+
+    /// Forgets all sessions without counting them as lost, and returns them.
+    pub(super) fn forget_sessions(&mut self) -> Vec<SessionKey> {
+        self.recorder.on_sessions_dropped(self.ready.len());
+        self.opens.clear();
+        let (sessions, clients): (_, Vec<u32>) = self.ready.drain().chain(self.starting.drain()).unzip();
+        self.unopened.extend(clients);
+        sessions
+    }
+
+    /// Closes all sessions. Their clients open new ones, unless the connection is closing.
+    pub(super) fn close_sessions(&mut self, core: &mut impl Sessions, now: Time) {
+        self.forget_sessions().into_iter().for_each(|session| core.close_session(session, now));
+    }
+
+    pub(super) fn close(&mut self, core: &mut impl Sessions, now: Time) {
+        self.is_closing = true;
+        self.close_sessions(core, now);
+    }
+}
+
+/// Workload tests inject events, using a real client core but no server.
+#[cfg(test)]
+pub(super) mod testing {
+    use std::sync::atomic::Ordering;
+
+    use lockstep_client::core::{ClientConfig, ClientCore, Failure, LossReason};
+    use lockstep_wire::reply::{EndReason, Grant};
+    use lockstep_wire::{CellId, FencingToken};
+
+    use super::*;
+    use crate::measure::ledger::Ledger;
+    use crate::workload::group::Placement;
+
+    pub(crate) const START: Time = Time(1_000_000_000);
+
+    /// Returns the only connection of a group. It measures for a minute from [`START`].
+    pub(crate) fn connection(clients: u32) -> Connection {
+        let group = Group {
+            run_id: 7,
+            namespaces: vec!["load".to_owned()],
+            placements: vec![Placement { cell: 0, clients: 0..clients }],
+            clients,
+            ttl_ms: 10_000,
+            storm: None,
+            ledger: Ledger::new(2 * clients),
+            phases: Default::default(),
+        };
+        Connection::new(0, Arc::new(group), 0..clients, Recorder::measuring(START, START.plus_ms(60_000)))
+    }
+
+    /// Returns the events that complete the pending opens.
+    pub(crate) fn finish_opens(connection: &Connection, outcome: &Outcome) -> Vec<Event> {
+        connection
+            .opens
+            .keys()
+            .map(|call| Event::Finished { call: *call, outcome: outcome.clone() })
+            .collect()
+    }
+
+    pub(crate) fn expired(session: SessionKey) -> Event {
+        Event::SessionChanged { session, condition: Condition::Ended(LossReason::Ended(EndReason::Expired)) }
+    }
+
+    pub(crate) fn core() -> ClientCore {
+        ClientCore::new(ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7), START)
+    }
+
+    pub(crate) fn granted(token: u64) -> Outcome {
+        let token = FencingToken(token);
+        Outcome::Granted(Grant {
+            token,
+            fence: token,
+            slot: 0,
+            hold_left_ms: 0,
+            holders: 1,
+            is_release_requested: false,
+        })
+    }
+
+    #[test]
+    fn failed_open_is_retried_and_not_counted_as_lost() {
+        let (mut connection, mut core) = (connection(1), core());
+        connection.open_sessions(&mut core, START);
+        let session = *connection.starting.keys().next().expect("an open is pending");
+        let failure = Outcome::Failed(Failure::NotExecuted { last_error: "no leader".to_owned() });
+        for event in [vec![expired(session)], finish_opens(&connection, &failure)].concat() {
+            assert!(connection.on_event(&event, &mut core, START).is_none());
+        }
+        let Recorder { tally, monitor, .. } = &connection.recorder;
+        assert_eq!([&monitor.opens_failed, &monitor.sessions].map(|it| it.load(Ordering::Relaxed)), [1, 0]);
+        assert_eq!((tally.borrow().sessions_lost, &*tally.borrow().last_error), (0, "no leader"));
+        assert_eq!(connection.deadline(), Some(START.plus_ms(BACKOFF_MS)));
+    }
+}
