@@ -24,11 +24,9 @@ use crate::clock;
 use crate::console::status;
 use crate::driver::SLEEP_MS_MAX;
 use crate::host::limits;
-use crate::measure::monitor::Monitor;
-use crate::measure::number::{grouped, rate};
-use crate::measure::phase::{Phase, PhaseReport, ScheduledPhase};
-use crate::measure::tally::Tally;
-use crate::measure::timeline::{Operation, interval_ms};
+use crate::measure::{
+    Monitor, Operation, Phase, PhaseReport, ScheduledPhase, Tally, grouped, interval_ms, rate,
+};
 use crate::report::Report;
 
 /// A run fails if no new session opens for this long. This exceeds the timeout of a single open, so the cause

@@ -1,11 +1,22 @@
 //! Measurements and safety checks. Workloads write them, and the engine turns them into a report.
 
-pub(crate) mod fifo;
-pub(crate) mod latency;
-pub(crate) mod ledger;
-pub(crate) mod monitor;
-pub(crate) mod number;
-pub(crate) mod phase;
+mod fifo;
+mod latency;
+mod ledger;
+mod monitor;
+mod number;
+mod phase;
 mod recent;
-pub(crate) mod tally;
-pub(crate) mod timeline;
+mod tally;
+mod timeline;
+
+pub(crate) use self::fifo::{FifoChecker, Handoff};
+pub(crate) use self::latency::{LATENCY_US_MAX, Latency, format_ms, format_us, histogram, ms};
+pub(crate) use self::ledger::{ClientIndex, Lease, Ledger, NameIndex, Safety};
+pub(crate) use self::monitor::{Gap, Monitor};
+pub(crate) use self::number::{format_count, grouped, rate, rounded};
+pub(crate) use self::phase::{Phase, PhaseReport, ScheduledPhase};
+pub(crate) use self::tally::{Recorder, Tally};
+#[cfg(test)]
+pub(crate) use self::timeline::LeaderChange;
+pub(crate) use self::timeline::{OPERATIONS, Operation, Timeline, interval_ms};

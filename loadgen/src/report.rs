@@ -14,11 +14,7 @@ use hdrhistogram::Histogram;
 use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
-use crate::measure::latency::{LATENCY_US_MAX, Latency};
-use crate::measure::ledger::Safety;
-use crate::measure::number::rate;
-use crate::measure::phase::PhaseReport;
-use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
+use crate::measure::{LATENCY_US_MAX, Latency, OPERATIONS, Operation, PhaseReport, Safety, Timeline, rate};
 
 /// Send lag above this is considered high.
 pub(crate) const LAG_US_MAX: u64 = 5_000;

@@ -16,7 +16,7 @@ use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKe
 use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
 
-use crate::measure::ledger::NameIndex;
+use crate::measure::NameIndex;
 
 /// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
 pub(crate) trait Sessions {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::cluster::metrics::Totals;
 use crate::console::{self, progress};
 use crate::host::environment::Environment;
-use crate::measure::latency::format_us;
+use crate::measure::format_us;
 use crate::report::slo::Slo;
 use crate::report::{Report, Verdict, log, page};
 

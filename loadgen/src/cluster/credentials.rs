@@ -15,7 +15,6 @@ fn current() -> MutexGuard<'static, Credentials> {
 }
 
 /// Sets the credentials for an external cluster, and whether local clusters use mutual TLS.
-/// Fails if the options are incomplete or a file is invalid.
 pub(crate) fn configure(
     tls: TlsOptions,
     token_file: Option<&Path>,

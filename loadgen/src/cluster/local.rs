@@ -14,12 +14,13 @@ use lockstep_local::{WAIT_TIMEOUT, cleanup, find_program};
 use lockstep_wire::CellId;
 use tempfile::TempDir;
 
+use super::credentials;
 use crate::console::progress;
 
 /// The size of a typical production cluster.
 const NODES: u16 = 5;
 /// The default cell count of `lockstep format`.
-pub const CELLS: u16 = 8;
+const CELLS: u16 = 8;
 /// The server's default WAL segment size.
 const SEGMENT_MIB: u64 = 64;
 /// A WAL needs the active segment and the next one.
@@ -56,7 +57,7 @@ pub fn start(options: &Options) -> anyhow::Result<Cluster> {
     let program = program()?;
     cleanup::install_signal_handler();
     let layout = layout(options.cells.unwrap_or(CELLS), options.shards.unwrap_or(1));
-    let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, "")?;
+    let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, SEGMENT_MIB)?;
     for node in &cluster.nodes {
         let config = std::fs::read_to_string(&node.config)?;
         std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{config}", free_port()))?;
@@ -105,26 +106,26 @@ pub(crate) fn directory(disk: Option<&Path>) -> anyhow::Result<TempDir> {
     }
 }
 
-/// Formats the nodes of a cluster. `extra_config` is added to each configuration file.
+/// Formats the nodes of a cluster. The generator switches to its credentials.
 pub(crate) fn format(
     directory: TempDir,
     nodes: u16,
     layout: Layout,
-    extra_config: &str,
+    segment_mib: u64,
 ) -> anyhow::Result<Cluster> {
     let disk = directory.path().parent().unwrap_or(directory.path()).display().to_string();
     let space = rustix::fs::statvfs(directory.path())
         .with_context(|| format!("failed to query free space in {disk}"))?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
-    let needed_mib = u64::from(nodes) * u64::from(layout.shards) * SEGMENTS_MIN * SEGMENT_MIB;
+    let needed_mib = u64::from(nodes) * u64::from(layout.shards) * SEGMENTS_MIN * segment_mib;
     ensure!(
         free_mib >= needed_mib,
         "{disk} has {free_mib} MiB free, but the WALs of {nodes} nodes need {needed_mib} MiB; free up \
          space or choose another location with --disk"
     );
     let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
-    Cluster::try_format_at(directory, &addresses, layout, SEGMENT_MIB, extra_config)
-        .map(crate::cluster::credentials::use_local)
+    Cluster::try_format_at(directory, &addresses, layout, segment_mib, "")
+        .map(credentials::use_local)
         .with_context(|| format!("failed to format a cluster in {disk}"))
 }
 
@@ -170,12 +171,12 @@ pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyh
 }
 
 /// Returns the client addresses of all nodes.
-pub fn endpoints(cluster: &Cluster) -> Vec<String> {
+pub(crate) fn endpoints(cluster: &Cluster) -> Vec<String> {
     cluster.endpoints().iter().map(ToString::to_string).collect()
 }
 
 /// Returns the HTTP addresses of the running nodes.
-pub fn http_endpoints(cluster: &Cluster) -> Vec<String> {
+pub(crate) fn http_endpoints(cluster: &Cluster) -> Vec<String> {
     let running = cluster.nodes.iter().zip(&cluster.processes).filter(|(_, process)| process.is_some());
     let configs = running.flat_map(|(node, _)| std::fs::read_to_string(&node.config));
     let address = |line: &str| Some(line.strip_prefix(HTTP_KEY)?.trim_matches('"').to_owned());
@@ -186,7 +187,7 @@ pub fn http_endpoints(cluster: &Cluster) -> Vec<String> {
 ///
 /// # Errors
 /// Returns the exit status and error message of the first node that has exited.
-pub fn ensure_running(cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(crate) fn ensure_running(cluster: &mut Cluster) -> anyhow::Result<()> {
     for (node, process) in cluster.nodes.iter().zip(&mut cluster.processes) {
         if let Some(process) = process
             && let Some(status) = process.wait(Duration::ZERO)
@@ -238,7 +239,8 @@ mod tests {
     #[test]
     fn insufficient_disk_space_is_a_one_line_error() {
         let directory = tempfile::tempdir().expect("a directory");
-        let error = format(directory, u16::MAX, layout(1, u16::MAX), "").expect_err("size is in range");
+        let error =
+            format(directory, u16::MAX, layout(1, u16::MAX), SEGMENT_MIB).expect_err("size is in range");
         let error = format!("{error:#}");
         assert!(error.contains("MiB free") && error.contains("--disk") && !error.contains('\n'), "{error}");
     }

@@ -12,8 +12,7 @@ use lockstep_tls::rustls::StreamOwned;
 use serde::Serialize;
 
 use super::credentials;
-use crate::measure::latency::format_us;
-use crate::measure::number::{grouped, rounded};
+use crate::measure::{format_us, grouped, rounded};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
@@ -108,7 +107,6 @@ pub(crate) struct Totals {
 
 impl Totals {
     /// Sums the metrics of all nodes.
-    /// Fails if a node does not serve its metrics.
     pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Totals> {
         let nodes = Metrics::scrape(endpoints)?;
         let sum =

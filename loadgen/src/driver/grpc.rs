@@ -18,7 +18,7 @@ use self::client::GrpcClient;
 use super::{CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::proxy::Proxies;
-use crate::measure::monitor::Monitor;
+use crate::measure::Monitor;
 use crate::workload::connection::Connection;
 use crate::workload::load::Load;
 use crate::workload::{Outage, Workload};

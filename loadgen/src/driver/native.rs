@@ -19,7 +19,7 @@ use super::socket::{Socket, SocketEvent};
 use super::{CLIENT_ID, CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::credentials::credentials;
-use crate::measure::monitor::Monitor;
+use crate::measure::Monitor;
 use crate::workload::connection::Connection;
 use crate::workload::load::Load;
 use crate::workload::{Outage, Workload};
@@ -299,7 +299,7 @@ mod tests {
     use lockstep_wire::{CellId, Nonce};
 
     use super::*;
-    use crate::measure::timeline::Operation;
+    use crate::measure::Operation;
 
     struct NoWork;
 

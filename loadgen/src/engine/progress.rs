@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::console::status;
-use crate::measure::monitor::Monitor;
-use crate::measure::timeline::Operation;
+use crate::measure::{Monitor, Operation};
 
 /// Shows the results of the last second.
 #[derive(Debug, Default)]

@@ -21,10 +21,7 @@ use crate::cluster::{local, query};
 use crate::console::{progress, status};
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
-use crate::measure::latency::format_us;
-use crate::measure::number::{grouped, rounded};
-use crate::measure::phase::{Phase, ScheduledPhase};
-use crate::measure::timeline::Timeline;
+use crate::measure::{Phase, ScheduledPhase, Timeline, format_us, grouped, rounded};
 use crate::report::Report;
 use crate::workload::paced::Pacing;
 

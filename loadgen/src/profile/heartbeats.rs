@@ -9,10 +9,7 @@ use crate::cluster::proxy::usage::Sample;
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::measure::latency::format_us;
-use crate::measure::number::format_count;
-use crate::measure::phase::Phase;
-use crate::measure::timeline::Operation;
+use crate::measure::{Operation, Phase, format_count, format_us};
 use crate::report::Report;
 use crate::workload::load::Load;
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::pairs;
 use crate::console::progress;
 use crate::engine::options::FleetOptions;
-use crate::measure::timeline::Operation;
+use crate::measure::Operation;
 use crate::report::Report;
 use crate::workload::load::Load;
 use crate::workload::pairs::Mix;

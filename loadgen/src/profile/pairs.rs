@@ -3,10 +3,7 @@
 use crate::engine;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::measure::latency::format_us;
-use crate::measure::number::{format_count, grouped, rounded};
-use crate::measure::phase::Phase;
-use crate::measure::timeline::Operation;
+use crate::measure::{Operation, Phase, format_count, format_us, grouped, rounded};
 use crate::report::Report;
 use crate::workload::load::Load;
 use crate::workload::pairs::Mix;

@@ -19,9 +19,7 @@ use crate::console::status;
 use crate::engine::Run;
 use crate::engine::fleet::{Fleet, NAMESPACE};
 use crate::engine::options::FleetOptions;
-use crate::measure::ledger::Ledger;
-use crate::measure::number::{format_count, rate};
-use crate::measure::phase::Phase;
+use crate::measure::{Ledger, Phase, format_count, rate};
 use crate::report::Report;
 use crate::workload::load::Load;
 use crate::workload::pairs::Mix;
@@ -111,7 +109,6 @@ fn run_with(
     // Both phases can end early: the writes at their target, and the drain once no lock is held.
     let run = Run::start(fleet, &[Phase::unpaced(seconds), Phase::unpaced(DRAIN_TIMEOUT_S)])?;
     let monitor = Arc::clone(&run.monitor);
-
     let mut printed_s = 0;
     let mut printed_writes = 0;
     run.watch_with(|second| {

@@ -2,8 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::measure::latency::format_ms;
-use crate::measure::number::format_count;
+use crate::measure::{format_count, format_ms};
 
 /// The width of a chart that stands alone.
 pub(crate) const FIGURE_WIDTH: f64 = 840.0;

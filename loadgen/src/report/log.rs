@@ -20,9 +20,7 @@ use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 use super::Report;
-use crate::measure::latency::histogram;
-use crate::measure::ledger::Safety;
-use crate::measure::timeline::{OPERATIONS, Timeline};
+use crate::measure::{OPERATIONS, Safety, Timeline, histogram};
 
 /// Prefix of the comment line that holds the [`Outcome`].
 const OUTCOME: &str = "Lockstep outcome ";
@@ -163,7 +161,7 @@ fn parse(text: &[u8]) -> anyhow::Result<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::timeline::Operation;
+    use crate::measure::Operation;
 
     #[test]
     fn two_logs_merge_into_one_timeline() {

@@ -4,9 +4,7 @@ use std::time::SystemTime;
 
 use super::chart::{Chart, Series, append, document, escape};
 use super::{Highlight, Report, Verdict};
-use crate::measure::latency::ms;
-use crate::measure::number::grouped;
-use crate::measure::timeline::{Operation, Timeline};
+use crate::measure::{Operation, Timeline, grouped, ms};
 
 const STYLE: &str = include_str!("page.css");
 const CHART_WIDTH: f64 = 600.0;
@@ -121,7 +119,7 @@ fn iso_time(time: SystemTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::timeline::LeaderChange;
+    use crate::measure::LeaderChange;
 
     #[test]
     fn page_is_self_contained_and_escapes_input() {

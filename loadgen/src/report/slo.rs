@@ -5,8 +5,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::measure::latency::{LATENCY_US_MAX, format_us};
-use crate::measure::timeline::{OPERATIONS, Operation, Timeline};
+use crate::measure::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline, format_us};
 
 /// A comma-separated list of objectives.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,9 +5,7 @@ use std::fmt;
 use lockstep_local::summary::table;
 
 use super::{Check, Highlight, Report};
-use crate::measure::latency::{Latency, format_us};
-use crate::measure::number::{format_count, grouped};
-use crate::measure::phase::PhaseReport;
+use crate::measure::{Latency, PhaseReport, format_count, format_us, grouped};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

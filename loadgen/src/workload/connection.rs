@@ -14,7 +14,7 @@ use lockstep_wire::rng::Rng;
 
 use super::group::Group;
 use super::{Outage, Sessions, Storm, failure};
-use crate::measure::tally::Recorder;
+use crate::measure::Recorder;
 
 /// Clients start a few at a time, to avoid flooding the cell.
 const STARTING_MAX: usize = 64;
@@ -205,7 +205,7 @@ pub(super) mod testing {
     use lockstep_wire::{CellId, FencingToken};
 
     use super::*;
-    use crate::measure::ledger::Ledger;
+    use crate::measure::Ledger;
     use crate::workload::group::Placement;
 
     pub(crate) const START: Time = Time(1_000_000_000);

@@ -6,8 +6,7 @@ use std::sync::{Arc, RwLock};
 use lockstep_client::core::Time;
 
 use super::Storm;
-use crate::measure::ledger::Ledger;
-use crate::measure::phase::{Phase, ScheduledPhase};
+use crate::measure::{Ledger, Phase, ScheduledPhase};
 
 /// The cell and clients of one connection. Clients are numbered from 0 in each group.
 #[derive(Clone, Debug)]

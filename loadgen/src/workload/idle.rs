@@ -11,8 +11,7 @@ use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time}
 
 use super::connection::{Connection, SessionChange};
 use super::{Outage, Sessions, Workload, exclusive};
-use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
-use crate::measure::timeline::Operation;
+use crate::measure::{ClientIndex, Lease, NameIndex, Operation};
 
 /// Maximum ramp-up time. A longer wait for a session would count as a stall.
 const SPREAD_MS_MAX: u32 = 10_000;

@@ -10,8 +10,7 @@ use lockstep_wire::request::Mode;
 
 use super::Workload;
 use super::connection::Connection;
-use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
-use crate::measure::timeline::Operation;
+use crate::measure::{ClientIndex, Lease, NameIndex, Operation};
 
 const BACKOFF_MS: u64 = 10;
 

@@ -10,9 +10,7 @@ use lockstep_local::cleanup::is_interrupted;
 
 use super::connection::{Connection, SessionChange};
 use super::{Outage, Workload, exclusive, failure};
-use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
-use crate::measure::phase::ScheduledPhase;
-use crate::measure::timeline::Operation;
+use crate::measure::{ClientIndex, Lease, NameIndex, Operation, ScheduledPhase};
 
 /// Acquire timeout. The locks are uncontended.
 const WAIT_MS: u32 = 10_000;
@@ -321,8 +319,7 @@ impl Workload for Paced {
 mod tests {
 
     use super::*;
-    use crate::measure::latency::LATENCY_US_MAX;
-    use crate::measure::phase::Phase;
+    use crate::measure::{LATENCY_US_MAX, Phase};
     use crate::workload::connection::testing::{START, connection, core, finish_opens};
 
     #[test]

@@ -13,9 +13,7 @@ use lockstep_wire::FencingToken;
 use super::connection::{Connection, SessionChange};
 use super::soak::Soak;
 use super::{Lock, Sessions, Usage, Workload, exclusive};
-use crate::measure::fifo::{FifoChecker, Handoff};
-use crate::measure::ledger::{ClientIndex, Lease, NameIndex};
-use crate::measure::timeline::Operation;
+use crate::measure::{ClientIndex, FifoChecker, Handoff, Lease, NameIndex, Operation};
 
 /// Acquire timeout.
 const WAIT_MS: u32 = 10_000;

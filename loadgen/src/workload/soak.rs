@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::connection::Connection;
 use super::{Lock, Usage};
-use crate::measure::ledger::NameIndex;
+use crate::measure::NameIndex;
 
 #[derive(Debug, Default)]
 pub(crate) struct Soak {

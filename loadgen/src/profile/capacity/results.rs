@@ -11,9 +11,7 @@ use serde::Serialize;
 
 use super::search::{DECIDING_PASSES, HEADROOM, SAMPLES_MIN};
 use super::usage::Usage;
-use crate::measure::latency::{format_us, ms};
-use crate::measure::number::{grouped, rounded};
-use crate::measure::phase::PhaseReport;
+use crate::measure::{PhaseReport, format_us, grouped, ms, rounded};
 use crate::profile::population;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 use crate::report::text::phase_table;

@@ -7,8 +7,7 @@ use serde::Serialize;
 
 use crate::cluster::metrics::Metrics;
 use crate::host::environment::CpuTimes;
-use crate::measure::latency::format_us;
-use crate::measure::number::rounded;
+use crate::measure::{format_us, rounded};
 
 const MIB: f64 = 1024.0 * 1024.0;
 const SHARD_CPU: &str = "lockstep_shard_cpu_seconds_total";

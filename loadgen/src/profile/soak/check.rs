@@ -1,7 +1,7 @@
 //! `soak --check`: stops one node of a local cluster for the middle third of the writes, and checks catch-up,
 //! resource bounds and convergence.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -9,14 +9,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lockstep_local::cluster::{Cluster, free_port};
+use lockstep_local::cluster::Cluster;
 use lockstep_local::process::{SINGLE_CELL, Signal, rss_bytes};
 use lockstep_local::{WAIT_TIMEOUT, cleanup};
 use lockstep_wire::CellId;
 
 use super::usage::{DiskUsage, check_memory};
 use super::{Options, run_with};
-use crate::cluster::{credentials, local};
+use crate::cluster::local;
 use crate::console::progress;
 use crate::report::{Check, Report};
 use crate::workload::soak::Soak;
@@ -31,11 +31,10 @@ const INSTALLED: &str = "installed snapshot from the leader";
 /// Starts a cluster with its data under `disk`, and runs the soak and its checks.
 /// Fails if the run cannot start or a node exits unexpectedly. Failed checks are recorded in the report.
 pub(crate) fn run(mut options: Options, disk: Option<&Path>) -> anyhow::Result<Report> {
-    let (directory, segment_mib) = (local::directory(disk)?, options.check.segment_mib);
+    let segment_mib = options.check.segment_mib;
+    let directory = local::directory(disk)?;
     cleanup::install_signal_handler();
-    let addresses = [(); NODES].map(|()| (free_port(), free_port()));
-    let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")
-        .map(credentials::use_local)?;
+    let mut cluster = local::format(directory, u16::try_from(NODES)?, SINGLE_CELL, segment_mib)?;
     cluster.start_all();
     local::leaders(&mut cluster)?;
     options.fleet.endpoints = local::endpoints(&cluster);
@@ -62,16 +61,16 @@ pub(crate) fn run(mut options: Options, disk: Option<&Path>) -> anyhow::Result<R
     }
 
     report.checks.extend([nemesis.outage.check(), check_convergence(&nemesis.cluster)]);
-    let (first, last) = nemesis.steady.unwrap_or_default();
+    let steady = nemesis.steady.clone().unwrap_or(0..=0);
     for (node, disk) in disks.iter().enumerate() {
         let checks = [
             disk.check_peak(segment_mib << 20),
             check_memory(&nemesis.memory_kib[node]),
-            disk.check_snapshots(first..=last, options.fleet.clients),
+            disk.check_snapshots(steady.clone(), options.fleet.clients),
         ];
-        report
-            .checks
-            .extend(checks.map(|check| Check { name: format!("node {} {}", node + 1, check.name), ..check }));
+        for check in checks {
+            report.check(format!("node {} {}", node + 1, check.name), check.passed, check.detail);
+        }
         nemesis.terminate(node)?;
     }
     Ok(report)
@@ -98,11 +97,8 @@ impl Outage {
     fn check(self) -> Check {
         let detail = match self {
             Outage::CaughtUp { after, used_snapshot: true } => {
-                return Check::new(
-                    "catch-up",
-                    true,
-                    format!("installed a snapshot and caught up in {after:.1?}"),
-                );
+                let detail = format!("installed a snapshot and caught up in {after:.1?}");
+                return Check::new("catch-up", true, detail);
             }
             Outage::CaughtUp { .. } => "no snapshot was needed; increase --writes or reduce --segment-mib",
             Outage::CatchingUp { .. } => "the node was still behind when the load ended",
@@ -118,7 +114,7 @@ struct Nemesis {
     /// RSS samples per node, taken while all long-lived locks were held.
     memory_kib: [Vec<u64>; NODES],
     /// The first and last commit indexes seen while all long-lived locks were held.
-    steady: Option<(u64, u64)>,
+    steady: Option<RangeInclusive<u64>>,
 }
 
 impl Nemesis {
@@ -159,7 +155,7 @@ impl Nemesis {
             _ => {}
         }
         if soak.held.load(Ordering::Relaxed) == u64::from(options.live) {
-            self.steady = Some((self.steady.map_or(committed, |(first, _)| first), committed));
+            self.steady = Some(self.steady.as_ref().map_or(committed, |steady| *steady.start())..=committed);
             for (samples, process) in self.memory_kib.iter_mut().zip(&self.cluster.processes) {
                 samples
                     .extend(process.as_ref().and_then(|process| Some(rss_bytes(process.id()).ok()? >> 10)));

@@ -4,7 +4,7 @@ use lockstep_client::core::ClientCore;
 use lockstep_wire::reply::EndReason;
 
 use super::*;
-use crate::measure::tally::Recorder;
+use crate::measure::Recorder;
 use crate::workload::connection::testing::{START, connection, core, expired, finish_opens, granted};
 
 struct Harness {
