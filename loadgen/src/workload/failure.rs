@@ -19,6 +19,7 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::Moved(route)) => ("WRONG_CELL", format!("moved to cell {}", route.cell)),
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
         Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),
+        // A success that the workload did not ask for.
         _ => ("UNEXPECTED", format!("{outcome:?}")),
     }
 }

@@ -294,7 +294,10 @@ impl<C: Sessions> Workload<C> for Pairs {
             }
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
             Event::HoldLost { session, acquire, reason } => self.on_hold_lost(session, acquire, reason, now),
-            _ => {}
+            Event::SessionChanged { .. }
+            | Event::Confirmed { .. }
+            | Event::MembersLearned { .. }
+            | Event::ReleaseRequested { .. } => {}
         }
     }
 
@@ -305,7 +308,10 @@ impl<C: Sessions> Workload<C> for Pairs {
         {
             match self.clients[at].state {
                 State::Holding { acquire, usage, .. } => self.release(at, acquire, usage, core, now),
-                _ => self.advance(at, core, now),
+                State::Waiting => self.advance(at, core, now),
+                State::Acquiring { .. } | State::Releasing { .. } | State::Done => {
+                    unreachable!("only a backoff or a hold has a timer")
+                }
             }
         }
     }
