@@ -1,4 +1,4 @@
-//! Runs of a second or two against in-process nodes. `runs.rs` covers every profile.
+//! Runs of a second or two against in-process nodes. `profiles.rs` covers every profile.
 
 mod harness;
 
