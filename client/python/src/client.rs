@@ -131,10 +131,7 @@ impl Client {
     fn revoke(&self, name: String, token: u64, session: &str, force: bool) -> Result<Task> {
         let (client, token, session) = (self.client()?, FencingToken(token), parse_session(session)?);
         Ok(Task::new(async move {
-            Ok(match force {
-                true => client.revoke(&name, token, session).await?,
-                false => client.request_release(&name, token, session).await?,
-            })
+            Ok(if force { client.revoke(&name, token, session).await? } else { client.request_release(&name, token, session).await? })
         }))
     }
 

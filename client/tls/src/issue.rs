@@ -141,7 +141,8 @@ fn params(name: &str, uri: &str, hosts: &[String], valid_for: Duration) -> Resul
     params.distinguished_name.push(DnType::CommonName, name);
     params.subject_alt_names.push(SanType::URI(format!("{SCHEME}{uri}").try_into()?));
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(UnixTime::now().as_secs());
-    (params.not_before, params.not_after) = (now - BACKDATE, now + valid_for.min(VALIDITY_MAX));
+    params.not_before = now - BACKDATE;
+    params.not_after = now + valid_for.min(VALIDITY_MAX);
     Ok(params)
 }
 

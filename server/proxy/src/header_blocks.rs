@@ -29,7 +29,8 @@ impl HeaderBlocks {
             let Some((byte, rest)) = input[skipped..].split_first() else { break };
             input = rest;
             if let Some(expected) = PREFACE.get(self.preface_len) {
-                (self.preface_len, self.is_http1) = (self.preface_len + 1, byte != expected);
+                self.preface_len += 1;
+                self.is_http1 = byte != expected;
                 continue;
             }
             self.header[self.header_len] = *byte;

@@ -10,7 +10,8 @@ use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;
 use smallvec::SmallVec;
 
-/// The total cost of a lane's unanswered requests. This many of the largest acquires fit in the leader's pool.
+/// The total cost of a lane's unanswered requests. This many of the largest acquires fit in a flow's share of
+/// the leader's write backlog.
 const WINDOW: usize = 1_024;
 /// The cost that a flow may send in one turn.
 const QUANTUM: usize = 1;

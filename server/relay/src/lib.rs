@@ -226,7 +226,8 @@ impl Relay {
 
     /// Ends all watches and long polls, now and in future, so that their callers move to another proxy.
     pub fn drain(&mut self) {
-        (self.is_draining, self.config.poll_timeout_ms) = (true, 0);
+        self.is_draining = true;
+        self.config.poll_timeout_ms = 0;
         for id in self.calls.sorted_keys() {
             match self.calls.get(&id).map(|call| &call.operation) {
                 Some(Operation::Watch { .. }) => self.finish(id, Err(Error::stopping())),
@@ -376,7 +377,8 @@ impl Relay {
         else {
             return self.finish(id, Err(invalid()));
         };
-        (call.cell, call.state) = (cell, State::Unsent);
+        call.cell = cell;
+        call.state = State::Unsent;
         links.lanes[lane].push(call.caller.flow, id);
         links.lanes[lane].prune(self.calls.len(), |id| self.calls.contains_key(&id));
         self.schedule(id);
@@ -506,7 +508,8 @@ impl Relay {
             && let Some(id) = lane.pop()
         {
             let Some(call) = self.calls.get_mut(&id) else { continue };
-            (call.state, call.sent_at) = (State::Sent, now);
+            call.state = State::Sent;
+            call.sent_at = now;
             let cost = if matches!(call.operation, Operation::CloseSession(_)) { CLOSE_COST } else { 1 };
             lane.charge(call.caller.flow, cost);
             let proof = call.operation.session().map(|session| session.proof);

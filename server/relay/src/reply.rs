@@ -45,7 +45,8 @@ impl Relay {
         };
         match (reply, &call.operation) {
             (Reply::Queued { position }, _) => {
-                (call.state, call.position) = (State::Queued(correlation), Some(*position));
+                call.state = State::Queued(correlation);
+                call.position = Some(*position);
                 self.schedule(id);
             }
             // A denial is left to the acquire, as in a cluster with one cell.

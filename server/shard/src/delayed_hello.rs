@@ -52,9 +52,10 @@ impl<S: Copy + Debug> Shard<S> {
         let mut budget = REPLIES_PER_ITERATION;
         let mut queues = std::mem::take(&mut self.delayed_hellos.queues);
         queues.retain(|cell, queue| {
-            let due = match self.expects_new_leader(*cell) {
-                true => queue.partition_point(|(deadline, _)| *deadline <= self.now),
-                false => queue.len(),
+            let due = if self.expects_new_leader(*cell) {
+                queue.partition_point(|(deadline, _)| *deadline <= self.now)
+            } else {
+                queue.len()
             };
             for (_, id) in queue.drain(..due.min(budget)) {
                 self.release_hello(id);

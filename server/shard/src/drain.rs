@@ -69,7 +69,8 @@ impl<S: Copy + Debug> Shard<S> {
                 return false;
             }
             self.drains.current = mem::take(&mut self.drains.requested);
-            (self.drains.is_receiving, self.drains.work) = (true, 0);
+            self.drains.is_receiving = true;
+            self.drains.work = 0;
         }
         self.skip_throttled(host);
         if self.drains.is_receiving {
@@ -90,9 +91,10 @@ impl<S: Copy + Debug> Shard<S> {
         }
         for id in self.deferred.crowded().chain(self.deferred.throttled()).collect::<Vec<_>>() {
             let Some(socket) = self.open_socket(id) else { continue };
-            let position = match self.drains.is_receiving {
-                true => host.exempt_from_barrier(socket),
-                false => self.deferred.exempt_from_barrier(id).then_some(0),
+            let position = if self.drains.is_receiving {
+                host.exempt_from_barrier(socket)
+            } else {
+                self.deferred.exempt_from_barrier(id).then_some(0)
             };
             if let Some(position) = position {
                 self.drains.skipped.entry(id).or_insert(position);

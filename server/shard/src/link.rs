@@ -170,7 +170,8 @@ impl Link {
 
     /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise.
     pub(crate) fn on_down(&mut self, now: Time) {
-        (self.control, self.bulk) = (LaneState::Down, LaneState::Down);
+        self.control = LaneState::Down;
+        self.bulk = LaneState::Down;
         self.heartbeats.clear();
         if std::mem::take(&mut self.is_up) {
             self.due = now;

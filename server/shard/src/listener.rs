@@ -150,9 +150,10 @@ impl<S: Copy + Debug> Shard<S> {
         }
         let mut flow = Flow::Unknown;
         if let Accepted::Client(cell) = accepted {
-            let caller = match hello.role == Role::Proxy {
-                true => self.cells[&cell].authenticate_proxy(&transport),
-                false => self.cells[&cell].authenticate(&transport, hello.credentials),
+            let caller = if hello.role == Role::Proxy {
+                self.cells[&cell].authenticate_proxy(&transport)
+            } else {
+                self.cells[&cell].authenticate(&transport, hello.credentials)
             };
             match caller
                 .and_then(|caller| self.tenants.admit(id, cell, &self.cells[&cell], &caller).map(|()| caller))

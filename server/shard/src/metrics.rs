@@ -225,9 +225,10 @@ impl CellStatus {
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),
             is_disk_stalled: raft.is_stalled(Stall::Disk),
-            members: match raft.is_leader() {
-                true => others.map(|member| member_status(member.node)).collect(),
-                false => Vec::new(),
+            members: if raft.is_leader() {
+                others.map(|member| member_status(member.node)).collect()
+            } else {
+                Vec::new()
             },
             level: table.level(),
             in_grace_period: table.in_grace_period(),

@@ -105,9 +105,10 @@ impl<S: Copy + Debug> Shard<S> {
             host.log(LogEvent::DuplicateNode { node, connections });
             duplicate = node;
         }
-        match std::mem::replace(&mut self.duplicate_node, duplicate) == duplicate {
-            true => Ok(()),
-            false => self.step_all(|_| Input::DuplicateNode { node: duplicate }, host),
+        if std::mem::replace(&mut self.duplicate_node, duplicate) == duplicate {
+            Ok(())
+        } else {
+            self.step_all(|_| Input::DuplicateNode { node: duplicate }, host)
         }
     }
 

@@ -448,9 +448,10 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.log.check()?;
         if let Some(is_low) = self.log.poll_space() {
             let (segment_bytes, snapshot_bytes) = self.log.log().disk_bytes();
-            host.log(match is_low {
-                true => LogEvent::NoSpace { segment_bytes, snapshot_bytes },
-                false => LogEvent::SpaceAvailable,
+            host.log(if is_low {
+                LogEvent::NoSpace { segment_bytes, snapshot_bytes }
+            } else {
+                LogEvent::SpaceAvailable
             });
             self.step_all(|_| Input::DiskSpace { is_low }, host)?;
         }

@@ -80,10 +80,7 @@ fn replay(seed: u64, arguments: &Arguments) -> ExitCode {
     let trace = if arguments.trace { Trace::printed() } else { Trace::silent() };
     let mut plan = Plan::from_seed(seed);
     arguments.set.iter().for_each(|setting| setting.apply(&mut plan));
-    let outcome = match arguments.twice {
-        true => search::run_twice(&plan),
-        false => search::run_plan(&plan, trace),
-    };
+    let outcome = if arguments.twice { search::run_twice(&plan) } else { search::run_plan(&plan, trace) };
     match outcome {
         Ok(summary) => {
             println!("seed {seed}: {}", search::describe(&summary));

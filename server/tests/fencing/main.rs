@@ -71,9 +71,10 @@ impl<'a> Shell<'a> {
         command.arg("-c").arg(format!(". ./prelude.sh; {script}"));
         command.current_dir(self.0).env("LOCKSTEP_FENCE", fence.to_string());
         let mut shell = Process::spawn(command);
-        match shell.wait(WAIT_TIMEOUT).expect("the script exits").success() {
-            true => Ok(shell.stdout().trim().to_owned()),
-            false => Err(shell.stdout() + &shell.stderr()),
+        if shell.wait(WAIT_TIMEOUT).expect("the script exits").success() {
+            Ok(shell.stdout().trim().to_owned())
+        } else {
+            Err(shell.stdout() + &shell.stderr())
         }
     }
 

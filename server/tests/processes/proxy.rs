@@ -39,7 +39,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A proxy's address, and the credentials to use with it.
 #[derive(Clone)]
-struct Caller {
+struct ApiClient {
     address: SocketAddr,
     tls: Option<ClientConfig>,
     token: Option<String>,
@@ -48,7 +48,7 @@ struct Caller {
 #[derive(Clone)]
 struct Channel {
     sender: http2::SendRequest<Body>,
-    caller: Arc<Caller>,
+    caller: Arc<ApiClient>,
 }
 
 impl tonic::codegen::Service<Request<Body>> for Channel {
@@ -69,16 +69,16 @@ impl tonic::codegen::Service<Request<Body>> for Channel {
     }
 }
 
-impl Caller {
+impl ApiClient {
     /// Finds the proxy's URL in a process's output.
-    fn of(process: &mut Process) -> Caller {
+    fn of(process: &mut Process) -> ApiClient {
         let address = wait_until("the proxy prints its URL", WAIT_TIMEOUT, || {
             assert!(process.is_running(), "{}", process.stderr());
             let output = process.stdout() + &process.stderr();
             let (_, rest) = output.split_once("://127.0.0.1:")?;
             format!("127.0.0.1:{}", rest.split_once(|it: char| !it.is_ascii_digit())?.0).parse().ok()
         });
-        Caller { address, tls: None, token: None }
+        ApiClient { address, tls: None, token: None }
     }
 
     async fn connect(&self, protocol: &[u8]) -> std::io::Result<Box<dyn Stream>> {
@@ -138,7 +138,7 @@ fn post_head(method: &str) -> String {
 
 /// A development cluster with its own proxy.
 struct Dev {
-    caller: Caller,
+    caller: ApiClient,
     endpoint: String,
     process: Process,
     directory: TempDir,
@@ -147,14 +147,14 @@ struct Dev {
 fn dev() -> Dev {
     let directory = directory();
     let (mut process, endpoints) = start_dev(&directory.path().join("data"), &["--replicas", "1"]);
-    Dev { caller: Caller::of(&mut process), endpoint: endpoints[0].to_string(), process, directory }
+    Dev { caller: ApiClient::of(&mut process), endpoint: endpoints[0].to_string(), process, directory }
 }
 
-fn start_proxy(endpoint: &str, options: &str) -> (Process, Caller) {
+fn start_proxy(endpoint: &str, options: &str) -> (Process, ApiClient) {
     let mut process = Process::start(
         format!("proxy --listen 127.0.0.1:0 --endpoints {endpoint} {options}").split_whitespace(),
     );
-    let caller = Caller::of(&mut process);
+    let caller = ApiClient::of(&mut process);
     (process, caller)
 }
 

@@ -56,9 +56,10 @@ impl Cell {
             return None;
         }
         if self.lacks_space_for(call.class, command, now) {
-            let detail = match self.raft.has_space(now) {
-                true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
-                false => "this cell is out of disk space",
+            let detail = if self.raft.has_space(now) {
+                "this cell is at its memory quota; release locks or raise cell_memory_mib"
+            } else {
+                "this cell is out of disk space"
             };
             let rejection =
                 Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };

@@ -118,7 +118,8 @@ async fn holds_exceed_the_window_and_old_outcomes_are_evicted() {
         let (mut locks, mut token) = (0, String::new());
         for _ in 0..3 {
             let page = b.list_locks(ME, path, &token).await.unwrap();
-            (locks, token) = (locks + page.locks.len(), page.next_page_token);
+            locks += page.locks.len();
+            token = page.next_page_token;
         }
         assert_eq!((locks, &*token), (300, ""));
     }

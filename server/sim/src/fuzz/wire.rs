@@ -87,10 +87,7 @@ pub(super) fn messages(rng: &mut RngStream) -> Result<(), String> {
     let examples = examples();
     let example = &examples[rng.index(examples.len())];
     let kind_of = |bytes: &[u8]| u16::from_le_bytes([bytes[8], bytes[9]]);
-    let kind = match rng.percent(90) {
-        true => kind_of(example),
-        false => kind_of(&examples[rng.index(examples.len())]),
-    };
+    let kind = if rng.percent(90) { kind_of(example) } else { kind_of(&examples[rng.index(examples.len())]) };
     let bodies: Vec<Vec<u8>> = vec![examples[rng.index(examples.len())][HEADER_BYTES..].to_vec()];
     let mut body = example[HEADER_BYTES..].to_vec();
     mutate(&mut body, &bodies, rng);

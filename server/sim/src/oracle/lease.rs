@@ -84,9 +84,10 @@ impl Leases {
     ///
     /// Fails if no such request has committed.
     pub fn on_release_requested(&self, hold: RequestKey) -> Verdict {
-        match self.is_release_requested(hold) {
-            true => Ok(()),
-            false => violated(RELEASE_REQUESTS, format!("no committed entry asked {hold:?} to release")),
+        if self.is_release_requested(hold) {
+            Ok(())
+        } else {
+            violated(RELEASE_REQUESTS, format!("no committed entry asked {hold:?} to release"))
         }
     }
 

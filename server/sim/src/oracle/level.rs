@@ -87,9 +87,10 @@ impl Versions {
     ///
     /// Fails if its directory cannot contain a newer level.
     pub fn on_refused(&self, node: NodeId) -> Verdict {
-        match self.is_raised || self.stored_raise.contains(&node) {
-            true => Ok(()),
-            false => violated(ROLLBACK, format!("node {node} does not start")),
+        if self.is_raised || self.stored_raise.contains(&node) {
+            Ok(())
+        } else {
+            violated(ROLLBACK, format!("node {node} does not start"))
         }
     }
 }

@@ -285,9 +285,10 @@ impl Adversary {
         env.fabric.trace.record(now, &words, || format!("adversary {}: {reply:?}", self.index));
         let correlation = frame.header.correlation.0;
         let is_last = !matches!(reply, Reply::Queued { .. });
-        let pending = match is_last {
-            true => self.in_flight.remove(&correlation),
-            false => self.in_flight.get(&correlation).cloned(),
+        let pending = if is_last {
+            self.in_flight.remove(&correlation)
+        } else {
+            self.in_flight.get(&correlation).cloned()
         };
         let Some((pending, _)) = pending else { return };
         self.on_reply(wire, &pending, &reply, env);

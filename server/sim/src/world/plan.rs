@@ -404,10 +404,8 @@ impl Plan {
 
     pub(super) fn timing(&self, index: usize) -> Timing {
         let ms = |ms: u64| u32::try_from(ms).expect("timeout fits in u32");
-        let (heartbeat, election_min, election_max) = match index < self.slow_nodes {
-            true => SLOW_TIMING_MS,
-            false => self.timing_ms,
-        };
+        let (heartbeat, election_min, election_max) =
+            if index < self.slow_nodes { SLOW_TIMING_MS } else { self.timing_ms };
         Timing {
             heartbeat_ms: ms(heartbeat),
             election_ms_min: ms(election_min),

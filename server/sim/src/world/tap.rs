@@ -213,9 +213,10 @@ impl Checkers {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
                     let correlation = frame.header.correlation;
                     let is_last = !matches!(reply, Reply::Queued { .. });
-                    let pending = match is_last {
-                        true => connection.pending.remove(&correlation),
-                        false => connection.pending.get(&correlation).cloned(),
+                    let pending = if is_last {
+                        connection.pending.remove(&correlation)
+                    } else {
+                        connection.pending.get(&correlation).cloned()
                     };
                     if let Some(pending) = pending {
                         if connection.repeats.remove(&correlation)

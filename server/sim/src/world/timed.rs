@@ -51,9 +51,12 @@ impl LeaseTask {
 
 impl Driver {
     pub(super) fn draw_options(&mut self) -> HoldOptions {
-        let mut duration = || match self.timed_rng.percent(self.workload.option_percent) {
-            true => self.timed_rng.one_of(&[20, 200, 600, OPTION_MS_MAX]),
-            false => 0,
+        let mut duration = || {
+            if self.timed_rng.percent(self.workload.option_percent) {
+                self.timed_rng.one_of(&[20, 200, 600, OPTION_MS_MAX])
+            } else {
+                0
+            }
         };
         HoldOptions { lock_delay_ms: duration(), max_hold_ms: duration(), min_hold_ms: duration() }
     }
@@ -117,9 +120,10 @@ impl Client {
             // The release overtakes the acquire, which follows as a duplicate.
             is_releasing: rng.percent(3),
         };
-        let operation = match lease.is_releasing {
-            true => LeaseOperation::Release,
-            false => LeaseOperation::Acquire(lease.options.clone()),
+        let operation = if lease.is_releasing {
+            LeaseOperation::Release
+        } else {
+            LeaseOperation::Acquire(lease.options.clone())
         };
         let call = self.core.lease(lease.request(operation), local);
         (lease.call, lease.holder.2) = (Some(call), call.0);
@@ -134,9 +138,10 @@ impl Client {
     }
 
     fn finish_lease(&mut self, index: usize, lease: &LeaseTask, now: SimTime) {
-        let operation = match self.driver.timed_rng.percent(70) {
-            true => LeaseOperation::Resume(lease.options.clone()),
-            false => LeaseOperation::Renew { ttl_ms: lease.options.ttl_ms },
+        let operation = if self.driver.timed_rng.percent(70) {
+            LeaseOperation::Resume(lease.options.clone())
+        } else {
+            LeaseOperation::Renew { ttl_ms: lease.options.ttl_ms }
         };
         self.driver.finished_leases.push(lease.request(operation));
         self.driver.set_idle(index, now);

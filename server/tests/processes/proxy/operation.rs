@@ -13,7 +13,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Caller, LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
+use super::{ApiClient, LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
 use crate::WAIT_TIMEOUT;
 use crate::process::Signal;
 
@@ -86,7 +86,7 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
     let (_process, proxy) = start_proxy(&dev.endpoint, "--memory-mib 32 --max-connections 8");
     let caller = |seed| {
         let token = lockstep_client::BearerToken::from_random([seed; 32]);
-        Caller { token: Some(token.expose().to_owned()), ..proxy.clone() }
+        ApiClient { token: Some(token.expose().to_owned()), ..proxy.clone() }
     };
     run(async {
         let mut victim = caller(0).client().await;
@@ -151,7 +151,7 @@ fn unread_scrapes_leave_room_for_another_flow() {
     let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(50);
     run(async {
         let token = lockstep_client::BearerToken::from_random([1; 32]);
-        let victim = Caller { token: Some(token.expose().to_owned()), ..proxy.clone() };
+        let victim = ApiClient { token: Some(token.expose().to_owned()), ..proxy.clone() };
         open(&mut victim.client().await, 60_000).await;
         let mut attackers = Vec::new();
         for _ in 0..100 {

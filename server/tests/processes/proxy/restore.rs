@@ -14,7 +14,7 @@ async fn running_client_and_proxy_follow_only_a_restore_to_a_higher_epoch() {
     let endpoints = cluster.endpoints();
     let cli = Cli::of(&cluster);
     let mut process = cli.spawn("proxy --listen 127.0.0.1:0");
-    let proxy = Caller::of(&mut process);
+    let proxy = ApiClient::of(&mut process);
     let client = lockstep_client::Client::connect(client_config(&endpoints)).await.unwrap();
     cli.ok("snapshot save backup");
     for (epoch, is_followed) in [(2, true), (2, false), (1, false), (3, true)] {

@@ -11,13 +11,13 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tonic::Code;
 
-use super::{Caller, LOCK, acquire, get_lock, open, post_head, reason, run, start_proxy, until};
+use super::{ApiClient, LOCK, acquire, get_lock, open, post_head, reason, run, start_proxy, until};
 use crate::cluster::Cluster;
 use crate::process::{self, SINGLE_CELL};
 use crate::support::tls::{cli_as, read, replace};
 
 /// An ordinary TLS client, which checks the CA and the host name but knows no roles.
-fn with_tls(caller: &Caller, cluster: &Cluster, name: Option<&str>) -> Caller {
+fn with_tls(caller: &ApiClient, cluster: &Cluster, name: Option<&str>) -> ApiClient {
     let certificate =
         |name: &str| CertificateDer::from_pem_file(cluster.tls_file(&format!("{name}.crt"))).unwrap();
     let mut roots = RootCertStore::empty();
@@ -33,7 +33,7 @@ fn with_tls(caller: &Caller, cluster: &Cluster, name: Option<&str>) -> Caller {
         }
         None => builder.with_no_client_auth(),
     };
-    Caller { tls: Some(config), ..caller.clone() }
+    ApiClient { tls: Some(config), ..caller.clone() }
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
     let (_process, separate) =
         start_proxy(&endpoint, &format!("{flags} --tls-deny-list {}", denied.display()));
     let (_sidecar_process, sidecar) = start_proxy(&endpoint, &format!("{flags} --plaintext"));
-    let embedded = Caller::of(cluster.process(0));
+    let embedded = ApiClient::of(cluster.process(0));
     let (_listless_process, listless) = start_proxy(&endpoint, &flags);
     let token = Some(token.expose().to_owned());
     run(async {
@@ -69,7 +69,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
         for proxy in [&separate, &embedded] {
             let anonymous = with_tls(proxy, &cluster, None);
             let mut shop = with_tls(proxy, &cluster, Some("shop")).client().await;
-            let ci = Caller { token: token.clone(), ..anonymous.clone() };
+            let ci = ApiClient { token: token.clone(), ..anonymous.clone() };
             let session = open(&mut shop, 60_000).await;
             let mut request = acquire(&session, 1, 0);
             request.set_mode(lockstep_proxy::v1::Mode::Shared);
@@ -81,7 +81,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
             let stolen = ci.client().await.keep_alive(KeepAliveRequest { session }).await;
             assert_eq!(reason(stolen), (Code::NotFound, "SESSION_EXPIRED".into()));
             let wrong = Some(BearerToken::from_random([8; 32]).expose().to_owned());
-            let wrong = Caller { token: wrong, ..with_tls(proxy, &cluster, Some("shop")) };
+            let wrong = ApiClient { token: wrong, ..with_tls(proxy, &cluster, Some("shop")) };
             for caller in [wrong, with_tls(proxy, &cluster, Some("node-1")), anonymous.clone()] {
                 assert_eq!(reason(caller.client().await.get_lock(get_lock()).await).0, Code::Unauthenticated);
             }
@@ -89,11 +89,11 @@ fn cell_authorizes_the_callers_certificate_or_token() {
             assert_eq!(proxy.get("/readyz").await, (400, "this port requires HTTPS\n".to_owned()));
             connections.push((shop, with_tls(proxy, &cluster, Some("shop"))));
         }
-        let local = Caller { token: token.clone(), ..sidecar };
+        let local = ApiClient { token: token.clone(), ..sidecar };
         assert_eq!(local.post("get-lock", json!({ "name": LOCK })).await.1["holders_total"], 2);
 
         let shop = with_tls(&listless, &cluster, Some("shop"));
-        let callers = [Caller { token: token.clone(), ..shop.clone() }, shop];
+        let callers = [ApiClient { token: token.clone(), ..shop.clone() }, shop];
         for caller in &callers {
             assert_eq!(caller.post("get-lock", json!({ "name": LOCK })).await.0, 200);
         }

@@ -47,7 +47,8 @@ fn largest_batch(harness: &mut Harness, connections: &[ConnectionId], mut count:
     for _ in 0..count + 2 {
         harness.step(1, Input::EndOfIteration);
         let replies: usize = connections.iter().map(|it| harness.take_replies(*it).len()).sum();
-        (count, largest) = (count - replies, largest.max(replies));
+        count -= replies;
+        largest = largest.max(replies);
         if count == 0 {
             return largest;
         }

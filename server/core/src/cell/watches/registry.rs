@@ -249,7 +249,8 @@ impl Registry {
                 self.woken.push_back((std::mem::take(&mut topic.group), position));
             }
             let previous = topic.has_changed.then(|| topic.unchanged_from - 1);
-            (topic.unchanged_from, topic.has_changed) = (position + 1, true);
+            topic.unchanged_from = position + 1;
+            topic.has_changed = true;
             previous
         };
         if !prefixes.is_empty() {

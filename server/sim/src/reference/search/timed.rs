@@ -10,17 +10,21 @@ use super::{Generator, OwnedCommand};
 
 impl Generator {
     pub(super) fn tick(&mut self) -> OwnedCommand {
-        let elapsed_ms = match self.rng.percent(90) {
-            true => self.rng.one_of(&[0, 1, 99, 100, 100, 500, 500, 1_000]),
-            false => self.rng.one_of(&[15_000, 30_000, 120_000, LEASE_MS_MAX]),
+        let elapsed_ms = if self.rng.percent(90) {
+            self.rng.one_of(&[0, 1, 99, 100, 100, 500, 500, 1_000])
+        } else {
+            self.rng.one_of(&[15_000, 30_000, 120_000, LEASE_MS_MAX])
         };
         OwnedCommand::Tick { elapsed_ms, wall_ms: self.rng.below(1 << 40) }
     }
 
     pub(super) fn options(&mut self) -> HoldOptions {
-        let mut duration = || match self.rng.percent(self.timed_percent) {
-            true => self.rng.one_of(&[1, 500, 1_000, 2_000, 60_000]),
-            false => 0,
+        let mut duration = || {
+            if self.rng.percent(self.timed_percent) {
+                self.rng.one_of(&[1, 500, 1_000, 2_000, 60_000])
+            } else {
+                0
+            }
         };
         HoldOptions { lock_delay_ms: duration(), max_hold_ms: duration(), min_hold_ms: duration() }
     }

@@ -151,9 +151,10 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
             harness.submit(connection, request);
             harness.advance(20);
             let status = harness.statuses(connection);
-            let is_expected = match allowed.contains(class) {
-                true => !["", "DENIED", "OVERLOADED", "NOT_ATTACHED"].contains(&&*status),
-                false => status == "DENIED" && harness.log(1) == log,
+            let is_expected = if allowed.contains(class) {
+                !["", "DENIED", "OVERLOADED", "NOT_ATTACHED"].contains(&&*status)
+            } else {
+                status == "DENIED" && harness.log(1) == log
             };
             assert!(is_expected, "{principal} got {status:?} for {request:?}");
         }

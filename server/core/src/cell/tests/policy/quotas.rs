@@ -6,7 +6,8 @@ pub(super) fn limited(quotas: Quotas) -> (Harness, ConnectionId, SessionId) {
     let mut policy = tenants();
     policy.namespaces.extend([("shop".to_owned(), quotas), ("pay".to_owned(), quotas)]);
     let shop = policy.declare("token:shop");
-    (shop.sessions_max, shop.watches_max) = (2, 1);
+    shop.sessions_max = 2;
+    shop.watches_max = 1;
     let mut harness = Harness::with_policy(3, &policy);
     let (connection, session) = harness.session_of("token:shop", 1);
     (harness, connection, session)
