@@ -129,10 +129,12 @@ pub(crate) const TURN_WORK: usize = 256;
 /// A request, apart from its bytes.
 pub(crate) const REQUEST_WORK: usize = 256;
 pub(crate) const OUTPUT_BYTES_PER_WORK: usize = 4;
-/// The work of a turn with one small request.
-pub(crate) const QUANTUM_WORK: usize = TURN_WORK + REQUEST_WORK;
-/// The number of such turns that one thread starts per pass over its ready tasks.
+/// The number of turns that one thread starts per pass over its ready tasks.
 pub(crate) const PASS_TURNS: usize = 128;
+/// The work that fits in one thread's pass: that many turns with one small request each.
+pub(crate) const PASS_WORK: usize = PASS_TURNS * (TURN_WORK + REQUEST_WORK);
+/// A flow's work per round. The queue caps debt at eight rounds, so a turn that fills a pass is billed in full.
+pub(crate) const QUANTUM_WORK: usize = PASS_WORK / 8;
 
 // Callers.
 

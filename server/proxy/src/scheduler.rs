@@ -1,8 +1,8 @@
 //! Divides the proxy's CPU time between flows (`docs/design/proxy.md`).
 //!
 //! The runtime polls tasks in FIFO order, so a flow's share would grow with its connection count. Instead,
-//! connections do their I/O in turns, and count their work. Once a pass over the runtime's ready tasks has had its
-//! fill, they wait in a [`FairQueue`] for a later pass. An idle runtime passes at once, so no capacity is lost.
+//! connections do their I/O in turns, and count their work. Once a pass over the runtime's ready tasks is
+//! full, they wait in a [`FairQueue`] for a later pass. An idle runtime passes at once, so no capacity is lost.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,11 +13,11 @@ use std::task::{Context, Poll, Waker};
 use lockstep_flow::{FairQueue, Flow};
 use tokio::sync::Notify;
 
-use crate::limits::{PASS_TURNS, QUANTUM_WORK, TURN_WORK};
+use crate::limits::{PASS_TURNS, PASS_WORK, QUANTUM_WORK, TURN_WORK};
 
 #[derive(Debug)]
 pub(crate) struct Scheduler {
-    pass_turns: usize,
+    threads: usize,
     /// The work done since the last pass started.
     spent: AtomicUsize,
     /// A closed connection stays here until its turn, and must not keep its task allocated.
@@ -57,7 +57,7 @@ enum Position {
 impl Scheduler {
     pub(crate) fn new(threads: NonZeroUsize) -> Arc<Scheduler> {
         Arc::new(Scheduler {
-            pass_turns: threads.get() * PASS_TURNS,
+            threads: threads.get(),
             spent: AtomicUsize::new(0),
             waiting: Mutex::new(FairQueue::new(QUANTUM_WORK)),
             has_waiting: AtomicBool::new(false),
@@ -83,9 +83,10 @@ impl Scheduler {
     }
 
     fn start_pass(&self) {
-        let mut called = Vec::with_capacity(self.pass_turns);
+        let turns = self.threads * PASS_TURNS;
+        let mut called = Vec::with_capacity(turns);
         let mut waiting = lock(&self.waiting);
-        while called.len() < self.pass_turns
+        while called.len() < turns
             && let Some((flow, meter)) = waiting.pop()
         {
             if let Some(meter) = meter.upgrade() {
@@ -109,7 +110,7 @@ impl Scheduler {
     }
 
     fn has_room(&self) -> bool {
-        self.spent.load(Relaxed) < self.pass_turns * QUANTUM_WORK
+        self.spent.load(Relaxed) < self.threads * PASS_WORK
     }
 
     /// Queues a connection, and bills its flow for the work of its last turn.
@@ -167,6 +168,14 @@ impl Meter {
     }
 }
 
+/// Closing a connection must not evade the bill for its last turn.
+impl Drop for Meter {
+    fn drop(&mut self) {
+        let flow = lock(&self.state).flow;
+        lock(&self.scheduler.waiting).charge(flow, *self.work.get_mut());
+    }
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -182,7 +191,6 @@ mod tests {
 
     const FLOOD: Flow = Flow::Credential(1);
     const VICTIM: Flow = Flow::Credential(2);
-    const PASS_WORK: usize = PASS_TURNS * QUANTUM_WORK;
 
     fn try_turn(meter: &Arc<Meter>) -> bool {
         meter.poll_turn(&Context::from_waker(Waker::noop())).is_ready()
@@ -225,8 +233,30 @@ mod tests {
         victim.charge(1_000 * PASS_WORK);
         let flood: Vec<_> = (0..1_000).map(|_| scheduler.open(FLOOD)).collect();
         assert!(!flood.iter().any(try_turn) && !try_turn(&victim));
-        scheduler.start_pass();
+        (0..3).for_each(|_| scheduler.start_pass());
         assert!(try_turn(&victim), "debt is capped");
+    }
+
+    #[test]
+    fn flows_get_equal_work_even_if_one_closes_each_connection_after_an_expensive_turn() {
+        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let [mut flood, victims] =
+            [FLOOD, VICTIM].map(|flow| Vec::from_iter((0..200).map(|_| scheduler.open(flow))));
+        let mut victim_work = 0;
+        for _ in 0..60 {
+            flood.retain(|meter| {
+                let is_served = try_turn(meter);
+                meter.charge(if is_served { PASS_WORK } else { 0 });
+                !is_served
+            });
+            // A connection that has had its turn asks for the next one.
+            for meter in victims.iter().chain(&victims) {
+                victim_work += if try_turn(meter) { TURN_WORK } else { 0 };
+            }
+            scheduler.start_pass();
+        }
+        let flood_work = (200 - flood.len()) * PASS_WORK;
+        assert!(victim_work > flood_work / 2, "{victim_work} of {flood_work}");
     }
 
     #[test]
