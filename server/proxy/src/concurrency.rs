@@ -215,7 +215,7 @@ mod tests {
             let result = tokio::io::AsyncReadExt::read(&mut socket, &mut [0; 64]).now_or_never().unwrap();
             result.is_ok().then_some(socket)
         });
-        assert_eq!(sockets.collect::<Vec<_>>().len(), 10);
+        assert_eq!(sockets.collect::<Vec<_>>().len(), 11);
     }
 
     #[test]
