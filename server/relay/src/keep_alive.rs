@@ -8,7 +8,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Rows, Status, mutant};
 use smallvec::SmallVec;
 
-use crate::lane::Sent;
+use crate::uplink::Sent;
 use crate::{Error, KEEP_ALIVES, Operation, Relay, Renewed, Response, Validity};
 
 /// Leaves room for the header and the largest row.
@@ -19,15 +19,15 @@ const BATCH_COST: usize = 32;
 impl Relay {
     pub(crate) fn send_keep_alives(&mut self, cell: CellId, now: Time) {
         let links = &mut self.cells[usize::from(cell.0)];
-        let lane = &mut links.lanes[KEEP_ALIVES];
+        let uplink = &mut links.uplinks[KEEP_ALIVES];
         if now < links.next_batch_at {
             return;
         }
-        while lane.can_send() {
+        while uplink.can_send() {
             let (mut rows, mut calls, mut bytes) = (Vec::new(), SmallVec::new(), 0);
             while rows.len() < SESSIONS_PER_BATCH_MAX
                 && bytes < BATCH_BYTES
-                && let Some(id) = lane.pop()
+                && let Some(id) = uplink.pop()
             {
                 if let Some(call) = self.calls.get(&id)
                     && let Operation::KeepAlive(session) = &call.operation
@@ -40,7 +40,7 @@ impl Relay {
             }
             if !rows.is_empty() {
                 let cost = (rows.len() * BATCH_COST).div_ceil(SESSIONS_PER_BATCH_MAX);
-                lane.send(
+                uplink.send(
                     &Request::ProxiedKeepAlive(Rows::Slice(&rows)),
                     Sent { calls: calls.clone(), cost },
                     now,

@@ -9,11 +9,11 @@
 
 mod identity;
 mod keep_alive;
-mod lane;
 mod operation;
 mod reply;
 mod response;
 mod route;
+mod uplink;
 mod watch;
 
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ pub use self::response::{
     Validity, WatchUpdate,
 };
 
-use self::lane::{Lane, Sent};
+use self::uplink::{Sent, Uplink};
 
 /// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
 pub const POLL_MS_MAX: u64 = 10_000;
@@ -50,7 +50,7 @@ const KEEP_ALIVE_MS_MAX: u64 = 3_000;
 pub const WATCH_BYTES: usize = 256 * 1024;
 /// A close can return 128 names, and the leader does not pace such replies.
 const CLOSE_COST: usize = 16;
-/// The lanes of a cell.
+/// The uplinks of a cell.
 const REQUESTS: usize = 0;
 const KEEP_ALIVES: usize = 1;
 
@@ -93,7 +93,7 @@ impl RelayConfig {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// In a lane's backlog, or waiting for discovery.
+    /// In an uplink's backlog, or waiting for discovery.
     Unsent,
     /// Waiting until this time for a retry.
     Delayed(Time),
@@ -126,7 +126,7 @@ struct Call {
 /// The connections to one cell.
 #[derive(Debug)]
 struct CellLinks {
-    lanes: [Lane; 2],
+    uplinks: [Uplink; 2],
     next_batch_at: Time,
     watches: Watches,
 }
@@ -210,7 +210,7 @@ impl Relay {
         *self.gauge(&call.operation) -= 1;
         match call.state {
             State::Queued(correlation) => {
-                drop(self.links(call.cell).lanes[REQUESTS].link.finish(correlation))
+                drop(self.links(call.cell).uplinks[REQUESTS].link.finish(correlation))
             }
             State::Watching => self.links(call.cell).watches.remove(WatchId(id.0)),
             State::Unsent | State::Delayed(_) | State::Sent => {}
@@ -240,7 +240,7 @@ impl Relay {
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
         self.discovery.on_connected(connection, now);
         if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
-            links.lanes.iter_mut().for_each(|lane| lane.link.on_connected(connection, now));
+            links.uplinks.iter_mut().for_each(|uplink| uplink.link.on_connected(connection, now));
             links.watches.on_connected(connection, now);
         }
     }
@@ -249,7 +249,7 @@ impl Relay {
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
         self.discovery.on_disconnected(connection, reason, now);
         if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
-            links.lanes.iter_mut().for_each(|lane| lane.link.on_disconnected(connection, reason, now));
+            links.uplinks.iter_mut().for_each(|uplink| uplink.link.on_disconnected(connection, reason, now));
             links.watches.on_disconnected(connection, reason, now);
         }
     }
@@ -261,16 +261,16 @@ impl Relay {
             return;
         }
         let cell = connection.cell();
-        for lane in [REQUESTS, KEEP_ALIVES] {
-            let mut buffer = std::mem::take(&mut self.links(cell).lanes[lane].buffer);
+        for uplink in [REQUESTS, KEEP_ALIVES] {
+            let mut buffer = std::mem::take(&mut self.links(cell).uplinks[uplink].buffer);
             while let Some(incoming) =
-                self.links(cell).lanes[lane].link.read(connection, &mut buffer, &mut bytes, now)
+                self.links(cell).uplinks[uplink].link.read(connection, &mut buffer, &mut bytes, now)
             {
                 if let Incoming::Reply(correlation, reply) = incoming {
-                    self.on_reply(cell, lane, correlation, &reply, now);
+                    self.on_reply(cell, uplink, correlation, &reply, now);
                 }
             }
-            self.links(cell).lanes[lane].buffer = buffer;
+            self.links(cell).uplinks[uplink].buffer = buffer;
         }
         self.links(cell).watches.on_bytes(connection, bytes, now);
         self.limit_watch_memory();
@@ -296,9 +296,10 @@ impl Relay {
     /// Returns when [`Relay::flush`] must be called next.
     pub fn deadline(&self) -> Option<Time> {
         let cells = self.cells.iter().flat_map(|links| {
-            let batch = links.lanes[KEEP_ALIVES].can_send().then_some(links.next_batch_at);
-            let lanes = links.lanes.iter().flat_map(|lane| [lane.link.deadline(), lane.silence_deadline()]);
-            lanes.chain([batch, links.watches.deadline()])
+            let batch = links.uplinks[KEEP_ALIVES].can_send().then_some(links.next_batch_at);
+            let uplinks =
+                links.uplinks.iter().flat_map(|uplink| [uplink.link.deadline(), uplink.silence_deadline()]);
+            uplinks.chain([batch, links.watches.deadline()])
         });
         cells.chain([self.discovery.deadline(), self.timers.first()]).flatten().min()
     }
@@ -306,8 +307,11 @@ impl Relay {
     /// Returns the next action for the driver.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.discovery.poll_action().or_else(|| {
-            self.cells.iter_mut().find_map(|CellLinks { lanes, watches, .. }| {
-                lanes.iter_mut().find_map(|lane| lane.link.poll_action()).or_else(|| watches.poll_action())
+            self.cells.iter_mut().find_map(|CellLinks { uplinks, watches, .. }| {
+                uplinks
+                    .iter_mut()
+                    .find_map(|uplink| uplink.link.poll_action())
+                    .or_else(|| watches.poll_action())
             })
         })
     }
@@ -319,7 +323,8 @@ impl Relay {
 
     /// Returns the current counters.
     pub fn stats(&self) -> Stats {
-        let connected = self.cells.iter().filter(|links| links.lanes.iter().all(|lane| lane.link.is_ready()));
+        let connected =
+            self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_ready()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
         Stats { is_ready: cells_connected > 0, cells_connected, ..self.stats }
     }
@@ -330,8 +335,8 @@ impl Relay {
             return Some(self.discovery.last_error());
         }
         self.cells.iter().enumerate().find_map(|(cell, links)| {
-            let lane = links.lanes.iter().find(|lane| !lane.link.is_ready())?;
-            Some(format!("cell {cell}: {}", lane.link.last_error()))
+            let uplink = links.uplinks.iter().find(|uplink| !uplink.link.is_ready())?;
+            Some(format!("cell {cell}: {}", uplink.link.last_error()))
         })
     }
 
@@ -368,7 +373,7 @@ impl Relay {
         if self.cells.is_empty() {
             return self.schedule(id);
         }
-        let lane = if matches!(call.operation, Operation::KeepAlive(_)) { KEEP_ALIVES } else { REQUESTS };
+        let uplink = if matches!(call.operation, Operation::KeepAlive(_)) { KEEP_ALIVES } else { REQUESTS };
         let (cell, invalid) = (
             self.route(&call.operation),
             call.operation.session().map_or(PageToken::invalid as fn() -> Error, |_| SessionHandle::invalid),
@@ -379,8 +384,8 @@ impl Relay {
         };
         call.cell = cell;
         call.state = State::Unsent;
-        links.lanes[lane].push(call.caller.flow, id);
-        links.lanes[lane].prune(self.calls.len(), |id| self.calls.contains_key(&id));
+        links.uplinks[uplink].push(call.caller.flow, id);
+        links.uplinks[uplink].prune(self.calls.len(), |id| self.calls.contains_key(&id));
         self.schedule(id);
     }
 
@@ -451,12 +456,12 @@ impl Relay {
             // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
             let timeout_ms = config.attempt_timeout_ms;
             let lineage = KnownLineage::default();
-            let lanes = [
-                Lane::new(&config, &lineage, 0, 3 * timeout_ms),
-                Lane::new(&config, &lineage, u16::MAX - 1, timeout_ms),
+            let uplinks = [
+                Uplink::new(&config, &lineage, 0, 3 * timeout_ms),
+                Uplink::new(&config, &lineage, u16::MAX - 1, timeout_ms),
             ];
             self.cells.push(CellLinks {
-                lanes,
+                uplinks,
                 next_batch_at: now,
                 watches: Watches::new(&config, &lineage),
             });
@@ -468,27 +473,27 @@ impl Relay {
     /// Replaces failed connections, and queues their calls again.
     fn maintain(&mut self, cell: CellId, now: Time) {
         let timeout_ms = self.config.attempt_timeout_ms;
-        let lanes = &mut self.links(cell).lanes;
-        let is_silent = |lane: &Lane| lane.silence_deadline().is_some_and(|at| at <= now);
+        let uplinks = &mut self.links(cell).uplinks;
+        let is_silent = |uplink: &Uplink| uplink.silence_deadline().is_some_and(|at| at <= now);
         // Long polls expect no reply, so only keep-alives reveal that their leader is gone.
-        let is_leader_gone = is_silent(&lanes[KEEP_ALIVES])
-            && lanes[REQUESTS].link.endpoint() == lanes[KEEP_ALIVES].link.endpoint()
-            && now.ms_since(lanes[REQUESTS].last_reply) >= timeout_ms;
-        for lane in lanes {
-            lane.link.on_tick(now);
-            if lane.link.is_ready() && (is_leader_gone || is_silent(lane)) {
-                lane.link.fail_over_unresponsive("no reply", now);
+        let is_leader_gone = is_silent(&uplinks[KEEP_ALIVES])
+            && uplinks[REQUESTS].link.endpoint() == uplinks[KEEP_ALIVES].link.endpoint()
+            && now.ms_since(uplinks[REQUESTS].last_reply) >= timeout_ms;
+        for uplink in uplinks {
+            uplink.link.on_tick(now);
+            if uplink.link.is_ready() && (is_leader_gone || is_silent(uplink)) {
+                uplink.link.fail_over_unresponsive("no reply", now);
             }
         }
-        for lane in [REQUESTS, KEEP_ALIVES] {
-            while let Some(event) = self.links(cell).lanes[lane].link.poll_event() {
+        for uplink in [REQUESTS, KEEP_ALIVES] {
+            while let Some(event) = self.links(cell).uplinks[uplink].link.poll_event() {
                 match event {
-                    LinkEvent::Ready => self.links(cell).lanes[lane].was_ready = true,
+                    LinkEvent::Ready => self.links(cell).uplinks[uplink].was_ready = true,
                     LinkEvent::MembersLearned(members) => self.links(cell).learn_members(&members),
                     // Tokens may decrease in another cluster or lineage, so following it takes a restart.
                     LinkEvent::Failed(_) => {}
                     LinkEvent::Lost(sent) => {
-                        self.stats.connections_lost += u64::from(self.links(cell).lanes[lane].on_lost());
+                        self.stats.connections_lost += u64::from(self.links(cell).uplinks[uplink].on_lost());
                         for id in sent.into_iter().flat_map(|sent| sent.calls) {
                             if let Some(call) = self.calls.get_mut(&id) {
                                 call.attempts.mark_in_doubt();
@@ -498,25 +503,25 @@ impl Relay {
                     }
                 }
             }
-            self.links(cell).lanes[lane].link.connect_if(true, now);
+            self.links(cell).uplinks[uplink].link.connect_if(true, now);
         }
     }
 
     fn send_requests(&mut self, cell: CellId, now: Time) {
-        let lane = &mut self.cells[usize::from(cell.0)].lanes[REQUESTS];
-        while lane.can_send()
-            && let Some(id) = lane.pop()
+        let uplink = &mut self.cells[usize::from(cell.0)].uplinks[REQUESTS];
+        while uplink.can_send()
+            && let Some(id) = uplink.pop()
         {
             let Some(call) = self.calls.get_mut(&id) else { continue };
             call.state = State::Sent;
             call.sent_at = now;
             let cost = if matches!(call.operation, Operation::CloseSession(_)) { CLOSE_COST } else { 1 };
-            lane.charge(call.caller.flow, cost);
+            uplink.charge(call.caller.flow, cost);
             let proof = call.operation.session().map(|session| session.proof);
             let mut send = |request: &Request<'_>| {
                 let nonce = proof.map_or(Nonce::default(), |proof| proof.nonce);
                 let proxied = Request::Proxied(Proxied::new(call.caller.identity(), nonce, request));
-                lane.send(&proxied, Sent { calls: smallvec![id], cost }, now);
+                uplink.send(&proxied, Sent { calls: smallvec![id], cost }, now);
             };
             match (call.claims.as_deref(), proof) {
                 (Some((_, after)), Some(proof)) => {
@@ -555,8 +560,8 @@ impl Call {
 
 impl CellLinks {
     fn learn_members(&mut self, members: &[String]) {
-        for lane in &mut self.lanes {
-            lane.link.learn_members(members.iter().map(String::as_str));
+        for uplink in &mut self.uplinks {
+            uplink.link.learn_members(members.iter().map(String::as_str));
         }
         self.watches.learn_members(members);
     }

@@ -153,7 +153,7 @@ impl Operation {
             Operation::OpenSession { ref client_id, ttl_ms, nonce, .. } => {
                 Request::OpenSession { client_id, ttl_ms, nonce }
             }
-            Operation::KeepAlive(_) => unreachable!("keep-alives have their own lane"),
+            Operation::KeepAlive(_) => unreachable!("keep-alives have their own uplink"),
             Operation::CloseSession(_) => Request::CloseSession { session },
             Operation::GetSession(_) => Request::GetSession { session },
             Operation::Acquire {

@@ -16,32 +16,32 @@ impl Relay {
     pub(crate) fn on_reply(
         &mut self,
         cell: CellId,
-        lane: usize,
+        uplink: usize,
         correlation: Correlation,
         reply: &Reply<'_>,
         now: Time,
     ) {
-        let (is_batch, is_queued) = (lane == KEEP_ALIVES, matches!(reply, Reply::Queued { .. }));
-        let lane = &mut self.cells[usize::from(cell.0)].lanes[lane];
-        let calls = lane.on_reply(correlation, !is_queued, now);
+        let (is_batch, is_queued) = (uplink == KEEP_ALIVES, matches!(reply, Reply::Queued { .. }));
+        let uplink = &mut self.cells[usize::from(cell.0)].uplinks[uplink];
+        let calls = uplink.on_reply(correlation, !is_queued, now);
         match reply {
             Reply::Rejected(Rejection {
                 status: status @ (Status::NotLeader | Status::ShuttingDown),
                 leader_address,
                 ..
             }) => {
-                lane.link.fail_over(&describe_rejection(*status, ""), leader_address, now);
+                uplink.link.fail_over(&describe_rejection(*status, ""), leader_address, now);
                 return calls.into_iter().for_each(|id| self.enqueue(id));
             }
             Reply::Rejected(_) => {}
-            _ => lane.link.on_progress(),
+            _ => uplink.link.on_progress(),
         }
         if is_batch {
             let rows = if let Reply::Renewed(rows) = reply { *rows } else { Rows::Slice(&[]) };
             return self.on_renewed(&calls, rows, now);
         }
         let Some((id, call)) = calls.first().and_then(|id| Some((*id, self.calls.get_mut(id)?))) else {
-            return drop(lane.link.finish(correlation));
+            return drop(uplink.link.finish(correlation));
         };
         match (reply, &call.operation) {
             (Reply::Queued { position }, _) => {

@@ -10,7 +10,7 @@ use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;
 use smallvec::SmallVec;
 
-/// The total cost of a lane's unanswered requests. This many of the largest acquires fit in a flow's share of
+/// The total cost of an uplink's unanswered requests. This many of the largest acquires fit in a flow's share of
 /// the leader's write backlog.
 const WINDOW: usize = 1_024;
 /// The cost that a flow may send in one turn.
@@ -26,7 +26,7 @@ pub(crate) struct Sent {
 }
 
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct Uplink {
     pub(crate) link: Link<Sent>,
     pub(crate) buffer: ReadBuffer,
     pub(crate) was_ready: bool,
@@ -39,14 +39,14 @@ pub(crate) struct Lane {
     silence_ms_max: u64,
 }
 
-impl Lane {
+impl Uplink {
     pub(crate) fn new(
         config: &ClientConfig,
         lineage: &KnownLineage,
         number: u16,
         silence_ms_max: u64,
-    ) -> Lane {
-        Lane {
+    ) -> Uplink {
+        Uplink {
             link: Link::new(config, lineage, Target::Leader, number),
             buffer: ReadBuffer::default(),
             was_ready: false,
@@ -77,7 +77,7 @@ impl Lane {
         self.backlog.pop().map(|(_, id)| id)
     }
 
-    /// Records the cost of the call that [`Lane::pop`] last returned.
+    /// Records the cost of the call that [`Uplink::pop`] last returned.
     pub(crate) fn charge(&mut self, flow: Flow, cost: usize) {
         self.backlog.charge(flow, cost);
     }
@@ -128,9 +128,9 @@ mod tests {
     #[test]
     fn flood_from_one_host_takes_one_turn_per_round() {
         let config = ClientConfig::new(CellId(0), vec!["node:7400".to_owned()], "", 0);
-        let mut lane = Lane::new(&config, &KnownLineage::default(), 0, 1_000);
-        (0..10_000).for_each(|id| lane.push(Flow::host([10, 0, 0, 1].into()), CallId(id)));
-        (10_000..10_010).for_each(|id| lane.push(Flow::Credential(1), CallId(id)));
-        assert_eq!(std::iter::from_fn(|| lane.pop()).position(|id| id == CallId(10_009)), Some(19));
+        let mut uplink = Uplink::new(&config, &KnownLineage::default(), 0, 1_000);
+        (0..10_000).for_each(|id| uplink.push(Flow::host([10, 0, 0, 1].into()), CallId(id)));
+        (10_000..10_010).for_each(|id| uplink.push(Flow::Credential(1), CallId(id)));
+        assert_eq!(std::iter::from_fn(|| uplink.pop()).position(|id| id == CallId(10_009)), Some(19));
     }
 }
