@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::diagnosis::Topic;
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
+use lockstep_wire::request::AdminRequest;
 pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
 pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
@@ -137,7 +138,7 @@ impl Client {
     /// Fails if the cell does not exist or is unavailable. Retrying is safe.
     pub async fn end_grace_period(&self, cell: CellId) -> Result<(), Error> {
         let operation = format!("ending the grace period of cell {cell}");
-        self.query_cell(cell, Query::EndGracePeriod, &operation).await.map(drop)
+        self.query_cell(cell, Query::Admin(AdminRequest::EndGracePeriod), &operation).await.map(drop)
     }
 
     /// Raises a cell's feature level to at least `level`. Versions that lack it can never run the cell again.
@@ -147,7 +148,7 @@ impl Client {
     /// safe.
     pub async fn raise_level(&self, cell: CellId, level: FeatureLevel) -> Result<(), Error> {
         let operation = format!("raising cell {cell} to feature level {level}");
-        self.query_cell(cell, Query::RaiseLevel(level), &operation).await.map(drop)
+        self.query_cell(cell, Query::Admin(AdminRequest::RaiseLevel(level)), &operation).await.map(drop)
     }
 
     /// Forcibly ends a session and its holds. Returns `None` if it had already ended. The caveat of

@@ -8,8 +8,8 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
-    CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId,
-    SessionId, SnapshotId, routing_name,
+    CellId, ClusterId, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId, SessionId,
+    SnapshotId, routing_name,
 };
 
 pub use self::policy::PolicyQuery;
@@ -73,10 +73,8 @@ pub enum Query {
         /// Request id of the acquire.
         acquire_id: RequestId,
     },
-    /// Ends the post-restore grace period. Yields [`Outcome::Done`].
-    EndGracePeriod,
-    /// Raises the cell's feature level. Yields [`Outcome::Done`].
-    RaiseLevel(FeatureLevel),
+    /// An administrative request that has no result, and is safe to repeat. Yields [`Outcome::Done`].
+    Admin(AdminRequest),
     /// Forcibly ends a session. Yields [`Outcome::Closed`].
     EndSession {
         /// The session to end.
@@ -134,8 +132,7 @@ impl Query {
             Query::Revoke { .. }
             | Query::RequestRelease { .. }
             | Query::ClearDelay { .. }
-            | Query::EndGracePeriod
-            | Query::RaiseLevel(_)
+            | Query::Admin(_)
             | Query::EndSession { .. }
             | Query::Namespace(
                 NamespaceRequest::Move { is_dry_run: false, .. } | NamespaceRequest::Abort { .. },
@@ -180,8 +177,7 @@ impl Query {
             Query::ClearDelay { name, session, acquire_id } => {
                 Request::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id })
             }
-            Query::EndGracePeriod => Request::Admin(AdminRequest::EndGracePeriod),
-            Query::RaiseLevel(level) => Request::Admin(AdminRequest::RaiseLevel(*level)),
+            Query::Admin(request) => Request::Admin(*request),
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
@@ -219,9 +215,7 @@ impl Query {
                 released_total: *released_total,
                 released: released.iter().map(str::to_owned).collect(),
             },
-            (Query::EndGracePeriod | Query::RaiseLevel(_) | Query::Namespace(_), Reply::Done) => {
-                Outcome::Done
-            }
+            (Query::Admin(_) | Query::Namespace(_), Reply::Done) => Outcome::Done,
             (Query::Namespace(_), Reply::Namespaces(rows)) => {
                 Outcome::Namespaces(rows.iter().map(NamespaceRow::into_owned).collect())
             }
