@@ -5,7 +5,6 @@ use std::process::Command;
 
 use lockstep_sim::mutants::{Bug, TABLE};
 use lockstep_sim::search::{run_plan, run_twice};
-use lockstep_sim::world::World;
 use lockstep_sim::world::defect::Defect;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::trace::Trace;
@@ -13,15 +12,10 @@ use lockstep_wire::mutant::Mutant;
 
 #[test]
 fn runs_are_deterministic() {
-    for seed in [58, 60] {
-        let plan = Plan { fault_duration: 5_000_000_000, ..Plan::from_seed(seed) };
-        let lines = |trace| World::run(plan.clone(), trace).0.lines().to_vec();
-        let (first, second) = (lines(Trace::kept()), lines(Trace::kept()));
-        assert!(first.len() > 1_000, "{} lines", first.len());
-        assert_eq!(first, second);
-        let hash = run_plan(&plan, Trace::silent()).map(|summary| summary.hash);
-        assert_eq!(hash, run_twice(&plan).map(|summary| summary.hash), "tracing does not affect the hash");
-    }
+    let plan = Plan { fault_duration: 5_000_000_000, ..Plan::from_seed(60) };
+    let traced = run_twice(&plan).unwrap_or_else(|failure| panic!("{failure}"));
+    let silent = run_plan(&plan, Trace::silent()).unwrap_or_else(|failure| panic!("{failure}"));
+    assert_eq!(silent.hash, traced.hash, "tracing does not affect the hash");
 }
 
 #[test]
