@@ -5,4 +5,5 @@
 pub(crate) mod child;
 pub(crate) mod process_tree;
 pub(crate) mod reexec;
+pub(crate) mod signals;
 pub(crate) mod supervisor;

@@ -22,9 +22,10 @@ use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::print_stderr;
-use crate::process::child::{self, ForwardedSignals, Lease, Task};
+use crate::process::child::{self, Lease, Task};
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
+use crate::process::signals::ForwardedSignals;
 
 /// Time allowed for a cancellation to reach the cell.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);

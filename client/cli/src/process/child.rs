@@ -6,13 +6,11 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::future::poll_fn;
 use std::io::{self, IsTerminal};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
-use std::task::Poll;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use lockstep_client::core::{LossReason, Time};
@@ -22,9 +20,11 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::process_tree::{become_subreaper, kill_all, own_group};
+use super::reexec::self_command;
+use super::signals::ForwardedSignals;
 use super::supervisor::{Report, Request};
 use crate::exit;
 use crate::output::print_stderr;
@@ -33,9 +33,6 @@ use crate::output::print_stderr;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to connect.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Signals that cancel a pending acquire and are forwarded to a running command.
-const FORWARDED_SIGNALS: [Signal; 7] =
-    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM];
 
 /// The lock under which a command runs.
 pub(crate) trait Lease {
@@ -68,47 +65,6 @@ pub(crate) struct Outcome {
     pub(crate) is_stopped: bool,
     /// The command was sent SIGTERM because of a release request.
     pub(crate) has_yielded: bool,
-}
-
-/// Listeners for [`FORWARDED_SIGNALS`].
-pub(crate) struct ForwardedSignals {
-    listeners: Vec<(Signal, Signals)>,
-    /// SIGINT, SIGTERM or SIGQUIT was received, so no further command may start.
-    pub(crate) is_terminating: bool,
-}
-
-impl ForwardedSignals {
-    /// Installs the handlers. Signals that were ignored at startup (under `nohup`, or in a background job)
-    /// stay ignored, both here and in the command.
-    pub(crate) fn new() -> io::Result<ForwardedSignals> {
-        let ignored = ignored_signals();
-        let active =
-            FORWARDED_SIGNALS.iter().filter(|forwarded| ignored & (1 << (forwarded.as_raw() - 1)) == 0);
-        let listeners =
-            active.map(|forwarded| Ok((*forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?)));
-        Ok(ForwardedSignals { listeners: listeners.collect::<io::Result<_>>()?, is_terminating: false })
-    }
-
-    pub(crate) async fn next(&mut self) -> Signal {
-        poll_fn(|cx| {
-            let received = self.listeners.iter_mut().find_map(|(signal, signals)| {
-                matches!(signals.poll_recv(cx), Poll::Ready(Some(()))).then_some(*signal)
-            });
-            self.is_terminating |= matches!(received, Some(Signal::INT | Signal::TERM | Signal::QUIT));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
-}
-
-/// Returns the mask of ignored signals, or 0 if `/proc` does not report it.
-fn ignored_signals() -> u64 {
-    procfs::process::Process::myself().and_then(|own| own.status()).map_or(0, |status| status.sigign)
-}
-
-/// Returns a command that runs this executable, even if it has been replaced on disk.
-pub(crate) fn self_command() -> Command {
-    Command::new("/proc/self/exe")
 }
 
 /// Runs a command under a lease until it and the rest of its process group have exited.
@@ -301,6 +257,7 @@ impl Terminal {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::process::Command;
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::Instant;
 

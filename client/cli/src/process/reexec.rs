@@ -46,7 +46,7 @@ pub struct RaiseArgs {
 /// Returns only on failure.
 pub(crate) fn exit_with_sigint() {
     // `exec` resets signal handlers.
-    let _ = super::child::self_command().args(["raise", &Signal::INT.as_raw().to_string()]).exec();
+    let _ = self_command().args(["raise", &Signal::INT.as_raw().to_string()]).exec();
 }
 
 pub(crate) fn raise(args: &RaiseArgs) -> u8 {
@@ -94,4 +94,9 @@ pub(crate) fn give_terminal(args: &GiveTerminalArgs) -> u8 {
         Ok(()) => 0,
         Err(_) => exit::FAILED,
     }
+}
+
+/// Returns a command that runs this executable, even if it has been replaced on disk.
+pub(crate) fn self_command() -> Command {
+    Command::new("/proc/self/exe")
 }

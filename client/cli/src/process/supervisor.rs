@@ -29,11 +29,12 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::child::{ForwardedSignals, self_command};
 use super::process_tree::{
     EXIT_POLL_INTERVAL, KILL_TIMEOUT, Process, ProcessStat, ProcessTree, become_subreaper, children, process,
     processes, send_signal,
 };
+use super::reexec::self_command;
+use super::signals::ForwardedSignals;
 use crate::exit;
 use crate::output::print_stderr;
 
