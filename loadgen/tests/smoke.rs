@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use lockstep_loadgen::require_io_uring;
 use lockstep_local::process::Signal;
 use lockstep_local::skip_unless;
-use lockstep_server::node::IoMode;
-use lockstep_server::node::dev::{DevCluster, Topology};
+use lockstep_node::IoMode;
+use lockstep_node::dev::{DevCluster, Topology};
 use serde_json::json;
 
 use self::harness::{Loadgen, directory, target};

@@ -5,7 +5,7 @@ pub(crate) mod format;
 pub(crate) mod listing;
 mod s3;
 #[cfg(target_os = "linux")]
-pub mod schedule;
+pub(crate) mod schedule;
 pub(crate) mod series;
 pub(crate) mod store;
 pub(crate) mod transfer;

@@ -30,7 +30,7 @@ use clap::{Args, Subcommand};
 use lockstep_cli::{exit, print, print_stderr};
 
 #[cfg(target_os = "linux")]
-use crate::{config::ConfigError, node::NodeError};
+use {crate::config::ConfigError, lockstep_node::NodeError};
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {

@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
+use lockstep_node::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
+use lockstep_node::{NodeAddress, NodeConfig, Timing};
 use lockstep_ring::IoMode;
 use lockstep_tls::ServerOptions;
 use lockstep_wire::NodeId;
@@ -15,12 +17,10 @@ use lockstep_wire::limit::MEMBERS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::schedule::BackupConfig;
-use crate::node::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
-use crate::node::{NodeAddress, NodeConfig, Timing};
 
 /// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
+pub(crate) enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}", path = path.display())]
     Unreadable {
@@ -51,59 +51,59 @@ pub enum ConfigError {
 
 /// The `[unattended]` settings of one node.
 #[derive(Clone, Debug)]
-pub struct Unattended {
+pub(crate) struct Unattended {
     /// The node's name.
-    pub name: String,
+    pub(crate) name: String,
     /// Its addresses, and its id as an initial member or else 0.
-    pub own: NodeAddress,
+    pub(crate) own: NodeAddress,
     /// The cell count to format with.
-    pub cells: u16,
+    pub(crate) cells: u16,
     /// The shard count to format with.
-    pub shards: u16,
+    pub(crate) shards: u16,
     /// The segment size to format with. By default it depends on the volume.
-    pub segment_bytes: Option<u64>,
+    pub(crate) segment_bytes: Option<u64>,
 }
 
 /// A node's configuration and listen addresses.
 #[derive(Clone, Debug)]
-pub struct ServeConfig {
+pub(crate) struct ServeConfig {
     /// The node configuration.
-    pub node: NodeConfig,
+    pub(crate) node: NodeConfig,
     /// The requested I/O backend.
-    pub io: IoMode,
+    pub(crate) io: IoMode,
     /// Client listen address, as `host:port`.
-    pub client: String,
+    pub(crate) client: String,
     /// Peer listen address, as `host:port`.
-    pub peer: String,
+    pub(crate) peer: String,
     /// HTTP listen address, as `host:port`. If `None`, the default address is used when it is free.
-    pub http: Option<String>,
+    pub(crate) http: Option<String>,
     /// The host names that plaintext HTTP requests may use.
-    pub http_hosts: Vec<String>,
+    pub(crate) http_hosts: Vec<String>,
     /// TLS settings, or `None` for plaintext.
-    pub tls: Option<ServerOptions>,
+    pub(crate) tls: Option<ServerOptions>,
     /// Whether plaintext is allowed on addresses other than loopback.
-    pub is_insecure: bool,
+    pub(crate) is_insecure: bool,
     /// The backup schedule, if any.
-    pub backup: Option<BackupConfig>,
+    pub(crate) backup: Option<BackupConfig>,
     /// The embedded proxy, if any.
-    pub proxy: Option<ProxyTable>,
+    pub(crate) proxy: Option<ProxyTable>,
     /// The settings for an unattended start, if enabled. `node` then describes the initial members.
-    pub unattended: Option<Unattended>,
+    pub(crate) unattended: Option<Unattended>,
 }
 
 /// The `[proxy]` table.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ProxyTable {
+pub(crate) struct ProxyTable {
     /// Listen address, as `host:port`.
-    pub listen: String,
+    pub(crate) listen: String,
     /// The number of threads. Defaults to 1.
-    pub threads: Option<NonZeroUsize>,
+    pub(crate) threads: Option<NonZeroUsize>,
     /// The memory budget. Defaults to 512, and values below 32 count as 32.
-    pub memory_mib: Option<u32>,
+    pub(crate) memory_mib: Option<u32>,
     /// How long to keep serving after SIGTERM, with failing probes.
     #[serde(default)]
-    pub drain_delay_ms: u16,
+    pub(crate) drain_delay_ms: u16,
 }
 
 #[derive(Debug, Deserialize)]
@@ -204,10 +204,8 @@ const REMOVED_KEYS: [(&str, &str); 2] = [
 /// Reads and validates a configuration file. `name` identifies an unattended node, and defaults to the host
 /// name.
 ///
-/// # Errors
-///
 /// Fails if the file is unreadable or malformed, or contains an invalid value.
-pub fn load(path: &Path, name: Option<&str>) -> Result<ServeConfig, ConfigError> {
+pub(crate) fn load(path: &Path, name: Option<&str>) -> Result<ServeConfig, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
     let host = rustix::system::uname();

@@ -26,19 +26,17 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lockstep_net::guard::{self, Guard};
-use lockstep_net::{Admission, Connection, Event, Failure, handshake};
+use lockstep_net::{Admission, Connection, Event, Failure, Turns, handshake};
+use lockstep_node::acceptor::Ingress;
+use lockstep_node::status::{STATUS_TIMEOUT, StatusHandle};
+use lockstep_node::{NodeError, StatusReport};
 use lockstep_shard::CellStatus;
 use lockstep_wire::transport::Transport;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 
-use crate::node::NodeError;
-use crate::node::acceptor::Ingress;
-use crate::node::shard::handoff::StatusReport;
-use crate::node::status::{STATUS_TIMEOUT, StatusHandle};
-
-pub use self::exposition::process_registry;
+pub(crate) use self::exposition::process_registry;
 
 /// Buffer limit per connection, which also limits the size of a request's headers.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
@@ -50,13 +48,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// The default HTTP listen address (loopback only).
-pub const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7402);
+pub(crate) const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7402);
 
 /// Binds the HTTP listener.
 ///
-/// # Errors
 /// Fails if the address cannot be bound.
-pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
+pub(crate) fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
     let listener =
         TcpListener::bind(address).and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
     listener.map_err(|source| NodeError::Listen { address, source })
@@ -65,24 +62,21 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
 /// Serves HTTP on a background thread until the process exits. Plaintext requests may name one of `hosts`.
 /// `client` is the address of the node's client port.
 ///
-/// # Errors
 /// Fails if the thread or its runtime cannot be created.
-pub fn serve(
+pub(crate) fn serve(
     listener: TcpListener,
     handle: StatusHandle,
     hosts: Vec<String>,
     client: SocketAddr,
 ) -> Result<(), NodeError> {
-    let kernel = |error: std::io::Error| NodeError::Kernel {
-        what: "cannot start the HTTP server thread",
-        reason: error.to_string(),
-    };
+    let kernel = NodeError::kernel("cannot start the HTTP server thread");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
-    let ingress = Arc::clone(&handle.0.ingress);
-    let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
+    let ingress = Arc::clone(&handle.ingress);
+    let is_tls = ingress.tls_state().is_some_and(|state| state.http_port.is_some());
     let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
+    let scrapes = Arc::new(Turns::default());
     let routes = Router::new()
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(move |State(handle)| metrics(handle, scrapes)))
         .route("/livez", on(PROBE_METHODS, livez))
         .route("/readyz", on(PROBE_METHODS, readyz))
         .route("/version", get(version))
@@ -107,7 +101,7 @@ pub(crate) async fn serve_empty(
     hosts: Vec<String>,
     advice: watch::Receiver<String>,
 ) -> std::io::Result<()> {
-    let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
+    let is_tls = ingress.tls_state().is_some_and(|state| state.http_port.is_some());
     let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
     let started = SystemTime::now();
     let metrics = move || async move {
@@ -146,7 +140,7 @@ impl lockstep_net::Service for Endpoints {
 
     fn on_event(&self, event: Event<'_>) {
         if let Event::Rejected(remote, reason) = event {
-            self.ingress.reporter().tls_failed("http", remote, reason);
+            self.ingress.report_tls_failure("http", remote, reason);
         }
     }
 }
@@ -154,7 +148,7 @@ impl lockstep_net::Service for Endpoints {
 impl Endpoints {
     async fn serve_connection(&self, mut connection: Connection) -> Result<(), Failure> {
         let remote = Some(connection.remote);
-        if let Some(state) = self.ingress.tls.as_ref().map(|tls| tls.state())
+        if let Some(state) = self.ingress.tls_state()
             && let Some(config) = state.http_port.clone()
         {
             let mut connection = handshake::https(connection, config).await?;
@@ -182,10 +176,11 @@ async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Rout
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {
+/// `scrapes` spaces out the rendering, so that a flood of scrapes cannot delay a probe.
+async fn metrics(handle: StatusHandle, scrapes: Arc<Turns>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
-    handle.0.scrapes.wait().await;
-    let text = exposition::write(handle.0.backend, handle.0.started, &statuses, &handle.0.ingress);
+    scrapes.wait().await;
+    let text = exposition::write(handle.backend, handle.started, &statuses, &handle.ingress);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 
@@ -237,13 +232,13 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
     let statuses = handle.statuses().await;
     let mut checks = check_shards(&statuses);
     checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
-    let is_expired = handle.0.ingress.tls.as_ref().is_some_and(|tls| tls.state().is_expired);
+    let is_expired = handle.ingress.tls_state().is_some_and(|state| state.is_expired);
     checks.extend(is_expired.then(|| Err("the node's certificate has expired".to_owned())));
     probe_response(&checks, query.as_deref())
 }
 
 async fn version(State(handle): State<StatusHandle>) -> impl IntoResponse {
-    version_response(Some(handle.0.node.0))
+    version_response(Some(handle.node.0))
 }
 
 fn version_response(node: Option<u16>) -> impl IntoResponse {

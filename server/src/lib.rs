@@ -1,17 +1,15 @@
-//! The Lockstep server: threads and I/O around the sans-io core.
+//! The `lockstep` binary. Each module imports only those before it: `http`, `backup`, `config`, `startup`, `command`.
 //!
-//! This crate only moves bytes. All protocol decisions are made in crates that the simulator also runs.
+//! The binary is built from a library, because Cargo starts to compile a library before its dependencies are finished.
 
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod backup;
+mod backup;
 pub mod command;
 #[cfg(target_os = "linux")]
-pub mod config;
+mod config;
 #[cfg(target_os = "linux")]
-pub mod http;
+mod http;
 #[cfg(target_os = "linux")]
-pub mod node;
-#[cfg(target_os = "linux")]
-pub mod startup;
+mod startup;

@@ -1,5 +1,5 @@
 //! The steps between a configuration file and a running node.
 
-pub mod origin;
-pub mod proxy;
-pub mod unattended;
+pub(crate) mod origin;
+pub(crate) mod proxy;
+pub(crate) mod unattended;

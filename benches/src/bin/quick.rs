@@ -15,7 +15,7 @@ use lockstep_benches::describe_machine;
 use lockstep_benches::setup::find_leader;
 use lockstep_loadgen::cluster::local;
 use lockstep_local::summary::{median, table};
-use lockstep_server::node::dev::{DevCluster, Topology};
+use lockstep_node::dev::{DevCluster, Topology};
 
 /// Compare a five-replica cell with the I/O baseline (the same network and disk I/O, without consensus or
 /// locks).
@@ -107,7 +107,7 @@ fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<
     let directory = tempfile::Builder::new().prefix("quick-cell-").tempdir_in(parent_dir)?;
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let shape = Topology { replicas: u16::try_from(baseline::NODES)?, cells: 1 };
-    let cluster = DevCluster::start(directory.path(), shape, any_port, lockstep_server::node::IoMode::Auto)?;
+    let cluster = DevCluster::start(directory.path(), shape, any_port, lockstep_node::IoMode::Auto)?;
     let measurement = measure(&cluster.endpoints, arguments).context("measuring the cell")?;
     for node in &cluster.nodes {
         node.stop_handle().stop();

@@ -131,7 +131,6 @@ pub(crate) struct BackupFile {
 impl BackupFile {
     /// Opens a backup file or [stream](is_stream) and validates its structure.
     ///
-    /// # Errors
     /// Fails if the file is unreadable or is not a valid backup.
     pub(crate) fn open(path: &Path) -> Result<BackupFile, BackupError> {
         let is_stdin = path == Path::new("-");
@@ -146,7 +145,6 @@ impl BackupFile {
 
     /// Copies a backup to a temporary file and validates its structure.
     ///
-    /// # Errors
     /// Fails if reading or copying fails, or if the input is not a valid backup.
     pub(crate) fn from_reader(reader: &mut dyn Read) -> Result<BackupFile, BackupError> {
         BackupFile::scan(tempfile::tempfile().map_err(spool_error)?, Some(reader))

@@ -103,7 +103,6 @@ impl BackupHeader {
 
     /// Decodes the first [`HEADER_BYTES`] of a backup.
     ///
-    /// # Errors
     /// Fails if the bytes are not a valid header of this format version.
     pub(crate) fn decode(header: &[u8]) -> Result<BackupHeader, BackupError> {
         if header.len() != HEADER_BYTES || !header.starts_with(MAGIC) {
@@ -159,7 +158,6 @@ pub(crate) struct BackupEncoder<W> {
 impl<W: Write> BackupEncoder<W> {
     /// Writes the header.
     ///
-    /// # Errors
     /// Fails if the write fails.
     pub(crate) fn new(mut out: W, header: &BackupHeader) -> io::Result<Self> {
         let buffer = header.encode();
@@ -175,7 +173,6 @@ impl<W: Write> BackupEncoder<W> {
 
     /// Appends a chunk. All but the last chunk of a snapshot must have the maximum size.
     ///
-    /// # Errors
     /// Fails if the write fails.
     pub(crate) fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
         self.buffer.clear();
@@ -202,7 +199,6 @@ impl<W: Write> BackupEncoder<W> {
 
     /// Writes the final record, which makes the backup valid, and returns the flushed output.
     ///
-    /// # Errors
     /// Fails if the write fails.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         self.out.write_all(&encode_record(self.offset, &[0; RECORD_BYTES - 4]))?;

@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use lockstep_node::status::StatusHandle;
+use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal, kill_process};
@@ -21,10 +23,6 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::url::ObjectUrl;
-use crate::node::NodeError;
-use crate::node::report::BackupStats;
-use crate::node::shard::handoff::Handoff;
-use crate::node::status::StatusHandle;
 
 /// Maximum time between leadership checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,7 +51,7 @@ struct BackupTable {
 
 /// A validated backup schedule.
 #[derive(Clone, Debug)]
-pub struct BackupConfig {
+pub(crate) struct BackupConfig {
     prefix: ObjectUrl,
     interval: Duration,
     timeout: Duration,
@@ -138,16 +136,12 @@ fn lockstep(arguments: &[OsString]) -> Command {
 
 /// Runs the schedule on a background thread until the process exits. The process must be `lockstep`.
 ///
-/// # Errors
 /// Fails if the thread or its runtime cannot be created.
-pub fn start(config: BackupConfig, node: StatusHandle) -> Result<(), NodeError> {
-    let kernel = |error: std::io::Error| NodeError::Kernel {
-        what: "cannot start the backup thread",
-        reason: error.to_string(),
-    };
+pub(crate) fn start(config: BackupConfig, node: StatusHandle) -> Result<(), NodeError> {
+    let kernel = NodeError::kernel("cannot start the backup thread");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
     let scheduler = Scheduler { config, node, stats: BackupStats::default(), warning: String::new() };
-    scheduler.node.ingress().backups.send_replace(Some(scheduler.stats));
+    scheduler.node.ingress.backups.send_replace(Some(scheduler.stats));
     let thread = std::thread::Builder::new().name("backup".to_owned());
     thread.spawn(move || runtime.block_on(scheduler.run())).map(drop).map_err(kernel)
 }
@@ -215,7 +209,7 @@ impl Scheduler {
                 interval.min(RETRY_DELAY)
             }
         };
-        self.node.ingress().backups.send_replace(Some(self.stats));
+        self.node.ingress.backups.send_replace(Some(self.stats));
         delay.max(DURATION_MIN)
     }
 
@@ -251,9 +245,7 @@ impl Scheduler {
 
     fn set_warning(&mut self, warning: String) {
         if warning != self.warning {
-            for mailbox in self.node.ingress().mailboxes.iter() {
-                mailbox.push(Handoff::BackupWarning(warning.clone()));
-            }
+            self.node.ingress.set_backup_warning(&warning);
             self.warning = warning;
         }
     }

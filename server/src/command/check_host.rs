@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use lockstep_cli::{exit, print};
+use lockstep_node::{CONNECTIONS_MIN, IoMode, host_requirements};
 use lockstep_tuning::{check_host, is_sufficient};
 use serde_json::json;
-
-use crate::node::{CONNECTIONS_MIN, IoMode, host_requirements};
 
 /// Check that this host can run a node.
 ///

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_inspect::text::pluralize;
+use lockstep_node::IoMode;
+use lockstep_node::dev::{DevCluster, Topology};
+use lockstep_node::format::DEFAULT_CELLS;
 use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
 use crate::http;
-use crate::node::IoMode;
-use crate::node::dev::{DevCluster, Topology};
-use crate::node::format::DEFAULT_CELLS;
 use crate::startup::proxy;
 
 /// Run a local development cluster in a single process.

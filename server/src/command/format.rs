@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::Args;
 use lockstep_cli::{CredentialArgs, block_on, parse_address, parse_endpoint, print, print_stderr};
-use lockstep_wire::{ClusterId, NodeId};
-
-use super::report_server_exit;
-use crate::node::NodeError;
-use crate::node::format::{
+use lockstep_node::NodeError;
+use lockstep_node::format::{
     DEFAULT_CELLS, DEFAULT_SEGMENT_BYTES, DEFAULT_SHARDS, FormatOptions, choose_segment_bytes, format,
     random_cluster,
 };
+use lockstep_wire::{ClusterId, NodeId};
+
+use super::report_server_exit;
 
 /// Initialize a node's data directory.
 ///

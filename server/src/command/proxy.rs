@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lockstep_cli::{parse_endpoint, print};
+use lockstep_node::{NodeError, resolve_listen_address};
 use lockstep_proxy::{Config, Memory, Proxy};
 use lockstep_tls::{ClientOptions, ServerOptions, ServerTls};
 
 use super::logging::LogFormat;
 use super::{run_logged, shutdown};
-use crate::node::{NodeError, resolve_listen_address};
 use crate::startup::proxy;
 
 /// Serve the gRPC and HTTP API.

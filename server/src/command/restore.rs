@@ -13,6 +13,8 @@ use clap::Args;
 use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
+use lockstep_node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
+use lockstep_node::restore::{InitialState, restore};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -23,8 +25,6 @@ use crate::backup::format::BackupHeader;
 use crate::backup::schedule::BackupConfig;
 use crate::command::failure::Failure;
 use crate::config::{self, ServeConfig};
-use crate::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
-use crate::node::restore::{InitialState, restore};
 
 /// Restore a backup into a node's empty data directory.
 ///

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
+use lockstep_node::format::is_empty;
+use lockstep_node::{IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
@@ -16,8 +18,6 @@ use super::{run_logged, shutdown};
 use crate::backup::schedule;
 use crate::config::{self, ServeConfig};
 use crate::http;
-use crate::node::format::is_empty;
-use crate::node::{IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address};
 use crate::startup::{origin, proxy, unattended};
 
 /// Run a cluster node.

@@ -1,11 +1,10 @@
 //! Waits for nodes and a proxy to exit after a shutdown signal or a fatal error.
 
 use anyhow::{Context, Result, ensure};
+use lockstep_node::{Node, NodeError};
 use lockstep_proxy::Proxy;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-
-use crate::node::{Node, NodeError};
 
 /// Signals that trigger a graceful shutdown.
 pub(crate) struct Signals {
@@ -55,7 +54,7 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
     }
     let stop = |proxy: &Option<Proxy>| match proxy {
         Some(proxy) => proxy.stop(),
-        None => handles.iter().for_each(crate::node::StopHandle::stop),
+        None => handles.iter().for_each(lockstep_node::StopHandle::stop),
     };
     while running > 0 || handles.is_empty() && proxy.is_some() {
         tokio::select! {

@@ -18,6 +18,7 @@ use lockstep_client::{Client, Error};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
 use lockstep_inspect::{health, history};
+use lockstep_node::status::StatusHandle;
 use lockstep_wire::diagnosis::{Findings, Overview, Topic};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::transport::Transport;
@@ -26,7 +27,6 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use self::viewers::{Viewer, Viewers, hello_token, lock};
-use crate::node::status::StatusHandle;
 
 /// Allows only the dashboard's own files, and no DOM API that parses HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -104,7 +104,7 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<
     if client.ip().is_unspecified() {
         client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
-    let viewers = Viewers::new(client, handle.0.ingress.descriptors.dashboard_viewers);
+    let viewers = Viewers::new(client, handle.ingress.descriptors.dashboard_viewers);
     let mut routes = Router::new()
         .route("/api/overview", get(overview))
         .route("/api/lock", get(lock_page))
@@ -131,7 +131,7 @@ impl Dashboard {
     async fn admit(&self, request: Request, parameter: &str) -> Result<(Arc<Viewer>, String), Problem> {
         let (request, _) = request.into_parts();
         let transport = request.extensions.get::<Transport>().expect("every connection has a transport");
-        let tls = self.handle.0.ingress.tls.as_ref().map(|tls| tls.state());
+        let tls = self.handle.ingress.tls_state();
         let token = hello_token(transport, &request.headers, tls.as_deref())?;
         let viewer = self.viewers.connect(token, tls.as_deref()).await?;
         let mut parameters = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
@@ -184,11 +184,11 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         });
     }
     let principal = identity.as_ref().and_then(|info| info.policy.principals.values().next());
-    let tls = dashboard.handle.0.ingress.tls.as_ref().map(|tls| tls.state());
+    let tls = dashboard.handle.ingress.tls_state();
     Ok(json_response(&json!({
-        "cluster": dashboard.handle.0.cluster.to_string(),
+        "cluster": dashboard.handle.cluster.to_string(),
         "cluster_name": tls.as_ref().and_then(|tls| tls.cluster_name()),
-        "node": dashboard.handle.0.node.0,
+        "node": dashboard.handle.node.0,
         "version": env!("CARGO_PKG_VERSION"),
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
         "principal": principal.map(|principal| &principal.name),

@@ -11,6 +11,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Quota, Span};
+use lockstep_node::StatusReport;
+use lockstep_node::acceptor::Ingress;
 use lockstep_ring::Backend;
 use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
@@ -22,9 +24,6 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-
-use crate::node::acceptor::Ingress;
-use crate::node::shard::handoff::StatusReport;
 
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -56,7 +55,7 @@ pub(super) fn write(
 }
 
 /// Returns a registry with the standard `process_*` metrics.
-pub fn process_registry(started: SystemTime) -> Registry {
+pub(crate) fn process_registry(started: SystemTime) -> Registry {
     let mut registry = Registry::default();
     registry.sub_registry_with_prefix("process").register_collector(Box::new(ProcessCollector { started }));
     registry
@@ -102,7 +101,7 @@ fn encode_ingress(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Re
     let ports = Series::of(()).split("port", |()| [("client", Port::Client), ("peer", Port::Peer)]);
     let outcomes = ports.split("outcome", |port| ingress.counts.of(port));
     outcomes.encode(out, "handshakes", "Inbound connections, up to their first frame.", ConstCounter::new)?;
-    let Some(state) = ingress.tls.as_ref().map(|tls| tls.state()) else { return Ok(()) };
+    let Some(state) = ingress.tls_state() else { return Ok(()) };
     let tls = Series::of(&*state);
     let files = tls.split("file", |it| it.expiries);
     files.encode(out, "tls_expiry_timestamp_seconds", "Earliest expiry in a loaded file.", gauge)?;

@@ -1,18 +1,16 @@
 //! Stops a node from bootstrapping cells that should have been restored, whose tokens would start from zero.
 
+use lockstep_node::NodeError;
+use lockstep_node::marker::{RESTORING_FILE, UNUSED_FILE};
 use lockstep_wire::ClusterId;
 
 use crate::config::ServeConfig;
-use crate::node::NodeError;
-use crate::node::marker::{RESTORING_FILE, UNUSED_FILE};
 
 /// Checks that the node may start from its directory, which is formatted for `cluster`.
 ///
-/// # Errors
-///
 /// Fails if a restore is unfinished, or if the directory was formatted by hand and either the node is unattended
 /// or its backup prefix has backups of `cluster` or cannot be listed.
-pub async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), NodeError> {
+pub(crate) async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), NodeError> {
     let data = &settings.node.data;
     let refuse = |reason: String| Err(NodeError::Unusable { path: data.clone(), reason });
     if data.join(RESTORING_FILE).exists() {

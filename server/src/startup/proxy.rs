@@ -6,16 +6,16 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
 use lockstep_net::guard::Guard;
+use lockstep_node::{Node, NodeError, raise_open_files};
 use lockstep_proxy::upstream::UpstreamConfig;
 use lockstep_proxy::{Config, Memory, Proxy, TlsState};
 use lockstep_tls::{ClientTls, ServerTls};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
 
 use crate::config::ServeConfig;
-use crate::node::{Node, NodeError, raise_open_files};
 
 /// The default port.
-pub const DEFAULT_PORT: u16 = 7410;
+pub(crate) const DEFAULT_PORT: u16 = 7410;
 
 /// Descriptors for the connections to 64 cells, the runtime and the TLS files.
 const RESERVED_FILES: usize = 256;
@@ -25,10 +25,8 @@ const SOCKET_BUFFER_BYTES: usize = 32 * 1024;
 
 /// Binds the proxy's listener.
 ///
-/// # Errors
-///
 /// Fails if the address cannot be bound.
-pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
+pub(crate) fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
     let listener = crate::http::bind(address)?;
     // Accepted sockets inherit the buffer sizes.
     set_socket_send_buffer_size(&listener, SOCKET_BUFFER_BYTES)
@@ -40,7 +38,7 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
 }
 
 /// Returns the default settings, with a plaintext listener. `setting` names the source of `hosts`.
-pub fn config(
+pub(crate) fn config(
     endpoints: Vec<String>,
     tls: Option<ClientTls>,
     hosts: &[String],
@@ -66,19 +64,15 @@ fn connections_max(open_files: u64) -> usize {
 
 /// Reloads TLS files in the background.
 ///
-/// # Errors
-///
 /// Fails if the thread cannot be created.
-pub fn reload(files: ServerTls) -> io::Result<TlsState> {
-    crate::node::tls::start_reloading(files)
+pub(crate) fn reload(files: ServerTls) -> io::Result<TlsState> {
+    lockstep_node::start_reloading(files)
 }
 
 /// Returns the settings of a node's embedded proxy, if it has one.
 ///
-/// # Errors
-///
 /// Fails if a TLS file is unusable.
-pub fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
+pub(crate) fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
     let Some(table) = &settings.proxy else { return Ok(None) };
     let endpoints = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let tls = settings.tls.as_ref().map(|options| options.to_client().load()).transpose()?.flatten();
@@ -93,11 +87,9 @@ pub fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
 
 /// Starts a proxy that shares the node's certificate and deny-list.
 ///
-/// # Errors
-///
 /// See [`Proxy::start`].
-pub fn embed(node: &Node, listener: TcpListener, config: Config) -> io::Result<Proxy> {
-    Proxy::start(listener, Config { tls: node.ingress.tls.as_ref().map(|tls| tls.state.clone()), ..config })
+pub(crate) fn embed(node: &Node, listener: TcpListener, config: Config) -> io::Result<Proxy> {
+    Proxy::start(listener, Config { tls: node.status_handle().ingress.watch_tls(), ..config })
 }
 
 #[cfg(test)]

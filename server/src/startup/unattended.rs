@@ -16,6 +16,9 @@ use std::time::Duration;
 
 use lockstep_core::hello::Port;
 use lockstep_core::provision::Backups;
+use lockstep_node::acceptor::Ingress;
+use lockstep_node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, choose_segment_bytes};
+use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::FileName;
 use lockstep_wire::provision::WAITING;
@@ -26,11 +29,6 @@ use tokio::sync::{oneshot, watch};
 use crate::backup::schedule::BackupConfig;
 use crate::config::{NodeTable, ServeConfig, Unattended, check_nodes};
 use crate::http::serve_empty;
-use crate::node::acceptor::Ingress;
-use crate::node::descriptors::Descriptors;
-use crate::node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, choose_segment_bytes};
-use crate::node::tls::Tls;
-use crate::node::{LockedDirectory, NodeError, Ports, marker, raise_open_files, random};
 
 /// Time between listings of the backup prefix.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
@@ -59,10 +57,8 @@ struct Order {
 /// Opens a formatted directory. For an unattended node that was added later, this also replaces the
 /// configured id and members with those in the directory.
 ///
-/// # Errors
-///
 /// Fails like [`LockedDirectory::open`], or if an unattended node's directory belongs to another name.
-pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
+pub(crate) fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
     let config = &mut settings.node;
     if let Some(Unattended { name, own, .. }) = &settings.unattended {
         let path = config.data.join(JOIN_FILE);
@@ -103,22 +99,17 @@ pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
 /// Serves the ports of an empty node until it is assigned its ids and has formatted the directory, or until
 /// `lockstep restore` has filled the directory.
 ///
-/// # Errors
-///
 /// Fails if the TLS files or the listeners are unusable, or the directory cannot be formatted.
-pub async fn wait(
+pub(crate) async fn wait(
     settings: &ServeConfig,
     unattended: &Unattended,
     ports: &Ports,
     http: Option<&TcpListener>,
 ) -> Result<(), NodeError> {
-    let kernel =
-        |error: io::Error| NodeError::Kernel { what: "cannot serve the ports", reason: error.to_string() };
+    let kernel = NodeError::kernel("cannot serve the ports");
     let files = settings.tls.clone().map(ServerTls::load).transpose()?;
-    let tls = files.map(|files| Tls::start(files, Vec::new().into())).transpose().map_err(kernel)?;
-    let open_files = usize::try_from(raise_open_files()).expect("the limit is capped");
-    let descriptors = Descriptors::divide(open_files, unattended.shards, unattended.cells);
-    let ingress = Ingress::new(unattended.own.node, Vec::new().into(), tls, descriptors);
+    let ingress = Ingress::without_shards(unattended.own.node, files, unattended.shards, unattended.cells)
+        .map_err(kernel)?;
     let (order_sender, order) = oneshot::channel();
     let (backups_sender, backups) = watch::channel(Backups::Unchecked);
     let node = Arc::new(listener::Waiting {
@@ -197,7 +188,7 @@ fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeErr
     let options = FormatOptions { cluster, node, shards, cells, segment_bytes };
     let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
-    crate::node::format::format_with(data, &options, &files)?;
+    lockstep_node::format::format_with(data, &options, &files)?;
     tracing::info!(%node, %cluster, "formatted the data directory");
     Ok(())
 }

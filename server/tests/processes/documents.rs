@@ -32,6 +32,7 @@ fn runbook_messages_exist_in_the_source() {
         "client/cli/src",
         "client/inspect/src",
         "server/src",
+        "server/node/src",
         "server/core/src",
         "server/shard/src",
         "wal/src",

@@ -13,12 +13,12 @@ use lockstep_cli::{all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
+use lockstep_node::NodeAddress;
+use lockstep_node::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 
 use super::{FormatArgs, prepare, security};
-use crate::node::NodeAddress;
-use crate::node::format::FormatOptions;
 
 /// Timeout for finding the cell leaders.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use lockstep_client::admin::{StatusInfo, provision, status_of};
 use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::Backups;
+use lockstep_node::{NodeAddress, NodeError};
 use lockstep_wire::{CellId, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
 
 use crate::config::{ServeConfig, Unattended};
-use crate::node::{NodeAddress, NodeError};
 
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

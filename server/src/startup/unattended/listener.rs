@@ -10,6 +10,7 @@ use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
 use lockstep_core::provision::{Backups, Rejection, authorize, validate};
 use lockstep_net::{Connection, Event, Failure, Service};
+use lockstep_node::acceptor::{Handshakes, Ingress, admission};
 use lockstep_tls::{Channel, Established};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
@@ -23,7 +24,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::Order;
 use crate::config::{NodeTable, Unattended, check_nodes};
-use crate::node::acceptor::{Handshakes, Ingress, admission};
 
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

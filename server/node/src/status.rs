@@ -3,35 +3,34 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lockstep_net::Turns;
 use lockstep_ring::Backend;
 use lockstep_wire::{ClusterId, NodeId};
 use tokio::sync::Mutex;
 
-use crate::node::acceptor::Ingress;
-use crate::node::shard::handoff::StatusReport;
+use crate::acceptor::Ingress;
+use crate::shard::handoff::StatusReport;
 
 /// Timeout for a shard's status reply. Far longer than the longest iteration.
-pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum interval between status queries, each of which scans a shard's connections.
 const STATUS_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A handle for querying the status of a node's shards.
 #[derive(Clone, Debug)]
-pub struct StatusHandle(pub(crate) Arc<Shared>);
-
-#[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) cluster: ClusterId,
-    pub(crate) node: NodeId,
-    pub(crate) ingress: Arc<Ingress>,
-    pub(crate) backend: Backend,
-    pub(crate) started: SystemTime,
+pub struct StatusHandle {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The node id.
+    pub node: NodeId,
+    /// The I/O backend.
+    pub backend: Backend,
+    /// When the node started.
+    pub started: SystemTime,
+    /// The state of the node's ports.
+    pub ingress: Arc<Ingress>,
     /// Serializes status queries.
     last_query: Arc<Mutex<Option<Query>>>,
-    /// Spaces out the rendering of metrics, so that a flood of scrapes cannot delay a probe.
-    pub(crate) scrapes: Turns,
 }
 
 /// A completed status query.
@@ -48,36 +47,30 @@ impl StatusHandle {
         backend: Backend,
         ingress: Arc<Ingress>,
     ) -> StatusHandle {
-        let (started, last_query) = (SystemTime::now(), Arc::default());
-        StatusHandle(Arc::new(Shared {
+        StatusHandle {
             cluster,
             node,
             backend,
+            started: SystemTime::now(),
             ingress,
-            started,
-            last_query,
-            scrapes: Turns::default(),
-        }))
-    }
-
-    pub(crate) fn ingress(&self) -> &Ingress {
-        &self.0.ingress
+            last_query: Arc::default(),
+        }
     }
 
     /// Returns each shard's status, or `None` for a shard that times out.
     ///
     /// All waiting requests share the next query. They wait outside the blocking pool, where an aborted
     /// request would leave its task behind.
-    pub(crate) async fn statuses(&self) -> Vec<Option<StatusReport>> {
+    pub async fn statuses(&self) -> Vec<Option<StatusReport>> {
         let arrived = Instant::now();
-        let mut last = Arc::clone(&self.0.last_query).lock_owned().await;
+        let mut last = Arc::clone(&self.last_query).lock_owned().await;
         if let Some(last) = &*last {
             if last.started > arrived {
                 return last.statuses.clone();
             }
             tokio::time::sleep(STATUS_INTERVAL.saturating_sub(last.started.elapsed())).await;
         }
-        let mailboxes = Arc::clone(&self.0.ingress.mailboxes);
+        let mailboxes = Arc::clone(&self.ingress.mailboxes);
         let query = move || {
             let started = Instant::now();
             let statuses = mailboxes.iter().map(|mailbox| mailbox.request_status(STATUS_TIMEOUT)).collect();
@@ -93,10 +86,10 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_share_a_status_query() {
-        let descriptors = crate::node::descriptors::Descriptors::divide(1_024, 1, 1);
+        let descriptors = crate::descriptors::Descriptors::divide(1_024, 1, 1);
         let ingress = Ingress::new(NodeId(1), Vec::new().into(), None, descriptors);
         let handle = StatusHandle::new(ClusterId::default(), NodeId(1), Backend::Epoll, ingress);
-        let mut running = handle.0.last_query.lock().await;
+        let mut running = handle.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
             tokio::time::sleep(Duration::from_millis(1)).await;
             *running = Some(Query { started: Instant::now(), statuses: vec![None] });

@@ -327,14 +327,17 @@ fn address(driver: &dyn Driver, socket: Socket) -> String {
 
 /// A node's backup metrics.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BackupStats {
-    pub(crate) saved: u64,
-    pub(crate) failed: u64,
+pub struct BackupStats {
+    /// Number of backups that this node has saved.
+    pub saved: u64,
+    /// Number of failed attempts.
+    pub failed: u64,
     /// Unix time at which the newest backup that this node has seen started, or 0.
-    pub(crate) newest_ms: u64,
-    pub(crate) newest_bytes: u64,
+    pub newest_ms: u64,
+    /// Size of that backup.
+    pub newest_bytes: u64,
     /// Duration of the last backup that this node saved.
-    pub(crate) duration: Duration,
+    pub duration: Duration,
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub(crate) enum Handoff {
         /// Bounds the queue.
         _slot: OwnedSemaphorePermit,
     },
-    /// The result of a [`crate::node::tls::DialStep`], and the bytes to send.
+    /// The result of a [`crate::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
     /// See [`lockstep_core::Input::BackupWarning`].
     BackupWarning(String),
@@ -56,9 +56,11 @@ pub(crate) struct Mailbox {
 
 /// A shard's status and its thread's CPU time.
 #[derive(Clone, Debug)]
-pub(crate) struct StatusReport {
-    pub(crate) shard: ShardStatus,
-    pub(crate) cpu: Duration,
+pub struct StatusReport {
+    /// The shard's cells and metrics.
+    pub shard: ShardStatus,
+    /// CPU time since the thread started.
+    pub cpu: Duration,
 }
 
 /// A node's mailboxes, indexed by shard.

@@ -11,14 +11,15 @@ const PER_CELL: usize = 4;
 
 /// The number of descriptors that each kind of inbound connection may use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Descriptors {
+pub struct Descriptors {
     /// Connections to the client port, before and after Hello.
     pub(crate) clients: usize,
     /// Connections to the peer port before Hello.
     pub(crate) peer_handshakes: usize,
-    pub(crate) http: usize,
+    /// Connections to the HTTP port.
+    pub http: usize,
     /// Number of dashboard users with connections to the cluster, one for each cell.
-    pub(crate) dashboard_viewers: usize,
+    pub dashboard_viewers: usize,
 }
 
 impl Descriptors {

@@ -4,13 +4,14 @@
 //! the shard that its Hello names, which validates it.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockstep_core::hello::{Port, shard_of};
 use lockstep_net::{Admission, Connection, Event, Failure, Permits, Service, handshake};
-use lockstep_tls::Established;
+use lockstep_tls::{Established, ServerState, ServerTls};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::hello::{Hello, Role};
@@ -19,11 +20,12 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
 
-use crate::node::descriptors::Descriptors;
-use crate::node::report::{BackupStats, Reporter};
-use crate::node::shard::handoff::{Handoff, Mailboxes};
-use crate::node::shard::stream::Stream;
-use crate::node::tls::Tls;
+use crate::descriptors::Descriptors;
+use crate::report::{BackupStats, Reporter};
+use crate::requirements::raise_open_files;
+use crate::shard::handoff::{Handoff, Mailboxes};
+use crate::shard::stream::Stream;
+use crate::tls::Tls;
 
 /// Limit of pending plaintext clients.
 const HANDSHAKES_MAX: usize = 1_024;
@@ -41,11 +43,11 @@ enum Outcome {
 
 /// The number of connections with each outcome, on the client and on the peer port.
 #[derive(Debug, Default)]
-pub(crate) struct HandshakeCounts([[AtomicU64; 4]; 2]);
+pub struct HandshakeCounts([[AtomicU64; 4]; 2]);
 
 impl HandshakeCounts {
     /// Returns the counts of a port with their metric labels.
-    pub(crate) fn of(&self, port: Port) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn of(&self, port: Port) -> impl Iterator<Item = (&'static str, u64)> {
         let counts = self.0[port as usize].iter().map(|count| count.load(Ordering::Relaxed));
         ["completed", "failed", "timed_out", "shed"].into_iter().zip(counts)
     }
@@ -53,13 +55,15 @@ impl HandshakeCounts {
 
 /// The state that a node's acceptors and its HTTP server share.
 #[derive(Debug)]
-pub(crate) struct Ingress {
+pub struct Ingress {
     pub(crate) mailboxes: Mailboxes,
     pub(crate) tls: Option<Tls>,
-    pub(crate) descriptors: Descriptors,
-    pub(crate) counts: HandshakeCounts,
+    /// The division of the open file limit.
+    pub descriptors: Descriptors,
+    /// How handshakes have ended.
+    pub counts: HandshakeCounts,
     /// `None` if the node schedules no backups.
-    pub(crate) backups: watch::Sender<Option<BackupStats>>,
+    pub backups: watch::Sender<Option<BackupStats>>,
     reporter: Mutex<Reporter>,
 }
 
@@ -72,6 +76,44 @@ impl Ingress {
     ) -> Arc<Ingress> {
         let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
         Arc::new(Ingress { mailboxes, tls, descriptors, counts, backups: watch::Sender::default(), reporter })
+    }
+
+    /// Returns the state of a node that has no shards yet, and will have this many.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the TLS threads cannot be created.
+    pub fn without_shards(
+        node: NodeId,
+        tls: Option<ServerTls>,
+        shards: u16,
+        cells: u16,
+    ) -> io::Result<Arc<Ingress>> {
+        let tls = tls.map(|files| Tls::start(files, Mailboxes::default())).transpose()?;
+        let open_files = usize::try_from(raise_open_files()).expect("the limit is capped");
+        Ok(Ingress::new(node, Mailboxes::default(), tls, Descriptors::divide(open_files, shards, cells)))
+    }
+
+    /// Returns the latest TLS settings, or `None` for plaintext.
+    pub fn tls_state(&self) -> Option<Arc<ServerState>> {
+        self.tls.as_ref().map(Tls::state)
+    }
+
+    /// Follows the TLS settings as they are reloaded.
+    pub fn watch_tls(&self) -> Option<watch::Receiver<Arc<ServerState>>> {
+        self.tls.as_ref().map(|tls| tls.state.clone())
+    }
+
+    /// Logs a failed inbound TLS handshake, with a rate limit.
+    pub fn report_tls_failure(&self, port: &str, from: SocketAddr, reason: &str) {
+        self.reporter().tls_failed(port, from, reason);
+    }
+
+    /// Sets the warning that the cells report in their status. An empty one clears it.
+    pub fn set_backup_warning(&self, warning: &str) {
+        for mailbox in self.mailboxes.iter() {
+            mailbox.push(Handoff::BackupWarning(warning.to_owned()));
+        }
     }
 
     pub(crate) fn reporter(&self) -> MutexGuard<'_, Reporter> {
@@ -131,7 +173,7 @@ impl Acceptor {
 }
 
 /// The limits of a port before Hello.
-pub(crate) fn admission(port: Port, ingress: &Ingress) -> Admission {
+pub fn admission(port: Port, ingress: &Ingress) -> Admission {
     let Descriptors { clients, peer_handshakes, .. } = ingress.descriptors;
     match port {
         Port::Client if ingress.tls.is_some() => Admission::new(TLS_HANDSHAKES_MAX, clients),
@@ -143,18 +185,21 @@ pub(crate) fn admission(port: Port, ingress: &Ingress) -> Admission {
 
 /// Takes the connections of one port to their first frame, and hands them to the shards.
 #[derive(Debug)]
-pub(crate) struct Handshakes {
-    pub(crate) port: Port,
-    pub(crate) ingress: Arc<Ingress>,
+pub struct Handshakes {
+    /// The port that is served.
+    pub port: Port,
+    /// The node's shared state.
+    pub ingress: Arc<Ingress>,
 }
 
 impl Handshakes {
-    pub(crate) async fn establish(
-        &self,
-        connection: Connection,
-    ) -> Result<(Connection, Established), Failure> {
-        handshake::binary(connection, self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer)
-            .await
+    /// Completes the TLS handshake, if any, and reads the first frame.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the handshake fails or times out.
+    pub async fn establish(&self, connection: Connection) -> Result<(Connection, Established), Failure> {
+        handshake::binary(connection, self.ingress.tls_state(), self.port == Port::Peer).await
     }
 
     fn hand_off(&self, connection: Connection, established: Established) {

@@ -21,9 +21,9 @@ use lockstep_wire::CellId;
 use super::handoff::{Handoff, Mailboxes};
 use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
-use crate::node::acceptor::Acceptor;
-use crate::node::report::Reporter;
-use crate::node::resolver::Resolver;
+use crate::acceptor::Acceptor;
+use crate::report::Reporter;
+use crate::resolver::Resolver;
 
 /// Start of the tokens that are not tied to a connection, far above all connection tokens.
 const FIRST_RESERVED_TOKEN: u64 = u64::MAX - 64;

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::node::NodeError;
+use crate::error::NodeError;
 
 /// Lookup interval while any name is unresolved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,10 +37,7 @@ impl Resolver {
         std::thread::Builder::new()
             .name("resolver".to_owned())
             .spawn(move || serve(&receiver, &shared, |name| Ok(name.to_socket_addrs()?.collect())))
-            .map_err(|error| NodeError::Kernel {
-                what: "cannot spawn the resolver thread",
-                reason: error.to_string(),
-            })?;
+            .map_err(NodeError::kernel("cannot spawn the resolver thread"))?;
         Ok(Resolver { cache, requests })
     }
 

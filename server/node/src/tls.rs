@@ -12,7 +12,7 @@ use lockstep_tls::rustls::ClientConnection;
 use lockstep_tls::{Channel, ServerState, ServerTls, describe};
 use tokio::sync::watch;
 
-use crate::node::shard::handoff::{Handoff, Mailboxes};
+use crate::shard::handoff::{Handoff, Mailboxes};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,7 +79,11 @@ impl DialStep {
 }
 
 /// Reloads the files on a thread, until the last receiver is dropped.
-pub(crate) fn start_reloading(files: ServerTls) -> io::Result<watch::Receiver<Arc<ServerState>>> {
+///
+/// # Errors
+///
+/// Fails if the thread cannot be created.
+pub fn start_reloading(files: ServerTls) -> io::Result<watch::Receiver<Arc<ServerState>>> {
     let (publisher, state) = watch::channel(files.state());
     thread::Builder::new().name("tls-reload".to_owned()).spawn(move || reload(files, &publisher))?;
     Ok(state)

@@ -13,8 +13,10 @@ use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
-use crate::node::marker::{RESTORING_FILE, UNUSED_FILE};
-use crate::node::{NodeError, fill_random, low_space_warning};
+use crate::directory::low_space_warning;
+use crate::error::NodeError;
+use crate::marker::{RESTORING_FILE, UNUSED_FILE};
+use crate::random::fill_random;
 
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
@@ -68,8 +70,12 @@ pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, Nod
     format_with(path, format, &[(UNUSED_FILE, "")])
 }
 
-/// Like [`format`], but first stores these files, given as names and texts.
-pub(crate) fn format_with(
+/// Like [`format()`], but first stores these files, given as names and texts.
+///
+/// # Errors
+///
+/// Fails like [`format()`].
+pub fn format_with(
     path: &Path,
     format: &FormatOptions,
     files: &[(&str, &str)],

@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::handoff::Handoff;
 use super::host::SystemHost;
-use crate::node::tls::{DialStep, Tls};
+use crate::tls::{DialStep, Tls};
 
 /// How often a shard looks for reloaded settings and expired certificates.
 const CHECK_INTERVAL: Span = Span::from_ms(250);

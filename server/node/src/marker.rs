@@ -8,12 +8,12 @@ use std::io;
 use std::path::Path;
 
 /// Marks a directory that was formatted by hand, until its first start.
-pub(crate) const UNUSED_FILE: &str = "unused";
+pub const UNUSED_FILE: &str = "unused";
 /// Marks a directory until every cell is restored.
-pub(crate) const RESTORING_FILE: &str = "restoring";
+pub const RESTORING_FILE: &str = "restoring";
 
 /// Returns whether the directory has a marker.
-pub(crate) fn is_marked(data: &Path) -> bool {
+pub fn is_marked(data: &Path) -> bool {
     [UNUSED_FILE, RESTORING_FILE].iter().any(|name| data.join(name).exists())
 }
 

@@ -13,8 +13,10 @@ use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot,
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId};
 
-use crate::node::format::{FormatOptions, format_with, is_empty};
-use crate::node::{NodeError, level, marker, random};
+use crate::error::NodeError;
+use crate::format::{FormatOptions, format_with, is_empty};
+use crate::random::random;
+use crate::{level, marker};
 
 /// The state that a restored cell starts from.
 #[derive(Debug)]

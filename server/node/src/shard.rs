@@ -10,7 +10,6 @@ mod recovery;
 pub(crate) mod stream;
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -24,8 +23,9 @@ use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
-use crate::node::acceptor::Ingress;
-use crate::node::resolver::Resolver;
+use crate::acceptor::Ingress;
+use crate::ports::Listeners;
+use crate::resolver::Resolver;
 
 /// Client receive buffers, as `(count, bytes)`. Throttled connections take at most a quarter per iteration.
 pub(crate) const CLIENT_BUFFERS: (u16, u32) = (1_024, 4 * 1024);
@@ -60,13 +60,6 @@ pub(crate) struct ShardPlan {
     pub(crate) connections_max: usize,
     /// The instant that corresponds to `Time(0)`.
     pub(crate) origin: Instant,
-}
-
-/// A node's listening sockets.
-#[derive(Debug)]
-pub(crate) struct Listeners {
-    pub(crate) client: OwnedFd,
-    pub(crate) peer: OwnedFd,
 }
 
 /// A fatal shard error.

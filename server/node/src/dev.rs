@@ -12,8 +12,13 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::node::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
-use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing, check_host};
+use crate::config::{NodeAddress, NodeConfig, Timing};
+use crate::directory::LockedDirectory;
+use crate::error::NodeError;
+use crate::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
+use crate::node::Node;
+use crate::ports::Ports;
+use crate::requirements::check_host;
 
 /// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;

@@ -1,0 +1,221 @@
+//! Starts and stops the shard threads of a node.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use lockstep_core::hello::Identity;
+use lockstep_ring::Backend;
+use lockstep_ring::storage::DataDirectory;
+use lockstep_tls::ServerTls;
+use lockstep_wire::{ClusterId, NodeId};
+
+use crate::acceptor::Ingress;
+use crate::config::{NodeConfig, cell_configs};
+use crate::descriptors::Descriptors;
+use crate::directory::LockedDirectory;
+use crate::error::NodeError;
+use crate::ports::Ports;
+use crate::random::random;
+use crate::requirements::raise_open_files;
+use crate::resolver::Resolver;
+use crate::shard::handoff::{Mailbox, Mailboxes};
+use crate::shard::{self, ShardError, ShardPlan};
+use crate::status::StatusHandle;
+use crate::tls::Tls;
+use crate::{level, marker};
+
+/// A handle for stopping a node from any thread.
+#[derive(Clone, Debug)]
+pub struct StopHandle {
+    mailboxes: Mailboxes,
+    stop: Arc<AtomicBool>,
+}
+
+impl StopHandle {
+    /// Requests a graceful shutdown: each shard transfers its leaderships, then exits.
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Release);
+        for mailbox in self.mailboxes.iter() {
+            mailbox.wake();
+        }
+    }
+}
+
+/// A running node.
+#[derive(Debug)]
+pub struct Node {
+    backend: Backend,
+    cluster: ClusterId,
+    node: NodeId,
+    ingress: Arc<Ingress>,
+    stop_handle: StopHandle,
+    shards: Vec<JoinHandle<()>>,
+    exits: mpsc::Receiver<Result<(), ShardError>>,
+    /// Holds the directory lock for the node's lifetime.
+    _directory: DataDirectory,
+}
+
+impl Node {
+    /// Starts all shards, and returns once each has recovered its WAL and is serving. [`crate::check_host`] selects
+    /// the `backend`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a thread cannot be spawned or a shard fails to recover.
+    /// Always fails in a build with the `mutants` feature.
+    pub fn start(
+        config: NodeConfig,
+        locked: LockedDirectory,
+        ports: Ports,
+        tls: Option<ServerTls>,
+        backend: Backend,
+    ) -> Result<Node, NodeError> {
+        if lockstep_wire::mutant::ENABLED {
+            return Err(NodeError::MutantBuild);
+        }
+        let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
+        let LockedDirectory { directory, superblock } = locked;
+        level::mark_used(&config.data)
+            .and_then(|()| marker::unmark(&config.data))
+            .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
+        let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
+        let stop = Arc::new(AtomicBool::new(false));
+        let removed = Arc::new(AtomicU16::new(0));
+        let own = config.nodes.iter().find(|other| other.node == config.node);
+        let peer_address = own.map_or_else(String::new, |own| own.peer.clone());
+        let resolver = Resolver::start()?;
+        let (exit_sender, exits) = mpsc::channel();
+        let (ready, is_ready) = mpsc::channel();
+        let mut listeners = Some(ports.listeners);
+        let mut shards = Vec::new();
+        let tls = tls
+            .map(|files| Tls::start(files, Arc::clone(&mailboxes)))
+            .transpose()
+            .map_err(NodeError::kernel("cannot spawn the TLS threads"))?;
+        let open_files = usize::try_from(open_files).expect("the limit is capped");
+        let descriptors = Descriptors::divide(open_files, superblock.shards, superblock.cells);
+        let ingress = Ingress::new(config.node, Arc::clone(&mailboxes), tls, descriptors);
+        for shard in 0..superblock.shards {
+            let plan = ShardPlan {
+                backend,
+                shard,
+                identity: Identity {
+                    cluster: superblock.cluster,
+                    node: superblock.node,
+                    incarnation: superblock.incarnation,
+                    cells: superblock.cells,
+                    shards: superblock.shards,
+                    timing: config.timing.to_wire(),
+                },
+                data: config.data.clone(),
+                superblock,
+                salt: random()?,
+                cells: cell_configs(&config, &superblock, shard, backend)?,
+                peer_address: peer_address.clone(),
+                resolver: resolver.clone(),
+                listeners: listeners.take(),
+                ingress: Arc::clone(&ingress),
+                stop: Arc::clone(&stop),
+                removed: Arc::clone(&removed),
+                connections_max: descriptors.clients / usize::from(superblock.shards),
+                origin: Instant::now(),
+            };
+            shards.push(spawn_shard(plan, ready.clone(), exit_sender.clone())?);
+        }
+        drop((exit_sender, ready));
+        let stop_handle = StopHandle { mailboxes, stop };
+        let node = Node {
+            backend,
+            cluster: superblock.cluster,
+            node: config.node,
+            ingress,
+            stop_handle,
+            shards,
+            exits,
+            _directory: directory,
+        };
+        for _ in 0..superblock.shards {
+            // A shard that fails to start drops its `ready` sender and reports an error.
+            if is_ready.recv().is_err() {
+                return Err(node.wait().err().unwrap_or(NodeError::Kernel {
+                    what: "a shard exited during startup",
+                    reason: "shutdown was requested".to_owned(),
+                }));
+            }
+        }
+        Ok(node)
+    }
+
+    /// Returns a handle for stopping this node.
+    pub fn stop_handle(&self) -> StopHandle {
+        self.stop_handle.clone()
+    }
+
+    /// Returns a handle for querying shard status.
+    pub fn status_handle(&self) -> StatusHandle {
+        StatusHandle::new(self.cluster, self.node, self.backend, Arc::clone(&self.ingress))
+    }
+
+    /// Waits for all shards to exit. If one fails, the others are stopped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first shard failure.
+    pub fn wait(self) -> Result<(), NodeError> {
+        let mut outcome = Ok(());
+        for _ in 0..self.shards.len() {
+            match self.exits.recv() {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    outcome = outcome.and(Err(error.into()));
+                    self.stop_handle.stop();
+                }
+                Err(mpsc::RecvError) => unreachable!("every shard reports its result"),
+            }
+        }
+        for shard in self.shards {
+            drop(shard.join());
+        }
+        outcome
+    }
+}
+
+/// Starts a shard's thread, which signals `ready` once it serves, and sends its result to `exits`.
+fn spawn_shard(
+    plan: ShardPlan,
+    ready: mpsc::Sender<()>,
+    exits: mpsc::Sender<Result<(), ShardError>>,
+) -> Result<JoinHandle<()>, NodeError> {
+    let shard = plan.shard;
+    let thread = std::thread::Builder::new().name(format!("shard-{}.{shard}", plan.identity.node));
+    let run = move || {
+        // The receivers may be gone if another shard has failed.
+        let outcome =
+            catch_shard_panic(shard, || shard::run(plan, move || ready.send(()).unwrap_or_default()));
+        exits.send(outcome).unwrap_or_default();
+    };
+    thread.spawn(run).map_err(NodeError::kernel("cannot spawn a shard thread"))
+}
+
+/// Converts a shard panic into an error, so that the whole node stops instead of serving only some cells.
+fn catch_shard_panic(shard: u16, run: impl FnOnce() -> Result<(), ShardError>) -> Result<(), ShardError> {
+    // Unwind safety: the shard's state is never used after a panic.
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
+        Err(ShardError::Failed(format!("shard {shard} panicked; this is a bug, see the message above")))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shard_panic_becomes_an_error() {
+        let result = catch_shard_panic(1, || panic!("an assertion"));
+        assert!(result.is_err_and(|error| error.to_string().starts_with("shard 1 panicked")));
+        assert!(catch_shard_panic(1, || Ok(())).is_ok());
+    }
+}
