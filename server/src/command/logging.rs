@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use serde_json::json;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Queue capacity.
 const LINES_MAX: usize = 4_096;
@@ -31,15 +33,25 @@ pub(crate) enum LogFormat {
 
 /// Starts logging at `level`, which `LOCKSTEP_LOG` overrides. Dropping the guard flushes the queue.
 pub(crate) fn init(level: &str, format: LogFormat) -> FlushGuard {
-    let filter = EnvFilter::try_from_env("LOCKSTEP_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    let filter = parse_filter(&std::env::var("LOCKSTEP_LOG").unwrap_or_default(), level);
     let writer = LogWriter::spawn(io::stderr(), format);
-    let subscriber =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer.clone()).with_target(false);
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer.clone()).with_target(false);
+    let subscriber = tracing_subscriber::registry().with(filter);
     match format {
-        LogFormat::Text => subscriber.with_ansi(io::stderr().is_terminal()).init(),
-        LogFormat::Json => subscriber.json().flatten_event(true).init(),
+        LogFormat::Text => subscriber.with(lines.with_ansi(io::stderr().is_terminal())).init(),
+        LogFormat::Json => subscriber.with(lines.json().flatten_event(true)).init(),
     }
     FlushGuard(writer)
+}
+
+/// Parses directives such as `warn,audit=info`. Uses `level` if there are none, or if they are invalid.
+fn parse_filter(directives: &str, level: &str) -> Targets {
+    // `Targets` would read an empty directive as the level `error`.
+    let directives: Vec<&str> = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+    match directives.join(",").parse() {
+        Ok(filter) if !directives.is_empty() => filter,
+        _ => level.parse().expect("the default level is valid"),
+    }
 }
 
 enum Item {
@@ -130,6 +142,8 @@ impl Drop for FlushGuard {
 mod tests {
     use std::sync::mpsc::{Sender, channel};
 
+    use tracing::Level;
+
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -148,6 +162,14 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn filter_selects_levels_by_target() {
+        let logs_info =
+            |directives, target| parse_filter(directives, "info").would_enable(target, &Level::INFO);
+        assert!(logs_info("warn, audit=info,", "audit") && !logs_info("warn, audit=info,", "lockstep_node"));
+        assert!(logs_info("", "lockstep_node") && logs_info("audit=loud", "lockstep_node"));
     }
 
     #[test]
