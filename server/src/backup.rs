@@ -3,10 +3,12 @@
 pub(crate) mod file;
 pub(crate) mod format;
 pub(crate) mod listing;
+#[cfg(feature = "s3")]
 mod s3;
 #[cfg(target_os = "linux")]
 pub(crate) mod schedule;
 pub(crate) mod series;
+#[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "S3 is the only store"))]
 pub(crate) mod store;
 pub(crate) mod transfer;
 pub(crate) mod url;
@@ -14,7 +16,13 @@ pub(crate) mod url;
 use self::store::{Store, StoreError};
 use self::url::ObjectUrl;
 
+#[cfg(any(target_os = "linux", not(feature = "s3")))]
+const NO_S3: &str = "this build has no S3 support; use a packaged build, or rebuild with `--features s3`";
+
 /// Returns a client for the bucket of `url`.
 pub(crate) fn open_store(url: &ObjectUrl) -> Result<Box<dyn Store>, StoreError> {
-    s3::open(url)
+    #[cfg(feature = "s3")]
+    return s3::open(url);
+    #[cfg(not(feature = "s3"))]
+    Err(StoreError::other(format!("{url}: {NO_S3}")))
 }

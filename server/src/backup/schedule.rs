@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use super::NO_S3;
 use super::url::ObjectUrl;
 
 /// Maximum time between leadership checks.
@@ -97,12 +98,12 @@ impl BackupConfig {
             flag("tls-node-names", (!tls.node_names.is_empty()).then(|| tls.node_names.join(",").into()));
             flag("tls-server-name", table.tls_server_name.map(Into::into));
         }
-        Ok(BackupConfig {
-            prefix,
-            interval,
-            timeout: duration("timeout", table.timeout.as_deref())?,
-            arguments,
-        })
+        let timeout = duration("timeout", table.timeout.as_deref())?;
+        // Otherwise the node would run, and every backup would fail.
+        if !cfg!(feature = "s3") {
+            return Err(NO_S3.to_owned());
+        }
+        Ok(BackupConfig { prefix, interval, timeout, arguments })
     }
 
     /// The prefix that the backups are saved to. It ends with a slash.
