@@ -92,7 +92,7 @@ pub(crate) fn exit_code(words: &[OsString], error: &clap::Error) -> u8 {
     match name {
         _ if !error.use_stderr() => 0,
         Some("health") => exit::HEALTH_UNKNOWN,
-        _ => 2,
+        _ => exit::USAGE,
     }
 }
 
