@@ -237,6 +237,7 @@ fn mixed_backups_are_ordered_by_epoch_or_refused() {
         cluster.wipe();
         restore(&cli, 0, &format!("epoch-0 --epoch {epoch}"));
         cluster.start_all();
+        cluster.leader(CELL);
         let saved = cli.json(&format!("snapshot save epoch-{epoch}"));
         assert_ne!(saved["bootstrap_ids"], older["bootstrap_ids"]);
         let has_lower_term = term(&saved) < term(&older);
@@ -247,6 +248,7 @@ fn mixed_backups_are_ordered_by_epoch_or_refused() {
     cluster.kill(0);
     reformat(&cluster, 0, SINGLE_CELL);
     cluster.start_all();
+    cluster.leader(CELL);
     cli.ok("snapshot save reformatted");
     cluster.wipe();
 
