@@ -249,7 +249,7 @@ fn add_totals(report: &mut Report, fleet: &Fleet, monitor: &Monitor, tally: Tall
     report.errors = tally.timeline.error_totals();
     report.last_error = tally.last_error;
     report.timeline = tally.timeline;
-    fleet.groups.iter().for_each(|(_, group)| report.safety.add(&group.ledger.safety()));
+    fleet.groups.iter().for_each(|(_, group)| report.safety.add(&group.checker.safety()));
 }
 
 fn add_flaws(report: &mut Report, fleet: &Fleet, monitor: &Monitor) {

@@ -1,8 +1,8 @@
 //! Measurements and safety checks. Workloads write them, and the engine turns them into a report.
 
 mod fifo;
+mod grants;
 mod latency;
-mod ledger;
 mod monitor;
 mod number;
 mod phase;
@@ -11,8 +11,8 @@ mod tally;
 mod timeline;
 
 pub(crate) use self::fifo::{FifoChecker, Handoff};
+pub(crate) use self::grants::{ClientIndex, GrantChecker, Lease, NameIndex, Safety};
 pub(crate) use self::latency::{LATENCY_US_MAX, Latency, format_ms, format_us, histogram, ms};
-pub(crate) use self::ledger::{ClientIndex, Lease, Ledger, NameIndex, Safety};
 pub(crate) use self::monitor::{Gap, Monitor};
 pub(crate) use self::number::{format_count, grouped, rate, rounded};
 pub(crate) use self::phase::{Phase, PhaseReport, ScheduledPhase};

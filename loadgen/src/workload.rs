@@ -107,7 +107,7 @@ struct Lock {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Usage {
-    /// Acquired many times. The ledger checks its grants.
+    /// Acquired many times. The checker checks its grants.
     Repeated(NameIndex),
     /// Acquired once, and released at once.
     Once,

@@ -10,7 +10,7 @@ use lockstep_wire::{CellId, namespace_in_cell};
 use super::options::FleetOptions;
 use crate::cluster::proxy;
 use crate::driver::{grpc, native};
-use crate::measure::{Ledger, Monitor, Recorder, Tally};
+use crate::measure::{GrantChecker, Monitor, Recorder, Tally};
 use crate::workload::Storm;
 use crate::workload::connection::Connection;
 use crate::workload::group::{Group, Placement};
@@ -74,7 +74,7 @@ impl Fleet {
             clients,
             ttl_ms: self.options.ttl_ms,
             storm: self.storm,
-            ledger: Ledger::new(load.names(clients, self.cells)),
+            checker: GrantChecker::new(load.names(clients, self.cells)),
             phases: Default::default(),
         });
         self.groups.push((load, Arc::clone(&group)));

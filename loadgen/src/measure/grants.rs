@@ -1,6 +1,6 @@
 //! An independent safety check of exclusive grants (guarantee 1 in `docs/contributing/architecture.md`).
 //!
-//! When a client receives a grant, the ledger checks that:
+//! When a client receives a grant, the checker checks that:
 //!
 //! 1. The token is greater than all earlier tokens for that name.
 //! 2. No other client of this run has a valid lease on the name.
@@ -76,7 +76,7 @@ pub(crate) struct Safety {
 }
 
 impl Safety {
-    /// Merges the results of another ledger.
+    /// Merges the results of another checker.
     pub(crate) fn add(&mut self, other: &Safety) {
         self.grants += other.grants;
         self.violations_total += other.violations_total;
@@ -99,16 +99,16 @@ struct Entry {
 
 /// The holders and tokens of one run, shared by all executors.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct GrantChecker {
     entries: Vec<Mutex<Entry>>,
     violations_total: AtomicU64,
     kept: Mutex<Vec<Violation>>,
 }
 
-impl Ledger {
-    /// Creates an empty ledger for `names` locks.
-    pub(crate) fn new(names: u32) -> Ledger {
-        Ledger {
+impl GrantChecker {
+    /// Creates an empty checker for `names` locks.
+    pub(crate) fn new(names: u32) -> GrantChecker {
+        GrantChecker {
             entries: (0..names).map(|_| Mutex::default()).collect(),
             violations_total: AtomicU64::new(0),
             kept: Mutex::default(),
@@ -188,68 +188,68 @@ mod tests {
 
     #[test]
     fn sequential_grants_are_valid() {
-        let ledger = Ledger::new(1);
+        let checker = GrantChecker::new(1);
         for token in 1..10 {
             let client = u32::try_from(token % 3).expect("value is in range");
-            ledger.on_granted(NAME, lease(client, token, 1_000), Time(token));
-            ledger.on_released(NAME, ClientIndex(client), FencingToken(token));
+            checker.on_granted(NAME, lease(client, token, 1_000), Time(token));
+            checker.on_released(NAME, ClientIndex(client), FencingToken(token));
         }
-        assert_eq!(ledger.safety().violations_total, 0);
+        assert_eq!(checker.safety().violations_total, 0);
     }
 
     #[test]
     fn grant_during_another_lease_is_a_violation() {
-        let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, lease(1, 5, 1_000), Time(10));
-        ledger.on_granted(NAME, lease(2, 6, 1_000), Time(999));
+        let checker = GrantChecker::new(1);
+        checker.on_granted(NAME, lease(1, 5, 1_000), Time(10));
+        checker.on_granted(NAME, lease(2, 6, 1_000), Time(999));
         let other = lease(1, 5, 1_000);
         let granted = lease(2, 6, 1_000);
-        assert_eq!(*ledger.kept.lock().unwrap(), [Violation::TwoHolders { name: NAME, granted, other }]);
+        assert_eq!(*checker.kept.lock().unwrap(), [Violation::TwoHolders { name: NAME, granted, other }]);
     }
 
     #[test]
     fn grant_at_previous_lease_deadline_is_valid() {
-        let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, lease(1, 5, 1_000), Time(10));
-        ledger.on_granted(NAME, lease(2, 6, 2_000), Time(1_000));
-        assert_eq!(ledger.safety().violations_total, 0);
+        let checker = GrantChecker::new(1);
+        checker.on_granted(NAME, lease(1, 5, 1_000), Time(10));
+        checker.on_granted(NAME, lease(2, 6, 2_000), Time(1_000));
+        assert_eq!(checker.safety().violations_total, 0);
     }
 
     #[test]
     fn repeated_or_decreasing_token_is_a_violation() {
-        let ledger = Ledger::new(2);
+        let checker = GrantChecker::new(2);
         for token in [5, 5, 4] {
-            ledger.on_granted(NAME, lease(1, token, 1_000), Time(10));
-            ledger.on_released(NAME, ClientIndex(1), FencingToken(token));
+            checker.on_granted(NAME, lease(1, token, 1_000), Time(10));
+            checker.on_released(NAME, ClientIndex(1), FencingToken(token));
         }
-        ledger.on_granted(NameIndex(1), lease(1, 1, 1_000), Time(10));
-        assert_eq!(ledger.safety().violations_total, 2, "tokens are tracked per name");
+        checker.on_granted(NameIndex(1), lease(1, 1, 1_000), Time(10));
+        assert_eq!(checker.safety().violations_total, 2, "tokens are tracked per name");
         let before = FencingToken(5);
         let expected = [5, 4].map(|token| Violation::TokenNotIncreasing {
             name: NAME,
             granted: lease(1, token, 1_000),
             before,
         });
-        assert_eq!(*ledger.kept.lock().unwrap(), expected);
+        assert_eq!(*checker.kept.lock().unwrap(), expected);
     }
 
     #[test]
     fn late_release_does_not_clear_new_holder() {
-        let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, lease(1, 5, 100), Time(10));
-        ledger.on_granted(NAME, lease(2, 6, 1_000), Time(200));
-        ledger.on_released(NAME, ClientIndex(1), FencingToken(5));
-        ledger.on_granted(NAME, lease(3, 7, 1_000), Time(300));
-        assert_eq!(ledger.safety().violations_total, 1);
+        let checker = GrantChecker::new(1);
+        checker.on_granted(NAME, lease(1, 5, 100), Time(10));
+        checker.on_granted(NAME, lease(2, 6, 1_000), Time(200));
+        checker.on_released(NAME, ClientIndex(1), FencingToken(5));
+        checker.on_granted(NAME, lease(3, 7, 1_000), Time(300));
+        assert_eq!(checker.safety().violations_total, 1);
     }
 
     #[test]
     fn violations_beyond_the_kept_ones_are_counted() {
-        let ledger = Ledger::new(1);
+        let checker = GrantChecker::new(1);
         for _ in 0..100 {
-            ledger.on_granted(NAME, lease(1, 1, 0), Time(10));
+            checker.on_granted(NAME, lease(1, 1, 0), Time(10));
         }
-        assert_eq!(ledger.safety().violations_total, 99);
-        assert_eq!(ledger.safety().violations.len(), VIOLATIONS_KEPT_MAX);
+        assert_eq!(checker.safety().violations_total, 99);
+        assert_eq!(checker.safety().violations.len(), VIOLATIONS_KEPT_MAX);
     }
 }

@@ -19,7 +19,7 @@ use crate::console::status;
 use crate::engine::Run;
 use crate::engine::fleet::{Fleet, NAMESPACE};
 use crate::engine::options::FleetOptions;
-use crate::measure::{Ledger, Phase, format_count, rate};
+use crate::measure::{GrantChecker, Phase, format_count, rate};
 use crate::report::Report;
 use crate::workload::load::Load;
 use crate::workload::pairs::Mix;
@@ -113,7 +113,7 @@ fn run_with(
     let mut printed_writes = 0;
     run.watch_with(|second| {
         let is_over = monitor.failures.load(Ordering::Relaxed) > 0
-            || group.ledger.has_violation()
+            || group.checker.has_violation()
             || soak.is_drained(clients);
         if second >= seconds.into() {
             soak.is_draining.store(true, Ordering::Relaxed);
@@ -138,7 +138,7 @@ fn run_with(
         }
     });
     let mut report = run.finish()?;
-    assess(&mut report, options, &soak, &group.ledger, &gauges, monitor.failures.load(Ordering::Relaxed));
+    assess(&mut report, options, &soak, &group.checker, &gauges, monitor.failures.load(Ordering::Relaxed));
     Ok(report)
 }
 
@@ -146,15 +146,15 @@ fn assess(
     report: &mut Report,
     options: &Options,
     soak: &Soak,
-    ledger: &Ledger,
+    checker: &GrantChecker,
     gauges: &Gauges,
     failures: u64,
 ) {
     let writes = soak.writes.load(Ordering::Relaxed);
     let per_second = rate(writes, report.seconds);
     let is_complete = report.seconds >= 1.0 && soak.is_drained(report.clients);
-    let names_new = soak.fresh.load(Ordering::Relaxed) + ledger.names_granted();
-    let names_reused = report.safety.grants - ledger.names_granted();
+    let names_new = soak.fresh.load(Ordering::Relaxed) + checker.names_granted();
+    let names_reused = report.safety.grants - checker.names_granted();
     report.results = json!({
         "writes": writes,
         "writes_per_second": per_second,

@@ -205,7 +205,7 @@ pub(super) mod testing {
     use lockstep_wire::{CellId, FencingToken};
 
     use super::*;
-    use crate::measure::Ledger;
+    use crate::measure::GrantChecker;
     use crate::workload::group::Placement;
 
     pub(crate) const START: Time = Time(1_000_000_000);
@@ -219,7 +219,7 @@ pub(super) mod testing {
             clients,
             ttl_ms: 10_000,
             storm: None,
-            ledger: Ledger::new(2 * clients),
+            checker: GrantChecker::new(2 * clients),
             phases: Default::default(),
         };
         Connection::new(0, Arc::new(group), 0..clients, Recorder::measuring(START, START.plus_ms(60_000)))

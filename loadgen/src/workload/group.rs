@@ -6,7 +6,7 @@ use std::sync::{Arc, RwLock};
 use lockstep_client::core::Time;
 
 use super::Storm;
-use crate::measure::{Ledger, Phase, ScheduledPhase};
+use crate::measure::{GrantChecker, Phase, ScheduledPhase};
 
 /// The cell and clients of one connection. Clients are numbered from 0 in each group.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Group {
     pub(crate) clients: u32,
     pub(crate) ttl_ms: u32,
     pub(crate) storm: Option<Storm>,
-    pub(crate) ledger: Ledger,
+    pub(crate) checker: GrantChecker,
     /// The schedule of a paced workload, in order. It can grow during the run.
     pub(crate) phases: RwLock<Vec<Arc<ScheduledPhase>>>,
 }

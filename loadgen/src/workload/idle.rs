@@ -75,7 +75,7 @@ impl IdleClients {
         let is_new = self.returned_at.is_some() && self.is_restart();
         let client = ClientIndex(2 * starting.client + u32::from(is_new));
         let lease = Lease { client, token: grant.token, until: core.safe_until(call).unwrap_or(now) };
-        self.connection.group.ledger.on_granted(NameIndex(starting.lock), lease, now);
+        self.connection.group.checker.on_granted(NameIndex(starting.lock), lease, now);
         self.connection.recorder.on_lock_held(self.locks);
         self.advance(Starting { lock: starting.lock + self.connection.group.clients, ..starting }, core, now);
     }

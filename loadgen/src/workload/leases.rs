@@ -72,7 +72,7 @@ impl Workload for LeasePairs {
                     self.connection.recorder.on_session_opened();
                 }
                 let lease = Lease { client: ClientIndex(client.index), token: grant.token, until: now };
-                self.connection.group.ledger.on_granted(NameIndex(client.index), lease, now);
+                self.connection.group.checker.on_granted(NameIndex(client.index), lease, now);
                 self.connection.recorder.on_success(Operation::Acquire, client.since, now);
                 self.send(client, LeaseOperation::Release, core, now);
             }

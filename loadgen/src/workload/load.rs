@@ -24,7 +24,7 @@ pub(crate) enum Load {
 }
 
 impl Load {
-    /// Returns the number of locks that the group's ledger must track.
+    /// Returns the number of locks that the group's checker must track.
     pub(crate) fn names(&self, clients: u32, cells: u16) -> u32 {
         match self {
             Load::Pairs(Mix { soak: Some(soak), .. }) => clients * soak.names_per_client,

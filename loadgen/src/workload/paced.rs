@@ -235,7 +235,7 @@ impl Paced {
             let Outcome::Granted(grant) = outcome else { return self.free.push(session) };
             // The client releases the lock at once.
             let lease = Lease { client: ClientIndex(client), token: grant.token, until: now };
-            self.connection.group.ledger.on_granted(NameIndex(client), lease, now);
+            self.connection.group.checker.on_granted(NameIndex(client), lease, now);
             let release = Request { operation: Operation::Release, due: now, ..request };
             self.writes.insert(core.release(call, now), Write { client, session, request: release });
         } else if let Some(request) = self.reads.remove(&call) {

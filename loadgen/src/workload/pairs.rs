@@ -109,7 +109,7 @@ impl Pairs {
         (client - self.connection.clients.start) as usize
     }
 
-    /// Chooses the next lock. In the ledger, the clients' own locks come first, then the contended ones by cell.
+    /// Chooses the next lock. In the checker, the clients' own locks come first, then the contended ones by cell.
     fn choose(&mut self, at: usize) -> Lock {
         let (connection, client) = (&mut self.connection, &self.clients[at]);
         let ClientIndex(index) = client.index;
@@ -195,7 +195,7 @@ impl Pairs {
             // No deadline means that the hold is already lost. Its token is still checked.
             let until = core.safe_until(acquire).unwrap_or(Time(0));
             let lease = Lease { client: self.clients[at].index, token, until };
-            self.connection.group.ledger.on_granted(name, lease, now);
+            self.connection.group.checker.on_granted(name, lease, now);
         }
         let due = (self.mix.hold_ms > 0).then(|| now.plus_ms(self.mix.hold_ms.into()));
         self.set_state(at, State::Holding { acquire, usage, token }, due);
@@ -217,11 +217,11 @@ impl Pairs {
         }
     }
 
-    /// Removes the client's hold from the ledger.
+    /// Removes the client's hold from the checker.
     fn end_lease(&self, at: usize) {
         let client = &self.clients[at];
         if let State::Holding { usage: Usage::Repeated(name), token, .. } = client.state {
-            self.connection.group.ledger.on_released(name, client.index, token);
+            self.connection.group.checker.on_released(name, client.index, token);
         }
     }
 

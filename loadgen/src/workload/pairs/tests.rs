@@ -83,7 +83,7 @@ impl Harness {
     }
 
     fn violations(&self) -> u64 {
-        self.pairs.connection.group.ledger.safety().violations_total
+        self.pairs.connection.group.checker.safety().violations_total
     }
 }
 
@@ -202,7 +202,7 @@ fn reused_name_needs_greater_token() {
     (1..=12).for_each(|token| assert!(harness.succeed(0, token)));
     assert_eq!((soak.fresh.load(Ordering::Relaxed), harness.violations()), (3, 0));
     harness.grant(0, 2);
-    assert_eq!((harness.pairs.connection.group.ledger.names_granted(), harness.violations()), (2, 1));
+    assert_eq!((harness.pairs.connection.group.checker.names_granted(), harness.violations()), (2, 1));
 }
 
 #[test]
