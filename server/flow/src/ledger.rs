@@ -67,6 +67,11 @@ impl Ledger {
         capacity * halves / (halves + 2)
     }
 
+    /// Changes the capacity. Existing charges remain, even if they exceed it.
+    pub fn set_capacity(&mut self, capacity: usize) {
+        self.capacity = capacity;
+    }
+
     /// The amount that all flows use.
     pub fn total(&self) -> usize {
         self.total

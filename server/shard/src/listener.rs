@@ -155,9 +155,10 @@ impl<S: Copy + Debug> Shard<S> {
             } else {
                 self.cells[&cell].authenticate(&transport, hello.credentials)
             };
-            match caller
-                .and_then(|caller| self.tenants.admit(id, cell, &self.cells[&cell], &caller).map(|()| caller))
-            {
+            let free_slots = (self.config.connections_max + 1).saturating_sub(self.connections.len());
+            match caller.and_then(|caller| {
+                self.tenants.admit(id, cell, &self.cells[&cell], &caller, free_slots).map(|()| caller)
+            }) {
                 Ok(caller) => {
                     flow = caller.flow();
                     self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?;

@@ -179,18 +179,17 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             let restore = restores.remove(&cell.cell).unwrap_or_default();
             (cell.cell, Cell::new(cell, restore, now))
         });
-        let connections_max = config.connections_max.min(CONNECTIONS_MAX);
         Shard {
             cells: cells.collect(),
             schedule,
             cache_budget: CACHE_BUDGET,
             write_backlog: WriteBacklog::default(),
             log: ShardLog::new(log, config.uncovered_entries_max, now),
-            config: ShardConfig { connections_max, ..config },
+            config: ShardConfig { connections_max: config.connections_max.min(CONNECTIONS_MAX), ..config },
             deferred: DeferredInput::new(),
             connections: Connections::new(),
             listener: Listener::default(),
-            tenants: Tenants::new(connections_max),
+            tenants: Tenants::new(),
             delayed_hellos: DelayedHellos::default(),
             links: BTreeMap::new(),
             are_links_stale: true,

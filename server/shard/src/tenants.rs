@@ -35,23 +35,24 @@ pub(crate) struct Tenants {
 }
 
 impl Tenants {
-    pub(crate) fn new(connections_max: usize) -> Tenants {
+    pub(crate) fn new() -> Tenants {
         Tenants {
             clients: BTreeMap::new(),
-            slots: Ledger::new(connections_max),
+            slots: Ledger::new(0),
             counts: BTreeMap::new(),
             policy_versions: 0,
             sweep_due: None,
         }
     }
 
-    /// Counts an authenticated connection, unless its principal or flow has too many.
+    /// Counts an authenticated connection, unless its principal or flow has too many. `free_slots` includes its own.
     pub(crate) fn admit(
         &mut self,
         id: ConnectionId,
         cell: CellId,
         replica: &Cell,
         credentials: &Credentials,
+        free_slots: usize,
     ) -> Result<(), HelloRejection> {
         let reject = |detail| HelloRejection { status: Status::QuotaExceeded, detail };
         let entry = replica.policy_entry(credentials);
@@ -63,6 +64,8 @@ impl Tenants {
                 entry.name, entry.connections_max
             )));
         }
+        // Peers and handshakes take slots too, so what is left for clients varies.
+        self.slots.set_capacity(self.clients.len() + free_slots);
         let flow = credentials.flow();
         let slot = self.slots.admit(flow, id, Class::Open, 1).ok_or_else(|| {
             let count = self.slots.used(flow);

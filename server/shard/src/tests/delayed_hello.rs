@@ -55,7 +55,7 @@ fn delay_is_optional_and_ends_on_timeout_or_input() {
 #[test]
 fn delayed_hellos_are_bounded_and_answered_in_batches() {
     let mut harness = electing();
-    harness.limit_connections(2 * DELAYED_MAX);
+    harness.shard.config.connections_max = 2 * DELAYED_MAX;
     for _ in 0..=DELAYED_MAX {
         await_leader(&mut harness);
     }

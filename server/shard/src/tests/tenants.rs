@@ -7,14 +7,8 @@ use super::*;
 impl Harness {
     pub(super) fn with_connections_max(connections_max: usize) -> Harness {
         let mut harness = Harness::new();
-        harness.limit_connections(connections_max);
+        harness.shard.config.connections_max = connections_max;
         harness
-    }
-
-    /// Call this before the first client connects.
-    pub(super) fn limit_connections(&mut self, connections_max: usize) {
-        self.shard.config.connections_max = connections_max;
-        self.shard.tenants = crate::tenants::Tenants::new(connections_max);
     }
 
     fn hello_from(&mut self, address: &str) -> Status {
@@ -63,7 +57,8 @@ fn first_policy_closes_the_connections_that_it_locks_out() {
 
 #[test]
 fn host_leaves_connections_for_another_without_a_policy() {
-    let mut harness = Harness::with_connections_max(90);
+    let mut harness = Harness::with_connections_max(110);
+    (0..20).for_each(|_| _ = harness.connect(Port::Peer));
     let admitted = (0..90).filter(|_| harness.hello_from("10.0.0.1:1") == Status::Ok).count();
     assert_eq!((admitted, harness.hello_from("10.0.0.2:1")), (80, Status::Ok));
 }
