@@ -71,7 +71,7 @@ pub const TABLE: &[Case] = &[
     )
     .with_first_seed(12),
     product(Mutant::WipedNodeVotes, Trial::Random, 300).with_first_seed(12),
-    product(Mutant::AcknowledgeExpiring, Trial::Plan(plans::slow_expiries), 300).with_first_seed(4),
+    product(Mutant::AcknowledgeExpiring, Trial::Plan(plans::slow_expiries), 300).with_first_seed(12),
     product(Mutant::AcknowledgeSilent, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
     product(Mutant::SilenceAddedTwice, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
     product(Mutant::StepDownReportsNotExecuted, Trial::Random, 300),
@@ -191,7 +191,7 @@ pub const WITHOUT_MODEL: &[Case] = &[
     without_model(Mutant::DeadHoldsLinger, queue::DEAD_HOLDS, Trial::Commands(300), 300).with_first_seed(20),
     without_model(Mutant::SetValueIgnored, value::RULE, Trial::Commands(300), 300).with_first_seed(6),
     without_model(Mutant::WindowLostAtFailover, once::RULE, Trial::Random, 300),
-    without_model(Mutant::CancelForgetsGrant, orphan::RULE, Trial::Random, 300).with_first_seed(6),
+    without_model(Mutant::CancelForgetsGrant, orphan::RULE, Trial::Random, 300).with_first_seed(12),
     without_model(Mutant::TokenFromCounter, queue::TOKENS, Trial::Random, 300),
     without_model(Mutant::ReplayIgnoresHold, once::RULE, Trial::Random, 300).with_first_seed(3),
     without_model(Mutant::ReleaseRunsTwice, once::RULE, Trial::Random, 300).with_first_seed(4),
