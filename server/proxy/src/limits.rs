@@ -128,6 +128,9 @@ pub(crate) const TURN_BYTES: usize = 4 * 1024;
 pub(crate) const TURN_WORK: usize = 256;
 /// A request, apart from its bytes.
 pub(crate) const REQUEST_WORK: usize = 256;
+/// A read whose response may be large. Its real cost is known only when the cell has replied, and by then a pass
+/// could have started hundreds.
+pub(crate) const LARGE_READ_WORK: usize = 16 * REQUEST_WORK;
 pub(crate) const OUTPUT_BYTES_PER_WORK: usize = 4;
 /// The number of turns that one thread starts per pass over its ready tasks.
 pub(crate) const PASS_TURNS: usize = 128;

@@ -29,8 +29,8 @@ use crate::budget::{Account, Permit, Purpose};
 use crate::concurrency::Slot;
 use crate::connection::Connection;
 use crate::limits::{
-    BODY_BYTES_MAX, BODY_TIMEOUT, DISCARD_BYTES_MAX, ENTRY_BYTES, OUTPUT_BYTES_PER_WORK, Pool,
-    REFLECTION_BYTES, REQUEST_BYTES, REQUEST_WORK, STREAM_BUFFER_BYTES, STREAM_BYTES,
+    BODY_BYTES_MAX, BODY_TIMEOUT, DISCARD_BYTES_MAX, ENTRY_BYTES, LARGE_READ_WORK, OUTPUT_BYTES_PER_WORK,
+    Pool, REFLECTION_BYTES, REQUEST_BYTES, REQUEST_WORK, STREAM_BUFFER_BYTES, STREAM_BYTES,
 };
 use crate::metrics::{self, Metrics};
 use crate::problem::Problem;
@@ -246,6 +246,9 @@ pub(crate) fn respond(
         Ok(admitted) => (Arc::clone(connection), admitted),
         Err(problem) => return Box::pin(future::ok(finish(connection, Err(problem), is_grpc, None, slot))),
     };
+    if route.shape == Shape::Large {
+        connection.meter.charge(LARGE_READ_WORK);
+    }
     let permit = Arc::new(permit);
     let request = request.map(|incoming| match route.shape {
         Shape::Duplex => Input::Stream(read_ahead(incoming, Arc::clone(&permit), readers)),
