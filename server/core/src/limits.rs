@@ -13,6 +13,8 @@ const MIB: usize = 1024 * KIB;
 
 /// The small requests that a shard can execute per millisecond on a slow core. One is a *work unit*.
 const WORK_PER_MS: usize = 128;
+/// The writes that a shard can commit per millisecond, while it also reads input and serves watches.
+const WRITES_PER_MS: usize = WORK_PER_MS / 2;
 /// How long an iteration may spend on each of its two input budgets. Heartbeats wait for the iteration.
 const INPUT_MS: usize = 32;
 /// How long a shard may take to commit and apply the writes that it has admitted.
@@ -43,8 +45,8 @@ pub(crate) const WATCH_QUANTUM: usize = 2_048;
 
 // Ledgers.
 
-/// The capacity of each of a shard's two write ledgers, in work units.
-pub(crate) const WRITE_BACKLOG: usize = BACKLOG_MS * WORK_PER_MS / 2;
+/// The capacity of each of a shard's two write ledgers, in small writes.
+pub(crate) const WRITE_BACKLOG: usize = BACKLOG_MS * WRITES_PER_MS / 2;
 /// Bytes of an entry that cost one more work unit.
 pub(crate) const WRITE_BYTES_PER_UNIT: usize = 256;
 /// The most that an entry costs for the records that it visits.

@@ -10,7 +10,7 @@ use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;
 use smallvec::SmallVec;
 
-/// The total cost of an uplink's unanswered requests. This many of the largest acquires fit in a flow's share of
+/// The total cost of an uplink's unanswered requests. This many acquires of up to 1 KiB fit in a flow's share of
 /// the leader's write backlog.
 const WINDOW: usize = 1_024;
 /// The cost that a flow may send in one turn.

@@ -89,7 +89,7 @@ fn cells_share_one_write_backlog() {
         harness.flood(cells);
         harness.shard.cells.values().map(|cell| cell.raft().last_index().0 - cell.applied().0).sum::<u64>()
     });
-    assert!(few < 12_000 && many.abs_diff(few) < 100, "{few} and {many} entries");
+    assert!(few < 6_000 && many.abs_diff(few) < 100, "{few} and {many} entries");
 }
 
 #[test]
@@ -109,13 +109,13 @@ fn wal_backlog_shortens_iterations() {
 
 #[test]
 fn waiting_behind_other_cells_is_not_a_disk_stall() {
-    let mut harness = Harness::with_cells(10);
-    harness.flood(10);
-    for _ in 0..8 {
-        harness.now = harness.now + Span::from_ms(250);
+    let mut harness = Harness::with_cells(6);
+    harness.flood(6);
+    for _ in 0..4 {
+        harness.now = harness.now + Span::from_ms(400);
         harness.iterate(Vec::new());
     }
-    let last = harness.shard.cells[&CellId(9)].raft();
+    let last = harness.shard.cells[&CellId(5)].raft();
     assert!(last.committed() < last.last_index());
     assert!(harness.shard.status().cells.iter().all(|cell| !cell.is_disk_stalled));
 }

@@ -79,7 +79,7 @@ fn write_flood_is_bounded_in_bytes_and_spares_the_other_connections_of_its_flow(
     let (flooder, other) = (harness.connect(1), harness.connect(1));
     harness.hold_disk(1);
     let large = Request::Revoke { name: &long_name, session: SessionId(1), acquire_id: RequestId(9) };
-    assert!((1 << 20..3 << 20).contains(&(flood(&mut harness, flooder, large) * long_name.len())));
+    assert!((1 << 19..2 << 20).contains(&(flood(&mut harness, flooder, large) * long_name.len())));
     assert_eq!(flood(&mut harness, other, REVOKE), 1);
     harness.release_disk(1);
     harness.advance(100);
@@ -103,7 +103,7 @@ fn flood_from_any_number_of_connections_is_bounded_and_spares_another_flow() {
         }
         assert!(harness.cell(1).backlog() < WRITE_BACKLOG as u64 * 9 / 10);
         let other = harness.connect_from(1, OTHER);
-        assert!(flood(&mut harness, other, request) > 500);
+        assert!(flood(&mut harness, other, request) > 250);
     }
 }
 

@@ -210,8 +210,8 @@ fn entries_on_wide_locks_cost_more() {
     let other = harness.connect_from(1, "10.0.0.2:1");
     let try_lease = |name| lease(name, ONE, take(1_000, 0));
     let closed = harness.open(other, 100, 60_000);
-    // Of 8,192, each entry takes 17. After a close, the first takes 512 for the dead holds that it may find.
-    for (closes, admitted) in [(true, 454), (false, 483)] {
+    // Of 4,096, each entry takes 17. After a close, the first takes 256 for the dead holds that it may find.
+    for (closes, admitted) in [(true, 228), (false, 242)] {
         if closes {
             harness.send(other, Request::CloseSession { session: closed });
         }

@@ -317,7 +317,7 @@ fn callers_of_a_proxy_have_separate_shares_of_wide_locks() {
     flood(&mut harness, proxy, "cert:pay", lease(PAY_JOB, ONE, take(1_000, 0)), 1);
     harness.advance(20);
     let replies = harness.take_replies(proxy);
-    assert_eq!(replies.iter().filter(|reply| reply.starts_with("OVERLOADED")).count(), 1_100 - 483);
+    assert_eq!(replies.iter().filter(|reply| reply.starts_with("OVERLOADED")).count(), 1_100 - 242);
 }
 
 #[test]
