@@ -34,6 +34,7 @@ use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, Lo
 
 use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
 use crate::input::Input;
+use crate::limits;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
 use crate::stats::LeaderStats;
@@ -360,9 +361,17 @@ impl Cell {
             self.send_deferred_views(fx);
             self.queries.reset_budgets();
             self.notify_watchers(now, fx);
-            self.apply.budget = self.config.apply_per_iteration;
+            self.apply.budget = self.apply_budget();
         }
         self.transfers.check(&self.raft, now, fx);
+    }
+
+    /// The cell's equal share of the shard's apply budget, plus a share as large as its part of the write backlog.
+    /// One cell may have the whole backlog, and its reads and keep-alives wait until that is applied.
+    fn apply_budget(&self) -> usize {
+        let cells = usize::from(self.config.cells.div_ceil(self.config.shards));
+        let shares = 1 + cells * self.admission.len() / limits::WRITE_BACKLOG;
+        self.config.apply_per_iteration.saturating_mul(shares)
     }
 
     /// Deadline for the next tick. It is in the past while committed entries remain to be applied.

@@ -75,6 +75,11 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
+    /// The number of this cell's entries in the backlog.
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
     /// Returns `None` if the write's flow must back off.
     pub(crate) fn admit(&mut self, write: Write) -> Option<Admitted> {
         let Write { flow, connection, class, cost, delays_expiry } = write;

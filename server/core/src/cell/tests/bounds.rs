@@ -4,12 +4,14 @@ use lockstep_flow::{Class, Ledger};
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::request::{Acquire, Mode, Request, SessionProof};
-use lockstep_wire::{FencingToken, Rows, SessionId};
+use lockstep_wire::{FencingToken, RequestId, Rows, SessionId};
 
 use super::harness::Harness;
 use super::leases::{ONE, lease, take};
 use super::requests::{acquire, cancel, mutation, nonce, open};
-use crate::limits::{PENDING_READS, PENDING_SESSION_ROWS, QUERY_ROWS_PER_ITERATION, ROWS_PER_REQUEST};
+use crate::limits::{
+    PENDING_READS, PENDING_SESSION_ROWS, QUERY_ROWS_PER_ITERATION, ROWS_PER_REQUEST, WRITE_BACKLOG,
+};
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
 
@@ -77,6 +79,23 @@ fn expensive_reads_are_spread_over_iterations() {
         readers.iter().for_each(|reader| harness.send(*reader, request));
         let largest = largest_batch(&mut harness, &readers, 40);
         assert!(largest <= 10, "{largest} replies to {request:?}");
+    }
+}
+
+#[test]
+fn cell_with_most_of_the_write_backlog_gets_most_of_the_apply_budget() {
+    for (entries, expected) in [(500, 32), (WRITE_BACKLOG / 2, 5 * 32)] {
+        let (mut harness, connection) = single_node(|harness| {
+            harness.cells = 8;
+            harness.apply_per_iteration = 64;
+        });
+        let revoke = Request::Revoke { name: "/ls/demo/a", session: SessionId(1), acquire_id: RequestId(1) };
+        harness.hold_disk(1);
+        (0..entries).for_each(|_| harness.send(connection, revoke));
+        harness.settle();
+        harness.release_disk(1);
+        let first = harness.take_replies(connection).len();
+        assert!((expected..=4 * expected).contains(&first), "{first} of {entries}");
     }
 }
 
