@@ -1,6 +1,6 @@
 //! The in-memory replica behind a filter that makes it misbehave, for the client's own tests.
 //!
-//! The replica's clock stands still, so its sessions and waits end only when a test ends them.
+//! The replica's clock is frozen, so its sessions and waits end only when a test ends them.
 
 use std::collections::{BTreeMap, VecDeque};
 
