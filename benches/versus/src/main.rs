@@ -138,7 +138,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         seconds: arguments.seconds,
         workloads: rows,
     };
-    let text = if arguments.json { serde_json::to_string_pretty(&report)? + "\n" } else { format!("\n{report}") };
+    let text =
+        if arguments.json { serde_json::to_string_pretty(&report)? + "\n" } else { format!("\n{report}") };
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error).context("standard output"),
         Ok(()) | Err(_) => {}

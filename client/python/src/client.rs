@@ -131,7 +131,11 @@ impl Client {
     fn revoke(&self, name: String, token: u64, session: &str, force: bool) -> Result<Task> {
         let (client, token, session) = (self.client()?, FencingToken(token), parse_session(session)?);
         Ok(Task::new(async move {
-            Ok(if force { client.revoke(&name, token, session).await? } else { client.request_release(&name, token, session).await? })
+            Ok(if force {
+                client.revoke(&name, token, session).await?
+            } else {
+                client.request_release(&name, token, session).await?
+            })
         }))
     }
 
