@@ -134,7 +134,8 @@ impl Ledger {
     /// Admits a request of one of a flow's connections, or returns `None`.
     ///
     /// A flow may be a whole service, in which one busy connection must not lock out the others. Each connection
-    /// may therefore have one request beyond the flow's threshold, until the flow uses 8/9 of what it could.
+    /// may therefore have one request beyond the threshold, until the flow uses 8/9 of the capacity that other
+    /// flows leave free.
     pub fn admit(
         &mut self,
         flow: Flow,
