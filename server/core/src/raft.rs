@@ -21,6 +21,7 @@ mod durability;
 mod election;
 mod event;
 mod health;
+mod heartbeat_gap;
 mod install;
 mod level;
 mod log;
@@ -50,6 +51,7 @@ use lockstep_wire::{
 use self::bootstrap::Bootstrap;
 use self::durability::Durability;
 use self::health::Watchdog;
+use self::heartbeat_gap::HeartbeatGap;
 use self::install::SnapshotTransfer;
 use self::log::Log;
 use self::progress::Progress;
@@ -246,6 +248,7 @@ pub struct Raft {
     /// See [`Raft::decline_leadership`].
     declines_leadership: bool,
     commit_watchdog: Watchdog,
+    heartbeat_gap: HeartbeatGap,
     is_disk_stalled: bool,
 
     leadership: Leadership,
@@ -327,6 +330,7 @@ impl Raft {
             is_low_on_space: false,
             declines_leadership: false,
             commit_watchdog: Watchdog::default(),
+            heartbeat_gap: HeartbeatGap::default(),
             is_disk_stalled: false,
             leadership: Leadership {
                 rounds: Rounds::new(config.round_interval),

@@ -161,6 +161,8 @@ pub struct CellStatus {
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
+    /// The longest time between two messages from one leader, in the last five to ten minutes.
+    pub heartbeat_gap: Span,
     /// The version of the applied policy, or 0.
     pub policy_version: u64,
     /// The feature level of the applied state.
@@ -222,6 +224,7 @@ impl CellStatus {
             cell: id,
             has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
+            heartbeat_gap: raft.longest_heartbeat_gap(now),
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),
             is_disk_stalled: raft.is_stalled(Stall::Disk),

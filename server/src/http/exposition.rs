@@ -204,6 +204,8 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "raft_elections_won", "Elections won, excluding leadership transfers.", |it| {
         ConstCounter::new(it.leader_stats.elections)
     })?;
+    let help = "Longest time between two messages from one leader, in the last 5 to 10 minutes.";
+    cells.encode(out, "raft_heartbeat_gap_seconds", help, |it| ConstGauge::new(seconds(it.heartbeat_gap)))?;
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;
@@ -360,8 +362,11 @@ fn gauge(value: impl Into<u64>) -> ConstGauge<i64> {
     ConstGauge::new(i64::try_from(value.into()).unwrap_or(i64::MAX))
 }
 
+fn seconds(span: Span) -> f64 {
+    span.0 as f64 / 1e9
+}
+
 fn durations(histogram: &Histogram) -> ConstHistogram {
-    let seconds = |span: Span| span.0 as f64 / 1e9;
     let buckets = histogram.buckets().map(|(bound, count)| (bound.map_or(f64::INFINITY, seconds), count));
     ConstHistogram { sum: seconds(histogram.sum()), buckets: buckets.collect() }
 }

@@ -239,6 +239,7 @@ impl Raft {
             self.leader = Some(from);
             self.events.push_back(RaftEvent::LeaderChanged { leader: from });
         }
+        self.heartbeat_gap.on_message(term, now);
         self.last_leader_contact = now;
         self.is_leader_link_broken = false;
         self.fast_retry_until = Time(0);

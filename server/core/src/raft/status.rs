@@ -3,7 +3,7 @@
 use lockstep_wire::{LogIndex, NodeId, RoundId, Term};
 
 use super::{Raft, Role};
-use crate::Time;
+use crate::{Span, Time};
 
 impl Raft {
     /// The latest confirmed and the latest started ReadIndex round.
@@ -93,6 +93,11 @@ impl Raft {
             return self.leader.is_some() && now.since(self.last_leader_contact) <= self.config.election_max;
         }
         self.voters().filter(|peer| !self.is_unresponsive(peer, now)).count() + 1 >= self.majority()
+    }
+
+    /// The longest time between two messages from one leader, in the last five to ten minutes.
+    pub fn longest_heartbeat_gap(&self, now: Time) -> Span {
+        self.heartbeat_gap.longest(now)
     }
 
     /// Whether this leader has pending entries and has committed none for an election timeout.
