@@ -154,8 +154,8 @@ class Connection:
             if os.environ.get("LOCKSTEP_TLS_CA"):
                 self.socket = start_tls(self.socket, host.strip("[]"))
             self.poll.register(self.socket, select.POLLIN)
-            role = 3 if awaits_leader else 0
-            hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, role, bearer_token(self.socket))
+            role = pack("u8 u64", 3, 0) if awaits_leader else pack("u8", 0)  # this client doubts no term
+            hello = pack("u16 u16 id16", PROTOCOL, PROTOCOL, cluster) + role + pack("bytes", bearer_token(self.socket))
             status, reply = self.request(HELLO, hello, timeout)
             detail, _, self.node, self.cluster = reply.read("text u16 u16 id16")
             if status != OK:

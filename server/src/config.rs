@@ -378,7 +378,7 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
             "timing.heartbeat_ms",
             format!(
                 "{heartbeat_ms} ms is more than half of `timing.election_ms_min` ({election_ms_min} \
-                 ms), so one late heartbeat would trigger an election; use a tenth of the election \
+                 ms), so one late heartbeat would trigger an election; use a fifth of the election \
                  timeout"
             ),
         );

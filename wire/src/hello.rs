@@ -7,7 +7,7 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::Rows;
-use crate::{ClusterId, Incarnation, Lineage, NodeId, Status};
+use crate::{ClusterId, Incarnation, Lineage, NodeId, Status, Term};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
@@ -79,9 +79,10 @@ pub struct Hello<'a> {
     pub cluster: ClusterId,
     /// The sender's role.
     pub role: Role,
-    /// Lets the node delay its reply during a leadership change, by up to [`LEADER_WAIT_MS_MAX`]. Not encoded
-    /// for peers.
-    pub awaits_leader: bool,
+    /// Lets the node delay its reply, by up to [`LEADER_WAIT_MS_MAX`], while it expects a new leader. The term is
+    /// that of a leader that the sender doubts, or 0: the node also waits to hear from a leader that is no newer.
+    /// Not encoded for peers.
+    pub awaits_leader: Option<Term>,
     /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,
     /// The text of a client's bearer token, or empty.
@@ -120,6 +121,8 @@ structs! {
         pub members: Rows<'a, Endpoint<'a>> as Max<MEMBERS_MAX>,
         /// The cell's lineage on this node. Zero in a rejection.
         pub lineage: Lineage,
+        /// The cell's term on this node, which is the leader's if `leader` is not 0. Zero in a rejection.
+        pub term: Term,
     }
 }
 
@@ -130,8 +133,8 @@ impl<'a> Hello<'a> {
         out.put_u16(self.protocol_max);
         out.put(&self.cluster.0);
         let (code, identity) = match self.role {
-            Role::Client => (if self.awaits_leader { 3 } else { 0 }, None),
-            Role::Proxy => (if self.awaits_leader { 5 } else { 4 }, None),
+            Role::Client => (if self.awaits_leader.is_some() { 3 } else { 0 }, None),
+            Role::Proxy => (if self.awaits_leader.is_some() { 5 } else { 4 }, None),
             Role::PeerControl(identity) => (1, Some(identity)),
             Role::PeerBulk(identity) => (2, Some(identity)),
         };
@@ -139,6 +142,8 @@ impl<'a> Hello<'a> {
         if let Some(identity) = identity {
             identity.put(out);
             out.put_bytes(self.peer_address.as_bytes());
+        } else if let Some(term) = self.awaits_leader {
+            term.put(out);
         }
         out.put_bytes(self.credentials);
     }
@@ -167,17 +172,10 @@ impl<'a> Hello<'a> {
             }
             _ => return Err(DecodeError::Invalid("role")),
         };
+        let awaits_leader = matches!(code, 3 | 5).then(|| Term::read(&mut reader, "term")).transpose()?;
         let credentials = reader.bytes(CREDENTIALS_BYTES_MAX, "credentials")?;
         reader.finish()?;
-        Ok(Hello {
-            protocol_min,
-            protocol_max,
-            cluster,
-            role,
-            awaits_leader: matches!(code, 3 | 5),
-            peer_address,
-            credentials,
-        })
+        Ok(Hello { protocol_min, protocol_max, cluster, role, awaits_leader, peer_address, credentials })
     }
 }
 

@@ -138,6 +138,7 @@ impl Leader<'_> {
                 leader_address: &address,
                 cells: 1,
                 lineage: lockstep_wire::Lineage::default(),
+                term: lockstep_wire::Term(0),
                 timing: Timing::default(),
                 members: Rows::Slice(&[]),
             };

@@ -75,7 +75,7 @@ async fn request(
         protocol_max: PROTOCOL.1,
         cluster: ClusterId::default(),
         role: Role::Client,
-        awaits_leader: false,
+        awaits_leader: None,
         peer_address: "",
         credentials: token.as_ref().map_or("", BearerToken::expose).as_bytes(),
     };

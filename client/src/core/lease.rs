@@ -20,7 +20,7 @@ pub use self::call::{LeaseCall, LeaseOperation, LeaseOptions};
 pub use self::key::LeaseKey;
 use crate::core::collections::{IdMap, SortedSet};
 use crate::core::config::ClientConfig;
-use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use crate::core::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use crate::core::outcome::{Action, CallId, ConnectionId, Event, Failure, LeaseGrant, Outcome};
 use crate::core::retry::{self, Attempts, Decision, Effect, Sender};
 use crate::core::time::{LazyTimers, Time};
@@ -116,9 +116,9 @@ impl Leases {
     ///
     /// # Panics
     /// Panics if `config.endpoints` is empty.
-    pub fn new(config: &ClientConfig, lineage: &KnownLineage) -> Leases {
+    pub fn new(config: &ClientConfig, known: &KnownCell) -> Leases {
         Leases {
-            link: Link::new(config, lineage, Target::Leader, LINK_NUMBER),
+            link: Link::new(config, known, Target::Leader, LINK_NUMBER),
             buffer: ReadBuffer::default(),
             call_timeout_ms: config.call_timeout_ms,
             calls: IdMap::default(),
@@ -216,6 +216,7 @@ impl Leases {
             pending.in_flight = Some(self.link.send(&pending.request(now), id, timeout_at));
             pending.sent_at = now;
         }
+        self.link.expect_replies(now);
         learned
     }
 
@@ -237,6 +238,11 @@ impl Leases {
     /// Adds member addresses that another link has discovered.
     pub fn learn_members(&mut self, members: &[String]) {
         self.link.learn_members(members.iter().map(String::as_str));
+    }
+
+    /// Returns the leader's address, if the connection is ready.
+    pub fn leader_endpoint(&self) -> Option<&str> {
+        self.link.is_ready().then(|| self.link.endpoint())
     }
 
     /// Returns the number of pending calls, including background releases.

@@ -1,13 +1,14 @@
 //! The link layer: one connection to a cell, without sessions.
 //!
 //! A [`Link`] finds a suitable member, performs the handshake, batches outgoing frames, matches replies to
-//! requests and fails over. It never resends a request, because only its owner knows whether that is safe.
+//! requests and fails over, also when its member goes silent. It never resends a request, because only its owner knows whether that is safe.
 //!
 //! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
 //! connection and never causes a panic.
 
 mod endpoints;
-mod lineage;
+mod known_cell;
+mod probe;
 
 use std::collections::VecDeque;
 
@@ -18,11 +19,12 @@ use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Status};
+use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Status, Term};
 
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
-pub use self::lineage::KnownLineage;
+pub use self::known_cell::KnownCell;
+use self::probe::Probes;
 use crate::core::collections::IdMap;
 use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
@@ -98,14 +100,26 @@ enum Phase {
     Ready,
 }
 
+/// A request in flight.
+#[derive(Debug)]
+struct Pending<T> {
+    kind: u16,
+    tag: T,
+    is_answered: bool,
+}
+
 /// A reconnecting connection to a cell. Each request in flight carries a tag of type `T`.
 #[derive(Debug)]
 pub struct Link<T> {
     cell: CellId,
     cluster: ClusterId,
-    known_lineage: KnownLineage,
+    known: KnownCell,
     /// The lineage of the connected member.
     lineage: Lineage,
+    /// The connected member, or 0 until the link is ready.
+    member: NodeId,
+    /// The term of the leader that the link last learned of, or 0.
+    term: Term,
     token: Option<TokenSource>,
     /// The token in the last Hello.
     sent_token: Option<BearerToken>,
@@ -122,10 +136,14 @@ pub struct Link<T> {
     phase: Phase,
     /// The current or most recent connection.
     connection: ConnectionId,
+    /// The highest id used so far, by a connection or a probe.
+    last_connection: ConnectionId,
+    probes: Probes,
     out: Vec<u8>,
     last_correlation: u64,
-    /// The frame kind and tag of each request.
-    in_flight: IdMap<Correlation, (u16, T)>,
+    in_flight: IdMap<Correlation, Pending<T>>,
+    /// The number of requests in flight that await their first reply.
+    unanswered: usize,
     timeouts: LazyTimers<Correlation>,
     actions: VecDeque<Action>,
     events: VecDeque<LinkEvent<T>>,
@@ -136,15 +154,17 @@ impl<T> Link<T> {
     ///
     /// # Panics
     /// Panics if `config.endpoints` is empty.
-    pub fn new(config: &ClientConfig, known_lineage: &KnownLineage, target: Target, number: u16) -> Link<T> {
+    pub fn new(config: &ClientConfig, known: &KnownCell, target: Target, number: u16) -> Link<T> {
         let cell = if config.is_proxy { config.cell.0 } else { 0 };
         let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
         let mut rng = Rng::new(config.seed ^ id_base);
         Link {
             cell: config.cell,
             cluster: config.cluster,
-            known_lineage: known_lineage.clone(),
+            known: known.clone(),
             lineage: Lineage::default(),
+            member: NodeId(0),
+            term: Term(0),
             token: config.token.clone(),
             sent_token: None,
             was_denied: false,
@@ -156,9 +176,12 @@ impl<T> Link<T> {
             rng,
             phase: Phase::Idle,
             connection: ConnectionId(id_base),
+            last_connection: ConnectionId(id_base),
+            probes: Probes::new(),
             out: Vec::new(),
             last_correlation: 0,
             in_flight: IdMap::default(),
+            unanswered: 0,
             timeouts: LazyTimers::default(),
             actions: VecDeque::new(),
             events: VecDeque::new(),
@@ -171,40 +194,44 @@ impl<T> Link<T> {
             self.phase = Phase::Idle;
         }
         if self.phase == Phase::Idle && is_needed {
-            self.connection.0 += 1;
+            self.connection = self.next_connection();
             self.phase = Phase::Connecting(now.plus_ms(self.attempt_timeout_ms));
             let endpoint = self.endpoints.select(now);
             self.actions.push_back(Action::Connect { connection: self.connection, endpoint });
+            self.expect_input(now);
         }
-        if self.is_ready() && self.known_lineage.advance(self.lineage).is_err() {
+        if self.is_ready() && self.known.advance_lineage(self.lineage).is_err() {
             self.fail_over("another connection has reached the cell in a higher epoch", "", now);
+        }
+        if self.is_ready()
+            && self.target != Target::Pinned
+            && let Some(leader_address) = self.known.successor_of(self.member, self.term)
+        {
+            self.leave_for(&leader_address, now);
         }
     }
 
     /// Handles an established connection. Like all inputs, it is ignored for any other connection.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
+        if self.probes.owns(connection) {
+            return self.on_probe_connected(connection);
+        }
         if connection != self.connection || !matches!(self.phase, Phase::Connecting(_)) {
             return;
         }
         self.phase = Phase::Handshaking(now.plus_ms(self.attempt_timeout_ms));
-        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
-        self.sent_token = self.token.as_ref().map(TokenSource::current);
-        let hello = Hello {
-            protocol_min: hello::PROTOCOL.0,
-            protocol_max: hello::PROTOCOL.1,
-            cluster: self.cluster,
-            role: self.role,
-            awaits_leader: self.target == Target::Leader
-                && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX,
-            peer_address: "",
-            credentials: self.sent_token.as_ref().map_or("", BearerToken::expose).as_bytes(),
-        };
-        frame::encode(&mut self.out, head, |out| hello.put(out));
+        let token = self.token.as_ref().map(TokenSource::current);
+        let awaits_leader =
+            self.target == Target::Leader && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX;
+        self.out = self.encode_hello(token.as_ref(), awaits_leader);
+        self.sent_token = token;
     }
 
     /// Handles a lost connection or a failed connection attempt.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        if connection == self.connection && self.is_open() {
+        if self.probes.owns(connection) {
+            self.on_probe_lost();
+        } else if connection == self.connection && self.is_open() {
             self.drop_connection();
             self.back_off(reason, "", now);
         }
@@ -228,6 +255,9 @@ impl<T> Link<T> {
         bytes: &mut &'i [u8],
         now: Time,
     ) -> Option<Incoming<'f>> {
+        if self.probes.owns(connection) {
+            self.on_probe_bytes(std::mem::take(bytes), now);
+        }
         if connection != self.connection || !matches!(self.phase, Phase::Handshaking(_) | Phase::Ready) {
             return None;
         }
@@ -245,21 +275,23 @@ impl<T> Link<T> {
         }))
     }
 
-    /// Times out a connection attempt. Call no later than [`Link::deadline`].
+    /// Times out a connection attempt, and probes after a silence. Call no later than [`Link::deadline`].
     pub fn on_tick(&mut self, now: Time) {
         match self.phase {
             Phase::Connecting(at) if at <= now => self.fail_over_unresponsive("connect timed out", now),
             Phase::Handshaking(at) if at <= now => self.fail_over_unresponsive("handshake timed out", now),
             _ => {}
         }
+        self.tick_probe(now);
     }
 
-    /// Returns a time no later than the next timeout or the end of the backoff.
+    /// Returns a time no later than the next timeout, the next probe or the end of the backoff.
     pub fn deadline(&self) -> Option<Time> {
-        match self.phase {
+        let own = match self.phase {
             Phase::Backoff(at) | Phase::Connecting(at) | Phase::Handshaking(at) => Some(at),
             Phase::Idle | Phase::Ready => self.timeouts.first(),
-        }
+        };
+        own.into_iter().chain(self.probes.deadline()).min()
     }
 
     /// Queues a request. All requests queued before the next [`Link::poll_action`] are written together.
@@ -271,20 +303,23 @@ impl<T> Link<T> {
         let correlation = self.next_correlation();
         self.out.reserve(REQUEST_BYTES_TYPICAL);
         request.encode(self.cell, correlation, &mut self.out);
-        self.in_flight.insert(correlation, (request.reply_kind(), tag));
+        self.in_flight.insert(correlation, Pending { kind: request.reply_kind(), tag, is_answered: false });
+        self.unanswered += 1;
         self.timeouts.set(correlation, timeout_at);
         correlation
     }
 
     /// Returns the tag of a request in flight.
     pub fn tag_mut(&mut self, correlation: Correlation) -> Option<&mut T> {
-        self.in_flight.get_mut(&correlation).map(|(_, tag)| tag)
+        self.in_flight.get_mut(&correlation).map(|pending| &mut pending.tag)
     }
 
     /// Forgets a request and returns its tag. Further replies to it are ignored.
     pub fn finish(&mut self, correlation: Correlation) -> Option<T> {
         self.timeouts.clear(correlation);
-        self.in_flight.remove(&correlation).map(|(_, tag)| tag)
+        let pending = self.in_flight.remove(&correlation)?;
+        self.unanswered -= usize::from(!pending.is_answered);
+        Some(pending.tag)
     }
 
     /// Replaces the timeout of a request in flight. Any reply cancels the timeout.
@@ -318,9 +353,9 @@ impl<T> Link<T> {
         }
     }
 
-    /// Fails over after a timeout, and avoids this member for two attempt timeouts.
+    /// Fails over after a timeout, and avoids this member for a while.
     pub fn fail_over_unresponsive(&mut self, reason: &str, now: Time) {
-        self.endpoints.mark_unresponsive(now.plus_ms(self.attempt_timeout_ms.saturating_mul(2)));
+        self.avoid_member(now);
         self.fail_over(reason, "", now);
     }
 
@@ -391,6 +426,31 @@ impl<T> Link<T> {
         !matches!(self.phase, Phase::Idle | Phase::Backoff(_))
     }
 
+    fn avoid_member(&mut self, now: Time) {
+        self.endpoints.mark_unresponsive(now.plus_ms(self.attempt_timeout_ms.saturating_mul(2)));
+    }
+
+    fn encode_hello(&mut self, token: Option<&BearerToken>, awaits_leader: bool) -> Vec<u8> {
+        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
+        let hello = Hello {
+            protocol_min: hello::PROTOCOL.0,
+            protocol_max: hello::PROTOCOL.1,
+            cluster: self.cluster,
+            role: self.role,
+            awaits_leader: awaits_leader.then_some(self.term),
+            peer_address: "",
+            credentials: token.map_or("", BearerToken::expose).as_bytes(),
+        };
+        let mut bytes = Vec::new();
+        frame::encode(&mut bytes, head, |out| hello.put(out));
+        bytes
+    }
+
+    fn next_connection(&mut self) -> ConnectionId {
+        self.last_connection.0 += 1;
+        self.last_connection
+    }
+
     fn next_correlation(&mut self) -> Correlation {
         self.last_correlation += 1;
         Correlation(self.last_correlation)
@@ -398,9 +458,12 @@ impl<T> Link<T> {
 
     fn drop_connection(&mut self) {
         self.phase = Phase::Idle;
+        self.member = NodeId(0);
+        self.end_silence();
         self.out.clear();
+        self.unanswered = 0;
         self.timeouts = LazyTimers::default();
-        let tags = self.in_flight.take_sorted().into_iter().map(|(_, (_, tag))| tag);
+        let tags = self.in_flight.take_sorted().into_iter().map(|(_, pending)| pending.tag);
         self.events.push_back(LinkEvent::Lost(tags.collect()));
     }
 
@@ -416,6 +479,7 @@ impl<T> Link<T> {
     /// Returns a protocol violation as an error.
     fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
         let Header { kind, cell, correlation } = frame.header;
+        self.end_silence();
         if !self.is_ready() {
             if kind != kind::HELLO | kind::REPLY {
                 return Err(NOT_A_CLIENT_PORT.to_owned());
@@ -431,10 +495,12 @@ impl<T> Link<T> {
                 ServerEvent::MembersChanged { members } => self.on_members(&members),
                 event => return Ok(Incoming::Event(event)),
             }
-        } else if let Some((request_kind, _)) = self.in_flight.get(&correlation) {
-            if kind != request_kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
+        } else if let Some(pending) = self.in_flight.get_mut(&correlation) {
+            if kind != pending.kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
                 return Err("reply kind does not match the request".to_owned());
             }
+            self.unanswered -= usize::from(!pending.is_answered);
+            pending.is_answered = true;
             self.timeouts.clear(correlation);
             return Ok(Incoming::Reply(
                 correlation,
@@ -460,7 +526,7 @@ impl<T> Link<T> {
             let reason = format!("belongs to cluster {cluster}, expected {}", self.cluster);
             return self.fail_over(&reason, "", now);
         }
-        if let Err(known) = self.known_lineage.advance(hello.lineage) {
+        if let Err(known) = self.known.advance_lineage(hello.lineage) {
             self.endpoints.on_foreign_node(cluster, hello.node);
             let reason = format!(
                 "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
@@ -477,14 +543,29 @@ impl<T> Link<T> {
         self.cluster = cluster;
         self.cells = hello.cells;
         self.on_members(&hello.members);
+        self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
+        if hello.leader != NodeId(0) {
+            self.on_term(hello.term);
+        }
         if self.target != Target::Pinned && hello.leader == NodeId(0) {
             return self.fail_over("no known leader", hello.leader_address, now);
         }
         if self.target == Target::Leader && hello.leader != hello.node {
             return self.fail_over("not the leader", hello.leader_address, now);
         }
+        if hello.leader == hello.node {
+            self.endpoints.on_leader(hello.leader_address);
+        }
+        self.member = hello.node;
         self.phase = Phase::Ready;
         self.events.push_back(LinkEvent::Ready);
+    }
+
+    fn on_term(&mut self, term: Term) {
+        if term != self.term {
+            self.term = term;
+            self.probes.reset_pause();
+        }
     }
 
     fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {

@@ -21,7 +21,7 @@ use self::state::Session;
 use super::collections::{IdMap, SortedSet};
 use super::config::ClientConfig;
 use super::lease::Leases;
-use super::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
+use super::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
 use super::outcome::{Action, CallId, ConnectionId, Event, SessionKey};
 use super::query::Query;
 use super::time::{LazyTimers, Time, Timers};
@@ -75,12 +75,12 @@ impl ClientCore {
     /// Panics if `config.endpoints` is empty.
     pub fn new(config: ClientConfig, now: Time) -> ClientCore {
         let target = if config.is_pinned { Target::Pinned } else { Target::Leader };
-        let lineage = KnownLineage::default();
+        let known = KnownCell::default();
         ClientCore {
-            link: Link::new(&config, &lineage, target, 0),
+            link: Link::new(&config, &known, target, 0),
             buffer: ReadBuffer::default(),
-            watches: Watches::new(&config, &lineage),
-            leases: Leases::new(&config, &lineage),
+            watches: Watches::new(&config, &known),
+            leases: Leases::new(&config, &known),
             revision_read: None,
             refusals: 0,
             config,
@@ -267,6 +267,11 @@ impl ClientCore {
         self.link.is_ready()
     }
 
+    /// Returns the leader's address, if the connection for sessions or the one for leases is ready.
+    pub fn leader_endpoint(&self) -> Option<&str> {
+        if self.link.is_ready() { Some(self.link.endpoint()) } else { self.leases.leader_endpoint() }
+    }
+
     /// Returns whether there are no sessions and no pending calls.
     pub fn is_idle(&self) -> bool {
         self.sessions.is_empty() && self.outstanding_total() == 0
@@ -301,6 +306,7 @@ impl ClientCore {
         if self.link.is_ready() {
             self.send_due();
         }
+        self.link.expect_replies(self.now);
     }
 
     fn handle_link_events(&mut self) {

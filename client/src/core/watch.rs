@@ -19,13 +19,14 @@ pub(crate) use self::state::HoldSet;
 use self::state::WatchState;
 pub use self::state::{Batch, Change, HoldInfo, ProxiedCaller};
 use crate::core::config::ClientConfig;
-use crate::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use crate::core::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::{Time, Timers};
 
 /// Maximum number of watches per cell.
 pub const WATCHES_MAX: usize = 64 * WATCHES_PER_CONNECTION_MAX;
-/// Fail over after this long without a reply to any watch on a connection. Members report progress every 5 s.
+/// Fail over after this long without a reply to any watch on a connection. Members report progress every 5 s,
+/// so the link starts probing after half of it.
 const SILENCE_MS_MAX: u64 = 12_000;
 /// Delay before restarting a watch that a member ended. It doubles until a batch completes.
 const RETRY_MS_MIN: u64 = 20;
@@ -97,7 +98,7 @@ impl WatchLink {
 #[derive(Debug)]
 pub struct Watches {
     config: ClientConfig,
-    lineage: KnownLineage,
+    known: KnownCell,
     members: Vec<String>,
     entries: BTreeMap<WatchId, Entry>,
     links: Vec<WatchLink>,
@@ -113,11 +114,11 @@ pub struct Watches {
 
 impl Watches {
     /// Creates an empty set, which has no connections.
-    pub fn new(config: &ClientConfig, lineage: &KnownLineage) -> Watches {
+    pub fn new(config: &ClientConfig, known: &KnownCell) -> Watches {
         Watches {
             // Starting at a random member spreads clients over the cell.
             config: ClientConfig { first_endpoint: None, ..config.clone() },
-            lineage: lineage.clone(),
+            known: known.clone(),
             members: Vec::new(),
             entries: BTreeMap::new(),
             links: Vec::new(),
@@ -321,6 +322,10 @@ impl Watches {
                 entry.correlation = Some(entry.state.with_request(send));
                 shared.active += 1;
             }
+            shared.link.expect_replies(now);
+            if shared.active > 0 {
+                shared.link.expect_input(shared.last_contact.plus_ms(SILENCE_MS_MAX / 2));
+            }
         }
         learned
     }
@@ -340,7 +345,7 @@ impl Watches {
         let index = free.unwrap_or(self.links.len());
         if free.is_none() {
             let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of links");
-            let mut link = Link::new(&self.config, &self.lineage, Target::AnyMember, number);
+            let mut link = Link::new(&self.config, &self.known, Target::AnyMember, number);
             link.learn_members(self.members.iter().map(String::as_str));
             self.links.push(WatchLink {
                 link,

@@ -10,7 +10,7 @@ use lockstep_wire::hello::{Endpoint, HelloReply, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::reply::{Event, Rejection, Reply};
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, Incarnation, Lineage, NodeId, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Incarnation, Lineage, NodeId, Rows, SessionId, Status, Term};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 pub(crate) use super::replica::CLUSTER;
@@ -201,6 +201,7 @@ impl Faults {
             leader_address: self.leader_hint.as_deref().unwrap_or_default(),
             cells: 1,
             lineage: self.lineage,
+            term: Term(1),
             timing: Timing::default(),
             members: Rows::Slice(&members),
         };

@@ -230,7 +230,7 @@ fn hello_with(cell: CellId, cluster: ClusterId, role: Role, token: &str) -> Vec<
         protocol_max: PROTOCOL.1,
         cluster,
         role,
-        awaits_leader: false,
+        awaits_leader: None,
         peer_address: "",
         credentials: token.as_bytes(),
     };

@@ -15,7 +15,7 @@ use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Even
 use lockstep_wire::CellId;
 use lockstep_wire::route::Route;
 
-use super::socket::{Socket, SocketEvent};
+use super::socket::{SocketEvent, Sockets};
 use super::{CLIENT_ID, CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::credentials::credentials;
@@ -60,7 +60,7 @@ pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connectio
 struct Driver {
     core: ClientCore,
     workload: Box<dyn Workload>,
-    socket: Socket,
+    sockets: Sockets,
     buffer: Box<[u8]>,
     monitor: Arc<Monitor>,
     timer: Timer,
@@ -79,14 +79,14 @@ struct Driver {
     /// Set while the sessions in the previous cell are being closed. The workload is paused meanwhile.
     leave_deadline: Option<Time>,
     outage: OutageState,
-    /// The current endpoint, until a reply confirms that it is the leader.
-    unconfirmed_leader: Option<String>,
+    /// Set from a connection attempt until the next reply of a leader.
+    is_leader_unconfirmed: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 enum OutageState {
     Pending,
-    Active(Option<ConnectionId>),
+    Active(Vec<ConnectionId>),
     Finished,
 }
 
@@ -96,7 +96,7 @@ impl Driver {
         Driver {
             core: ClientCore::new(config.clone(), now),
             workload,
-            socket: Socket::new(),
+            sockets: Sockets::default(),
             buffer: vec![0; READ_BYTES].into_boxed_slice(),
             monitor,
             timer: Timer::new(Duration::ZERO),
@@ -108,7 +108,7 @@ impl Driver {
             leave_deadline: None,
             config,
             outage: OutageState::Pending,
-            unconfirmed_leader: None,
+            is_leader_unconfirmed: false,
         }
     }
 
@@ -121,17 +121,16 @@ impl Driver {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..READS_PER_POLL_MAX {
             let mut is_idle = true;
-            if let Poll::Ready(event) = self.socket.poll_event(cx, &mut self.buffer) {
+            if let Poll::Ready(event) = self.sockets.poll_event(cx, &mut self.buffer) {
                 is_idle = false;
                 self.on_socket_event(event);
             }
             let now = clock::now();
             self.on_time(now);
-            let connection = self.socket.connection();
-            self.drain_core(now);
+            self.deliver_events(now);
             // A new connection attempt makes no progress until it is polled.
-            is_idle &= self.socket.connection() == connection;
-            if let Some(event) = self.socket.poll_send(cx) {
+            is_idle &= !self.execute_actions();
+            if let Some(event) = self.sockets.poll_send(cx) {
                 is_idle = false;
                 self.on_socket_event(event);
             }
@@ -188,18 +187,19 @@ impl Driver {
     /// Drops the connection when the outage starts. The clients all notice when it ends.
     fn step_outage(&mut self, now: Time) {
         let Some(Outage { from, until, is_restart }) = self.workload.outage() else { return };
-        match self.outage {
+        match &mut self.outage {
             OutageState::Pending if from <= now => {
-                let connection = self.socket.connection();
-                connection.iter().for_each(|connection| self.socket.disconnect(*connection));
-                self.outage = OutageState::Active(connection);
+                self.outage = OutageState::Active(self.sockets.disconnect_all())
             }
-            OutageState::Active(connection) if until <= now => {
+            OutageState::Active(connections) if until <= now => {
+                let connections = std::mem::take(connections);
                 self.outage = OutageState::Finished;
                 if is_restart {
                     self.replace_core(now);
-                } else if let Some(connection) = connection {
-                    self.core.on_disconnected(connection, "simulated outage", now);
+                } else {
+                    for connection in connections {
+                        self.core.on_disconnected(connection, "simulated outage", now);
+                    }
                 }
                 self.workload.on_outage_end(&mut self.core, now);
             }
@@ -208,17 +208,19 @@ impl Driver {
     }
 
     fn replace_core(&mut self, now: Time) {
-        self.socket.connection().iter().for_each(|connection| self.socket.disconnect(*connection));
+        self.sockets.disconnect_all();
         self.core = ClientCore::new(self.config.clone(), now);
     }
 
-    /// Delivers the core's pending events to the workload, then executes its actions.
-    fn drain_core(&mut self, now: Time) {
+    /// Delivers the core's pending events to the workload.
+    fn deliver_events(&mut self, now: Time) {
         while let Some(event) = self.core.poll_event() {
-            if is_from_leader(&event)
-                && let Some(endpoint) = self.unconfirmed_leader.take()
+            if self.is_leader_unconfirmed
+                && is_from_leader(&event)
+                && let Some(endpoint) = self.core.leader_endpoint()
             {
-                self.monitor.on_served(self.cell.0, &endpoint, now);
+                self.is_leader_unconfirmed = false;
+                self.monitor.on_served(self.cell.0, endpoint, now);
             }
             self.is_close_acked |= self.close_deadline.is_some()
                 && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
@@ -235,16 +237,23 @@ impl Driver {
                 event => self.workload.on_event(event, &mut self.core, now),
             }
         }
+    }
+
+    /// Executes the core's actions. Returns whether one started a connection.
+    fn execute_actions(&mut self) -> bool {
+        let mut is_connecting = false;
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
-                    self.unconfirmed_leader = Some(endpoint.clone());
-                    self.socket.connect(connection, endpoint);
+                    is_connecting = true;
+                    self.sockets.connect(connection, endpoint);
                 }
-                Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
-                Action::Disconnect { connection } => self.socket.disconnect(connection),
+                Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
+                Action::Disconnect { connection } => self.sockets.disconnect(connection),
             }
         }
+        self.is_leader_unconfirmed |= is_connecting;
+        is_connecting
     }
 
     fn is_core_idle(&self) -> bool {

@@ -1,4 +1,4 @@
-//! A non-blocking socket that carries one connection at a time for the client core.
+//! The non-blocking sockets of one client core: its connection, and at times a probe.
 //!
 //! Unsent bytes are buffered up to a limit, beyond which the connection is dropped. The core handles all
 //! timeouts.
@@ -36,7 +36,43 @@ enum Link {
     Open(ConnectionId, TcpStream),
 }
 
-pub(crate) struct Socket {
+#[derive(Default)]
+pub(crate) struct Sockets(Vec<Socket>);
+
+impl Sockets {
+    /// Starts connecting. The attempt makes no progress until it is polled.
+    pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String) {
+        self.0.retain(|socket| socket.connection().is_some());
+        self.0.push(Socket::connect(connection, endpoint));
+    }
+
+    /// Buffers bytes for [`Sockets::poll_send`].
+    pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
+        self.0.iter_mut().for_each(|socket| socket.send(connection, bytes));
+    }
+
+    pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
+        self.0.retain(|socket| socket.connection() != Some(connection));
+    }
+
+    /// Closes all connections, and returns them.
+    pub(crate) fn disconnect_all(&mut self) -> Vec<ConnectionId> {
+        self.0.drain(..).filter_map(|socket| socket.connection()).collect()
+    }
+
+    /// Polls for the next event, reading received bytes into `buffer`.
+    pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
+        let mut polls = self.0.iter_mut().map(|socket| socket.poll_event(cx, buffer));
+        polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    }
+
+    /// Writes as much as the sockets accept. Returns an event only if a connection fails.
+    pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
+        self.0.iter_mut().find_map(|socket| socket.poll_send(cx))
+    }
+}
+
+struct Socket {
     link: Link,
     /// The TLS state of the open connection.
     channel: Option<Channel>,
@@ -48,18 +84,12 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    pub(crate) fn new() -> Socket {
-        Socket { link: Link::Disconnected, channel: None, plaintext: Vec::new(), out: Vec::new(), sent: 0 }
+    fn connect(connection: ConnectionId, endpoint: String) -> Socket {
+        let link = Link::Connecting(connection, Box::pin(connect(endpoint)));
+        Socket { link, channel: None, plaintext: Vec::new(), out: Vec::new(), sent: 0 }
     }
 
-    /// Starts connecting, replacing any existing connection.
-    pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String) {
-        self.clear();
-        self.link = Link::Connecting(connection, Box::pin(connect(endpoint)));
-    }
-
-    /// Buffers bytes for [`Socket::poll_send`].
-    pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
+    fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         if matches!(self.link, Link::Open(open, _) if open == connection) {
             match &mut self.channel {
                 Some(channel) => channel.write(bytes),
@@ -69,25 +99,14 @@ impl Socket {
     }
 
     /// Returns the open or pending connection.
-    pub(crate) fn connection(&self) -> Option<ConnectionId> {
+    fn connection(&self) -> Option<ConnectionId> {
         match self.link {
             Link::Disconnected => None,
             Link::Connecting(connection, _) | Link::Open(connection, _) => Some(connection),
         }
     }
 
-    pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
-        let is_current = match self.link {
-            Link::Disconnected => false,
-            Link::Connecting(current, _) | Link::Open(current, _) => current == connection,
-        };
-        if is_current {
-            self.clear();
-        }
-    }
-
-    /// Polls for the next event, reading received bytes into `buffer`.
-    pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
+    fn poll_event(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
         if self.plaintext.is_empty() {
             let event = std::task::ready!(self.poll_stream(cx, buffer));
             let (&SocketEvent::Bytes(connection, count), Some(channel)) = (&event, &mut self.channel) else {
@@ -135,8 +154,7 @@ impl Socket {
         }
     }
 
-    /// Writes as much as the socket accepts. Returns an event only if the connection fails.
-    pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
         let Link::Open(connection, stream) = &mut self.link else { return None };
         let connection = *connection;
         if let Some(channel) = &mut self.channel {

@@ -112,7 +112,7 @@ pub fn encode_peer_hello(
             Lane::Control => Role::PeerControl(identity),
             Lane::Bulk => Role::PeerBulk(identity),
         },
-        awaits_leader: false,
+        awaits_leader: None,
         peer_address,
         credentials: b"",
     };
@@ -151,6 +151,7 @@ pub fn encode_reply(
         timing: local.timing,
         members: Rows::Slice(&members),
         lineage: cell.map(Cell::lineage).unwrap_or_default(),
+        term: cell.map(|cell| cell.raft().term()).unwrap_or_default(),
     };
     frame::encode(out, Header { kind: kind::HELLO | kind::REPLY, ..head }, |out| reply.put(out));
 }
@@ -330,7 +331,7 @@ mod tests {
             protocol_max: 1,
             cluster: local_identity().cluster,
             role,
-            awaits_leader: false,
+            awaits_leader: None,
             peer_address: "",
             credentials: b"",
         }

@@ -211,7 +211,7 @@ pub struct Raft {
     last_leader_contact: Time,
     /// The link to the leader has failed since the last contact.
     is_leader_link_broken: bool,
-    /// Until this time, failed pre-votes are retried quickly because the leader is known to be down.
+    /// Until this time, failed pre-votes are retried quickly because the leader has just failed.
     fast_retry_until: Time,
     /// This process has neither seen a leader nor campaigned yet.
     is_fresh: bool,

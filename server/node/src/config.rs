@@ -45,7 +45,7 @@ impl Default for Timing {
     fn default() -> Timing {
         Timing {
             heartbeat_ms: 50,
-            election_ms_min: 500,
+            election_ms_min: 250,
             election_ms_max: 1_000,
             read_index_interval_ms: 3,
             rebalance_delay_ms: 30_000,

@@ -18,7 +18,7 @@ mod watch;
 
 use std::collections::VecDeque;
 
-use lockstep_client::core::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client::core::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
 use lockstep_client::core::retry::{Attempts, Sender};
 use lockstep_client::core::{
     Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
@@ -159,7 +159,7 @@ impl Relay {
         Relay {
             discovery: Link::new(
                 &link_config(&config, CellId(0)),
-                &KnownLineage::default(),
+                &KnownCell::default(),
                 Target::AnyMember,
                 u16::MAX,
             ),
@@ -455,15 +455,15 @@ impl Relay {
             };
             // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
             let timeout_ms = config.attempt_timeout_ms;
-            let lineage = KnownLineage::default();
+            let known = KnownCell::default();
             let uplinks = [
-                Uplink::new(&config, &lineage, 0, 3 * timeout_ms),
-                Uplink::new(&config, &lineage, u16::MAX - 1, timeout_ms),
+                Uplink::new(&config, &known, 0, 3 * timeout_ms),
+                Uplink::new(&config, &known, u16::MAX - 1, timeout_ms),
             ];
             self.cells.push(CellLinks {
                 uplinks,
                 next_batch_at: now,
-                watches: Watches::new(&config, &lineage),
+                watches: Watches::new(&config, &known),
             });
             self.links(cell).learn_members(&members);
         }
@@ -504,6 +504,7 @@ impl Relay {
                 }
             }
             self.links(cell).uplinks[uplink].link.connect_if(true, now);
+            self.links(cell).uplinks[uplink].link.expect_replies(now);
         }
     }
 

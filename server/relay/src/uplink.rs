@@ -3,7 +3,7 @@
 //! The unanswered requests stay within a window that the leader never closes a connection for. The other calls
 //! wait here, and flows take turns, so a flood delays mostly its own sender.
 
-use lockstep_client::core::link::{KnownLineage, Link, ReadBuffer, Target};
+use lockstep_client::core::link::{KnownCell, Link, ReadBuffer, Target};
 use lockstep_client::core::{CallId, ClientConfig, Time};
 use lockstep_flow::{FairQueue, Flow};
 use lockstep_wire::Correlation;
@@ -40,14 +40,9 @@ pub(crate) struct Uplink {
 }
 
 impl Uplink {
-    pub(crate) fn new(
-        config: &ClientConfig,
-        lineage: &KnownLineage,
-        number: u16,
-        silence_ms_max: u64,
-    ) -> Uplink {
+    pub(crate) fn new(config: &ClientConfig, known: &KnownCell, number: u16, silence_ms_max: u64) -> Uplink {
         Uplink {
-            link: Link::new(config, lineage, Target::Leader, number),
+            link: Link::new(config, known, Target::Leader, number),
             buffer: ReadBuffer::default(),
             was_ready: false,
             backlog: FairQueue::new(QUANTUM),
@@ -87,7 +82,9 @@ impl Uplink {
             self.busy_since = now;
         }
         self.load += sent.cost;
-        self.link.send(request, sent, Time::NEVER)
+        let correlation = self.link.send(request, sent, Time::NEVER);
+        self.link.expect_replies(now);
+        correlation
     }
 
     /// Frees the request's share of the window, and returns its calls.
@@ -128,7 +125,7 @@ mod tests {
     #[test]
     fn flood_from_one_host_takes_one_turn_per_round() {
         let config = ClientConfig::new(CellId(0), vec!["node:7400".to_owned()], "", 0);
-        let mut uplink = Uplink::new(&config, &KnownLineage::default(), 0, 1_000);
+        let mut uplink = Uplink::new(&config, &KnownCell::default(), 0, 1_000);
         (0..10_000).for_each(|id| uplink.push(Flow::host([10, 0, 0, 1].into()), CallId(id)));
         (10_000..10_010).for_each(|id| uplink.push(Flow::Credential(1), CallId(id)));
         assert_eq!(std::iter::from_fn(|| uplink.pop()).position(|id| id == CallId(10_009)), Some(19));

@@ -1,4 +1,5 @@
-//! Delays Hello replies during a leadership change, so that clients learn the result without polling.
+//! Delays Hello replies during a leadership change, so that clients learn the result without polling. A client that
+//! doubts the current leader waits until this node hears from that leader again, or from its successor.
 //!
 //! The connection is already accepted and being read. Further input ends the delay, because the Hello reply
 //! must precede all other replies.
@@ -9,29 +10,31 @@ use std::fmt::Debug;
 use lockstep_core::{ConnectionId, Span, Time};
 use lockstep_wire::frame::Header;
 use lockstep_wire::hello::LEADER_WAIT_MS_MAX;
-use lockstep_wire::{CellId, Status};
+use lockstep_wire::{CellId, Status, Term};
 
 use crate::shard::Shard;
 
 /// Beyond this many delayed replies per shard, a Hello is answered immediately.
 pub(crate) const DELAYED_MAX: usize = 16_384;
 pub(crate) const REPLIES_PER_ITERATION: usize = 1_024;
+const DELAY_MAX: Span = Span::from_ms(LEADER_WAIT_MS_MAX);
 
 #[derive(Debug, Default)]
 pub(crate) struct DelayedHellos {
     headers: BTreeMap<ConnectionId, Header>,
-    /// Non-empty queues in deadline order. Closed and answered connections stay until their turn.
+    /// Non-empty queues of arrival times, oldest first. Closed and answered connections stay until their turn.
     queues: BTreeMap<CellId, VecDeque<(Time, ConnectionId)>>,
 }
 
 impl<S: Copy + Debug> Shard<S> {
-    /// Delays the reply to an accepted Hello if its cell expects a new leader. Returns whether it did.
-    pub(crate) fn delay_hello(&mut self, id: ConnectionId, head: Header) -> bool {
-        let is_delayed = self.expects_new_leader(head.cell)
+    /// Delays the reply to an accepted Hello unless the cell has a leader of a term after `doubted`. Returns
+    /// whether it did.
+    pub(crate) fn delay_hello(&mut self, id: ConnectionId, head: Header, doubted: Term) -> bool {
+        let is_doubted = self.cells.get(&head.cell).is_some_and(|cell| cell.raft().term() <= doubted);
+        let is_delayed = self.awaits_leader(head.cell, if is_doubted { self.now } else { Time(0) })
             && self.delayed_hellos.queues.values().map(VecDeque::len).sum::<usize>() < DELAYED_MAX;
         if is_delayed {
-            let deadline = self.now + Span::from_ms(LEADER_WAIT_MS_MAX);
-            self.delayed_hellos.queues.entry(head.cell).or_default().push_back((deadline, id));
+            self.delayed_hellos.queues.entry(head.cell).or_default().push_back((self.now, id));
             self.delayed_hellos.headers.insert(id, head);
             self.metrics.delayed_hellos += 1;
         }
@@ -52,11 +55,8 @@ impl<S: Copy + Debug> Shard<S> {
         let mut budget = REPLIES_PER_ITERATION;
         let mut queues = std::mem::take(&mut self.delayed_hellos.queues);
         queues.retain(|cell, queue| {
-            let due = if self.expects_new_leader(*cell) {
-                queue.partition_point(|(deadline, _)| *deadline <= self.now)
-            } else {
-                queue.len()
-            };
+            let due =
+                queue.partition_point(|(arrived_at, _)| self.reply_time(*cell, *arrived_at) <= self.now);
             for (_, id) in queue.drain(..due.min(budget)) {
                 self.release_hello(id);
                 budget -= 1;
@@ -69,12 +69,14 @@ impl<S: Copy + Debug> Shard<S> {
     /// When the next reply is due.
     pub(crate) fn hello_deadline(&self) -> Time {
         let queues = self.delayed_hellos.queues.iter();
-        let due =
-            queues.map(|(cell, queue)| if self.expects_new_leader(*cell) { queue[0].0 } else { self.now });
-        due.min().unwrap_or(Time::NEVER)
+        queues.map(|(cell, queue)| self.reply_time(*cell, queue[0].0)).min().unwrap_or(Time::NEVER)
     }
 
-    fn expects_new_leader(&self, cell: CellId) -> bool {
-        self.cells.get(&cell).is_some_and(|cell| cell.raft().expects_new_leader(self.now))
+    fn reply_time(&self, cell: CellId, arrived_at: Time) -> Time {
+        if self.awaits_leader(cell, arrived_at) { arrived_at + DELAY_MAX } else { self.now }
+    }
+
+    fn awaits_leader(&self, cell: CellId, since: Time) -> bool {
+        self.cells.get(&cell).is_some_and(|cell| cell.raft().awaits_leader(since, self.now))
     }
 }

@@ -171,7 +171,7 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
         }
-        if !(hello.awaits_leader && self.delay_hello(id, head)) {
+        if !hello.awaits_leader.is_some_and(|term| self.delay_hello(id, head, term)) {
             self.reply_to_hello(id, head, Status::Ok, "");
         }
         let Some(connection) = self.connections.get(id) else { return Ok(()) };

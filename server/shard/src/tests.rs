@@ -298,7 +298,7 @@ fn encode_hello(cluster: ClusterId, awaits_leader: bool) -> Vec<u8> {
         protocol_max: PROTOCOL.1,
         cluster,
         role: Role::Client,
-        awaits_leader,
+        awaits_leader: awaits_leader.then_some(lockstep_wire::Term(0)),
         peer_address: "",
         credentials: b"",
     };

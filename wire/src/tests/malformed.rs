@@ -226,6 +226,7 @@ fn detail_is_truncated_at_char_boundary() {
         leader_address: "",
         cells: 1,
         lineage: crate::Lineage::default(),
+        term: crate::Term(0),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };

@@ -22,7 +22,7 @@ fn hello(rng: &mut Rng) -> Hello<'static> {
         protocol_max: u16::arbitrary(rng).max(protocol_min),
         cluster: ClusterId::arbitrary(rng),
         role,
-        awaits_leader: !is_peer && rng.percent(50),
+        awaits_leader: (!is_peer && rng.percent(50)).then(|| crate::Term::arbitrary(rng)),
         peer_address: if is_peer { arbitrary_text(rng, ADDRESS_BYTES_MAX) } else { "" },
         credentials: arbitrary_bytes(rng, CREDENTIALS_BYTES_MAX),
     }

@@ -20,10 +20,8 @@ struct Script {
 
 impl Script {
     fn start(operation: LeaseOperation) -> Script {
-        let mut leases = Leases::new(
-            &ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0),
-            &KnownLineage::default(),
-        );
+        let mut leases =
+            Leases::new(&ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0), &KnownCell::default());
         leases.start(
             CallId(1),
             LeaseCall { name: "/ls/a/b".to_owned(), key: vec![1; 16], operation },

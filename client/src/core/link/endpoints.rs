@@ -205,6 +205,21 @@ impl Endpoints {
         self.address.clone()
     }
 
+    /// Records the advertised address of the connected leader, which may differ from the one that was dialed.
+    pub(super) fn on_leader(&mut self, address: &str) {
+        address.clone_into(&mut self.leader);
+    }
+
+    /// Picks a random member to ask about the current one, or a configured endpoint if no member is known.
+    pub(super) fn select_other(&self, now: Time, rng: &mut Rng) -> Option<String> {
+        let known = if self.members == 0 { &self.endpoints[..] } else { &self.endpoints[..self.members] };
+        let is_other =
+            |it: &&String| **it != self.address && **it != self.leader && !self.is_unresponsive(it, now);
+        let others: Vec<&String> = known.iter().filter(is_other).collect();
+        let index = usize::try_from(rng.below(others.len().max(1) as u64)).expect("index fits in usize");
+        others.get(index).map(|address| (*address).clone())
+    }
+
     /// Picks the next untried endpoint, avoiding the previous and unresponsive members if possible.
     fn next_endpoint(&mut self, now: Time) -> String {
         let is_eligible =

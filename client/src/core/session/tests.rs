@@ -60,6 +60,8 @@ impl Harness {
     fn drain_outputs(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
+                // Probes get no answer here. `link::probe` tests them.
+                Action::Connect { .. } if self.connection.is_some() || !self.connecting.is_empty() => {}
                 Action::Connect { connection, endpoint } => {
                     self.tried.push(endpoint.clone());
                     self.connecting.push_back((connection, endpoint));

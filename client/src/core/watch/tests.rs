@@ -23,7 +23,7 @@ impl Script {
     fn new() -> Script {
         let config = ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0);
         let mut watches =
-            Watches::new(&ClientConfig { watch_buffer_bytes: 1, ..config }, &KnownLineage::default());
+            Watches::new(&ClientConfig { watch_buffer_bytes: 1, ..config }, &KnownCell::default());
         watches.add(WatchId(0), A, false);
         watches.add(WatchId(1), B, false);
         assert_eq!(watches.poll_revision_read().as_deref(), Some(A));

@@ -13,10 +13,10 @@ use super::durability::Deferred;
 use super::{Raft, RaftEvent, Role};
 use crate::{Effect, Effects, Halt, Lane, Span, Time};
 
-/// Delay between the campaigns of members that detect the same crash. Covers several round trips and a disk
+/// Delay between the campaigns of members that detect the same failure. Covers several round trips and a disk
 /// write.
 const STAGGER: Span = Span::from_ms(4);
-/// Delay before the first campaign, so that the other members detect the crash too.
+/// Delay before the first campaign, so that the other members detect the failure too.
 const STAGGER_FIRST: Span = Span::from_ms(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -31,14 +31,16 @@ pub(super) struct VoteRequest {
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
 impl Raft {
-    /// Resets the election timer to a random timeout.
+    /// Resets the election timer. The followers of a leader time out in rank order, from the minimum timeout. Later
+    /// rounds are random.
     pub(super) fn arm_election(&mut self, now: Time) {
-        if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
-            self.election_at = Time::NEVER;
-            return;
-        }
-        self.election_at =
-            now + Span(self.rng.between(self.config.election_min.0, self.config.election_max.0));
+        self.election_at = if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
+            Time::NEVER
+        } else if self.role == Role::Follower && self.leader.is_some() {
+            now + self.config.election_min + self.stagger()
+        } else {
+            now + Span(self.rng.between(self.config.election_min.0, self.config.election_max.0))
+        };
     }
 
     /// This node's campaign delay, based on its rank among the voters other than the leader.
@@ -86,19 +88,22 @@ impl Raft {
     }
 
     pub(super) fn start_pre_vote(&mut self, now: Time, fx: &mut Effects) {
-        self.arm_election(now);
         let lacks_state = self.lacks_state();
         mutant!(CampaignWithoutState, lacks_state = false);
         let is_ineligible = !self.is_bootstrapped() || self.stop.is_some() || !self.may_campaign();
         if is_ineligible || self.is_disk_hung(now) || lacks_state {
-            return;
+            return self.arm_election(now);
         }
+        if self.leader.take().is_some() {
+            // Voters that heard from the leader a little later refuse until their own minimum has passed.
+            self.fast_retry_until = now + self.config.election_min;
+        }
+        self.arm_election(now);
         if now < self.fast_retry_until {
             let retry_delay = Span(STAGGER.0 * self.membership().voters().count() as u64);
             self.election_at = self.election_at.min(now + retry_delay);
         }
         self.is_fresh = false;
-        self.leader = None;
         self.role = Role::PreCandidate;
         self.clear_votes();
         self.send_vote_requests(VoteKind::PreVote, Term(self.term.0 + 1), fx);
@@ -107,8 +112,8 @@ impl Raft {
 
     /// Starts a new term and votes for itself. Vote requests are sent once that is durable.
     fn campaign(&mut self, now: Time, fx: &mut Effects) {
-        self.arm_election(now);
         self.leader = None;
+        self.arm_election(now);
         self.role = Role::Candidate;
         self.clear_votes();
         self.set_term(Term(self.term.0 + 1), Some(self.config.node), now, fx);
@@ -197,8 +202,8 @@ impl Raft {
     /// Steps down and adopts `term` if it is higher.
     pub(super) fn on_newer_term(&mut self, term: Term, now: Time, fx: &mut Effects) {
         if term > self.term {
-            self.step_down("another member has a higher term", now);
             self.leader = None;
+            self.step_down("another member has a higher term", now);
             self.set_term(term, None, now, fx);
         }
     }
@@ -257,6 +262,11 @@ impl Raft {
             if is_granted {
                 // Let the candidate go first, so that slow disks do not cause split votes.
                 self.election_at = self.election_at.max(now + self.config.heartbeat);
+                // Of two simultaneous pre-candidates, the one with the higher id withdraws, or they would split the vote.
+                if self.role == Role::PreCandidate && from < self.config.node {
+                    self.role = Role::Follower;
+                    self.clear_votes();
+                }
             }
             let term = if is_granted { request.term } else { self.term };
             return self.send_vote_reply(from, request.vote_kind, term, is_granted, fx);
@@ -265,8 +275,8 @@ impl Raft {
             return self.send_vote_reply(from, request.vote_kind, self.term, false, fx);
         }
         let is_granted = if request.term > self.term {
-            self.step_down("another member is campaigning in a higher term", now);
             self.leader = None;
+            self.step_down("another member is campaigning in a higher term", now);
             self.set_term(request.term, is_log_up_to_date.then_some(from), now, fx);
             is_log_up_to_date
         } else if self.vote == Some(from) {

@@ -10,14 +10,15 @@ use crate::Time;
 const HEARTBEATS_MISSED_MAX: u64 = 3;
 
 impl Raft {
-    /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since
-    /// a client is then better served by another member.
-    pub fn expects_new_leader(&self, now: Time) -> bool {
+    /// Whether this node expects to learn of a new leader soon, or has not heard from its leader at or after
+    /// `since`. Not if it is cut off or about to exit, since a client is then better served by another member.
+    pub fn awaits_leader(&self, since: Time, now: Time) -> bool {
         if self.role == Role::Leader {
             return self.is_transferring();
         }
         let is_leader_lost = self.leader.is_none()
             || self.is_leader_link_broken
+            || self.last_leader_contact < since
             || now.since(self.last_leader_contact).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
         let is_running = self.is_bootstrapped() && !self.is_removed && self.stop.is_none();
         let is_connected = |node: &NodeId| {

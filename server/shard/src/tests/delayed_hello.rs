@@ -9,7 +9,7 @@ use crate::delayed_hello::{DELAYED_MAX, REPLIES_PER_ITERATION};
 fn electing() -> Harness {
     let mut harness = Harness::unstarted(1);
     for _ in 0..3_000 {
-        if harness.shard.cells()[&CellId(0)].raft().expects_new_leader(harness.now) {
+        if harness.shard.cells()[&CellId(0)].raft().awaits_leader(Time(0), harness.now) {
             harness.host.is_disk_paused = true;
             return harness;
         }

@@ -40,15 +40,16 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
         cells: 8,
         timing,
         lineage: LINEAGE,
+        term: Term(7),
         members: Rows::Slice(MEMBER_ADDRESSES),
     };
     vec![
-        ("hello.client", hello(Role::Client, false)),
-        ("hello.client-awaiting-leader", hello(Role::Client, true)),
-        ("hello.proxy", hello(Role::Proxy, false)),
-        ("hello.proxy-awaiting-leader", hello(Role::Proxy, true)),
-        ("hello.peer-control", hello(Role::PeerControl(identity), false)),
-        ("hello.peer-bulk", hello(Role::PeerBulk(identity), false)),
+        ("hello.client", hello(Role::Client, None)),
+        ("hello.client-awaiting-leader", hello(Role::Client, Some(Term(7)))),
+        ("hello.proxy", hello(Role::Proxy, None)),
+        ("hello.proxy-awaiting-leader", hello(Role::Proxy, Some(Term(7)))),
+        ("hello.peer-control", hello(Role::PeerControl(identity), None)),
+        ("hello.peer-bulk", hello(Role::PeerBulk(identity), None)),
         ("hello-reply.accepted", Message::HelloReply(accepted)),
         (
             "hello-reply.wrong-cell",

@@ -249,7 +249,7 @@ fn session_reattaches_with_a_keep_alive_in_flight() {
 
 #[test]
 fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
-    let (config, known) = (Harness::new().core.config, KnownLineage::default());
+    let (config, known) = (Harness::new().core.config, KnownCell::default());
     let connect = |epoch: u8| {
         let mut cell = FaultyCell::new();
         cell.faults.lineage = Lineage { epoch: Epoch(epoch.into()), bootstrap_id: BootstrapId([epoch; 16]) };

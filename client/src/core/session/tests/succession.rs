@@ -17,14 +17,14 @@ fn only_a_leader_link_with_a_long_enough_timeout_awaits_the_leader() {
         (Target::Pinned, 1_000, false),
     ] {
         let config = Harness::with(|config| config.attempt_timeout_ms = timeout_ms).core.config;
-        let mut link = Link::<()>::new(&config, &KnownLineage::default(), target, 0);
+        let mut link = Link::<()>::new(&config, &KnownCell::default(), target, 0);
         link.connect_if(true, Time(0));
         let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
         link.on_connected(connection, Time(0));
         let Some(Action::Send { bytes, .. }) = link.poll_action() else { panic!("no Hello") };
         let mut assembler = Assembler::default();
         let frame = assembler.next(&mut &bytes[..], bytes.len()).unwrap().unwrap();
-        assert_eq!(Hello::decode(frame.body).unwrap().awaits_leader, expected, "{target:?}");
+        assert_eq!(Hello::decode(frame.body).unwrap().awaits_leader.is_some(), expected, "{target:?}");
     }
 }
 

@@ -34,7 +34,7 @@ fn inbound(harness: &Harness, node: u16, incarnation: [u8; 16]) -> Result<Accept
         protocol_max: 1,
         cluster: CLUSTER,
         role: Role::PeerControl(identity),
-        awaits_leader: false,
+        awaits_leader: None,
         peer_address: "",
         credentials: b"",
     };
@@ -56,6 +56,7 @@ fn outbound(harness: &Harness, node: u16, incarnation: [u8; 16], status: Status)
         leader_address: "",
         cells: 1,
         lineage: lockstep_wire::Lineage::default(),
+        term: lockstep_wire::Term(0),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };

@@ -3,11 +3,11 @@
 use lockstep_wire::NodeId;
 use lockstep_wire::request::{AdminRequest, Request};
 
-use super::harness::Harness;
-use crate::Input;
+use super::harness::{ELECTION_MIN, Harness};
+use crate::{Input, Span, Time};
 
 fn expects_leader(harness: &Harness, node: u16) -> bool {
-    harness.cell(node).raft().expects_new_leader(harness.now)
+    harness.cell(node).raft().awaits_leader(Time(0), harness.now)
 }
 
 #[test]
@@ -30,6 +30,27 @@ fn follower_of_a_silent_leader_expects_another() {
     harness.isolate(harness.leader());
     harness.advance(200);
     assert!(expects_leader(&harness, harness.follower()));
+}
+
+#[test]
+fn follower_awaits_a_doubted_leader_until_its_next_heartbeat() {
+    let mut harness = Harness::serving(3);
+    let since = harness.now + Span(1);
+    let awaits = |harness: &Harness, node| harness.cell(node).raft().awaits_leader(since, harness.now);
+    assert!(awaits(&harness, harness.follower()) && !awaits(&harness, harness.leader()));
+    harness.advance(60);
+    assert!(!awaits(&harness, harness.follower()));
+}
+
+#[test]
+fn silent_leader_is_replaced_at_the_minimum_timeout() {
+    for nodes in [3, 5] {
+        let mut harness = Harness::serving(nodes);
+        let old = harness.leader();
+        harness.isolate(old);
+        harness.advance(ELECTION_MIN.ms() + 5);
+        assert!((1..=nodes).any(|node| node != old && harness.cell(node).raft().is_leader()));
+    }
 }
 
 #[test]
