@@ -15,8 +15,9 @@ const MIB: usize = 1024 * KIB;
 const WORK_PER_MS: usize = 128;
 /// The writes that a shard can commit per millisecond, while it also reads input and serves watches.
 const WRITES_PER_MS: usize = WORK_PER_MS / 2;
-/// How long an iteration may spend on each of its two input budgets. Heartbeats wait for the iteration.
-const INPUT_MS: usize = 32;
+/// How long an iteration may spend on each of its two input budgets. Heartbeats wait for the iteration, and a
+/// request takes several.
+const INPUT_MS: usize = 8;
 /// How long a shard may take to commit and apply the writes that it has admitted.
 const BACKLOG_MS: usize = 256;
 /// Memory for the buffers of a node's clients.
@@ -28,7 +29,7 @@ pub const NODE_BUFFER_BYTES: usize = 256 * MIB;
 pub const INPUT_PER_ITERATION: usize = INPUT_MS * WORK_PER_MS;
 /// Entries that the cells of a shard apply, counting also the sessions that they list and their outcomes. That is
 /// a small part of a request's work, and takes about 10 ms. Views have two budgets of the same size.
-pub const APPLY_PER_ITERATION: usize = 4 * INPUT_PER_ITERATION;
+pub const APPLY_PER_ITERATION: usize = 16 * INPUT_PER_ITERATION;
 /// Confirmed rows that each of a cell's query queues releases. This exceeds what a shard decodes, so a flood
 /// cannot build a standing queue.
 pub(crate) const QUERY_ROWS_PER_ITERATION: usize = 3 * APPLY_PER_ITERATION;

@@ -28,7 +28,7 @@ use crate::shard::{Shard, ShardExit};
 /// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to catch up.
 const WAL_BACKLOG_BYTES: usize = 4 * BATCH_BYTES_MAX;
 /// Divides the input budget meanwhile, so that an iteration admits less than one batch.
-const WAL_BACKLOG_DIVISOR: usize = 32;
+const WAL_BACKLOG_DIVISOR: usize = 8;
 /// A read that takes at most one of the host's buffers.
 const SINGLE_READ: ReadMode = ReadMode::Once(2 * SPARSE_BYTES_MAX);
 
