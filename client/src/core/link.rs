@@ -544,8 +544,9 @@ impl<T> Link<T> {
         self.cells = hello.cells;
         self.on_members(&hello.members);
         self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
-        if hello.leader != NodeId(0) {
-            self.on_term(hello.term);
+        if hello.leader != NodeId(0) && hello.term != self.term {
+            self.term = hello.term;
+            self.probes.reset_pause();
         }
         if self.target != Target::Pinned && hello.leader == NodeId(0) {
             return self.fail_over("no known leader", hello.leader_address, now);
@@ -559,13 +560,6 @@ impl<T> Link<T> {
         self.member = hello.node;
         self.phase = Phase::Ready;
         self.events.push_back(LinkEvent::Ready);
-    }
-
-    fn on_term(&mut self, term: Term) {
-        if term != self.term {
-            self.term = term;
-            self.probes.reset_pause();
-        }
     }
 
     fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {

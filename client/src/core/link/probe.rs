@@ -162,7 +162,7 @@ impl<T> Link<T> {
         if !is_own_cell || reply.leader == NodeId(0) || reply.term <= self.term {
             return;
         }
-        self.on_term(reply.term);
+        self.term = reply.term;
         if reply.leader == self.member || reply.leader_address == self.endpoints.address {
             return;
         }
@@ -179,6 +179,7 @@ impl<T> Link<T> {
 
     /// Leaves a silent member for the leader of a later term.
     pub(super) fn leave_for(&mut self, leader_address: &str, now: Time) {
+        self.probes.reset_pause();
         self.avoid_member(now);
         self.fail_over("stopped responding, and another member leads", leader_address, now);
     }

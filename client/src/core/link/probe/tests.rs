@@ -12,7 +12,7 @@ use crate::core::link::{KnownCell, ReadBuffer};
 
 const MEMBERS: [&str; 3] = ["1:1", "2:1", "3:1"];
 const ELECTION_MS: u32 = 200;
-const REQUEST: Request<'static> = Request::GetLock { name: "/ls/a/b" };
+const REQUEST: Request<'static> = Request::Unwatch { watch: Correlation(1) };
 
 fn reply(node: u16, leader: u16, term: u64) -> HelloReply<'static> {
     const ENDPOINTS: [Endpoint<'static>; 3] =
@@ -75,7 +75,7 @@ impl Script {
 
     fn reply_to(&mut self, correlation: Correlation) {
         let mut bytes = Vec::new();
-        Reply::Done.encode(kind::GET_LOCK, CellId(0), correlation, &mut bytes);
+        Reply::Done.encode(kind::UNWATCH, CellId(0), correlation, &mut bytes);
         self.receive(self.link.connection, &bytes);
     }
 

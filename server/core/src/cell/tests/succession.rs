@@ -3,7 +3,7 @@
 use lockstep_wire::NodeId;
 use lockstep_wire::request::{AdminRequest, Request};
 
-use super::harness::{ELECTION_MIN, Harness};
+use super::harness::Harness;
 use crate::{Input, Span, Time};
 
 fn expects_leader(harness: &Harness, node: u16) -> bool {
@@ -40,17 +40,6 @@ fn follower_awaits_a_doubted_leader_until_its_next_heartbeat() {
     assert!(awaits(&harness, harness.follower()) && !awaits(&harness, harness.leader()));
     harness.advance(60);
     assert!(!awaits(&harness, harness.follower()));
-}
-
-#[test]
-fn silent_leader_is_replaced_at_the_minimum_timeout() {
-    for nodes in [3, 5] {
-        let mut harness = Harness::serving(nodes);
-        let old = harness.leader();
-        harness.isolate(old);
-        harness.advance(ELECTION_MIN.ms() + 5);
-        assert!((1..=nodes).any(|node| node != old && harness.cell(node).raft().is_leader()));
-    }
 }
 
 #[test]

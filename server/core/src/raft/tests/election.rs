@@ -4,7 +4,7 @@ use expect_test::expect;
 use lockstep_wire::peer::{Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
 use lockstep_wire::{CellId, LogIndex, NodeId, RoundId, Term};
 
-use super::cluster::{Cluster, ELECTION_MAX, SECOND};
+use super::cluster::{Cluster, ELECTION_MAX, ELECTION_MIN, SECOND};
 use crate::raft::Urgency;
 use crate::{Span, Time};
 
@@ -86,6 +86,37 @@ fn failover_is_fast_with_slow_disks() {
         cluster.run_until_serving(SECOND);
         let elapsed = cluster.now.since(crashed_at);
         assert!(elapsed < Span::from_ms(150), "seed {seed}: {elapsed}");
+    }
+}
+
+#[test]
+fn silent_leader_is_replaced_just_after_the_minimum_timeout() {
+    for seed in 0..200 {
+        let mut cluster = Cluster::serving(5, seed);
+        let leader = cluster.leader();
+        // The followers' last contacts and logs differ.
+        for peer in cluster.nodes() {
+            cluster.propose(leader, b"x");
+            let pause = Span(cluster.rng.below(10_000_000));
+            cluster.run_for(pause);
+            cluster.cut.extend([(leader, peer), (peer, leader)]);
+        }
+        cluster.run_until_replaced(leader, Span::from_ms(ELECTION_MIN.ms() + 30));
+    }
+}
+
+#[test]
+fn simultaneous_timeouts_do_not_split_the_vote() {
+    for (nodes, seed) in [3, 5].into_iter().flat_map(|nodes| (0..100).map(move |seed| (nodes, seed))) {
+        let mut cluster = Cluster::serving(nodes, seed);
+        let leader = cluster.leader();
+        cluster.isolate(leader);
+        let at = cluster.now + Span::from_ms(600);
+        cluster.run_for(Span::from_ms(1));
+        for member in cluster.members.iter_mut().filter(|member| member.node != leader) {
+            member.raft.as_mut().unwrap().election_at = at + Span(cluster.rng.below(150_000));
+        }
+        cluster.run_until_replaced(leader, Span::from_ms(610));
     }
 }
 
