@@ -65,21 +65,22 @@ fn conflicting_suffix_is_truncated_and_replaced() {
     cluster.connect(old, new);
     cluster.run_for(Span::from_ms(5));
     expect![[r#"
-        760.1  1>3  hello bootstrapped
-        760.1  1>3  append term 1 after 1@1: 2..3, committed 1
-        760.1  3>1  hello bootstrapped
-        760.1  3>1  append term 2 after 1@1: 2..3, committed 3
-        760.3  1    stepped down in term 1: another member has a higher term
-        760.3  1    follows 3
-        760.3  1    log 7: term 2 vote 0
-        760.3  1    log 8: truncate from 2
-        760.3  1    log 9: entry 2@2 no-op
-        760.3  1    log 10: entry 3@2 kept
-        760.4  1>3  durable through 1 term 2
-        760.4  1>3  durable through 2 term 2
-        760.4  1>3  durable through 3 term 2
-        760.6  3>1  append term 2 after 1@1: 2..3, committed 3
-        760.8  1>3  durable through 3 term 2
+        595.0  1>2  hello bootstrapped
+        595.0  1>2  append term 1 after 1@1: 2..3, committed 1
+        595.0  1>3  append term 1 after 1@1: 2..3, committed 1
+        595.0  2>1  hello bootstrapped
+        595.0  2>1  append term 2 after 1@1: 2..3, committed 3
+        595.2  1    stepped down in term 1: another member has a higher term
+        595.2  1    follows 2
+        595.2  1    log 7: term 2 vote 0
+        595.2  1    log 8: truncate from 2
+        595.2  1    log 9: entry 2@2 no-op
+        595.2  1    log 10: entry 3@2 kept
+        595.3  1>2  durable through 1 term 2
+        595.3  1>2  durable through 2 term 2
+        595.3  1>2  durable through 3 term 2
+        595.5  2>1  append term 2 after 1@1: 2..3, committed 3
+        595.7  1>2  durable through 3 term 2
     "#]]
     .assert_eq(&cluster.end_trace());
     assert_eq!(cluster.raft(old.0).durable(), LogIndex(3));
