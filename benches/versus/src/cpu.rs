@@ -1,27 +1,42 @@
 //! CPU time accounting.
 //!
-//! Uses `schedstat`, which is more precise than the ticks in `/proc/PID/stat`. Exited threads are not
-//! counted, but the servers' threads are long-lived.
+//! Uses `schedstat`, which is more precise than the ticks in `/proc/PID/stat`. A thread that exits during a
+//! measurement is not counted, but the servers' busy threads are long-lived.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::Context;
-use procfs::process::Process;
+use procfs::process::{Process, Task};
 use procfs::{CurrentSI, KernelStats};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the total CPU time of all threads of `processes`.
-pub(crate) fn cpu_time(processes: &[u32]) -> anyhow::Result<Duration> {
-    let mut total = Duration::ZERO;
-    for process in processes {
-        let tasks = Process::new(process.cast_signed()).and_then(|process| process.tasks());
-        let tasks = tasks.with_context(|| format!("server process {process} exited"))?;
-        // Skip threads that have just exited.
-        for stat in tasks.flatten().filter_map(|task| task.schedstat().ok()) {
-            total += Duration::from_nanos(stat.sum_exec_runtime);
-        }
+/// The CPU time of each thread of some processes.
+pub(crate) struct ThreadTimes(Vec<HashMap<i32, Duration>>);
+
+impl ThreadTimes {
+    pub(crate) fn now(processes: &[u32]) -> anyhow::Result<ThreadTimes> {
+        let threads = |process: &u32| {
+            let tasks = Process::new(process.cast_signed()).and_then(|process| process.tasks());
+            let tasks = tasks.with_context(|| format!("server process {process} exited"))?;
+            // Skip threads that have just exited.
+            let time =
+                |task: Task| Some((task.tid, Duration::from_nanos(task.schedstat().ok()?.sum_exec_runtime)));
+            Ok(tasks.flatten().filter_map(time).collect())
+        };
+        processes.iter().map(threads).collect::<anyhow::Result<_>>().map(ThreadTimes)
     }
-    Ok(total)
+
+    /// Returns the CPU time that each process has used since `earlier`.
+    ///
+    /// Compares thread by thread, so that an idle io_uring worker that exits does not lower the result.
+    pub(crate) fn since(&self, earlier: &ThreadTimes) -> Vec<Duration> {
+        let used = |(now, earlier): (&HashMap<i32, Duration>, &HashMap<i32, Duration>)| {
+            let before = |thread| earlier.get(thread).copied().unwrap_or_default();
+            now.iter().map(|(thread, time)| time.saturating_sub(before(thread))).sum()
+        };
+        self.0.iter().zip(&earlier.0).map(used).collect()
+    }
 }
 
 /// Returns the busy time of all CPUs, or `None` if `/proc/stat` is unavailable.
@@ -45,11 +60,11 @@ mod tests {
     #[test]
     fn schedstat_matches_process_cpu_clock() {
         let own = [std::process::id()];
-        let (before, clients_before) = (cpu_time(&own).expect("process exists"), client_cpu_time());
+        let (before, clients_before) = (ThreadTimes::now(&own).expect("process exists"), client_cpu_time());
         while client_cpu_time() < clients_before + Duration::from_millis(50) {}
-        let (after, clients_after) = (cpu_time(&own).expect("process exists"), client_cpu_time());
+        let (after, clients_after) = (ThreadTimes::now(&own).expect("process exists"), client_cpu_time());
         // The scheduler updates `schedstat` once per tick.
-        let difference = (after - before).abs_diff(clients_after - clients_before);
+        let difference = after.since(&before)[0].abs_diff(clients_after - clients_before);
         assert!(difference < Duration::from_millis(25), "{difference:?}");
     }
 }

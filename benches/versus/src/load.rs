@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::cpu;
+use crate::cpu::{self, ThreadTimes};
 use crate::workload::{KEEP_ALIVE_INTERVAL, Work, Workload};
 
 pub(crate) const WARM_UP: Duration = Duration::from_secs(1);
@@ -81,6 +81,8 @@ pub(crate) struct Measurement {
     pub(crate) clients_cpu_seconds: f64,
     /// Total across all servers.
     pub(crate) servers_cpu_seconds: f64,
+    /// The largest share of one server process.
+    pub(crate) busiest_cpu_seconds: f64,
     /// Server CPU time over an equally long idle period. Measured only for keep-alives.
     pub(crate) idle_cpu_seconds: Option<f64>,
     /// CPU time of all other processes on the machine.
@@ -114,14 +116,14 @@ struct Sample {
     done: u64,
     errors: u64,
     clients: Duration,
-    servers: Duration,
+    servers: ThreadTimes,
     machine: Duration,
 }
 
 impl Sample {
     fn now(counters: &Counters, processes: &[u32]) -> anyhow::Result<Sample> {
         Ok(Sample {
-            servers: cpu::cpu_time(processes)?,
+            servers: ThreadTimes::now(processes)?,
             clients: cpu::client_cpu_time(),
             machine: cpu::machine_cpu_time().unwrap_or_default(),
             done: counters.done.load(Ordering::Relaxed),
@@ -183,13 +185,16 @@ pub(crate) async fn drive<S: Servers>(
     let to = Sample::now(&counters, &processes)?;
     clients.shutdown().await;
 
-    let (clients, servers) = (to.clients - from.clients, to.servers.saturating_sub(from.servers));
+    let clients = to.clients - from.clients;
+    let each_server = to.servers.since(&from.servers);
+    let servers: Duration = each_server.iter().sum();
     let others = to.machine.saturating_sub(from.machine).saturating_sub(clients + servers);
     let measurement = Measurement {
         count: to.done - from.done,
         seconds: (to.at - from.at).as_secs_f64(),
         clients_cpu_seconds: clients.as_secs_f64(),
         servers_cpu_seconds: servers.as_secs_f64(),
+        busiest_cpu_seconds: each_server.iter().max().expect("a system has a server").as_secs_f64(),
         idle_cpu_seconds,
         others_cpu_seconds: others.as_secs_f64(),
         errors: to.errors - from.errors,
@@ -209,9 +214,9 @@ pub(crate) async fn drive<S: Servers>(
 async fn idle<S: Servers>(servers: &S, measured: Duration) -> anyhow::Result<f64> {
     tokio::time::sleep(WARM_UP).await;
     let processes = servers.processes();
-    let before = cpu::cpu_time(&processes)?;
+    let before = ThreadTimes::now(&processes)?;
     tokio::time::sleep(measured).await;
-    Ok(cpu::cpu_time(&processes)?.saturating_sub(before).as_secs_f64())
+    Ok(ThreadTimes::now(&processes)?.since(&before).iter().sum::<Duration>().as_secs_f64())
 }
 
 /// Runs one client until its task is aborted. Returns only if the client cannot be opened.

@@ -11,12 +11,14 @@
 //! are stopped on exit.
 
 mod cpu;
+mod failover;
 mod load;
 mod program;
 mod report;
 mod system;
 mod workload;
 
+use std::collections::{BTreeMap, HashMap};
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -26,9 +28,10 @@ use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use lockstep_local::cleanup;
 
+use crate::failover::Fault;
 use crate::load::{Measurement, drive};
 use crate::program::Program;
-use crate::report::{Machine, Report, Row, SystemInfo, is_supported};
+use crate::report::{FailoverRow, Machine, Report, Row, SystemInfo, is_supported};
 use crate::system::System;
 use crate::system::etcd::Etcd;
 use crate::system::grpc::Grpc;
@@ -37,9 +40,11 @@ use crate::system::redis::Redis;
 use crate::workload::{Work, Workload};
 
 /// Approximate time to start and stop a system.
-const SETUP_ESTIMATE: Duration = Duration::from_secs(4);
+const SETUP_ESTIMATE: Duration = Duration::from_secs(2);
+/// Approximate time of a failover round, after its warm-up.
+const FAILOVER_ESTIMATE: Duration = Duration::from_secs(1);
 
-/// Compare Lockstep with etcd and Redis on this machine, one system at a time.
+/// Compare Lockstep with etcd and Redis on this machine, one system at a time, and print Markdown tables.
 #[derive(Debug, Parser)]
 #[command(name = "versus", version)]
 #[command(after_help = "Exit status: 0 on success, 1 on any failure, 2 for invalid arguments.")]
@@ -56,15 +61,18 @@ struct Arguments {
     /// Comma-separated systems to skip
     #[arg(long, value_name = "SYSTEM", value_delimiter = ',')]
     without: Vec<System>,
-    /// Comma-separated workloads to run [default: all]
-    #[arg(long, value_name = "WORKLOAD", value_delimiter = ',')]
+    /// Comma-separated workloads to run
+    #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', default_value = "one,shared,many,handoffs")]
     only: Vec<Workload>,
     /// Duration of each measurement, after a 1 s warm-up
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3_600))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
-    /// Number of measurements per system and workload
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    /// Number of measurements per system and workload; 0 skips the workloads
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=100))]
     rounds: u32,
+    /// Number of times to kill, and to freeze, the leader of each replicated system; 0 skips failover
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=100))]
+    failovers: u32,
     /// Existing directory on the disk to test [default: next to this executable]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -90,53 +98,40 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let is_included = |system: &System| !arguments.without.contains(system);
     let systems: Vec<System> = System::value_variants().iter().copied().filter(is_included).collect();
     ensure!(!systems.is_empty(), "--without leaves no system to measure");
-    let workloads: Vec<Workload> = Workload::value_variants().to_vec();
-    let should_inject = |workload: &Workload| arguments.only.is_empty() || arguments.only.contains(workload);
-    let workloads: Vec<Workload> = workloads.into_iter().filter(should_inject).collect();
+    let replicated: Vec<System> = systems.iter().copied().filter(|system| system.is_replicated()).collect();
+    let is_selected = |workload: &Workload| arguments.only.contains(workload);
+    let workloads: Vec<Workload> = Workload::value_variants().iter().copied().filter(is_selected).collect();
+    let mut loads = schedule(&systems, &workloads, arguments.rounds);
+    loads.retain(|(workload, system)| is_supported(*workload, *system));
+    let faults = schedule(&replicated, &Fault::ALL, arguments.failovers);
+    ensure!(loads.len() + faults.len() > 0, "these options leave nothing to measure");
+
     let data = match &arguments.data {
         Some(data) => data.clone(),
         None => std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned(),
     };
     let data = data.canonicalize().with_context(|| format!("cannot access directory {}", data.display()))?;
 
-    let mut programs = Vec::new();
-    for system in &systems {
-        let given = match system {
-            System::Etcd => &arguments.etcd,
-            System::Redis => &arguments.redis,
-            System::Lockstep | System::Grpc => &arguments.lockstep,
-        };
-        programs.push((*system, program::find(*system, given.as_deref())?));
-    }
+    let bench = Bench { programs: find_programs(arguments, &systems)?, data };
 
-    let schedule = schedule(&systems, &workloads, arguments.rounds);
     let measured = Duration::from_secs(arguments.seconds.into());
-    let each = measured + load::WARM_UP + SETUP_ESTIMATE;
-    let minutes = (each * u32::try_from(schedule.len())?).as_secs().div_ceil(60);
-    eprintln!("{} measurements, about {minutes} min.", schedule.len());
-    let mut rows: Vec<Row> =
-        workloads.iter().map(|workload| Row::new(*workload, systems.iter().copied())).collect();
-    for (number, (workload, system)) in (1..).zip(&schedule) {
-        let program = &programs.iter().find(|(other, _)| other == system).expect("system is included").1;
-        let mut progress =
-            Progress::new(format!("{number}/{}", schedule.len()), *system, *workload, measured);
-        progress.show("starting");
-        let outcome = measure(*system, program, &data, *workload, measured, &mut progress);
-        progress.end(&outcome);
-        let row = rows.iter_mut().find(|row| row.workload == *workload);
-        row.expect("workload is included").add(*system, outcome);
-    }
+    let overhead = load::WARM_UP + SETUP_ESTIMATE;
+    let estimate = (overhead + measured) * u32::try_from(loads.len())?
+        + (overhead + FAILOVER_ESTIMATE) * u32::try_from(faults.len())?;
+    let minutes = estimate.as_secs().div_ceil(60);
+    eprintln!("{} measurements and {} failovers, about {minutes} min.", loads.len(), faults.len());
 
-    let info = |(system, program): (System, Program)| SystemInfo {
-        system,
-        version: program.version,
+    let info = |system: &System| SystemInfo {
+        system: *system,
+        version: bench.programs[system].version.clone(),
         usage: system.usage(),
     };
     let report = Report {
-        machine: machine(&data),
-        systems: programs.into_iter().map(info).collect(),
+        machine: machine(&bench.data),
+        systems: systems.iter().map(info).collect(),
         seconds: arguments.seconds,
-        workloads: rows,
+        workloads: bench.run_workloads(&loads, &systems, measured),
+        failovers: bench.run_failovers(&faults, &replicated),
     };
     let text =
         if arguments.json { serde_json::to_string_pretty(&report)? + "\n" } else { format!("\n{report}") };
@@ -147,51 +142,98 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     Ok(!report.has_failures())
 }
 
+fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<HashMap<System, Program>> {
+    let find = |system: &System| {
+        let given = match system {
+            System::Etcd => &arguments.etcd,
+            System::Redis => &arguments.redis,
+            System::Lockstep | System::Grpc => &arguments.lockstep,
+        };
+        Ok((*system, program::find(*system, given.as_deref())?))
+    };
+    systems.iter().map(find).collect()
+}
+
 /// Returns the measurements in execution order. The order of systems rotates each round.
-fn schedule(systems: &[System], workloads: &[Workload], rounds: u32) -> Vec<(Workload, System)> {
+fn schedule<T: Copy>(systems: &[System], cases: &[T], rounds: u32) -> Vec<(T, System)> {
     let mut schedule = Vec::new();
     for round in 0..rounds as usize {
-        for workload in workloads {
-            let order = systems.iter().cycle().skip(round % systems.len()).take(systems.len());
-            schedule.extend(
-                order.filter(|system| is_supported(*workload, **system)).map(|system| (*workload, *system)),
-            );
+        for case in cases {
+            let order = systems.iter().cycle().skip(round).take(systems.len());
+            schedule.extend(order.map(|system| (*case, *system)));
         }
     }
     schedule
 }
 
-/// Starts, measures and stops a system.
-fn measure(
-    system: System,
-    program: &Program,
-    data: &Path,
-    workload: Workload,
-    measured: Duration,
-    progress: &mut Progress,
-) -> anyhow::Result<Measurement> {
-    // Flush dirty pages left by the previous system.
-    rustix::fs::sync();
-    let runtime = tokio::runtime::Runtime::new().context("starting the clients' runtime")?;
-    let mut update = |done: u64, elapsed: Duration| progress.update(done, elapsed);
-    runtime.block_on(async {
-        match system {
-            System::Etcd => {
-                drive(&Etcd::start(&program.path, data).await?, workload, measured, &mut update).await
-            }
-            System::Redis => {
-                drive(&Redis::start(&program.path, data).await?, workload, measured, &mut update).await
-            }
-            System::Lockstep => {
-                lockstep_local::use_program(program.path.clone());
-                drive(&Lockstep::start(data)?, workload, measured, &mut update).await
-            }
-            System::Grpc => {
-                lockstep_local::use_program(program.path.clone());
-                drive(&Grpc::start(data)?, workload, measured, &mut update).await
-            }
+/// Starts, measures and stops one system at a time.
+struct Bench {
+    programs: HashMap<System, Program>,
+    data: PathBuf,
+}
+
+impl Bench {
+    fn run_workloads(
+        &self,
+        schedule: &[(Workload, System)],
+        systems: &[System],
+        measured: Duration,
+    ) -> Vec<Row> {
+        let mut rows = BTreeMap::new();
+        for (number, &(workload, system)) in (1..).zip(schedule) {
+            let mut progress =
+                Progress::new(format!("{number}/{}", schedule.len()), system, workload, measured);
+            progress.show("starting");
+            let mut update = |done: u64, elapsed: Duration| progress.update(done, elapsed);
+            let outcome = self.run(system, async |program, data| match system {
+                System::Etcd => {
+                    drive(&Etcd::start(program, data).await?, workload, measured, &mut update).await
+                }
+                System::Redis => {
+                    drive(&Redis::start(program, data).await?, workload, measured, &mut update).await
+                }
+                System::Lockstep => {
+                    drive(&Lockstep::start(program, data)?, workload, measured, &mut update).await
+                }
+                System::Grpc => drive(&Grpc::start(program, data)?, workload, measured, &mut update).await,
+            });
+            progress.end(&outcome);
+            let row = rows.entry(workload).or_insert_with(|| Row::new(workload, systems.iter().copied()));
+            row.add(system, outcome);
         }
-    })
+        rows.into_values().collect()
+    }
+
+    fn run_failovers(&self, schedule: &[(Fault, System)], systems: &[System]) -> Vec<FailoverRow> {
+        let mut rows = BTreeMap::new();
+        for (number, &(fault, system)) in (1..).zip(schedule) {
+            let outcome = self.run(system, async |program, data| match system {
+                System::Etcd => failover::measure(&Etcd::start(program, data).await?, fault).await,
+                System::Redis => unreachable!("Redis is not replicated"),
+                System::Lockstep => failover::measure(&Lockstep::start(program, data)?, fault).await,
+                System::Grpc => failover::measure(&Grpc::start(program, data)?, fault).await,
+            });
+            let message = match &outcome {
+                Ok(gap) => format!("{} ms", gap.as_millis()),
+                Err(error) => format!("FAILED: {error:#}"),
+            };
+            eprintln!("{number}/{} {}, {}: {message}", schedule.len(), system.title(), fault.title());
+            rows.entry(fault).or_insert_with(|| FailoverRow::new(fault, systems)).add(system, outcome);
+        }
+        rows.into_values().collect()
+    }
+
+    /// Calls `measure` with the system's executable and the data directory, on a new runtime.
+    fn run<T>(
+        &self,
+        system: System,
+        measure: impl AsyncFnOnce(&Path, &Path) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        // Flush dirty pages left by the previous system.
+        rustix::fs::sync();
+        let runtime = tokio::runtime::Runtime::new().context("starting the clients' runtime")?;
+        runtime.block_on(measure(&self.programs[&system].path, &self.data))
+    }
 }
 
 fn machine(data: &Path) -> Machine {
@@ -259,10 +301,5 @@ mod tests {
         let all = [Etcd, Redis, Lockstep];
         let three = [Etcd, Redis, Lockstep, Redis, Lockstep, Etcd, Lockstep, Etcd, Redis];
         assert_eq!(order(schedule(&all, &[Workload::One], 3)), three);
-        assert_eq!(
-            order(schedule(&all, &[Workload::Handoffs], 1)),
-            [Etcd, Lockstep],
-            "Redis has no wait queue"
-        );
     }
 }

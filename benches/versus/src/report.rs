@@ -1,11 +1,14 @@
-//! Text and JSON reports. Each result is the median of its rounds; failed and skipped measurements are
+//! Markdown and JSON reports. Each result is the median of its rounds; failed and skipped measurements are
 //! listed.
 
 use std::fmt;
+use std::time::Duration;
 
+use comfy_table::presets::ASCII_MARKDOWN;
 use lockstep_local::summary::{median, table};
 use serde::Serialize;
 
+use crate::failover::Fault;
 use crate::load::Measurement;
 use crate::system::System;
 use crate::workload::{Work, Workload};
@@ -14,9 +17,9 @@ const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
 /// The ratios to report, with their column headings.
 const RATIOS: [(System, System, &str); 3] = [
-    (System::Lockstep, System::Etcd, "vs etcd"),
-    (System::Lockstep, System::Redis, "vs Redis"),
-    (System::Grpc, System::Etcd, "gRPC vs etcd"),
+    (System::Lockstep, System::Etcd, "vs. etcd"),
+    (System::Lockstep, System::Redis, "vs. Redis"),
+    (System::Grpc, System::Etcd, "gRPC vs. etcd"),
 ];
 const LINE_WIDTH: usize = 118;
 /// Fraction of CPUs that other processes may use before the report warns of noise.
@@ -29,6 +32,7 @@ pub(crate) struct Report {
     /// Duration of each measurement.
     pub(crate) seconds: u32,
     pub(crate) workloads: Vec<Row>,
+    pub(crate) failovers: Vec<FailoverRow>,
 }
 
 #[derive(Debug, Serialize)]
@@ -46,6 +50,17 @@ pub(crate) struct SystemInfo {
     pub(crate) system: System,
     pub(crate) version: String,
     pub(crate) usage: &'static str,
+}
+
+impl SystemInfo {
+    fn heading(&self) -> String {
+        match self.system {
+            System::Etcd => format!("etcd {}, 5 nodes", self.version),
+            System::Redis => format!("Redis {}, 1 node", self.version),
+            System::Lockstep => "Lockstep, 5 nodes".to_owned(),
+            System::Grpc => "The same, over gRPC".to_owned(),
+        }
+    }
 }
 
 /// Results of one workload.
@@ -71,6 +86,8 @@ pub(crate) struct Cell {
     client_cpus: Option<f64>,
     /// The same for the servers.
     server_cpus: Option<f64>,
+    /// CPU time of the busiest server process per write, or per keep-alive (median of the rounds).
+    busiest_cpu_us: Option<f64>,
     pub(crate) rounds: Vec<Measurement>,
     /// Errors of failed rounds.
     pub(crate) failures: Vec<String>,
@@ -90,6 +107,7 @@ impl Row {
             median: None,
             client_cpus: None,
             server_cpus: None,
+            busiest_cpu_us: None,
             rounds: Vec::new(),
             failures: Vec::new(),
         };
@@ -114,6 +132,7 @@ impl Row {
         cell.median = median(&|measurement| score(self.workload, measurement));
         cell.client_cpus = median(&|measurement| measurement.clients_cpu_seconds / measurement.seconds);
         cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
+        cell.busiest_cpu_us = median(&|measurement| busiest_cpu_us(self.workload, measurement));
         let median_of =
             |system| self.cells.iter().find(|cell| cell.system == system).and_then(|cell| cell.median);
         let ratio = |(of, to, _)| Some(Ratio { of, to, ratio: median_of(of)? / median_of(to)? });
@@ -121,9 +140,55 @@ impl Row {
     }
 }
 
+/// Results of one fault.
+#[derive(Debug, Serialize)]
+pub(crate) struct FailoverRow {
+    fault: Fault,
+    /// One per replicated system, in order.
+    cells: Vec<FailoverCell>,
+}
+
+/// Results of one system under one fault.
+#[derive(Debug, Serialize)]
+struct FailoverCell {
+    system: System,
+    /// The gap of each successful round.
+    gaps_ms: Vec<f64>,
+    /// Errors of failed rounds.
+    failures: Vec<String>,
+}
+
+impl FailoverRow {
+    pub(crate) fn new(fault: Fault, systems: &[System]) -> FailoverRow {
+        let cell = |&system| FailoverCell { system, gaps_ms: Vec::new(), failures: Vec::new() };
+        FailoverRow { fault, cells: systems.iter().map(cell).collect() }
+    }
+
+    /// Records one round.
+    pub(crate) fn add(&mut self, system: System, outcome: anyhow::Result<Duration>) {
+        let cell = self.cells.iter_mut().find(|cell| cell.system == system).expect("system is included");
+        match outcome {
+            Ok(gap) => cell.gaps_ms.push(gap.as_secs_f64() * 1e3),
+            Err(error) => cell.failures.push(format!("{error:#}")),
+        }
+    }
+}
+
+impl FailoverCell {
+    fn summary(&self) -> Option<String> {
+        let gaps = || self.gaps_ms.iter().copied();
+        Some(format!("{} ms (max {})", grouped(median(gaps())?), grouped(gaps().reduce(f64::max)?)))
+    }
+}
+
+#[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
+fn busiest_cpu_us(workload: Workload, measurement: &Measurement) -> f64 {
+    1e6 * measurement.busiest_cpu_seconds / (measurement.count as f64 * f64::from(workload.requests()))
+}
+
 /// Returns a round's result in the workload's unit.
 #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
-pub(crate) fn score(workload: Workload, measurement: &Measurement) -> f64 {
+fn score(workload: Workload, measurement: &Measurement) -> f64 {
     let count = measurement.count as f64;
     match workload.work() {
         Work::Pairs | Work::Handoffs => count / measurement.seconds,
@@ -158,65 +223,103 @@ fn grouped(value: f64) -> String {
     text
 }
 
-impl Report {
-    pub(crate) fn has_failures(&self) -> bool {
-        self.workloads.iter().flat_map(|row| &row.cells).any(|cell| !cell.failures.is_empty())
-    }
+/// Formats a number with one decimal place if it is below 10.
+fn rounded(value: f64) -> String {
+    if value < 10.0 { format!("{value:.1}") } else { grouped(value) }
+}
 
-    /// Writes one row per workload and one column per system, followed by the columns in `more`.
-    fn table(
-        &self,
-        f: &mut fmt::Formatter<'_>,
-        (title, more): (&str, &[String]),
-        cell: impl Fn(&Row, &Cell) -> Option<String>,
-        rest: impl Fn(&Row) -> Vec<String>,
-    ) -> fmt::Result {
-        let systems = self.systems.iter().map(|info| format!("{} {}", info.system.title(), info.version));
-        let mut table = table([title.to_owned()].into_iter().chain(systems).chain(more.iter().cloned()));
-        for row in &self.workloads {
-            let cells = row.cells.iter().map(|each| cell(row, each).unwrap_or("-".to_owned()));
-            table.add_row([row.title.to_owned()].into_iter().chain(cells).chain(rest(row)));
-        }
-        writeln!(f, "{table}")
+/// Writes a Markdown table and an empty line. A missing value becomes a dash.
+fn write_table(
+    f: &mut fmt::Formatter<'_>,
+    header: Vec<String>,
+    rows: impl Iterator<Item = (String, Vec<Option<String>>)>,
+) -> fmt::Result {
+    let mut table = table(header);
+    table.load_style(ASCII_MARKDOWN);
+    for (label, values) in rows {
+        let values = values.into_iter().map(|value| value.unwrap_or("-".to_owned()));
+        table.add_row([label].into_iter().chain(values));
     }
+    writeln!(f, "{table}\n")
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rounds = self.workloads.iter().flat_map(|row| &row.cells).map(|cell| cell.rounds.len()).max();
-        let heading = format!("median of {} x {} s, ± max deviation", rounds.unwrap_or(0), self.seconds);
-        let has = |system| self.systems.iter().any(|info| info.system == system);
-        let columns: Vec<_> = RATIOS.into_iter().filter(|(of, to, _)| has(*of) && has(*to)).collect();
-        let ratios: Vec<String> = columns.iter().map(|(.., heading)| (*heading).to_owned()).collect();
-        self.table(
-            f,
-            (&heading, &ratios),
-            |row, cell| {
-                let spread = spread(row.workload, cell)?;
-                Some(format!("{} ±{spread:.0}%", grouped(cell.median?)))
-            },
-            |row| {
-                let found = columns
-                    .iter()
-                    .map(|(of, to, _)| row.ratios.iter().find(|it| (it.of, it.to) == (*of, *to)));
-                found.map(|ratio| ratio.map_or("-".to_owned(), |it| format!("{:.2}", it.ratio))).collect()
-            },
-        )?;
-        writeln!(f)?;
-        self.table(
-            f,
-            ("CPUs used (clients + servers)", &[]),
-            |_, cell| Some(format!("{:.2} + {:.2}", cell.client_cpus?, cell.server_cpus?)),
-            |_| Vec::new(),
-        )?;
-        writeln!(f)?;
-        self.write_notes(f)
+        if !self.workloads.is_empty() {
+            self.write_throughput(f)?;
+            self.write_costs(f, "Busiest process, CPU per write", |cell| {
+                Some(format!("{} µs", rounded(cell.busiest_cpu_us?)))
+            })?;
+        }
+        if !self.failovers.is_empty() {
+            self.write_failovers(f)?;
+        }
+        if !self.workloads.is_empty() {
+            self.write_costs(f, "CPUs used, clients + servers", |cell| {
+                Some(format!("{:.2} + {:.2}", cell.client_cpus?, cell.server_cpus?))
+            })?;
+        }
+        self.write_problems(f)?;
+        self.write_method(f)
     }
 }
 
 impl Report {
-    /// Writes notes on failures, skipped measurements and methodology.
-    fn write_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    pub(crate) fn has_failures(&self) -> bool {
+        self.workloads.iter().flat_map(|row| &row.cells).any(|cell| !cell.failures.is_empty())
+            || self.failovers.iter().flat_map(|row| &row.cells).any(|cell| !cell.failures.is_empty())
+    }
+
+    /// Returns `title` and a heading for each system.
+    fn header(&self, title: &str) -> Vec<String> {
+        [title.to_owned()].into_iter().chain(self.systems.iter().map(SystemInfo::heading)).collect()
+    }
+
+    fn write_throughput(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let has = |system| self.systems.iter().any(|info| info.system == system);
+        let columns: Vec<_> = RATIOS.into_iter().filter(|(of, to, _)| has(*of) && has(*to)).collect();
+        let mut header = self.header("Throughput");
+        header.extend(columns.iter().map(|(.., heading)| (*heading).to_owned()));
+        let rows = self.workloads.iter().map(|row| {
+            let scores = row
+                .cells
+                .iter()
+                .map(|cell| Some(format!("{} ±{:.0}%", grouped(cell.median?), spread(row.workload, cell)?)));
+            let ratios = columns.iter().map(|(of, to, _)| {
+                let found = row.ratios.iter().find(|ratio| (ratio.of, ratio.to) == (*of, *to))?;
+                Some(format!("{}x", rounded(found.ratio)))
+            });
+            (format!("{}, {}", row.title, row.workload.unit()), scores.chain(ratios).collect())
+        });
+        write_table(f, header, rows)
+    }
+
+    /// Writes one row per workload and one column per system.
+    fn write_costs(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        title: &str,
+        cost: fn(&Cell) -> Option<String>,
+    ) -> fmt::Result {
+        let rows =
+            self.workloads.iter().map(|row| (row.title.to_owned(), row.cells.iter().map(cost).collect()));
+        write_table(f, self.header(title), rows)
+    }
+
+    fn write_failovers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rounds = self.failovers.iter().flat_map(|row| &row.cells).map(|cell| cell.gaps_ms.len()).max();
+        let mut header = vec![format!("Failover gap, median of {}", rounds.unwrap_or(0))];
+        header
+            .extend(self.systems.iter().filter(|info| info.system.is_replicated()).map(SystemInfo::heading));
+        let rows = self
+            .failovers
+            .iter()
+            .map(|row| (row.fault.title().to_owned(), row.cells.iter().map(FailoverCell::summary).collect()));
+        write_table(f, header, rows)
+    }
+
+    /// Lists failed calls, and failed and skipped measurements.
+    fn write_problems(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for row in &self.workloads {
             for cell in &row.cells {
                 let about = format!("{}, {}", cell.system.title(), row.title);
@@ -234,21 +337,45 @@ impl Report {
                 }
             }
         }
-        for info in &self.systems {
-            note(f, &format!("{}: {}.", info.system.title(), info.usage))?;
+        for row in &self.failovers {
+            for cell in &row.cells {
+                for failure in &cell.failures {
+                    note(
+                        f,
+                        &format!("{}, {}: round FAILED: {failure}", cell.system.title(), row.fault.title()),
+                    )?;
+                }
+            }
         }
-        let Machine { kernel, cpus, sched_autogroup_enabled, data } = &self.machine;
-        note(f, &format!("Linux {kernel}, {cpus} CPUs shared by clients and servers; data in {data}."))?;
-        note(f, "Each measurement starts one system with empty directories and stops it afterwards.")?;
+        Ok(())
+    }
+
+    /// Lists how and where the systems ran.
+    fn write_method(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rounds = self.workloads.iter().flat_map(|row| &row.cells).map(|cell| cell.rounds.len()).max();
+        if let Some(rounds) = rounds {
+            let seconds = self.seconds;
+            note(
+                f,
+                &format!(
+                    "Rates and CPU times are medians of {rounds} x {seconds} s; ± is the largest deviation."
+                ),
+            )?;
+        }
+        for info in &self.systems {
+            note(f, &format!("{} {}: {}.", info.system.title(), info.version, info.usage))?;
+        }
+        let Machine { kernel, cpus, sched_autogroup_enabled, .. } = &self.machine;
+        note(f, &format!("Linux {kernel}, with {cpus} CPUs and one disk shared by clients and servers."))?;
         note(
             f,
             match sched_autogroup_enabled {
                 Some(true) => {
-                    "sched_autogroup_enabled is 1: all processes ran in one session, and thus in one \
+                    "`sched_autogroup_enabled` is 1: all processes ran in one session, and thus in one \
                      scheduler group."
                 }
                 Some(false) => {
-                    "sched_autogroup_enabled is 0: the scheduler does not group processes by session."
+                    "`sched_autogroup_enabled` is 0: the scheduler does not group processes by session."
                 }
                 None => "This kernel does not support scheduler autogroups.",
             },
@@ -276,15 +403,16 @@ impl Report {
     }
 }
 
-/// Writes a wrapped paragraph with a hanging indent.
+/// Writes a wrapped list item.
 fn note(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
-    let mut column = 0;
+    write!(f, "*")?;
+    let mut column = 1;
     for word in text.split_whitespace() {
         let length = word.chars().count();
-        if column > 0 && column + 1 + length > LINE_WIDTH {
+        if column + 1 + length > LINE_WIDTH {
             write!(f, "\n  ")?;
             column = 2;
-        } else if column > 0 {
+        } else {
             write!(f, " ")?;
             column += 1;
         }
@@ -305,6 +433,7 @@ mod tests {
             seconds,
             clients_cpu_seconds,
             servers_cpu_seconds,
+            busiest_cpu_seconds: servers_cpu_seconds / 2.0,
             idle_cpu_seconds: Some(0.25),
             others_cpu_seconds: 0.0,
             errors: 0,
@@ -326,16 +455,40 @@ mod tests {
             sched_autogroup_enabled: Some(true),
             data: "/data".to_owned(),
         };
-        Report { machine, systems: systems.map(info).into(), seconds: 2, workloads: vec![row] }
+        Report {
+            machine,
+            systems: systems.map(info).into(),
+            seconds: 2,
+            workloads: vec![row],
+            failovers: Vec::new(),
+        }
+    }
+
+    /// Returns the values of the table row with this label.
+    fn values<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
+        let mut rows = text.lines().map(|line| line.split_terminator('|').skip(1).map(str::trim));
+        rows.find_map(|mut row| (row.next() == Some(label)).then(|| row.collect())).expect(text)
     }
 
     #[test]
-    fn reports_medians_and_their_ratios() {
+    fn reports_medians_their_ratios_and_cpu_per_write() {
         let text = report(Workload::One, [(2_000, 9_000), (9_000, 5_000), (2_200, 4_400)]).to_string();
-        let line = text.lines().nth(1).expect("a workload");
-        let words: Vec<&str> = line.split_whitespace().skip(4).collect();
-        assert_eq!(words, ["1,100", "±309%", "2,500", "±80%", "2.27"], "{text}");
+        assert_eq!(values(&text, "1 client, pairs/s"), ["1,100 ±309%", "2,500 ±80%", "2.3x"]);
+        assert_eq!(values(&text, "1 client"), ["114 µs", "25 µs"], "a pair is two writes");
         assert!(text.contains("0.25 + 0.50") && text.contains("one scheduler group"), "{text}");
+    }
+
+    #[test]
+    fn reports_median_maximum_and_failed_failovers() {
+        let mut row = FailoverRow::new(Fault::Crash, &[System::Etcd, System::Lockstep]);
+        for gap_ms in [1_900, 1_100, 1_200] {
+            row.add(System::Etcd, Ok(Duration::from_millis(gap_ms)));
+        }
+        row.add(System::Lockstep, Err(anyhow::anyhow!("no leader")));
+        let report = Report { failovers: vec![row], ..report(Workload::One, [(1, 1); 3]) };
+        let text = report.to_string();
+        assert_eq!(values(&text, Fault::Crash.title()), ["1,200 ms (max 1,900)", "-"]);
+        assert!(report.has_failures() && text.contains("round FAILED: no leader"), "{text}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lines of output to show when a server exits during startup.
 const LAST_LINES: usize = 3;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum System {
     Etcd,
@@ -43,24 +43,33 @@ impl System {
         }
     }
 
+    pub(crate) fn is_replicated(self) -> bool {
+        self != System::Redis
+    }
+
     /// Describes the deployment and locking recipe.
     pub(crate) fn usage(self) -> &'static str {
         match self {
             System::Etcd => {
-                "five members; one lease per client; uncontended locks use the concurrency package's \
-                 recipe, contended locks the v3 lock service; clients connect to the leader"
+                "five members with default settings, and one lease per client. Uncontended locks use the \
+                 `concurrency` package's recipe, and contended locks the lock service. Clients connect to \
+                 the leader. The failover client is connected to every member, and repeats a request on \
+                 the next one after an error or 100 ms, so its gap reflects the cluster rather than a \
+                 client timeout"
             }
             System::Redis => {
-                "ONE node without replication, appendfsync always; SET NX PX with a random value, and \
-                 a compare-and-delete script. This is a weaker guarantee: losing the node or its disk \
-                 loses the locks"
+                "one node without replication, with `appendfsync always`. Locks use `SET NX PX` with a \
+                 random value, and a compare-and-delete script. This is a weaker guarantee: losing the \
+                 node or its disk loses the locks"
             }
             System::Lockstep => {
-                "five nodes with eight cells; a session per client, kept alive by the client crate"
+                "five nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks are \
+                 in one cell, so one leader serves them, as in etcd. Each client has a session and default \
+                 settings"
             }
             System::Grpc => {
-                "the same nodes behind one proxy, which counts as a server; a session per client, and \
-                 one keep-alive stream per connection"
+                "the same nodes behind one proxy, which counts as a server and can be the busiest process. \
+                 Each connection has one keep-alive stream. The proxy does not fail"
             }
         }
     }

@@ -11,7 +11,10 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough that no lease expires on a busy machine.
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+/// All locks share one namespace, so that Lockstep serves them from one leader, as etcd does.
+pub(crate) const NAMESPACE: &str = "versus";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Workload {
     /// 1 client acquires and releases one lock in a loop
@@ -66,25 +69,40 @@ impl Workload {
         }
     }
 
-    /// Returns a client's lock name. Clients on one connection form a team and share a prefix.
+    /// Returns the number of writes, or of keep-alives, in one counted operation.
+    pub(crate) fn requests(self) -> u32 {
+        match self.work() {
+            Work::Pairs | Work::Handoffs => 2,
+            Work::KeepAlives => 1,
+        }
+    }
+
+    /// Returns a client's lock name.
     pub(crate) fn lock(self, client: u32) -> String {
         match self.work() {
-            Work::Handoffs => "/ls/team-0/job".to_owned(),
-            Work::Pairs | Work::KeepAlives => {
-                format!("/ls/team-{}/job-{client}", client % self.connections())
-            }
+            Work::Handoffs => format!("/ls/{NAMESPACE}/job"),
+            Work::Pairs | Work::KeepAlives => format!("/ls/{NAMESPACE}/job-{client}"),
         }
     }
 
     /// Returns the row label for the report.
     pub(crate) fn title(self) -> &'static str {
         match self {
-            Workload::One => "1 client, lock pairs/s",
-            Workload::Shared => "64 clients on 10 connections, pairs/s",
-            Workload::Own => "64 clients, a connection each, pairs/s",
-            Workload::Many => "1,024 clients on 10 connections, pairs/s",
-            Workload::Handoffs => "one lock, 100 waiters, handoffs/s",
-            Workload::KeepAlives => "keep-alives per added CPU-second",
+            Workload::One => "1 client",
+            Workload::Shared => "64 clients",
+            Workload::Own => "64 clients on 64 connections",
+            Workload::Many => "1,024 clients",
+            Workload::Handoffs => "100 clients on one lock",
+            Workload::KeepAlives => "10,000 idle clients",
+        }
+    }
+
+    /// Returns the unit of the workload's score.
+    pub(crate) fn unit(self) -> &'static str {
+        match self.work() {
+            Work::Pairs => "pairs/s",
+            Work::Handoffs => "handoffs/s",
+            Work::KeepAlives => "keep-alives per added CPU-second",
         }
     }
 }

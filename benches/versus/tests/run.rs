@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_local::process::{Process, Signal};
 use lockstep_local::wait_until;
+use serde_json::Value;
 
 /// Long enough to build `lockstep` first.
 const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -33,21 +34,44 @@ fn processes_at(directory: &Path) -> usize {
         .count()
 }
 
-#[test]
-fn runs_all_systems_and_cleans_up() {
+/// Runs `versus` to its end, checks that it left nothing behind, and returns its report.
+fn report(options: &str) -> Value {
     let data = directory();
-    let options = ["--seconds", "1", "--rounds", "1", "--only", "shared,handoffs,keep-alives", "--json"];
-    let mut process = versus(data.path(), &options);
+    let mut process = versus(data.path(), &options.split(' ').chain(["--json"]).collect::<Vec<_>>());
     let status = process.wait(RUN_TIMEOUT).expect("versus exits");
     assert!(status.success(), "{}", process.stderr());
-    let report: serde_json::Value = serde_json::from_str(&process.stdout()).expect("valid JSON");
-    let results = report["workloads"].as_array().expect("workloads").iter().flat_map(|row| {
-        row["cells"].as_array().expect("cells").iter().map(|cell| cell["median"].as_f64().is_some())
-    });
+    assert!(is_empty(data.path()));
+    assert_eq!(processes_at(data.path()), 0);
+    serde_json::from_str(&process.stdout()).expect("valid JSON")
+}
+
+/// Returns the cells of a table, row by row.
+fn cells(table: &Value) -> Vec<&Value> {
+    table.as_array().expect("rows").iter().flat_map(|row| row["cells"].as_array().expect("cells")).collect()
+}
+
+#[test]
+fn measures_throughput_and_cpu_of_all_systems() {
+    let report = report("--seconds 1 --rounds 1 --failovers 0 --only shared,handoffs,keep-alives");
     // Redis has no wait queue.
     let expected = [[true; 4], [true, false, true, true], [true; 4]].concat();
-    assert_eq!(results.collect::<Vec<_>>(), expected, "{report:#}");
-    assert!(is_empty(data.path()));
+    for field in ["median", "busiest_cpu_us"] {
+        let is_measured = |cell: &Value| cell[field].as_f64().is_some_and(|value| value > 0.0);
+        let measured: Vec<bool> = cells(&report["workloads"]).into_iter().map(is_measured).collect();
+        assert_eq!(measured, expected, "{field} in {report:#}");
+    }
+}
+
+#[test]
+fn measures_failover_of_replicated_systems() {
+    let report = report("--rounds 0 --failovers 1");
+    let cells = cells(&report["failovers"]);
+    let systems: Vec<_> = cells.iter().map(|cell| cell["system"].as_str().expect("a name")).collect();
+    assert_eq!(systems, ["etcd", "lockstep", "grpc"].repeat(2), "{report:#}");
+    // A fault that missed the leader would cause no wait for an election timeout.
+    for silence in &cells[3..] {
+        assert!(silence["gaps_ms"][0].as_f64().expect("a gap") > 50.0, "{report:#}");
+    }
 }
 
 #[test]

@@ -2,11 +2,14 @@
 //!
 //! An uncontended acquire is one transaction. Contended acquires use the server-side lock service. Clients
 //! connect to the leader, because forwarding through a follower is expensive, especially for keep-alives.
+//!
+//! Members get only their names, directories and addresses, as flags that etcd 3.4 to 3.6 share.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_client::{
@@ -19,6 +22,7 @@ use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{System, directory, wait_until_ready};
+use crate::failover::Replicated;
 use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
@@ -26,12 +30,18 @@ const MEMBERS: usize = 5;
 /// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
 const STREAM_ENDED: &str = "keep-alive stream closed";
+/// Request timeout of the failover client, a tenth of etcd's election timeout. A follower forwards requests to a
+/// dead leader without reporting an error, so a longer timeout would hide how soon the cluster recovers.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 pub(crate) struct Etcd {
     /// Declared first, so that the processes stop before the directory is removed.
     members: Vec<Process>,
-    /// The leader's client URL.
-    leader: String,
+    /// The client URL of each member.
+    urls: Vec<String>,
+    /// The index of the first leader.
+    leader: usize,
     _directory: TempDir,
 }
 
@@ -59,25 +69,69 @@ impl Etcd {
             Process::spawn(command)
         };
         let mut members: Vec<Process> = nodes.iter().map(start).collect();
-        let clients: Vec<&String> = nodes.iter().map(|(_, client, _)| client).collect();
-        let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&clients).await).await?;
-        Ok(Etcd { members, leader, _directory: directory })
+        let urls: Vec<String> = nodes.into_iter().map(|(_, client, _)| client).collect();
+        let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&urls).await).await?;
+        Ok(Etcd { members, urls, leader, _directory: directory })
     }
 }
 
-/// Returns the leader's client URL once every member knows a leader.
-async fn leader_of(clients: &[&String]) -> Option<String> {
+/// Returns the leader's index once every member knows a leader.
+async fn leader_of(urls: &[String]) -> Option<usize> {
     let mut found = None;
-    for client in clients {
-        let status = Api::connect([client], None).await.ok()?.status().await.ok()?;
+    for (index, url) in urls.iter().enumerate() {
+        let status = Api::connect([url], None).await.ok()?.status().await.ok()?;
         if status.leader() == 0 {
             return None;
         }
         if status.header()?.member_id() == status.leader() {
-            found = Some((*client).clone());
+            found = Some(index);
         }
     }
     found
+}
+
+impl Replicated for Etcd {
+    async fn leader(&self) -> anyhow::Result<&Process> {
+        Ok(&self.members[leader_of(&self.urls).await.context("etcd lost its leader before the fault")?])
+    }
+
+    async fn open_client(&self) -> anyhow::Result<impl AsyncFnMut() -> anyhow::Result<()>> {
+        let mut endpoints = Endpoints(VecDeque::new());
+        for url in &self.urls {
+            let mut api = Api::connect([url], None).await?;
+            // The connection is lazy, and must not be opened during the gap.
+            api.status().await?;
+            endpoints.0.push_back(api);
+        }
+        endpoints.0.rotate_left(self.leader);
+        // The lease outlasts the round, so it needs no keep-alives.
+        let lease = endpoints.0[0].lease_grant(i64::try_from(TTL.as_secs())?, None).await?.id();
+        let lock = Workload::One.lock(0);
+        Ok(async move || {
+            let own = endpoints.retry(async |api| acquire_uncontended(api, &lock, lease).await).await;
+            endpoints.retry(async |api| Ok(api.delete(own.as_str(), None).await?)).await;
+            Ok(())
+        })
+    }
+}
+
+/// A connection to every member, with the one in use first.
+///
+/// `etcd_client`'s own balancer would keep sending a share of the requests to a silent member.
+struct Endpoints(VecDeque<Api>);
+
+impl Endpoints {
+    /// Repeats an idempotent request until it succeeds, and moves to the next member after each failure. The
+    /// caller must limit the total time.
+    async fn retry<T>(&mut self, request: impl AsyncFn(&mut Api) -> anyhow::Result<T>) -> T {
+        loop {
+            if let Ok(Ok(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, request(&mut self.0[0])).await {
+                return response;
+            }
+            self.0.rotate_left(1);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
 }
 
 impl load::Servers for Etcd {
@@ -88,7 +142,7 @@ impl load::Servers for Etcd {
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
-        let mut api = Api::connect([&self.leader], None).await?;
+        let mut api = Api::connect([&self.urls[self.leader]], None).await?;
         let keep_alives = KeepAliveStream::start(&mut api).await?;
         Ok(Connection { api, keep_alives })
     }
@@ -181,28 +235,26 @@ pub(crate) struct Client {
     timer: KeepAliveTimer,
 }
 
-impl Client {
-    /// Creates the lease's key and reads the head of the wait queue in one transaction.
-    async fn acquire_uncontended(&mut self) -> anyhow::Result<String> {
-        let prefix = format!("{}/", self.lock);
-        let own = format!("{prefix}{:x}", self.lease);
-        let oldest = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
-        let first = TxnOp::get(prefix, Some(oldest.with_limit(1)));
-        let enter = TxnOp::put(own.as_str(), "", Some(PutOptions::new().with_lease(self.lease)));
-        let is_new = Compare::create_revision(own.as_str(), CompareOp::Equal, 0);
-        let transaction = Txn::new().when([is_new]).and_then([enter, first.clone()]).or_else([first]);
-        let responses = self.api.txn(transaction).await?.op_responses();
-        let is_first = matches!(responses.last(), Some(TxnOpResponse::Get(queue))
-            if queue.kvs().first().is_some_and(|first| first.key() == own.as_bytes()));
-        ensure!(is_first, "{} is not free", self.lock);
-        Ok(own)
-    }
+/// Creates the lease's key and reads the head of the wait queue in one transaction. Returns the key.
+async fn acquire_uncontended(api: &mut Api, lock: &str, lease: i64) -> anyhow::Result<String> {
+    let prefix = format!("{lock}/");
+    let own = format!("{prefix}{lease:x}");
+    let oldest = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
+    let first = TxnOp::get(prefix, Some(oldest.with_limit(1)));
+    let enter = TxnOp::put(own.as_str(), "", Some(PutOptions::new().with_lease(lease)));
+    let is_new = Compare::create_revision(own.as_str(), CompareOp::Equal, 0);
+    let transaction = Txn::new().when([is_new]).and_then([enter, first.clone()]).or_else([first]);
+    let responses = api.txn(transaction).await?.op_responses();
+    let is_first = matches!(responses.last(), Some(TxnOpResponse::Get(queue))
+        if queue.kvs().first().is_some_and(|first| first.key() == own.as_bytes()));
+    ensure!(is_first, "{lock} is not free");
+    Ok(own)
 }
 
 impl load::Client for Client {
     async fn acquire_and_release(&mut self) -> anyhow::Result<()> {
         if self.is_uncontended {
-            let own = self.acquire_uncontended().await?;
+            let own = acquire_uncontended(&mut self.api, &self.lock, self.lease).await?;
             self.api.delete(own, None).await?;
         } else {
             let options = LockOptions::new().with_lease(self.lease);

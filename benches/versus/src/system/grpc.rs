@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use lockstep_local::process::Process;
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_proxy::v1::{
@@ -18,8 +18,9 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::lockstep::Lockstep;
-use crate::load::{self, KeepAliveTimer};
-use crate::workload::{KEEP_ALIVE_INTERVAL, TTL, Work, Workload};
+use crate::failover::Replicated;
+use crate::load::{self, Client as _, Connection as _, KeepAliveTimer, Servers as _};
+use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
 const STREAM_ENDED: &str = "the keep-alive stream ended";
 /// Longer than any measurement.
@@ -34,8 +35,8 @@ pub(crate) struct Grpc {
 }
 
 impl Grpc {
-    pub(crate) fn start(parent_dir: &Path) -> anyhow::Result<Grpc> {
-        let nodes = Lockstep::start(parent_dir)?;
+    pub(crate) fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Grpc> {
+        let nodes = Lockstep::start(program, parent_dir)?;
         let (proxy, address) = nodes.0.start_proxy(&[]).context("starting the proxy")?;
         Ok(Grpc { proxy, address, nodes })
     }
@@ -65,6 +66,17 @@ impl load::Servers for Grpc {
             lock(&waiting).clear();
         });
         Ok(connection)
+    }
+}
+
+impl Replicated for Grpc {
+    async fn leader(&self) -> anyhow::Result<&Process> {
+        self.nodes.leader().await
+    }
+
+    async fn open_client(&self) -> anyhow::Result<impl AsyncFnMut() -> anyhow::Result<()>> {
+        let mut client = self.connect().await?.open(Workload::One, Workload::One.lock(0)).await?;
+        Ok(async move || client.acquire_and_release().await)
     }
 }
 
@@ -104,7 +116,7 @@ impl load::Connection for Connection {
         let is_idle = workload.work() == Work::KeepAlives;
         let ttl = if is_idle { 3 * KEEP_ALIVE_INTERVAL } else { TTL };
         let request = OpenSessionRequest {
-            namespace: lockstep_wire::policy::namespace_of(&lock).to_owned(),
+            namespace: NAMESPACE.to_owned(),
             client_id: "versus".to_owned(),
             ttl_ms: ttl.as_millis().try_into()?,
         };
@@ -153,9 +165,9 @@ impl load::Client for Client {
         let token = reply.grant.context("the lock was not granted")?.token;
         let request =
             ReleaseRequest { session: self.session.clone(), name: self.lock.clone(), token, request_id: 0 };
-        let is_released = api.release(request).await?.into_inner().released;
+        // `released` is false if the proxy repeated the release during a failover.
+        api.release(request).await?;
         self.request_id += 1;
-        ensure!(is_released, "the hold had already ended");
         Ok(())
     }
 

@@ -8,17 +8,22 @@ use lockstep_client::session::{Condition, Session, Time};
 use lockstep_client::{Client as Api, Config};
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::process::{Process, layout};
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, cell_of};
 
 use super::{System, directory};
-use crate::load;
-use crate::workload::{KEEP_ALIVE_INTERVAL, TTL, Work, Workload};
+use crate::failover::Replicated;
+use crate::load::{self, Client as _, Connection as _, Servers as _};
+use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
 const NODES: usize = 5;
-/// The defaults of `lockstep format`.
+/// The default of `lockstep format`.
 const CELLS: u16 = 8;
+/// The nodes share one machine.
 const SHARDS: u16 = 1;
-const SEGMENT_MIB: u64 = 64;
+/// With the default of 64, five new nodes would still be zero-filling their spare segments after the warm-up.
+const SEGMENT_MIB: u64 = 16;
+/// A leader that moved during a long measurement would spread its CPU time over two processes.
+const CONFIG: &str = "[timing]\nrebalance_delay_ms = 0";
 
 /// Time to sleep after a keep-alive. Jitter makes the next one at most 10% early.
 const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration::from_millis(300));
@@ -29,10 +34,12 @@ pub(crate) struct Lockstep(pub(super) Cluster);
 
 impl Lockstep {
     /// Starts the nodes and waits until every cell has a leader.
-    pub(crate) fn start(parent_dir: &Path) -> anyhow::Result<Lockstep> {
+    pub(crate) fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Lockstep> {
+        lockstep_local::use_program(program.to_owned());
         let addresses: Vec<_> = (0..NODES).map(|_| (free_port(), free_port())).collect();
         let directory = directory(parent_dir, System::Lockstep)?;
-        let mut cluster = Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, "");
+        let mut cluster =
+            Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, CONFIG);
         cluster.start_all();
         for cell in 0..CELLS {
             cluster.leader(CellId(cell));
@@ -54,7 +61,19 @@ impl load::Servers for Lockstep {
     }
 }
 
-/// The client opens one connection per cell in use, and all locks of a team are in one cell.
+impl Replicated for Lockstep {
+    async fn leader(&self) -> anyhow::Result<&Process> {
+        let leader = self.0.leader(cell_of(NAMESPACE, CELLS));
+        Ok(self.0.processes[leader].as_ref().expect("the leader is running"))
+    }
+
+    async fn open_client(&self) -> anyhow::Result<impl AsyncFnMut() -> anyhow::Result<()>> {
+        let mut client = self.connect().await?.open(Workload::One, Workload::One.lock(0)).await?;
+        Ok(async move || client.acquire_and_release().await)
+    }
+}
+
+/// The client opens one connection per cell in use, and all locks are in one cell.
 #[derive(Clone)]
 pub(crate) struct Connection(Api);
 
