@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
-use lockstep_node::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
-use lockstep_node::{NodeAddress, NodeConfig, Timing};
+use lockstep_node::format::{DEFAULT_CELLS, Sizing};
+use lockstep_node::{NodeAddress, NodeConfig, ShardCount, ShardCpus, Timing};
 use lockstep_ring::IoMode;
 use lockstep_tls::ServerOptions;
-use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_wire::{NodeId, Placement};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::schedule::BackupConfig;
@@ -58,10 +58,15 @@ pub(crate) struct Unattended {
     pub(crate) own: NodeAddress,
     /// The cell count to format with.
     pub(crate) cells: u16,
-    /// The shard count to format with.
-    pub(crate) shards: u16,
-    /// The segment size to format with. By default it depends on the volume.
-    pub(crate) segment_bytes: Option<u64>,
+    /// The shard count and segment size to format with.
+    pub(crate) sizing: Sizing,
+}
+
+impl Unattended {
+    /// The placement that formatting `data` would choose now.
+    pub(crate) fn placement(&self, data: &Path) -> Placement {
+        Placement::new(self.cells, ShardCount::choose(data, self.cells, &self.sizing).count)
+    }
 }
 
 /// A node's configuration and listen addresses.
@@ -112,6 +117,7 @@ struct ConfigFile {
     data: PathBuf,
     node: Option<u16>,
     io: Option<String>,
+    shard_cpus: Option<String>,
     #[serde(default)]
     join: bool,
     #[serde(default)]
@@ -254,9 +260,12 @@ fn check_unattended(
         }
         split_address(key, &template.replace(NAME, name))?;
     }
-    for (key, value, max) in
-        [("cells", table.cells, 64), ("shards", table.shards, 64), ("segment_mib", table.segment_mib, 1024)]
-    {
+    let cells = table.cells.unwrap_or(DEFAULT_CELLS);
+    for (key, value, max) in [
+        ("cells", table.cells, 64),
+        ("shards", table.shards, cells),
+        ("segment_mib", table.segment_mib, 1024),
+    ] {
         if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
             let unit = if key == "segment_mib" { " MiB" } else { "" };
             return invalid(
@@ -265,7 +274,6 @@ fn check_unattended(
             );
         }
     }
-    let (cells, shards) = (table.cells.unwrap_or(DEFAULT_CELLS), table.shards.unwrap_or(DEFAULT_SHARDS));
     let node = |(id, name): (u16, &str)| NodeTable {
         id,
         client: table.client.replace(NAME, name),
@@ -277,7 +285,13 @@ fn check_unattended(
     let NodeTable { id, client, peer } = node(members.clone().find(|it| it.1 == name).unwrap_or((0, name)));
     let own = NodeAddress { node: NodeId(id), client, peer };
     let segment_bytes = table.segment_mib.map(|mib| u64::from(mib) << 20);
-    Ok((Unattended { name: name.to_owned(), own, cells, shards, segment_bytes }, nodes))
+    let sizing = Sizing { shards: table.shards, segment_bytes, cpus: check_shard_cpus(file)? };
+    Ok((Unattended { name: name.to_owned(), own, cells, sizing }, nodes))
+}
+
+fn check_shard_cpus(file: &ConfigFile) -> Result<Option<ShardCpus>, InvalidKey> {
+    let cpus = file.shard_cpus.as_deref().map(str::parse::<ShardCpus>).transpose();
+    cpus.or_else(|error| invalid("shard_cpus", error.to_string()))
 }
 
 fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, InvalidKey> {
@@ -287,6 +301,7 @@ fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, In
 fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
     let nodes = check_nodes(&file.nodes)?;
+    let shard_cpus = check_shard_cpus(&file)?;
     let own = match (&unattended, file.node) {
         (Some(unattended), _) => unattended.own.clone(),
         (None, None) => return invalid("node", "missing; set this node's id"),
@@ -322,6 +337,7 @@ fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig
         nodes,
         is_joining: file.join,
         has_proxy: file.proxy.is_some(),
+        shard_cpus,
         admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,

@@ -45,7 +45,8 @@ pub struct Check {
 }
 
 impl Check {
-    fn new(
+    /// Creates a result from its fields.
+    pub fn new(
         subject: &str,
         status: CheckStatus,
         observed: impl Into<String>,

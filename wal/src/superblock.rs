@@ -4,7 +4,7 @@
 //! copies that differ is an error.
 
 use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{ClusterId, Incarnation, NodeId};
+use lockstep_wire::{ClusterId, Incarnation, NodeId, Placement};
 
 use crate::bytes::{array, checksum_excluding, get_u16, get_u32, get_u64, put};
 use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
@@ -27,7 +27,7 @@ pub struct Superblock {
     /// Distinguishes this directory from other incarnations of the same node. See
     /// `docs/design/membership.md`.
     pub incarnation: Incarnation,
-    /// Number of shards, each with its own log. Determines the assignment of cells to shards.
+    /// Number of shards, each with its own log. May differ between the nodes of a cluster.
     pub shards: u16,
     /// Number of cells in the cluster. Permanently determines which cell owns each namespace.
     pub cells: u16,
@@ -36,6 +36,11 @@ pub struct Superblock {
 }
 
 impl Superblock {
+    /// Which shard runs which cell.
+    pub fn placement(&self) -> Placement {
+        Placement::new(self.cells, self.shards)
+    }
+
     /// Returns the first violated constraint, or `None` if the values are valid.
     pub fn validation_error(&self) -> Option<&'static str> {
         if self.shards == 0 {

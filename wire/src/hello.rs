@@ -1,13 +1,13 @@
 //! The handshake messages (`docs/reference/protocol.md`, `Hello`).
 //!
-//! A connection accepts no other message before a valid Hello, and serves the cell named in it.
+//! A connection accepts no other message before a valid Hello, and goes to the shard of the cell named in it.
 //! `lockstep-core` decides whether to accept a Hello.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::Rows;
-use crate::{ClusterId, Incarnation, Lineage, NodeId, Status, Term};
+use crate::{ClusterId, Incarnation, Lineage, NodeId, Placement, Status, Term};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
@@ -38,14 +38,12 @@ structs! {
         pub node: NodeId,
         /// The intended recipient.
         pub to: NodeId,
-        /// The shard that the connection serves on both nodes.
+        /// The sender's shard. The frame header's cell selects the recipient's shard.
         pub shard: u16,
         /// The incarnation of the sender's data directory.
         pub incarnation: Incarnation,
         /// Number of cells in the sender's cluster.
         pub cells: u16,
-        /// Number of shards that the sender was formatted with.
-        pub shards: u16,
         /// The sender's Raft timing.
         pub timing: Timing,
     }
@@ -123,6 +121,8 @@ structs! {
         pub lineage: Lineage,
         /// The cell's term on this node, which is the leader's if `leader` is not 0. Zero in a rejection.
         pub term: Term,
+        /// The node's cells and shards, by which a peer divides its links.
+        pub placement: Placement,
     }
 }
 

@@ -71,8 +71,6 @@ structs! {
         pub own: Contact<'a>,
         /// The cell count that it would format.
         pub cells: u16,
-        /// The shard count that it would format.
-        pub shards: u16,
         /// The client addresses of the initial members, by id.
         pub members: Rows<'a, Endpoint<'a>> as Max<MEMBERS_MAX>,
     }
@@ -145,8 +143,8 @@ mod tests {
     #[test]
     fn reply_has_a_fixed_encoding() {
         let members = Rows::Slice(&[Endpoint("c")]);
-        let node = EmptyNode { nonce: 9, own: CONTACT, cells: 8, shards: 1, members };
-        let accepted = b"\0\x09\0\0\0\0\0\0\0\x02\0\x01\0p\x01\0c\x08\0\x01\0\x01\0\x01\0c";
+        let node = EmptyNode { nonce: 9, own: CONTACT, cells: 8, members };
+        let accepted = b"\0\x09\0\0\0\0\0\0\0\x02\0\x01\0p\x01\0c\x08\0\x01\0\x01\0c";
         let rejected = [Status::Denied as u8, 1, 0, b'x'];
         for (reply, expected) in [
             (ProvisionReply::Accepted(node), &accepted[..]),

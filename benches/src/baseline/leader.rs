@@ -137,6 +137,7 @@ impl Leader<'_> {
                 leader: NodeId(1),
                 leader_address: &address,
                 cells: 1,
+                placement: lockstep_wire::Placement::new(1, 1),
                 lineage: lockstep_wire::Lineage::default(),
                 term: lockstep_wire::Term(0),
                 timing: Timing::default(),

@@ -27,8 +27,6 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Number of cells, set by discovery.
     pub cells: u16,
-    /// Number of shards, set by discovery.
-    pub shards: u16,
 }
 
 impl Cluster {
@@ -51,7 +49,6 @@ impl Cluster {
         let info = cluster_at(&self.endpoints, self.timeout, &self.credentials).await?;
         self.id = info.cluster;
         self.cells = info.cells;
-        self.shards = info.shards;
         select_cells(self.cells, only)
     }
 

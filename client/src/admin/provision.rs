@@ -30,8 +30,6 @@ pub struct EmptyNodeInfo {
     pub client_address: String,
     /// The cell count that it would format.
     pub cells: u16,
-    /// The shard count that it would format.
-    pub shards: u16,
     /// The client addresses of the initial members, by id.
     pub members: Vec<String>,
 }
@@ -97,7 +95,6 @@ async fn request(
             peer_address: node.own.peer_address.to_owned(),
             client_address: node.own.client_address.to_owned(),
             cells: node.cells,
-            shards: node.shards,
             members: node.members.iter().map(|member| member.0.to_owned()).collect(),
         })),
     })

@@ -200,6 +200,7 @@ impl Faults {
             },
             leader_address: self.leader_hint.as_deref().unwrap_or_default(),
             cells: 1,
+            placement: lockstep_wire::Placement::new(1, 1),
             lineage: self.lineage,
             term: Term(1),
             timing: Timing::default(),

@@ -33,7 +33,7 @@ const IDENTITY: Identity = Identity {
     node: NodeId(1),
     incarnation: Incarnation([2; 16]),
     cells: 1,
-    shards: 1,
+    placement: lockstep_wire::Placement::new(1, 1),
     timing: Timing { heartbeat_ms: 100, election_ms_min: 500, election_ms_max: 1_000 },
 };
 /// Carries the test's own requests. Replies are discarded.
@@ -292,11 +292,11 @@ impl Replica {
 }
 
 fn config() -> CellConfig {
-    let Identity { node, incarnation, cells, shards, timing, .. } = IDENTITY;
+    let Identity { node, incarnation, cells, placement, timing, .. } = IDENTITY;
     CellConfig {
         cell: CellId(0),
         cells,
-        shards,
+        shard: placement.shard(0),
         node,
         members: vec![Member {
             node,

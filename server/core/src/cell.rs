@@ -30,7 +30,9 @@ mod tests;
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
-use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SnapshotId};
+use lockstep_wire::{
+    BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView, SnapshotId,
+};
 
 use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
 use crate::input::Input;
@@ -80,8 +82,8 @@ pub struct CellConfig {
     pub cell: CellId,
     /// Number of cells in the cluster, which determines the initial route of each namespace.
     pub cells: u16,
-    /// Number of shards that the data directory was formatted with. Only used for reporting.
-    pub shards: u16,
+    /// The shard that runs this replica. Its cells share the budgets of an iteration.
+    pub shard: ShardView,
     /// This node's id.
     pub node: NodeId,
     /// The initial members including this node, sorted by id. For a joining node, the nodes to contact.
@@ -369,7 +371,7 @@ impl Cell {
     /// The cell's equal share of the shard's apply budget, plus a share as large as its part of the write backlog.
     /// One cell may have the whole backlog, and its reads and keep-alives wait until that is applied.
     fn apply_budget(&self) -> usize {
-        let cells = usize::from(self.config.cells.div_ceil(self.config.shards));
+        let cells = usize::from(self.config.shard.cells.count());
         let shares = 1 + cells * self.admission.len() / limits::WRITE_BACKLOG;
         self.config.apply_per_iteration.saturating_mul(shares)
     }

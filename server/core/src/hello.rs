@@ -1,15 +1,15 @@
 //! The Hello handshake (`docs/reference/protocol.md`, `docs/design/raft.md`).
 //!
 //! All settings that must match across nodes are compared here, before any other frame is read. A wrong
-//! cluster, node, port, cell, cell count or shard count is rejected. Both ends of a peer link also check the
+//! cluster, node, port, cell or cell count is rejected. Both ends of a peer link also check the
 //! data directory's incarnation, because later frames carry only the node id. A timing mismatch only causes a
 //! warning.
 
-use lockstep_wire::frame::{self, Header};
+use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, HelloReply, PROTOCOL, PeerIdentity, Role, Timing};
-use lockstep_wire::limit::{MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use lockstep_wire::limit::{FIRST_FRAME_BYTES_MAX, MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::request::kind;
-use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Rows, Status};
+use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Placement, Rows, Status};
 
 use crate::cell::Cell;
 use crate::effect::Lane;
@@ -38,8 +38,8 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Number of cells in the cluster.
     pub cells: u16,
-    /// Number of shards.
-    pub shards: u16,
+    /// The node's cells and shards.
+    pub placement: Placement,
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
 }
@@ -55,8 +55,6 @@ pub enum Accepted {
         node: NodeId,
         /// The incarnation of the peer's data directory.
         incarnation: Incarnation,
-        /// The target shard.
-        shard: u16,
     },
 }
 
@@ -69,9 +67,12 @@ pub struct HelloRejection {
     pub detail: String,
 }
 
-/// Returns the shard that serves `cell`. The layout is fixed at format time.
-pub fn shard_of(cell: CellId, shards: u16) -> u16 {
-    cell.0 % shards
+/// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell of
+/// its first frame. Shard 0 gets all others, and rejects them.
+pub fn route(placement: Placement, mut bytes: &[u8]) -> u16 {
+    let mut assembler = Assembler::default();
+    let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok().flatten();
+    frame.and_then(|frame| placement.shard_of(frame.header.cell)).unwrap_or(0)
 }
 
 /// Returns an error message if any of `cells` knows for certain that `node` has a different incarnation.
@@ -86,12 +87,13 @@ pub fn incarnation_conflict<'c>(
     cells.into_iter().find_map(|cell| cell.incarnation_conflict(node, incarnation))
 }
 
-/// Encodes the Hello that opens a link to `shard` on node `to`.
+/// Encodes the Hello that opens a link from the local `shard` to the shard of node `to` that runs `cell`.
 pub fn encode_peer_hello(
     local: &Identity,
     peer_address: &str,
-    to: NodeId,
     shard: u16,
+    to: NodeId,
+    cell: CellId,
     lane: Lane,
     out: &mut Vec<u8>,
 ) {
@@ -101,7 +103,6 @@ pub fn encode_peer_hello(
         shard,
         incarnation: local.incarnation,
         cells: local.cells,
-        shards: local.shards,
         timing: local.timing,
     };
     let hello = Hello {
@@ -116,7 +117,7 @@ pub fn encode_peer_hello(
         peer_address,
         credentials: b"",
     };
-    let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
+    let head = Header { kind: kind::HELLO, cell, correlation: Correlation(0) };
     frame::encode(out, head, |out| hello.put(out));
 }
 
@@ -148,6 +149,7 @@ pub fn encode_reply(
         leader,
         leader_address,
         cells: local.cells,
+        placement: local.placement,
         timing: local.timing,
         members: Rows::Slice(&members),
         lineage: cell.map(Cell::lineage).unwrap_or_default(),
@@ -181,29 +183,16 @@ pub fn timing_difference(local: &Identity, node: NodeId, remote: &Timing) -> Opt
     })
 }
 
-/// Returns an error message if the peer has a different cell or shard count.
-fn layout_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
-    let compare = |flag: &str, local_count: u16, peer_count: u16| {
-        (local_count != peer_count).then(|| {
-            format!(
-                "node {} was formatted with --{flag} {local_count}, node {} with --{flag} \
-                 {peer_count}; all nodes must use the same value, so reformat the new node",
-                local.node, peer.node
-            )
-        })
-    };
-    compare("cells", local.cells, peer.cells).or_else(|| compare("shards", local.shards, peer.shards))
-}
-
-/// Validates the Hello reply on an outgoing link to `node`.
+/// Validates the Hello reply on an outgoing link to `node` for `cell`.
 ///
 /// # Errors
 ///
-/// Fails if the peer rejected the Hello, is a different node, or has an incarnation that conflicts with one
-/// known to `cells`.
+/// Fails if the peer rejected the Hello, is a different node, does not have the cell, or has an incarnation
+/// that conflicts with one known to `cells`.
 pub fn validate_reply<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,
+    cell: CellId,
     reply: &HelloReply<'_>,
 ) -> Result<(), String> {
     if reply.status != Status::Ok {
@@ -215,6 +204,9 @@ pub fn validate_reply<'c>(
             reply.node
         ));
     }
+    if reply.placement.shard_of(cell).is_none() {
+        return Err(format!("node {node} does not have cell {cell}"));
+    }
     incarnation_conflict(cells, node, reply.incarnation).map_or(Ok(()), Err)
 }
 
@@ -222,7 +214,7 @@ pub fn validate_reply<'c>(
 ///
 /// # Errors
 ///
-/// Fails if the protocol, cluster, port, cell, node, layout or incarnation does not match. A client must also
+/// Fails if the protocol, cluster, port, cell, node, cell count or incarnation does not match. A client must also
 /// pass [`Cell::authenticate`].
 pub fn accept<'c>(
     local: &Identity,
@@ -281,15 +273,13 @@ pub fn accept<'c>(
                 .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation))
             {
                 Some(detail) => reject(Status::Denied, detail),
-                None => {
-                    Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation, shard: peer.shard })
-                }
+                None => Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation }),
             }
         }
     }
 }
 
-/// Returns an error message if a peer's link is not meant for this node, or does not fit its layout.
+/// Returns an error message if a peer's link is not meant for this node, or its cell count differs.
 fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     if peer.to != local.node {
         return Some(format!(
@@ -300,10 +290,13 @@ fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     if peer.node == local.node || peer.node == NodeId(0) {
         return Some(format!("two nodes have the id {}; node ids must be unique", local.node));
     }
-    if let Some(detail) = layout_mismatch(local, peer) {
-        return Some(detail);
-    }
-    (peer.shard >= local.shards).then(|| format!("node {} has no shard {}", local.node, peer.shard))
+    (peer.cells != local.cells).then(|| {
+        format!(
+            "node {} was formatted with --cells {}, node {} with --cells {}; all nodes must use the same \
+             value, so reformat the new node",
+            local.node, local.cells, peer.node, peer.cells
+        )
+    })
 }
 
 #[cfg(test)]
@@ -320,7 +313,7 @@ mod tests {
             node: NodeId(2),
             incarnation: Incarnation([2; 16]),
             cells: 2,
-            shards: 2,
+            placement: Placement::new(2, 2),
             timing: TIMING,
         }
     }
@@ -344,7 +337,6 @@ mod tests {
             shard,
             incarnation: INCARNATION,
             cells: 2,
-            shards: 2,
             timing: TIMING,
         }
     }
@@ -363,19 +355,19 @@ mod tests {
         assert_eq!(status(Port::Client, 1, &client), Ok(Accepted::Client(CellId(1))));
         assert_eq!(status(Port::Peer, 1, &client), Err(Status::Denied));
         let member = hello(peer(1, 2, 1));
-        let accepted = Accepted::Peer { node: NodeId(1), incarnation: INCARNATION, shard: 1 };
+        let accepted = Accepted::Peer { node: NodeId(1), incarnation: INCARNATION };
         assert_eq!(status(Port::Peer, 0, &member), Ok(accepted));
         assert_eq!(status(Port::Client, 0, &member), Err(Status::Denied));
     }
 
     #[test]
-    fn wrong_cluster_node_cell_shard_or_protocol_is_rejected() {
+    fn wrong_cluster_node_cell_or_protocol_is_rejected() {
         let mut foreign = hello(peer(1, 2, 0));
         foreign.cluster = ClusterId([8; 16]);
         assert_eq!(status(Port::Peer, 0, &foreign), Err(Status::Denied));
         foreign.cluster = ClusterId::default();
         assert_eq!(status(Port::Peer, 0, &foreign), Err(Status::Denied), "peers must send the cluster id");
-        for role in [peer(1, 3, 0), peer(2, 2, 0), peer(0, 2, 0), peer(1, 2, 2)] {
+        for role in [peer(1, 3, 0), peer(2, 2, 0), peer(0, 2, 0)] {
             assert_eq!(status(Port::Peer, 0, &hello(role)), Err(Status::Denied), "{role:?}");
         }
         assert_eq!(status(Port::Client, 2, &hello(Role::Client)), Err(Status::WrongCell));
@@ -396,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_mismatch_is_rejected_with_both_values() {
+    fn cell_count_mismatch_is_rejected_with_both_values() {
         let rejection = |identity| {
             let hello = hello(Role::PeerControl(identity));
             accept(&local_identity(), [], Port::Peer, CellId(0), &hello).expect_err("layout mismatch").detail
@@ -405,11 +397,6 @@ mod tests {
         assert!(
             cells.starts_with("node 2 was formatted with --cells 2, node 1 with --cells 8; all nodes"),
             "{cells}"
-        );
-        let shards = rejection(PeerIdentity { shards: 1, ..identity(1, 2, 0) });
-        assert!(
-            shards.starts_with("node 2 was formatted with --shards 2, node 1 with --shards 1; all nodes"),
-            "{shards}"
         );
     }
 

@@ -181,8 +181,7 @@ mod tests {
     fn assignment_needs_the_nonce_and_a_valid_id() {
         let contact = |node| Contact { node: NodeId(node), peer_address: "p", client_address: "c" };
         let check = |own, nonce, cluster, node, contacts: &[Contact<'_>]| {
-            let empty =
-                EmptyNode { nonce: 9, own: contact(own), cells: 1, shards: 1, members: Rows::Slice(&[]) };
+            let empty = EmptyNode { nonce: 9, own: contact(own), cells: 1, members: Rows::Slice(&[]) };
             let assignment = Assignment {
                 nonce,
                 cluster,
@@ -204,7 +203,7 @@ mod tests {
     #[test]
     fn possible_backups_prevent_only_a_new_cluster() {
         let own = Contact { node: NodeId(1), peer_address: "p", client_address: "c" };
-        let empty = EmptyNode { nonce: 9, own, cells: 1, shards: 1, members: Rows::Slice(&[]) };
+        let empty = EmptyNode { nonce: 9, own, cells: 1, members: Rows::Slice(&[]) };
         let create = Assignment {
             nonce: 9,
             cluster: A,

@@ -46,7 +46,7 @@ impl Node {
         let cell_config = |cell| CellConfig {
             cell: CellId(cell),
             cells,
-            shards,
+            shard: superblock.placement().shard(0),
             node,
             members: vec![Member { node, client_address: "a:1".to_owned(), peer_address: "a:2".to_owned() }],
             is_joining: false,
@@ -79,7 +79,14 @@ impl Node {
             recovery.finish(disk, &superblock, (ShardId(0), &mut log), Default::default()).unwrap();
         let config = ShardConfig {
             shard: 0,
-            identity: Identity { cluster, node, incarnation, cells, shards, timing: Timing::default() },
+            identity: Identity {
+                cluster,
+                node,
+                incarnation,
+                cells,
+                placement: superblock.placement(),
+                timing: Timing::default(),
+            },
             peer_address: "a:2".to_owned(),
             connections_max: 1,
             budget: ClientBudget::per_shard(shards),
@@ -189,6 +196,10 @@ impl Host for MemoryHost {
 
     fn wall_clock_ms(&mut self) -> u64 {
         1_000_000
+    }
+
+    fn other_connections(&self) -> usize {
+        0
     }
 
     fn count_removal(&mut self) -> u16 {

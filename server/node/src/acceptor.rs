@@ -1,7 +1,7 @@
 //! Accepts connections and takes them through the TLS handshake to their first frame, off the shard threads.
 //!
 //! Each port has its own threads and limits, so peers never queue behind clients. A connection then moves to
-//! the shard that its Hello names, which validates it.
+//! the shard of the cell that its Hello names, which validates it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,17 +9,15 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lockstep_core::hello::{Port, shard_of};
+use lockstep_core::hello::{Port, route};
 use lockstep_net::{Admission, Connection, Event, Failure, Permits, Service, handshake};
 use lockstep_tls::{Established, ServerState, ServerTls};
-use lockstep_wire::NodeId;
-use lockstep_wire::frame::Assembler;
-use lockstep_wire::hello::{Hello, Role};
-use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
+use lockstep_wire::{NodeId, Placement};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
 
+use crate::cpus::usable_cpus;
 use crate::descriptors::Descriptors;
 use crate::report::{BackupStats, Reporter};
 use crate::requirements::raise_open_files;
@@ -57,6 +55,7 @@ impl HandshakeCounts {
 #[derive(Debug)]
 pub struct Ingress {
     pub(crate) mailboxes: Mailboxes,
+    pub(crate) placement: Placement,
     pub(crate) tls: Option<Tls>,
     /// The division of the open file limit.
     pub descriptors: Descriptors,
@@ -71,14 +70,25 @@ impl Ingress {
     pub(crate) fn new(
         node: NodeId,
         mailboxes: Mailboxes,
+        placement: Placement,
         tls: Option<Tls>,
-        descriptors: Descriptors,
+        open_files: u64,
     ) -> Arc<Ingress> {
+        let descriptors =
+            Descriptors::divide(usize::try_from(open_files).expect("the limit is capped"), placement);
         let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
-        Arc::new(Ingress { mailboxes, tls, descriptors, counts, backups: watch::Sender::default(), reporter })
+        Arc::new(Ingress {
+            mailboxes,
+            placement,
+            tls,
+            descriptors,
+            counts,
+            backups: watch::Sender::default(),
+            reporter,
+        })
     }
 
-    /// Returns the state of a node that has no shards yet, and will have this many.
+    /// Returns the state of a node that has no shards yet, and will have this placement.
     ///
     /// # Errors
     ///
@@ -86,12 +96,10 @@ impl Ingress {
     pub fn without_shards(
         node: NodeId,
         tls: Option<ServerTls>,
-        shards: u16,
-        cells: u16,
+        placement: Placement,
     ) -> io::Result<Arc<Ingress>> {
         let tls = tls.map(|files| Tls::start(files, Mailboxes::default())).transpose()?;
-        let open_files = usize::try_from(raise_open_files()).expect("the limit is capped");
-        Ok(Ingress::new(node, Mailboxes::default(), tls, Descriptors::divide(open_files, shards, cells)))
+        Ok(Ingress::new(node, Mailboxes::default(), placement, tls, raise_open_files()))
     }
 
     /// Returns the latest TLS settings, or `None` for plaintext.
@@ -136,8 +144,7 @@ pub(crate) struct Acceptor {
 
 impl Acceptor {
     pub(crate) fn new(port: Port, listener: OwnedFd, ingress: Arc<Ingress>) -> io::Result<Acceptor> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let spare_cores = cores.saturating_sub(ingress.mailboxes.len());
+        let spare_cores = usable_cpus().saturating_sub(ingress.mailboxes.len());
         let (name, threads) = match port {
             Port::Client if ingress.tls.is_some() => ("accept-clients", (spare_cores / 2).clamp(1, 8)),
             Port::Client => ("accept-clients", 1),
@@ -211,9 +218,7 @@ impl Handshakes {
         };
         ingress.count(port, Outcome::Completed);
         let Established { transport, channel, certificate, plaintext: bytes } = established;
-        let shards = u16::try_from(ingress.mailboxes.len()).expect("there are at most 64 shards");
-        // Any shard can reject an invalid frame.
-        let mailbox = &ingress.mailboxes[usize::from(route(&bytes, shards).unwrap_or(0))];
+        let mailbox = &ingress.mailboxes[usize::from(route(ingress.placement, &bytes))];
         let stream = Stream::inbound(port, channel, certificate.as_ref(), descriptor);
         mailbox.push(Handoff::Accepted { fd, port, transport, bytes, stream, _slot: slot });
     }
@@ -248,15 +253,5 @@ impl Service for Handshakes {
                 ingress.reporter().tls_failed(name, remote, reason);
             }
         }
-    }
-}
-
-/// Returns the shard that the Hello at the start of `bytes` names.
-fn route(mut bytes: &[u8], shards: u16) -> Option<u16> {
-    let mut assembler = Assembler::default();
-    let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok()??;
-    match Hello::decode(frame.body).ok()?.role {
-        Role::Client | Role::Proxy => Some(shard_of(frame.header.cell, shards)),
-        Role::PeerControl(peer) | Role::PeerBulk(peer) => (peer.shard < shards).then_some(peer.shard),
     }
 }

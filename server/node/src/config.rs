@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use lockstep_core::hello::shard_of;
 use lockstep_core::table::Limits;
 use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
 use lockstep_ring::Backend;
 use lockstep_wal::Superblock;
-use lockstep_wire::{BootstrapId, CellId, Epoch, NodeId, hello};
+use lockstep_wire::{BootstrapId, Epoch, NodeId, ShardView, hello};
 
+use crate::cpus::ShardCpus;
 use crate::error::NodeError;
 use crate::level;
 use crate::random::{fill_random, random};
@@ -77,6 +77,8 @@ pub struct NodeConfig {
     pub is_joining: bool,
     /// Whether to leave half of the open file limit to an embedded proxy.
     pub has_proxy: bool,
+    /// The CPUs to pin the shards to, if any.
+    pub shard_cpus: Option<ShardCpus>,
     /// Principals that administer the cluster regardless of its policy.
     pub admins: Vec<lockstep_core::NodeAdmin>,
     /// Memory quota of each cell's replicated state.
@@ -88,7 +90,7 @@ pub struct NodeConfig {
 pub(crate) fn cell_configs(
     config: &NodeConfig,
     superblock: &Superblock,
-    shard: u16,
+    shard: ShardView,
     backend: Backend,
 ) -> Result<Vec<CellConfig>, NodeError> {
     let members: Vec<Member> = config
@@ -100,21 +102,18 @@ pub(crate) fn cell_configs(
             peer_address: node.peer.clone(),
         })
         .collect();
-    let cells: Vec<CellId> = (0..superblock.cells)
-        .map(CellId)
-        .filter(|cell| shard_of(*cell, superblock.shards) == shard)
-        .collect();
     // The shard's cells share one apply budget per iteration.
-    let apply_per_iteration = (APPLY_PER_ITERATION / cells.len().max(1)).max(1);
-    cells
-        .into_iter()
+    let apply_per_iteration = (APPLY_PER_ITERATION / usize::from(shard.cells.count().max(1))).max(1);
+    shard
+        .cells
+        .iter()
         .map(|cell| {
             let mut bootstrap_id = [0; 16];
             fill_random(&mut bootstrap_id)?;
             Ok(CellConfig {
                 cell,
                 cells: superblock.cells,
-                shards: superblock.shards,
+                shard,
                 node: config.node,
                 members: members.clone(),
                 is_joining: config.is_joining,

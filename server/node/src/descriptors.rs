@@ -1,18 +1,19 @@
 //! Divides the open file limit, so that no kind of connection can starve the WAL, snapshots or peer links.
 
-use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_shard::peer_connections_max;
+use lockstep_wire::Placement;
 
 /// Standard streams, listeners, async runtimes and TLS files.
 const PER_NODE: usize = 40;
-/// The driver, WAL segments, and four connections per peer.
-const PER_SHARD: usize = 32 + 4 * MEMBERS_MAX;
+/// The driver and WAL segments.
+const PER_SHARD: usize = 32;
 /// Snapshot files.
 const PER_CELL: usize = 4;
 
 /// The number of descriptors that each kind of inbound connection may use.
 #[derive(Clone, Copy, Debug)]
 pub struct Descriptors {
-    /// Connections to the client port, before and after Hello.
+    /// Connections to the client port, before and after Hello. The shards share them.
     pub(crate) clients: usize,
     /// Connections to the peer port before Hello.
     pub(crate) peer_handshakes: usize,
@@ -23,18 +24,20 @@ pub struct Descriptors {
 }
 
 impl Descriptors {
-    pub(crate) fn divide(open_files: usize, shards: u16, cells: u16) -> Descriptors {
+    pub(crate) fn divide(open_files: usize, placement: Placement) -> Descriptors {
+        let (shards, cells) = (usize::from(placement.shards), usize::from(placement.cells.count()));
         let (peer_handshakes, http) = ((open_files / 16).clamp(1, 1_024), (open_files / 32).clamp(1, 256));
-        let internal = PER_NODE + PER_SHARD * usize::from(shards) + PER_CELL * usize::from(cells);
+        let internal =
+            PER_NODE + PER_SHARD * shards + PER_CELL * cells + peer_connections_max(placement.cells);
         // Half is for its users, and half for its health check.
         let dashboard = (open_files / 16).min(256);
-        let dashboard_viewers = (dashboard / 2 / usize::from(cells)).clamp(2, 16);
+        let dashboard_viewers = (dashboard / 2 / cells).clamp(2, 16);
         let (left, clients_min) =
             (open_files.saturating_sub(internal + peer_handshakes + http + dashboard), open_files / 4);
         if left < clients_min {
             tracing::warn!(
-                "the open file limit ({open_files}) is too low to reserve descriptors for {shards} shards; \
-                 raise it to at least {}",
+                "the open file limit ({open_files}) is too low to reserve descriptors for {cells} cells and their \
+                 links; raise it to at least {}",
                 2 * internal
             );
         }

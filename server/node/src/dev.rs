@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{NodeAddress, NodeConfig, Timing};
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
-use crate::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
+use crate::format::{FormatOptions, Sizing, choose_segment_bytes, format, random_cluster, space_error};
 use crate::node::Node;
 use crate::ports::Ports;
 use crate::requirements::check_host;
@@ -110,6 +110,7 @@ impl DevCluster {
             admins: Vec::new(),
             is_joining: false,
             has_proxy: false,
+            shard_cpus: None,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),
         };
@@ -183,9 +184,8 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
                     let plan = FormatOptions {
                         cluster,
                         node: NodeId(id),
-                        shards: 1,
                         cells: topology.cells,
-                        segment_bytes,
+                        sizing: Sizing { shards: Some(1), segment_bytes: Some(segment_bytes), cpus: None },
                     };
                     // Ignore the disk space warning, which each node logs on startup.
                     format(&node_data(data, NodeId(id)), &plan).map(drop)

@@ -7,7 +7,7 @@ use lockstep_shard::find_unsupported_level;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
-use lockstep_wire::NodeId;
+use lockstep_wire::{NodeId, Placement};
 
 use crate::error::NodeError;
 use crate::level;
@@ -20,9 +20,9 @@ pub struct LockedDirectory {
 }
 
 impl LockedDirectory {
-    /// The shard count that the directory was formatted with.
-    pub fn shards(&self) -> u16 {
-        self.superblock.shards
+    /// The cells and shards that the directory was formatted with.
+    pub fn placement(&self) -> Placement {
+        self.superblock.placement()
     }
 
     /// The cluster that the directory belongs to.

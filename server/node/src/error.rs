@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use lockstep_ring::probe;
 use lockstep_wal::disk::DiskError;
 
+use crate::cpus::CpuError;
 use crate::shard::ShardError;
 
 /// An error starting or running a node.
@@ -18,6 +19,9 @@ pub enum NodeError {
     /// The host does not meet a requirement.
     #[error(transparent)]
     Host(#[from] probe::ProbeError),
+    /// The shards cannot be pinned as configured.
+    #[error("`shard_cpus`")]
+    Cpus(#[from] CpuError),
     /// A TLS file is unusable.
     #[error("cannot load the TLS files")]
     Tls(#[from] lockstep_tls::Error),
@@ -94,6 +98,7 @@ impl NodeError {
             | NodeError::Tls(_)
             | NodeError::Insecure(_)
             | NodeError::Host(_)
+            | NodeError::Cpus(_)
             | NodeError::Unusable { .. } => true,
             NodeError::Shard(error) => error.is_permanent(),
             NodeError::Unresolved { .. }

@@ -2,6 +2,7 @@
 //!
 //! A directory that is already formatted or contains unrelated files is never modified.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
@@ -13,19 +14,19 @@ use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
+use crate::cpus::ShardCpus;
 use crate::directory::low_space_warning;
 use crate::error::NodeError;
 use crate::marker::{RESTORING_FILE, UNUSED_FILE};
 use crate::random::fill_random;
+use crate::shard_count::ShardCount;
 
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
 pub const DEFAULT_CELLS: u16 = 8;
 
-/// Default number of shards.
-pub const DEFAULT_SHARDS: u16 = 1;
 /// Default WAL segment size, unless the volume is small.
-pub const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
+pub(crate) const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
 /// The file in which an unattended node records that it joined an existing cluster.
 pub const JOIN_FILE: &str = "join.toml";
 /// The files that may precede the superblock.
@@ -34,18 +35,44 @@ const EXTRA_FILES: [&str; 3] = [JOIN_FILE, UNUSED_FILE, RESTORING_FILE];
 const MIB: u64 = 1 << 20;
 
 /// Parameters that are fixed at format time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatOptions {
     /// Cluster id, generated when the first node is formatted.
     pub cluster: ClusterId,
     /// Node id.
     pub node: NodeId,
-    /// Number of shards, each with its own WAL and thread. Must match on all nodes.
-    pub shards: u16,
     /// Number of cells. Must match on all nodes and cannot change.
     pub cells: u16,
+    /// The parameters that may differ between nodes.
+    pub sizing: Sizing,
+}
+
+/// How to size a data directory. Missing values are chosen to fit the host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sizing {
+    /// Number of shards, each with its own WAL and thread. At most one per cell.
+    pub shards: Option<u16>,
+    /// WAL segment size in bytes.
+    pub segment_bytes: Option<u64>,
+    /// The CPUs that the shards will be pinned to, if known.
+    pub cpus: Option<ShardCpus>,
+}
+
+/// The choices made while formatting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Formatted {
+    /// The shard count.
+    pub shards: ShardCount,
     /// WAL segment size in bytes.
     pub segment_bytes: u64,
+    /// A warning if disk space is low.
+    pub warning: Option<String>,
+}
+
+impl fmt::Display for Formatted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "using {} MiB WAL segments and {}", self.segment_bytes / MIB, self.shards)
+    }
 }
 
 /// Generates a random cluster id.
@@ -59,14 +86,13 @@ pub fn random_cluster() -> Result<ClusterId, NodeError> {
     Ok(ClusterId(bytes))
 }
 
-/// Formats the directory with a new incarnation, creating it if needed. Returns a warning if disk space is
-/// low.
+/// Formats the directory with a new incarnation, creating it if needed.
 ///
 /// # Errors
 ///
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
-pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
+pub fn format(path: &Path, format: &FormatOptions) -> Result<Formatted, NodeError> {
     format_with(path, format, &[(UNUSED_FILE, "")])
 }
 
@@ -79,17 +105,26 @@ pub fn format_with(
     path: &Path,
     format: &FormatOptions,
     files: &[(&str, &str)],
-) -> Result<Option<String>, NodeError> {
+) -> Result<Formatted, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
+    let shards = ShardCount::choose(path, format.cells, &format.sizing);
+    if shards.count > format.cells {
+        return Err(data_error(format!(
+            "cannot format {} shards, because each needs a cell; lower the shard count to {} or omit it",
+            shards.count, format.cells
+        )));
+    }
+    let fitting = || choose_segment_bytes(path, shards.count, DEFAULT_SEGMENT_BYTES);
+    let segment_bytes = format.sizing.segment_bytes.unwrap_or_else(fitting);
     let mut incarnation = [0; 16];
     fill_random(&mut incarnation)?;
     let superblock = Superblock {
         cluster: format.cluster,
         node: format.node,
         incarnation: Incarnation(incarnation),
-        shards: format.shards,
+        shards: shards.count,
         cells: format.cells,
-        segment_bytes: format.segment_bytes,
+        segment_bytes,
     };
     if let Some(reason) = superblock.validation_error() {
         return Err(data_error(reason.to_owned()));
@@ -112,13 +147,13 @@ pub fn format_with(
     lockstep_wal::format(&mut directory, &superblock).map_err(|error| {
         let shortage = match error {
             RecoveryError::Disk { error: DiskError::NoSpace, .. } => {
-                space_error(path, format.shards, format.segment_bytes)
+                space_error(path, shards.count, segment_bytes)
             }
             _ => None,
         };
         data_error(shortage.unwrap_or_else(|| error.to_string()))
     })?;
-    Ok(low_space_warning(&mut directory, &superblock))
+    Ok(Formatted { shards, segment_bytes, warning: low_space_warning(&mut directory, &superblock) })
 }
 
 /// Creates the data directory if needed, and returns whether it is empty or was only partly formatted.
@@ -163,7 +198,7 @@ fn check_foreign_files(path: &Path) -> Result<(), NodeError> {
 
 /// Chooses a segment size in bytes for `logs` WALs on the volume of `path`, which need not exist yet. Halves
 /// `bytes_max` until the recommended number of segments fits, down to 1 MiB.
-pub fn choose_segment_bytes(path: &Path, logs: u16, bytes_max: u64) -> u64 {
+pub(crate) fn choose_segment_bytes(path: &Path, logs: u16, bytes_max: u64) -> u64 {
     free_bytes(path).map_or(bytes_max, |free| fitting_segment_bytes(free, logs).min(bytes_max))
 }
 
@@ -186,7 +221,7 @@ pub(crate) fn space_error(path: &Path, logs: u16, segment_bytes: u64) -> Option<
 }
 
 /// Returns the free space at the nearest existing ancestor of `path`.
-fn free_bytes(path: &Path) -> Option<u64> {
+pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
     let volume =
         std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
     Some(volume.f_bavail.saturating_mul(volume.f_frsize))

@@ -6,6 +6,7 @@
 
 pub mod acceptor;
 mod config;
+mod cpus;
 mod descriptors;
 pub mod dev;
 mod directory;
@@ -21,12 +22,14 @@ mod requirements;
 mod resolver;
 pub mod restore;
 mod shard;
+mod shard_count;
 pub mod status;
 mod tls;
 
 pub use lockstep_ring::IoMode;
 
 pub use self::config::{NodeAddress, NodeConfig, Timing};
+pub use self::cpus::{CpuError, ShardCpus, assign_cpus};
 pub use self::descriptors::Descriptors;
 pub use self::directory::{LockedDirectory, check_owner};
 pub use self::error::NodeError;
@@ -37,4 +40,5 @@ pub use self::report::BackupStats;
 pub use self::requirements::{CONNECTIONS_MIN, check_host, host_requirements, raise_open_files};
 pub use self::shard::ShardError;
 pub use self::shard::handoff::StatusReport;
+pub use self::shard_count::ShardCount;
 pub use self::tls::start_reloading;

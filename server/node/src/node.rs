@@ -14,7 +14,7 @@ use lockstep_wire::{ClusterId, NodeId};
 
 use crate::acceptor::Ingress;
 use crate::config::{NodeConfig, cell_configs};
-use crate::descriptors::Descriptors;
+use crate::cpus::assign_cpus;
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
 use crate::ports::Ports;
@@ -64,7 +64,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if a thread cannot be spawned or a shard fails to recover.
+    /// Fails if a CPU is unavailable, a thread cannot be spawned or a shard fails to recover.
     /// Always fails in a build with the `mutants` feature.
     pub fn start(
         config: NodeConfig,
@@ -78,6 +78,8 @@ impl Node {
         }
         let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
         let LockedDirectory { directory, superblock } = locked;
+        let placement = superblock.placement();
+        let views = assign_cpus(placement, config.shard_cpus.as_ref())?;
         level::mark_used(&config.data)
             .and_then(|()| marker::unmark(&config.data))
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
@@ -95,19 +97,18 @@ impl Node {
             .map(|files| Tls::start(files, Arc::clone(&mailboxes)))
             .transpose()
             .map_err(NodeError::kernel("cannot spawn the TLS threads"))?;
-        let open_files = usize::try_from(open_files).expect("the limit is capped");
-        let descriptors = Descriptors::divide(open_files, superblock.shards, superblock.cells);
-        let ingress = Ingress::new(config.node, Arc::clone(&mailboxes), tls, descriptors);
-        for shard in 0..superblock.shards {
+        let ingress = Ingress::new(config.node, Arc::clone(&mailboxes), placement, tls, open_files);
+        for shard in views {
             let plan = ShardPlan {
                 backend,
-                shard,
+                shard: shard.number,
+                cpu: shard.cpu,
                 identity: Identity {
                     cluster: superblock.cluster,
                     node: superblock.node,
                     incarnation: superblock.incarnation,
                     cells: superblock.cells,
-                    shards: superblock.shards,
+                    placement,
                     timing: config.timing.to_wire(),
                 },
                 data: config.data.clone(),
@@ -120,7 +121,6 @@ impl Node {
                 ingress: Arc::clone(&ingress),
                 stop: Arc::clone(&stop),
                 removed: Arc::clone(&removed),
-                connections_max: descriptors.clients / usize::from(superblock.shards),
                 origin: Instant::now(),
             };
             shards.push(spawn_shard(plan, ready.clone(), exit_sender.clone())?);

@@ -4,7 +4,6 @@
 
 use std::path::Path;
 
-use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_shard::UnsupportedLevel;
@@ -14,7 +13,7 @@ use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId};
 
 use crate::error::NodeError;
-use crate::format::{FormatOptions, format_with, is_empty};
+use crate::format::{FormatOptions, Formatted, format_with, is_empty};
 use crate::random::random;
 use crate::{level, marker};
 
@@ -34,8 +33,8 @@ pub struct InitialState {
 pub struct RestoreOutcome {
     /// Every cell already had exactly this state, so nothing was written.
     pub was_already_restored: bool,
-    /// A warning if disk space is low.
-    pub warning: Option<String>,
+    /// `None` if the directory was already formatted.
+    pub formatted: Option<Formatted>,
 }
 
 /// Formats the directory if it is empty, and writes the initial state of every cell.
@@ -55,20 +54,22 @@ pub fn restore(
             return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
         }
     }
-    let mut warning = None;
+    let mut formatted = None;
     if is_empty(data)? {
-        warning = format_with(data, options, &[(marker::RESTORING_FILE, "")])?;
+        formatted = Some(format_with(data, options, &[(marker::RESTORING_FILE, "")])?);
     }
     let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
     let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
     let Superblock { cluster, node, cells, shards, .. } = superblock;
-    if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, options.shards) {
+    let requested_shards = options.sizing.shards.unwrap_or(shards);
+    if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, requested_shards) {
         return Err(data_error(format!(
             "directory is formatted for node {node} of cluster {cluster} with --cells {cells} --shards {shards}, \
              which does not match the configuration and the backup; {MOVE_ASIDE}"
         )));
     }
-    let shard_of = |cell| ShardId(shard_of(cell, superblock.shards));
+    let shard_of =
+        |cell| ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"));
     // Check every cell before writing any.
     let mut missing = Vec::new();
     for state in states {
@@ -111,7 +112,7 @@ pub fn restore(
     // A waiting node opens the directory as soon as the marker is gone.
     drop(directory);
     marker::unmark(data).map_err(|error| data_error(error.to_string()))?;
-    Ok(RestoreOutcome { was_already_restored, warning })
+    Ok(RestoreOutcome { was_already_restored, formatted })
 }
 
 const MOVE_ASIDE: &str = "move its contents elsewhere, and keep them until the restored cluster works";

@@ -24,6 +24,7 @@ use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
 use crate::acceptor::Ingress;
+use crate::cpus::pin;
 use crate::ports::Listeners;
 use crate::resolver::Resolver;
 
@@ -41,6 +42,8 @@ const WAIT_MAX: Duration = Duration::from_millis(50);
 /// Startup parameters passed to a shard's thread.
 pub(crate) struct ShardPlan {
     pub(crate) shard: u16,
+    /// The CPU to pin the thread to.
+    pub(crate) cpu: Option<u16>,
     pub(crate) backend: Backend,
     pub(crate) identity: Identity,
     pub(crate) data: PathBuf,
@@ -57,7 +60,6 @@ pub(crate) struct ShardPlan {
     pub(crate) stop: Arc<AtomicBool>,
     /// Number of cells that have removed this node.
     pub(crate) removed: Arc<AtomicU16>,
-    pub(crate) connections_max: usize,
     /// The instant that corresponds to `Time(0)`.
     pub(crate) origin: Instant,
 }
@@ -117,13 +119,15 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     let started = time_since(plan.origin, Instant::now());
     let recovered = recovery::recover(&plan)?;
     let mut host = SystemHost::new(&*driver, &mut plan)?;
+    // Pin last, so that the recovery, disk and acceptor threads do not inherit the CPU.
+    plan.cpu.map(pin).transpose().map_err(kernel("cannot pin a shard to its CPU; check `shard_cpus`"))?;
     plan.ingress.mailboxes[usize::from(plan.shard)].open(driver.waker());
     let config = ShardConfig {
         shard: plan.shard,
         identity: plan.identity.clone(),
         peer_address: plan.peer_address,
-        connections_max: plan.connections_max,
-        budget: ClientBudget::per_shard(plan.identity.shards),
+        connections_max: plan.ingress.descriptors.clients,
+        budget: ClientBudget::per_shard(plan.identity.placement.shards),
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     };
     let mut shard = Shard::new(config, recovered, plan.cells, started);
@@ -138,6 +142,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
             shard.record_iteration(before);
         }
         mailbox.publish_status(|| shard.status());
+        mailbox.connections.store(shard.connections_len(), Ordering::Relaxed);
         let mut timeout = wait_timeout(shard.deadline(&host), before);
         if shard.is_slice_due(before) {
             // Submit the previous iteration's sends and writes first, so that the slice does not delay them.

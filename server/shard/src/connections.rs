@@ -15,6 +15,7 @@ use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Incarnation, NodeId};
 
 use crate::host::Host;
+use crate::link::LinkId;
 
 /// The low bits of an id are the slot index. The rest are the slot's generation.
 const INDEX_BITS: u32 = 20;
@@ -38,15 +39,17 @@ pub(crate) enum Stage {
     /// An incoming peer connection.
     Peer { node: NodeId, incarnation: Incarnation },
     /// An outgoing peer connection. `incarnation` is set once the peer accepts our Hello.
-    Link { node: NodeId, lane: Lane, incarnation: Option<Incarnation> },
+    Link { link: LinkId, lane: Lane, incarnation: Option<Incarnation> },
     /// Being closed. Further input is dropped.
     Closing,
 }
 
 /// Activity on an incoming control connection, for detecting duplicate nodes. A process opens one such
-/// connection per shard.
+/// connection from each of its shards.
 #[derive(Debug)]
 pub(crate) struct PeerActivity {
+    /// The peer's shard.
+    pub(crate) shard: u16,
     /// The advertised peer address.
     pub(crate) address: String,
     pub(crate) connected_at: Time,
@@ -137,26 +140,27 @@ impl<S: Copy> Connections<S> {
     /// The peer connections that completed the handshake.
     pub(crate) fn peers(&self) -> impl Iterator<Item = (ConnectionId, NodeId, Incarnation)> {
         self.iter().filter_map(|(id, connection)| match connection.stage {
-            Stage::Peer { node, incarnation } | Stage::Link { node, incarnation: Some(incarnation), .. } => {
+            Stage::Peer { node, incarnation }
+            | Stage::Link { link: LinkId { node, .. }, incarnation: Some(incarnation), .. } => {
                 Some((id, node, incarnation))
             }
             Stage::Link { .. } | Stage::Client { .. } | Stage::Handshake { .. } | Stage::Closing => None,
         })
     }
 
-    /// Finds pairs of active control connections with the same node id.
+    /// Finds pairs of active control connections from the same node id and shard.
     pub(crate) fn duplicates(&self, now: Time) -> Vec<(NodeId, [(S, &str); 2])> {
         let is_active = |activity: &&PeerActivity| {
             now >= activity.connected_at + DUPLICATE_AGE_MIN
                 && now < activity.last_contact + Span(DUPLICATE_AGE_MIN.0 / 2)
         };
-        let mut active: BTreeMap<NodeId, (S, &str)> = BTreeMap::new();
+        let mut active: BTreeMap<(NodeId, u16), (S, &str)> = BTreeMap::new();
         let mut duplicates = Vec::new();
         for (_, connection) in self.iter() {
             let Stage::Peer { node, .. } = connection.stage else { continue };
             if let Some(activity) = connection.activity.as_ref().filter(is_active) {
                 let current = (connection.socket, activity.address.as_str());
-                if let Some(other) = active.insert(node, current) {
+                if let Some(other) = active.insert((node, activity.shard), current) {
                     duplicates.push((node, [other, current]));
                 }
             }

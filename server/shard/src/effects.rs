@@ -12,6 +12,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::peer::encode_heartbeats;
 
 use crate::host::{Host, LogEvent};
+use crate::link::LinkId;
 use crate::log::ReadRequest;
 use crate::shard::{Shard, ShardExit};
 
@@ -64,7 +65,8 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Effect::Send { to, lane, frame } => {
-                if let Some(id) = self.links.get(to).and_then(|link| link.connection(*lane))
+                if let Some(id) =
+                    self.link(LinkId { node: *to, cell }).and_then(|link| link.connection(*lane))
                     && !self.connections.write(id, &bytes[frame.clone()], PEER_BACKLOG_BYTES_MAX)
                 {
                     host.log(LogEvent::LinkOverflow { node: *to });
@@ -72,7 +74,7 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Effect::Heartbeat { to, heartbeat } => {
-                if let Some(link) = self.links.get_mut(to)
+                if let Some(link) = self.link(LinkId { node: *to, cell })
                     && link.is_up
                 {
                     link.heartbeats.push(*heartbeat);
@@ -110,7 +112,7 @@ impl<S: Copy + Debug> Shard<S> {
             Effect::Removed => {
                 host.log(LogEvent::Removed { cell });
                 // Exit once every cell has removed this node.
-                if host.count_removal() >= self.config.identity.cells {
+                if host.count_removal() >= self.config.identity.placement.cells.count() {
                     return Err(ShardExit::Removed);
                 }
             }
@@ -131,9 +133,10 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Sends the heartbeats of all cells as one frame per peer.
+    /// Sends the heartbeats of all cells as one frame per link.
     pub(crate) fn flush_heartbeats(&mut self) {
-        for link in self.links.values_mut().filter(|link| !link.heartbeats.is_empty()) {
+        let links = self.peers.values_mut().flat_map(|peer| &mut peer.links);
+        for link in links.filter(|link| !link.heartbeats.is_empty()) {
             if let Some(id) = link.connection(Lane::Control) {
                 self.scratch.clear();
                 encode_heartbeats(&link.heartbeats, &mut self.scratch);

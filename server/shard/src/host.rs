@@ -42,6 +42,9 @@ pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
     /// Records that a cell removed this node. Returns the total across all shards.
     fn count_removal(&mut self) -> u16;
 
+    /// The sum of [`crate::Shard::connections_len`] over the node's other shards. It may lag by an iteration.
+    fn other_connections(&self) -> usize;
+
     /// Passes a step of a move to `cell`, which may be on any shard of this node. That shard gets it in a later
     /// iteration, as [`lockstep_core::Input::Relayed`]. It may be lost.
     fn relay(&mut self, cell: CellId, step: &[u8]);

@@ -27,6 +27,7 @@ mod tests;
 pub use budget::ClientBudget;
 pub use host::{DialTarget, Disk, Host, LogEvent, Network, Observer, ReadMode};
 pub use level::{UnsupportedLevel, find_unsupported_level};
+pub use listener::peer_connections_max;
 pub use metrics::{
     CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,
 };

@@ -1,12 +1,16 @@
-//! The outgoing link to a peer: one control and one bulk connection.
+//! The outgoing links to a peer.
+//!
+//! A link joins the local shard to one shard of the peer, and serves the cells that both run. It has one control
+//! and one bulk connection. A new peer gets one link for all cells, which is divided once a Hello reply shows the
+//! peer's placement.
 //!
 //! A link is up once both handshakes succeed, and down when either connection fails. It is redialed
 //! immediately after going down, so that "connection refused" reveals a crashed peer quickly, and again when
 //! the peer connects to this node.
 
 use lockstep_core::{ConnectionId, Lane, Span, Time};
-use lockstep_wire::NodeId;
 use lockstep_wire::peer::Heartbeat;
+use lockstep_wire::{CellId, CellSet, NodeId};
 
 /// Maximum reconnect backoff.
 const RETRY_MAX: Span = Span::from_ms(500);
@@ -27,17 +31,40 @@ pub(crate) enum LaneState {
     Up(ConnectionId),
 }
 
-#[derive(Debug)]
-pub(crate) struct Link {
+/// Names the link to the shard of `node` that runs `cell`. Any cell of the link will do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LinkId {
     pub(crate) node: NodeId,
+    pub(crate) cell: CellId,
+}
+
+/// Another node, and the local shard's links to it.
+#[derive(Debug)]
+pub(crate) struct Peer {
     /// The address from the peer's latest Hello. Not persisted.
     advertised: Option<String>,
     /// The peer's addresses according to the cells.
-    known: Vec<String>,
-    /// Consecutive failed attempts. Selects the next address.
-    pub(crate) failures: usize,
+    pub(crate) known: Vec<String>,
     /// Number of incoming connections from this peer.
     pub(crate) incoming: usize,
+    /// Never empty. No two links share a cell.
+    pub(crate) links: Vec<Link>,
+    /// Lasts until all links are up.
+    outage: Option<Outage>,
+}
+
+#[derive(Debug)]
+struct Outage {
+    since: Time,
+    is_reported: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Link {
+    /// The cells that the link serves. Never empty.
+    pub(crate) cells: CellSet,
+    /// Consecutive failed attempts. Selects the next address.
+    pub(crate) failures: usize,
     control: LaneState,
     bulk: LaneState,
     /// Whether the cells consider the link up.
@@ -48,19 +75,80 @@ pub(crate) struct Link {
     pub(crate) due: Time,
     backoff: Span,
     pub(crate) last_error: String,
-    /// When the link went down, and whether that was logged.
-    outage: Option<(Time, bool)>,
+}
+
+impl Peer {
+    /// Creates a peer with one link for all of the local shard's `cells`.
+    pub(crate) fn new(cells: CellSet, now: Time) -> Peer {
+        Peer {
+            advertised: None,
+            known: Vec::new(),
+            incoming: 0,
+            links: vec![Link::new(cells, now)],
+            outage: Some(Outage { since: now, is_reported: false }),
+        }
+    }
+
+    /// The link that serves `cell`.
+    pub(crate) fn link(&mut self, cell: CellId) -> Option<&mut Link> {
+        self.links.iter_mut().find(|link| link.cells.contains(cell))
+    }
+
+    /// Replaces the links, which must be idle, by one for each group of cells. They start with the address that
+    /// `failures` selects.
+    pub(crate) fn regroup(&mut self, groups: &[CellSet], failures: usize, now: Time) {
+        assert!(self.links.iter().all(Link::is_idle), "a replaced link has no connections");
+        self.links = groups.iter().map(|cells| Link { failures, ..Link::new(*cells, now) }).collect();
+    }
+
+    /// Records that a link went down.
+    pub(crate) fn begin_outage(&mut self, now: Time) {
+        self.outage.get_or_insert(Outage { since: now, is_reported: false });
+    }
+
+    /// Returns `true` once per outage, after [`UNREACHABLE_REPORT_DELAY`].
+    pub(crate) fn should_report_outage(&mut self, now: Time) -> bool {
+        match &mut self.outage {
+            Some(outage) if !outage.is_reported && now >= outage.since + UNREACHABLE_REPORT_DELAY => {
+                outage.is_reported = true;
+                !self.known.is_empty()
+            }
+            Some(_) | None => false,
+        }
+    }
+
+    /// Ends the outage if all links are up. Returns whether it ended and had been logged.
+    pub(crate) fn end_outage(&mut self) -> bool {
+        let ended = self.outage.take_if(|_| self.links.iter().all(|link| link.is_up));
+        ended.is_some_and(|outage| outage.is_reported && !self.known.is_empty())
+    }
+
+    /// The address to try after this many failures, if any is known.
+    pub(crate) fn address(&self, failures: usize) -> Option<&str> {
+        let others = self.known.iter().filter(|address| Some(*address) != self.advertised.as_ref());
+        let count = self.known.len() + 1;
+        let mut all = self.advertised.iter().chain(others).cycle().take(count * 2);
+        all.nth(failures % count).map(String::as_str)
+    }
+
+    /// Records a connection from the peer, and redials immediately. The backoff is kept, since the peer may
+    /// still reject us.
+    pub(crate) fn on_incoming(&mut self, address: &str, now: Time) {
+        self.incoming += 1;
+        if !address.is_empty() && self.advertised.as_deref() != Some(address) {
+            self.advertised = Some(address.to_owned());
+            self.links.iter_mut().for_each(|link| link.failures = 0);
+        }
+        self.links.iter_mut().filter(|link| link.is_idle()).for_each(|link| link.due = now);
+    }
 }
 
 impl Link {
     /// Creates a link that is due to be dialed immediately.
-    pub(crate) fn new(node: NodeId, known: Vec<String>, now: Time) -> Link {
+    fn new(cells: CellSet, now: Time) -> Link {
         Link {
-            node,
-            advertised: None,
-            known,
+            cells,
             failures: 0,
-            incoming: 0,
             control: LaneState::Down,
             bulk: LaneState::Down,
             is_up: false,
@@ -68,38 +156,12 @@ impl Link {
             due: now,
             backoff: RETRY_MIN,
             last_error: String::new(),
-            outage: Some((now, false)),
         }
     }
 
-    /// Returns `true` once per outage, after [`UNREACHABLE_REPORT_DELAY`].
-    pub(crate) fn should_report_outage(&mut self, now: Time) -> bool {
-        match &mut self.outage {
-            Some((since, is_reported)) if !*is_reported && now >= *since + UNREACHABLE_REPORT_DELAY => {
-                *is_reported = true;
-                !self.known.is_empty()
-            }
-            Some(_) | None => false,
-        }
-    }
-
-    /// The next address to try, if any is known.
-    pub(crate) fn address(&self) -> Option<&str> {
-        let others = self.known.iter().filter(|address| Some(*address) != self.advertised.as_ref());
-        let count = self.known.len() + 1;
-        let mut all = self.advertised.iter().chain(others).cycle().take(count * 2);
-        all.nth(self.failures % count).map(String::as_str)
-    }
-
-    pub(crate) fn set_known(&mut self, known: Vec<String>) {
-        self.known = known;
-    }
-
-    pub(crate) fn set_advertised(&mut self, address: &str) {
-        if !address.is_empty() && self.advertised.as_deref() != Some(address) {
-            self.advertised = Some(address.to_owned());
-            self.failures = 0;
-        }
+    /// The link's id, given its peer.
+    pub(crate) fn id(&self, node: NodeId) -> LinkId {
+        LinkId { node, cell: self.cells.iter().next().expect("a link serves a cell") }
     }
 
     fn lane_mut(&mut self, lane: Lane) -> &mut LaneState {
@@ -151,21 +213,11 @@ impl Link {
         !self.is_up && self.connection(Lane::Control).is_some() && self.connection(Lane::Bulk).is_some()
     }
 
-    /// Marks the link up. Returns whether its outage had been logged.
-    pub(crate) fn on_up(&mut self) -> bool {
+    pub(crate) fn on_up(&mut self) {
         self.is_up = true;
         self.failures = 0;
         self.backoff = RETRY_MIN;
         self.last_error.clear();
-        self.outage.take().is_some_and(|(_, is_reported)| is_reported && !self.known.is_empty())
-    }
-
-    /// Redials immediately because the peer has connected to us. The backoff is kept, since the peer may
-    /// still reject us.
-    pub(crate) fn on_incoming(&mut self, now: Time) {
-        if self.is_idle() {
-            self.due = now;
-        }
     }
 
     /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise.
@@ -175,7 +227,6 @@ impl Link {
         self.heartbeats.clear();
         if std::mem::take(&mut self.is_up) {
             self.due = now;
-            self.outage = Some((now, false));
         } else {
             self.failures = self.failures.wrapping_add(1);
             self.due = now + self.backoff;
@@ -196,7 +247,7 @@ mod tests {
 
     #[test]
     fn failure_to_dial_backs_off() {
-        let mut link = Link::new(NodeId(2), vec!["a:1".to_owned()], NOW);
+        let mut link = Link::new(CellSet::all(1), NOW);
         link.on_dial_not_started(NOW);
         assert_eq!(link.due, NOW + RETRY_MIN);
         link.on_dial_not_started(NOW);
@@ -205,27 +256,32 @@ mod tests {
 
     #[test]
     fn only_long_outages_are_reported() {
-        let mut link = Link::new(NodeId(2), vec!["a:1".to_owned()], NOW);
-        assert_eq!([1, 6, 7].map(|seconds| link.should_report_outage(later(seconds))), [false, true, false]);
-        assert!(link.on_up());
-        link.on_down(later(10));
-        assert!(!link.should_report_outage(later(12)) && !link.on_up(), "a short outage is not reported");
+        let mut peer = Peer { known: vec!["a:1".to_owned()], ..Peer::new(CellSet::all(2), NOW) };
+        assert_eq!([1, 6, 7].map(|seconds| peer.should_report_outage(later(seconds))), [false, true, false]);
+        peer.regroup(&[CellSet(0b01), CellSet(0b10)], 0, NOW);
+        peer.links[0].on_up();
+        assert!(!peer.end_outage(), "the other link is still down");
+        peer.links[1].on_up();
+        assert!(peer.end_outage());
+        peer.begin_outage(later(10));
+        assert!(
+            !peer.should_report_outage(later(12)) && !peer.end_outage(),
+            "a short outage is not reported"
+        );
     }
 
     #[test]
     fn advertised_address_is_tried_first() {
-        let address = |port: u16| format!("a:{port}");
-        let mut link = Link::new(NodeId(2), Vec::new(), NOW);
-        assert_eq!(link.address(), None);
-        link.set_known(vec![address(1), address(2)]);
-        link.set_advertised(&address(3));
-        let mut tried = Vec::new();
-        for _ in 0..4 {
-            tried.extend(link.address().map(str::to_owned));
-            link.on_down(NOW);
-        }
-        assert_eq!(tried, [address(3), address(1), address(2), address(3)]);
-        link.set_advertised(&address(2));
-        assert_eq!(link.address(), Some(address(2).as_str()), "the new address is tried first");
+        let mut peer = Peer::new(CellSet::all(1), NOW);
+        assert_eq!(peer.address(0), None);
+        peer.known = vec!["a:1".to_owned(), "a:2".to_owned()];
+        peer.on_incoming("a:3", NOW);
+        assert_eq!(
+            [0, 1, 2, 3].map(|failures| peer.address(failures)),
+            ["a:3", "a:1", "a:2", "a:3"].map(Some)
+        );
+        peer.links[0].on_down(NOW);
+        peer.on_incoming("a:2", NOW);
+        assert_eq!(peer.address(peer.links[0].failures), Some("a:2"), "the new address is tried first");
     }
 }

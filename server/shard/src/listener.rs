@@ -6,27 +6,31 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 
-use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept, shard_of};
+use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept};
 use lockstep_core::{ConnectionId, Input, Span, Time};
 use lockstep_flow::Flow;
-use lockstep_wire::Status;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::hello::{Hello, Role};
-use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
+use lockstep_wire::limit::{FIRST_FRAME_BYTES_MAX, MEMBERS_MAX};
 use lockstep_wire::request::kind;
 use lockstep_wire::transport::Transport;
+use lockstep_wire::{CellSet, Status};
 
-use crate::connections::{PeerActivity, Stage};
+use crate::connections::{CONNECTIONS_MAX, PeerActivity, Stage};
 use crate::host::{Host, LogEvent, ReadMode};
 use crate::shard::{Shard, ShardExit};
 
 const HANDSHAKE_TIMEOUT: Span = Span::from_ms(5_000);
 /// Time allowed between the first and last byte of a frame.
 const FRAME_TIMEOUT: Span = Span::from_ms(10_000);
-/// Extra connections allowed on the peer port. The node reserves file descriptors for them.
-const PEERS_RESERVED: usize = 64;
 /// Send backlog limit during the handshake.
 pub(crate) const HANDSHAKE_BACKLOG_BYTES_MAX: usize = 64 * 1024;
+
+/// The connections that a node with these `cells` may need for its peers, beyond the limit for clients. Whatever
+/// the shard counts, a peer needs at most one link per cell in each direction, and a link has two connections.
+pub fn peer_connections_max(cells: CellSet) -> usize {
+    MEMBERS_MAX * usize::from(cells.count()) * 4
+}
 
 /// Handshake and frame timers.
 #[derive(Debug, Default)]
@@ -47,7 +51,7 @@ impl Listener {
 }
 
 impl<S: Copy + Debug> Shard<S> {
-    /// Starts the handshake, or closes the connection if the shard is full.
+    /// Starts the handshake, or closes the connection if the node is full.
     pub(crate) fn on_accepted(
         &mut self,
         port: Port,
@@ -59,26 +63,24 @@ impl<S: Copy + Debug> Shard<S> {
         let id = self
             .connections
             .insert(socket, Stage::Handshake { port, transport: Box::new(transport), bytes: Vec::new() });
-        if self.has_capacity(port, host) {
+        if self.free_slots(port, host) > 0 {
             self.listener.handshakes.push_back((self.now, id));
             return self.on_handshake_bytes(id, bytes, host);
         }
+        host.log(LogEvent::ConnectionLimit { connections_max: self.config.connections_max });
         self.connections.close(host, id, false);
         Ok(())
     }
 
-    /// Checks the connection limit after an insert, and logs if it is exceeded.
-    fn has_capacity(&mut self, port: Port, host: &mut impl Host<Socket = S>) -> bool {
-        let connections_max = match port {
-            Port::Client => self.config.connections_max,
+    /// The node's free connection slots for `port`. The slot of the connection being admitted counts as free.
+    fn free_slots(&self, port: Port, host: &impl Host<Socket = S>) -> usize {
+        let reserved = match port {
+            Port::Client => 0,
             // Clients must not be able to lock out peers, which would cut this node off from its cells.
-            Port::Peer => self.config.connections_max + PEERS_RESERVED,
+            Port::Peer => peer_connections_max(self.config.identity.placement.cells),
         };
-        let has_capacity = self.connections.len() <= connections_max;
-        if !has_capacity {
-            host.log(LogEvent::ConnectionLimit { connections_max });
-        }
-        has_capacity
+        let left = (self.config.connections_max + reserved).saturating_sub(host.other_connections());
+        (left.min(CONNECTIONS_MAX + reserved) + 1).saturating_sub(self.connections.len())
     }
 
     /// Buffers input until the Hello is complete.
@@ -140,11 +142,7 @@ impl<S: Copy + Debug> Shard<S> {
                 return self.close_connection(id, true, host);
             }
         };
-        let shard = match accepted {
-            Accepted::Client(cell) => shard_of(cell, identity.shards),
-            Accepted::Peer { shard, .. } => shard,
-        };
-        if shard != self.config.shard {
+        if !self.cell_set.contains(head.cell) {
             host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
             return self.close_connection(id, false, host);
         }
@@ -155,7 +153,7 @@ impl<S: Copy + Debug> Shard<S> {
             } else {
                 self.cells[&cell].authenticate(&transport, hello.credentials)
             };
-            let free_slots = (self.config.connections_max + 1).saturating_sub(self.connections.len());
+            let free_slots = self.free_slots(port, host);
             match caller.and_then(|caller| {
                 self.tenants.admit(id, cell, &self.cells[&cell], &caller, free_slots).map(|()| caller)
             }) {
@@ -180,12 +178,16 @@ impl<S: Copy + Debug> Shard<S> {
                 host.on_client(cell, socket);
                 Stage::Client { cell, flow }
             }
-            Accepted::Peer { node, incarnation, .. } => Stage::Peer { node, incarnation },
+            Accepted::Peer { node, incarnation } => Stage::Peer { node, incarnation },
         };
-        if matches!(hello.role, Role::PeerControl(_)) {
+        if let Role::PeerControl(peer) = hello.role {
             let (connected_at, last_contact) = (self.now, self.now);
-            connection.activity =
-                Some(PeerActivity { address: hello.peer_address.to_owned(), connected_at, last_contact });
+            connection.activity = Some(PeerActivity {
+                shard: peer.shard,
+                address: hello.peer_address.to_owned(),
+                connected_at,
+                last_contact,
+            });
         }
         if let Accepted::Peer { node, .. } = accepted {
             self.on_peer_connected(node, hello.peer_address);

@@ -1,6 +1,6 @@
 //! Maintains the shard's peer links.
 //!
-//! There is a link to exactly those nodes that are a peer of some cell or have an incoming connection.
+//! There are links to exactly those nodes that are a peer of some cell or have an incoming connection.
 //! Dialing tries the advertised address and then those known to the cells, until one has the expected node id
 //! and incarnation.
 
@@ -12,21 +12,25 @@ use lockstep_core::{ConnectionId, Input, Lane, Span};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::HelloReply;
 use lockstep_wire::request::kind;
-use lockstep_wire::{Incarnation, NodeId};
+use lockstep_wire::{CellSet, Incarnation, NodeId, Placement};
 
 use crate::connections::Stage;
 use crate::host::{DialTarget, Host, LogEvent};
-use crate::link::Link;
+use crate::link::{Link, LinkId, Peer};
 use crate::listener::HANDSHAKE_BACKLOG_BYTES_MAX;
 use crate::shard::{Shard, ShardExit};
 
-/// Beyond this many links, nodes unknown to the cells get none. This bounds the cost of arbitrary connections
-/// to the peer port. Members and guests are exempt.
-const LINKS_MAX: usize = 64;
+/// Beyond this many peers, nodes unknown to the cells get no links. This bounds the cost of arbitrary
+/// connections to the peer port. Members and guests are exempt.
+const PEERS_MAX: usize = 64;
 
 const DUPLICATE_CHECK_INTERVAL: Span = Span::from_ms(2_000);
 
 impl<S: Copy + Debug> Shard<S> {
+    pub(crate) fn link(&mut self, id: LinkId) -> Option<&mut Link> {
+        self.peers.get_mut(&id.node)?.link(id.cell)
+    }
+
     /// Adds and removes links after the set of peers has changed.
     pub(crate) fn reconcile_links(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         if !std::mem::take(&mut self.are_links_stale) {
@@ -40,24 +44,20 @@ impl<S: Copy + Debug> Shard<S> {
                 addresses.push(address.to_owned());
             }
         }
-        let is_gone = |link: &&Link| !wanted.contains_key(&link.node) && link.incoming == 0;
-        let gone: Vec<NodeId> = self.links.values().filter(is_gone).map(|link| link.node).collect();
+        let is_gone = |node: &NodeId| !wanted.contains_key(node) && self.peers[node].incoming == 0;
+        let gone: Vec<NodeId> = self.peers.keys().copied().filter(is_gone).collect();
         for node in gone {
-            self.break_link(node, false, host)?;
-            self.links.remove(&node);
+            self.break_links(node, host)?;
+            self.peers.remove(&node);
         }
         for (node, addresses) in wanted {
-            if let Some(link) = self.links.get_mut(&node) {
-                link.set_known(addresses);
-            } else {
-                self.links.insert(node, Link::new(node, addresses, self.now));
-            }
+            self.peers.entry(node).or_insert_with(|| Peer::new(self.cell_set, self.now)).known = addresses;
         }
         Ok(())
     }
 
     /// Closes connections whose incarnation conflicts with a new membership. Their messages may have been
-    /// attributed to the real member, so its link is reset too.
+    /// attributed to the real member, so its links are reset too.
     fn close_impostors(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let find_conflict = |(id, node, incarnation): (ConnectionId, NodeId, Incarnation)| {
             Some((id, node, incarnation_conflict(self.cells.values(), node, incarnation)?))
@@ -66,30 +66,23 @@ impl<S: Copy + Debug> Shard<S> {
         for (id, node, detail) in impostors {
             host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
             self.close_connection(id, false, host)?;
-            self.break_link(node, false, host)?;
+            self.break_links(node, host)?;
         }
         Ok(())
     }
 
     /// Records an incoming peer connection and its advertised address.
     pub(crate) fn on_peer_connected(&mut self, node: NodeId, address: &str) {
-        if !self.links.contains_key(&node) {
-            if self.links.len() >= LINKS_MAX {
-                return;
-            }
-            self.links.insert(node, Link::new(node, Vec::new(), self.now));
-        }
-        if let Some(link) = self.links.get_mut(&node) {
-            link.incoming += 1;
-            link.set_advertised(address);
-            link.on_incoming(self.now);
+        if self.peers.contains_key(&node) || self.peers.len() < PEERS_MAX {
+            let peer = self.peers.entry(node).or_insert_with(|| Peer::new(self.cell_set, self.now));
+            peer.on_incoming(address, self.now);
         }
     }
 
     pub(crate) fn on_peer_disconnected(&mut self, node: NodeId) {
-        if let Some(link) = self.links.get_mut(&node) {
-            link.incoming = link.incoming.saturating_sub(1);
-            self.are_links_stale |= link.incoming == 0;
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.incoming = peer.incoming.saturating_sub(1);
+            self.are_links_stale |= peer.incoming == 0;
         }
     }
 
@@ -114,35 +107,41 @@ impl<S: Copy + Debug> Shard<S> {
 
     /// Dials the links that are due and aborts attempts that have timed out.
     pub(crate) fn dial_due(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        let now = self.now;
-        let due = self.links.values().filter(|link| !link.is_up && link.due <= now);
-        for node in due.map(|link| link.node).collect::<Vec<NodeId>>() {
-            if self.links.get(&node).is_some_and(Link::is_idle) {
-                self.dial(node, host)?;
+        let mut due = Vec::new();
+        for (node, peer) in &self.peers {
+            let links = peer.links.iter().filter(|link| !link.is_up && link.due <= self.now);
+            due.extend(links.map(|link| link.id(*node)));
+        }
+        for link in due {
+            if self.link(link).is_some_and(|link| link.is_idle()) {
+                self.dial(link, host)?;
             } else {
-                self.break_link(node, false, host)?;
+                self.break_link(link, false, host)?;
             }
         }
         Ok(())
     }
 
-    fn dial(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        let now = self.now;
-        let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
+    fn dial(&mut self, link_id: LinkId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let (now, LinkId { node, cell }) = (self.now, link_id);
+        let Some(peer) = self.peers.get_mut(&node) else { return Ok(()) };
+        let Some(link) = peer.link(cell) else { return Ok(()) };
+        let (failures, last_error) = (link.failures, link.last_error.clone());
         // Only shard 0 logs outages, to avoid repeats.
-        if !link.last_error.is_empty() && self.config.shard == 0 && link.should_report_outage(now) {
-            host.log(LogEvent::PeerUnreachable { node, last_error: &link.last_error });
+        if !last_error.is_empty() && self.config.shard == 0 && peer.should_report_outage(now) {
+            host.log(LogEvent::PeerUnreachable { node, last_error: &last_error });
         }
-        let Some(address) = link.address().map(str::to_owned) else {
+        let address = peer.address(failures).map(str::to_owned);
+        let Some(link) = peer.link(cell) else { return Ok(()) };
+        let Some(address) = address else {
             link.on_dial_not_started(now);
             return Ok(());
         };
-        let target = DialTarget { node, address: &address, failures: link.failures };
+        let target = DialTarget { node, address: &address, failures };
         for lane in [Lane::Control, Lane::Bulk] {
-            let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
             let mut dialed = String::new();
             let connection =
-                self.connections.try_insert(Stage::Link { node, lane, incarnation: None }, |id| {
+                self.connections.try_insert(Stage::Link { link: link_id, lane, incarnation: None }, |id| {
                     let (socket, to) = host.dial(id, target)?;
                     dialed = to;
                     Ok::<S, String>(socket)
@@ -155,7 +154,7 @@ impl<S: Copy + Debug> Shard<S> {
                 Err(error) => {
                     link.last_error = error;
                     link.on_dial_not_started(now);
-                    return self.break_link(node, false, host);
+                    return self.break_link(link_id, false, host);
                 }
             }
         }
@@ -165,14 +164,15 @@ impl<S: Copy + Debug> Shard<S> {
     /// Sends the Hello on a new outgoing connection.
     pub(crate) fn on_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         let Some(connection) = self.connections.get(id) else { return };
-        let Stage::Link { node, lane, .. } = connection.stage else { return };
+        let Stage::Link { link, lane, .. } = connection.stage else { return };
         let config = &self.config;
         self.scratch.clear();
         hello::encode_peer_hello(
             &config.identity,
             &config.peer_address,
-            node,
             config.shard,
+            link.node,
+            link.cell,
             lane,
             &mut self.scratch,
         );
@@ -188,18 +188,18 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
-        let Stage::Link { node, .. } = connection.stage else { return Ok(()) };
-        if let Some(link) = self.links.get_mut(&node) {
+        let Stage::Link { link: link_id, .. } = connection.stage else { return Ok(()) };
+        if let Some(link) = self.link(link_id) {
             link.last_error = format!("{}: {error}", link.last_error);
         }
-        self.break_link(node, is_refused, host)
+        self.break_link(link_id, is_refused, host)
     }
 
     /// Handles the Hello reply, the only frame received on an outgoing link.
     pub(crate) fn on_hello_reply(
         &mut self,
         id: ConnectionId,
-        (node, lane): (NodeId, Lane),
+        (link_id, lane): (LinkId, Lane),
         frame: &Frame<'_>,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
@@ -207,54 +207,88 @@ impl<S: Copy + Debug> Shard<S> {
             kind if kind == (kind::HELLO | kind::REPLY) => HelloReply::decode(frame.body).ok(),
             _ => None,
         };
+        let LinkId { node, cell } = link_id;
         let validated = match reply {
-            Some(reply) => {
-                validate_reply(self.cells.values(), node, &reply).map(|()| (reply.incarnation, reply.timing))
-            }
+            Some(reply) => validate_reply(self.cells.values(), node, cell, &reply).map(|()| reply),
             None => Err("the remote side is not a Lockstep node".to_owned()),
         };
-        let (incarnation, timing) = match validated {
-            Ok(validated) => validated,
+        let HelloReply { incarnation, timing, placement, .. } = match validated {
+            Ok(reply) => reply,
             Err(detail) => {
                 host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
-                return self.break_link(node, false, host);
+                return self.break_link(link_id, false, host);
             }
         };
-        if let Some(connection) = self.connections.get(id) {
-            connection.stage = Stage::Link { node, lane, incarnation: Some(incarnation) };
+        if self.regroup_links(link_id, placement, host)? {
+            return Ok(());
         }
-        let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
+        if let Some(connection) = self.connections.get(id) {
+            connection.stage = Stage::Link { link: link_id, lane, incarnation: Some(incarnation) };
+        }
+        let Some(link) = self.link(link_id) else { return Ok(()) };
         if !link.on_lane_up(lane, id) {
             return Ok(());
         }
-        if link.on_up() {
+        link.on_up();
+        let cells = link.cells;
+        if self.peers.get_mut(&node).is_some_and(Peer::end_outage) {
             host.log(LogEvent::PeerReachable { node });
         }
         if let Some(difference) = timing_difference(&self.config.identity, node, &timing) {
             host.log(LogEvent::TimingMismatch { node, difference: &difference });
         }
-        self.step_all(|_| Input::LinkUp { peer: node, election_timeout: election_timeout(&timing) }, host)
+        let election_timeout = election_timeout(&timing);
+        cells
+            .iter()
+            .try_for_each(|cell| self.step(cell, Input::LinkUp { peer: node, election_timeout }, host))
+    }
+
+    /// Replaces a peer's links if they do not match the `placement` that `link` has received. Returns whether
+    /// it did.
+    fn regroup_links(
+        &mut self,
+        link: LinkId,
+        placement: Placement,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<bool, ShardExit> {
+        let groups: Vec<CellSet> = placement.partition(self.cell_set);
+        let Some(peer) = self.peers.get_mut(&link.node) else { return Ok(false) };
+        if peer.links.len() == groups.len() && peer.links.iter().all(|link| groups.contains(&link.cells)) {
+            return Ok(false);
+        }
+        let failures = peer.link(link.cell).map_or(0, |link| link.failures);
+        self.break_links(link.node, host)?;
+        if let Some(peer) = self.peers.get_mut(&link.node) {
+            peer.regroup(&groups, failures, self.now);
+        }
+        Ok(true)
+    }
+
+    fn break_links(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let links = self.peers.get(&node).into_iter().flat_map(|peer| &peer.links);
+        let ids: Vec<LinkId> = links.map(|link| link.id(node)).collect();
+        ids.into_iter().try_for_each(|id| self.break_link(id, false, host))
     }
 
     /// Closes both connections of a link and schedules a redial.
     pub(crate) fn break_link(
         &mut self,
-        node: NodeId,
+        LinkId { node, cell }: LinkId,
         is_refused: bool,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
-        if link.is_idle() {
-            return Ok(());
-        }
-        let connections: Vec<ConnectionId> = link.connections().collect();
-        let was_up = link.is_up;
-        link.on_down(self.now);
-        for id in connections {
+        let Some(peer) = self.peers.get_mut(&node) else { return Ok(()) };
+        let Some(link) = peer.link(cell).filter(|link| !link.is_idle()) else { return Ok(()) };
+        for id in link.connections() {
             self.connections.close(host, id, false);
         }
+        let Link { is_up: was_up, cells, .. } = *link;
+        link.on_down(self.now);
+        peer.begin_outage(self.now);
         if was_up || is_refused {
-            self.step_all(|_| Input::LinkDown { peer: node, is_refused }, host)?;
+            for cell in cells.iter() {
+                self.step(cell, Input::LinkDown { peer: node, is_refused }, host)?;
+            }
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use lockstep_wire::{CellId, NodeId};
 use crate::budget::frame_cost;
 use crate::connections::Stage;
 use crate::host::{Host, LogEvent, ReadMode};
+use crate::link::LinkId;
 use crate::shard::{Shard, ShardExit};
 
 /// The remote side of a connection, which determines the frames that it may send.
@@ -23,7 +24,7 @@ enum Sender {
     Peer(NodeId),
     /// An outgoing link. Only a Hello reply is expected.
     Link {
-        node: NodeId,
+        link: LinkId,
         lane: Lane,
         is_established: bool,
     },
@@ -67,8 +68,8 @@ impl<S: Copy + Debug> Shard<S> {
         let sender = match connection.stage {
             Stage::Client { cell, .. } => Sender::Client(cell),
             Stage::Peer { node, .. } => Sender::Peer(node),
-            Stage::Link { node, lane, incarnation } => {
-                Sender::Link { node, lane, is_established: incarnation.is_some() }
+            Stage::Link { link, lane, incarnation } => {
+                Sender::Link { link, lane, is_established: incarnation.is_some() }
             }
             Stage::Handshake { .. } => return self.on_handshake_bytes(id, bytes, host).map(|()| 0),
             Stage::Closing => return Ok(0),
@@ -134,7 +135,7 @@ impl<S: Copy + Debug> Shard<S> {
             Sender::Link { is_established: true, .. } => {
                 Ok(Err("unexpected frame on a send-only link".to_owned()))
             }
-            Sender::Link { node, lane, .. } => self.on_hello_reply(id, (node, lane), frame, host).map(Ok),
+            Sender::Link { link, lane, .. } => self.on_hello_reply(id, (link, lane), frame, host).map(Ok),
         }
     }
 
@@ -170,7 +171,7 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         let (client, link, peer) = match connection.stage {
             Stage::Client { cell, .. } => (Some(cell), None, None),
-            Stage::Link { node, .. } => (None, Some(node), None),
+            Stage::Link { link, .. } => (None, Some(link), None),
             Stage::Peer { node, .. } => (None, None, Some(node)),
             Stage::Handshake { .. } | Stage::Closing => (None, None, None),
         };
@@ -183,8 +184,8 @@ impl<S: Copy + Debug> Shard<S> {
             self.tenants.on_closed(id);
             self.step(cell, Input::Disconnected { connection: id }, host)?;
         }
-        if let Some(node) = link {
-            self.break_link(node, false, host)?;
+        if let Some(link) = link {
+            self.break_link(link, false, host)?;
         }
         Ok(())
     }

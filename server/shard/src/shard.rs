@@ -14,15 +14,15 @@ use lockstep_core::{
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, NodeId, Term};
+use lockstep_wire::{CellId, CellSet, NodeId, Term};
 
 use crate::budget::{ClientBudget, DeferredInput};
 use crate::caches::CACHE_BUDGET;
-use crate::connections::{CONNECTIONS_MAX, Connection, Connections};
+use crate::connections::{Connection, Connections};
 use crate::delayed_hello::DelayedHellos;
 use crate::drain::Drains;
 use crate::host::{Host, LogEvent};
-use crate::link::Link;
+use crate::link::Peer;
 use crate::listener::Listener;
 use crate::log::{ReadResult, ShardLog};
 use crate::metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
@@ -45,7 +45,7 @@ pub struct ShardConfig {
     pub identity: Identity,
     /// The advertised peer address, as `host:port`.
     pub peer_address: String,
-    /// The connection limit of this shard.
+    /// The node's connection limit, which its shards share.
     pub connections_max: usize,
     /// Limits on the work and memory that clients can cause.
     pub budget: ClientBudget,
@@ -127,6 +127,8 @@ pub enum Event<'a, S> {
 pub struct Shard<S> {
     pub(crate) config: ShardConfig,
     pub(crate) cells: BTreeMap<CellId, Cell>,
+    /// The keys of `cells`.
+    pub(crate) cell_set: CellSet,
     pub(crate) schedule: Schedule,
     pub(crate) cache_budget: CacheBytes,
     write_backlog: WriteBacklog,
@@ -136,8 +138,8 @@ pub struct Shard<S> {
     pub(crate) listener: Listener,
     pub(crate) tenants: Tenants,
     pub(crate) delayed_hellos: DelayedHellos,
-    pub(crate) links: BTreeMap<NodeId, Link>,
-    /// `links` may no longer match the cells' peers.
+    pub(crate) peers: BTreeMap<NodeId, Peer>,
+    /// `peers` may no longer match the cells' peers.
     pub(crate) are_links_stale: bool,
     pub(crate) duplicate_check_due: Time,
     /// A node that is running twice, or 0 if there is none.
@@ -174,6 +176,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         now: Time,
     ) -> Shard<S> {
         let cell_metrics = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
+        let cell_set = cells.iter().map(|cell| cell.cell).collect();
         let schedule = Schedule::new(cells.iter().map(|cell| cell.cell));
         let cells = cells.into_iter().map(|cell| {
             let restore = restores.remove(&cell.cell).unwrap_or_default();
@@ -181,17 +184,18 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         });
         Shard {
             cells: cells.collect(),
+            cell_set,
             schedule,
             cache_budget: CACHE_BUDGET,
             write_backlog: WriteBacklog::default(),
             log: ShardLog::new(log, config.uncovered_entries_max, now),
-            config: ShardConfig { connections_max: config.connections_max.min(CONNECTIONS_MAX), ..config },
+            config,
             deferred: DeferredInput::new(),
             connections: Connections::new(),
             listener: Listener::default(),
             tenants: Tenants::new(),
             delayed_hellos: DelayedHellos::default(),
-            links: BTreeMap::new(),
+            peers: BTreeMap::new(),
             are_links_stale: true,
             duplicate_check_due: now,
             duplicate_node: NodeId(0),
@@ -223,6 +227,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// The shard's WAL.
     pub fn log(&self) -> &Log {
         self.log.log()
+    }
+
+    /// Number of connections, in any state. See [`Host::other_connections`].
+    pub fn connections_len(&self) -> usize {
+        self.connections.len()
     }
 
     /// Returns a copy of the shard's status and metrics.
@@ -257,7 +266,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if !self.deferred.is_empty() || self.drains.is_ready() {
             return self.now;
         }
-        let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
+        let links = self.peers.values().flat_map(|peer| &peer.links);
+        let links = links.filter(|link| !link.is_up).map(|link| link.due);
         let others = [
             self.listener.deadline(),
             self.hello_deadline(),
@@ -435,12 +445,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         input: impl Fn(CellId) -> Input<'a>,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        // This shard owns the cells with `cell % shards == shard`.
-        let (first, step) = (self.config.shard, usize::from(self.config.identity.shards));
-        for cell in (first..self.config.identity.cells).step_by(step).map(CellId) {
-            self.step(cell, input(cell), host)?;
-        }
-        Ok(())
+        self.cell_set.iter().try_for_each(|cell| self.step(cell, input(cell), host))
     }
 
     fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {

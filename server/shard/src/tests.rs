@@ -3,6 +3,7 @@
 mod budget;
 mod cells;
 mod delayed_hello;
+mod peers;
 mod tenants;
 
 use lockstep_core::hello::{Identity, Port};
@@ -47,13 +48,15 @@ pub(crate) struct MockHost {
     closed: Vec<usize>,
     logged: Vec<String>,
     is_accepting: bool,
+    other_connections: usize,
 }
 
 impl Network for MockHost {
     type Socket = usize;
 
-    fn dial(&mut self, _: ConnectionId, _: DialTarget<'_>) -> Result<(usize, String), String> {
-        Err("no peers in this test".to_owned())
+    fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(usize, String), String> {
+        self.ids.push(id);
+        Ok((self.ids.len() - 1, target.address.to_owned()))
     }
 
     fn read(&mut self, id: ConnectionId, socket: usize, mode: ReadMode) {
@@ -120,6 +123,10 @@ impl Host for MockHost {
         1_000_000
     }
 
+    fn other_connections(&self) -> usize {
+        self.other_connections
+    }
+
     fn count_removal(&mut self) -> u16 {
         1
     }
@@ -173,7 +180,7 @@ impl Harness {
         let cell_config = |cell| CellConfig {
             cell: CellId(cell),
             cells,
-            shards: 1,
+            shard: superblock.placement().shard(0),
             node: NodeId(1),
             members: vec![Member {
                 node: NodeId(1),
@@ -212,7 +219,7 @@ impl Harness {
                 node: superblock.node,
                 incarnation: superblock.incarnation,
                 cells: superblock.cells,
-                shards: 1,
+                placement: superblock.placement(),
                 timing: Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 },
             },
             peer_address: "a:2".to_owned(),
@@ -358,6 +365,15 @@ fn peers_can_connect_at_client_limit() {
     let clients: Vec<usize> = (0..4).map(|_| harness.connect(Port::Client)).collect();
     harness.connect(Port::Peer);
     assert_eq!(harness.host.closed, [clients[3]]);
+}
+
+#[test]
+fn shards_share_the_connection_limit() {
+    let mut harness = Harness::new();
+    harness.host.other_connections = 2;
+    let [_, refused] = [(); 2].map(|()| harness.connect(Port::Client));
+    harness.connect(Port::Peer);
+    assert_eq!(harness.host.closed, [refused]);
 }
 
 #[test]

@@ -61,6 +61,7 @@ macro_rules! knobs {
 knobs! {
     counts {
         "cells" from 1 to 4: cells as u16,
+        "shards" from 1 to 4: shards_max as u16,
         "clients" from 1 to 50: workload.clients as usize,
         "callers" from 0 to 16: callers as usize,
         "tasks" from 1 to 8: workload.tasks as usize,

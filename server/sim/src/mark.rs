@@ -81,6 +81,8 @@ marks! {
     LeaderRebalanced => "leadership moved to the preferred member",
     /// Raft: entries were read back from disk for a follower.
     EntriesReadBack => "entries were read back from disk for a follower",
+    /// Shards: a node started next to one with another shard count.
+    ShardCountsDiffer => "nodes with different shard counts ran together",
     /// Log: recovery truncated a torn batch.
     TornBatchCut => "recovery truncated a torn batch",
     /// Log: recovery found several segments.

@@ -46,6 +46,8 @@ pub enum Purpose {
     Moves,
     /// Version changes and raises of the feature level.
     Upgrades,
+    /// Shard counts of data directories, and the shard that a disk fault hits.
+    Shards,
 }
 
 impl RngStream {

@@ -31,6 +31,7 @@ mod proxies;
 mod renewal;
 mod restore;
 pub mod schedule;
+mod shard_io;
 mod tap;
 pub(crate) mod tenants;
 mod timed;

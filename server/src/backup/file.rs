@@ -213,7 +213,7 @@ mod tests {
 
     fn header() -> BackupHeader {
         let lineages = (1..=8).map(|id| Lineage { epoch: Epoch(3), bootstrap_id: BootstrapId([id; 16]) });
-        BackupHeader { cluster: ClusterId([7; 16]), shards: 2, lineages: lineages.collect() }
+        BackupHeader { cluster: ClusterId([7; 16]), lineages: lineages.collect() }
     }
 
     fn id(index: u64) -> SnapshotId {

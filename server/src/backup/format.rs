@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! backup = header (record chunk)* record
-//! header = magic, checksum u32, version u32, cluster id, cell count u16, shard count u16,
+//! header = magic, checksum u32, version u32, cluster id, cell count u16,
 //!          (epoch u16, bootstrap id) per cell, zero padding
 //! record = checksum u32, chunk length u32, chunk number u32, cell u16, is_last u16, index u64, term u64
 //! ```
@@ -26,7 +26,7 @@ pub(crate) const HEADER_BYTES: usize = 4_096;
 /// Length of a record.
 pub(crate) const RECORD_BYTES: usize = 32;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
-const LINEAGES_OFFSET: usize = 36;
+const LINEAGES_OFFSET: usize = 34;
 const LINEAGE_BYTES: usize = 18;
 const _: () = assert!(LINEAGES_OFFSET + CELLS_MAX * LINEAGE_BYTES <= HEADER_BYTES);
 
@@ -77,8 +77,6 @@ pub(crate) enum BackupError {
 pub(crate) struct BackupHeader {
     /// The cluster id.
     pub(crate) cluster: ClusterId,
-    /// The shard count.
-    pub(crate) shards: u16,
     /// The lineage of each cell of the cluster, by id. It is zero for a cell that was not saved.
     pub(crate) lineages: Vec<Lineage>,
 }
@@ -123,17 +121,12 @@ impl BackupHeader {
             epoch: Epoch(u16::from_le_bytes(field(bytes, 0))),
             bootstrap_id: BootstrapId(field(bytes, 2)),
         });
-        Ok(BackupHeader {
-            cluster: ClusterId(field(header, 16)),
-            shards: u16::from_le_bytes(field(header, 34)),
-            lineages: lineages.collect(),
-        })
+        Ok(BackupHeader { cluster: ClusterId(field(header, 16)), lineages: lineages.collect() })
     }
 
     fn encode(&self) -> Vec<u8> {
         let mut bytes = [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &self.cluster.0].concat();
         bytes.extend(self.cells().to_le_bytes());
-        bytes.extend(self.shards.to_le_bytes());
         for lineage in &self.lineages {
             bytes.extend(lineage.epoch.0.to_le_bytes());
             bytes.extend(lineage.bootstrap_id.0);

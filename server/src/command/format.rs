@@ -9,10 +9,7 @@ use anyhow::Result;
 use clap::Args;
 use lockstep_cli::{CredentialArgs, block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_node::NodeError;
-use lockstep_node::format::{
-    DEFAULT_CELLS, DEFAULT_SEGMENT_BYTES, DEFAULT_SHARDS, FormatOptions, choose_segment_bytes, format,
-    random_cluster,
-};
+use lockstep_node::format::{DEFAULT_CELLS, FormatOptions, Sizing, format, random_cluster};
 use lockstep_wire::{ClusterId, NodeId};
 
 use super::report_server_exit;
@@ -41,7 +38,8 @@ pub(crate) struct FormatArgs {
     /// Number of cells (Raft groups). Must match on all nodes and cannot be changed (default: 8)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     cells: Option<u16>,
-    /// Number of shards, each with its own thread and WAL. Must match on all nodes (default: 1)
+    /// Number of shards, each with its own thread and WAL. May differ between nodes (default: one per cell, as far as
+    /// cores and disk space allow)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
     /// WAL segment size in MiB (default: 64, or less on a small volume)
@@ -73,15 +71,8 @@ pub(crate) struct FormatArgs {
 }
 
 impl FormatArgs {
-    fn segment_bytes(&self, shards: u16) -> u64 {
-        if let Some(mib) = self.segment_mib {
-            return mib << 20;
-        }
-        let bytes = choose_segment_bytes(&self.data, shards, DEFAULT_SEGMENT_BYTES);
-        if bytes < DEFAULT_SEGMENT_BYTES {
-            print_stderr(&format!("using {} MiB WAL segments because the volume is small", bytes >> 20));
-        }
-        bytes
+    fn sizing(&self) -> Sizing {
+        Sizing { shards: self.shards, segment_bytes: self.segment_mib.map(|mib| mib << 20), cpus: None }
     }
 }
 
@@ -101,41 +92,27 @@ fn format_initial_member(arguments: &FormatArgs, node: u16) -> Result<()> {
         Some(cluster) => cluster,
         None => random_cluster()?,
     };
-    let shards = arguments.shards.unwrap_or(DEFAULT_SHARDS);
-    let plan = FormatOptions {
-        cluster,
-        node: NodeId(node),
-        shards,
-        cells: arguments.cells.unwrap_or(DEFAULT_CELLS),
-        segment_bytes: arguments.segment_bytes(shards),
-    };
-    prepare(&arguments.data, &plan)?;
+    let cells = arguments.cells.unwrap_or(DEFAULT_CELLS);
+    prepare(
+        &arguments.data,
+        &FormatOptions { cluster, node: NodeId(node), cells, sizing: arguments.sizing() },
+    )?;
     if arguments.cluster.is_none() {
-        print(&format!("format the other nodes with --cluster {cluster}{}", layout_flags(&plan)));
+        let cells = if cells == DEFAULT_CELLS { String::new() } else { format!(" --cells {cells}") };
+        print(&format!("format the other nodes with --cluster {cluster}{cells}"));
     }
     Ok(())
 }
 
 /// Formats the directory and prints the result.
 fn prepare(data: &Path, plan: &FormatOptions) -> Result<(), NodeError> {
-    if let Some(warning) = format(data, plan)? {
-        print_stderr(&warning);
+    let formatted = format(data, plan)?;
+    if let Some(warning) = &formatted.warning {
+        print_stderr(warning);
     }
     print(&format!("formatted {} for node {} of cluster {}", data.display(), plan.node, plan.cluster));
+    print(&formatted.to_string());
     Ok(())
-}
-
-/// Returns the non-default flags that the other nodes must also use.
-fn layout_flags(plan: &FormatOptions) -> String {
-    let mut options = String::new();
-    for (option, value, default) in
-        [("cells", plan.cells, DEFAULT_CELLS), ("shards", plan.shards, DEFAULT_SHARDS)]
-    {
-        if value != default {
-            options += &format!(" --{option} {value}");
-        }
-    }
-    options
 }
 
 fn parse_cluster(text: &str) -> Result<ClusterId, String> {

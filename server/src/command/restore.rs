@@ -13,7 +13,7 @@ use clap::Args;
 use lockstep_cli::{exit, print, print_stderr};
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
-use lockstep_node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
+use lockstep_node::format::{FormatOptions, Sizing};
 use lockstep_node::restore::{InitialState, restore};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
@@ -57,7 +57,7 @@ pub(crate) struct RestoreArgs {
     /// safe with any value.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
-    /// Number of shards. Must match on all nodes (default: `unattended.shards`, or else the backup's).
+    /// Number of shards. May differ between nodes (default: `unattended.shards`, or else as for `lockstep format`).
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
     /// WAL segment size in MiB (default: `unattended.segment_mib`, or else as for `lockstep format`).
@@ -186,8 +186,9 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     states.iter_mut().for_each(|state| state.id.term = term);
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
-    if let Some(warning) = outcome.warning {
-        print_stderr(&warning);
+    if let Some(formatted) = outcome.formatted {
+        print_stderr(&formatted.to_string());
+        formatted.warning.iter().for_each(|warning| print_stderr(warning));
     }
     Ok(Summary {
         format,
@@ -246,16 +247,13 @@ fn format_options(
             ));
         }
     }
-    let shards = args.shards.or(unattended.map(|it| it.shards)).unwrap_or(header.shards);
-    let segment_bytes = args.segment_mib.map(|mib| mib << 20).or(unattended.and_then(|it| it.segment_bytes));
-    Ok(FormatOptions {
-        cluster: header.cluster,
-        node: settings.node.node,
-        shards,
-        cells: header.cells(),
-        segment_bytes: segment_bytes
-            .unwrap_or_else(|| choose_segment_bytes(&settings.node.data, shards, DEFAULT_SEGMENT_BYTES)),
-    })
+    let configured = unattended.map(|it| it.sizing.clone()).unwrap_or_default();
+    let sizing = Sizing {
+        shards: args.shards.or(configured.shards),
+        segment_bytes: args.segment_mib.map(|mib| mib << 20).or(configured.segment_bytes),
+        cpus: settings.node.shard_cpus.clone(),
+    };
+    Ok(FormatOptions { cluster: header.cluster, node: settings.node.node, cells: header.cells(), sizing })
 }
 
 /// Returns the requested epoch if it is above every epoch on record.

@@ -8,10 +8,15 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_node::format::is_empty;
-use lockstep_node::{IoMode, Node, NodeError, Ports, check_host, check_owner, resolve_listen_address};
+use lockstep_node::{
+    IoMode, LockedDirectory, Node, NodeError, Ports, assign_cpus, check_host, check_owner,
+    resolve_listen_address,
+};
+use lockstep_ring::Backend;
 use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
+use lockstep_wire::Placement;
 
 use super::logging::LogFormat;
 use super::{run_logged, shutdown};
@@ -54,7 +59,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         Some(unattended) if is_empty(&settings.node.data)? => {
             // A waiting node does not lock its empty directory.
             if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
-                return check_running(arguments, &settings, unattended.shards);
+                return check_running(arguments, &settings, unattended.placement(&settings.node.data));
             }
             Err(unattended)
         }
@@ -62,7 +67,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
             Err(NodeError::Locked(data)) if arguments.check => {
                 let superblock = Superblock::load(&mut DataDirectory::open(&data)?)?;
                 check_owner(&data, &superblock, settings.node.node)?;
-                return check_running(arguments, &settings, superblock.shards);
+                return check_running(arguments, &settings, superblock.placement());
             }
             result => Ok(result?),
         },
@@ -86,8 +91,10 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let http_address = http.as_ref().map(TcpListener::local_addr).transpose()?;
     let proxy_address = proxy_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let tls = load_tls(&settings, &Addresses { client, peer, http: http_address, proxy: proxy_address })?;
-    let shards = directory.as_ref().map_or_else(|empty| empty.shards, |directory| directory.shards());
-    let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), shards)?;
+    let placement = directory
+        .as_ref()
+        .map_or_else(|empty| empty.placement(&settings.node.data), LockedDirectory::placement);
+    let backend = check_requirements(arguments, &settings, placement)?;
     if arguments.check {
         let data = settings.node.data.display();
         if let Err(empty) = &directory {
@@ -121,6 +128,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
     };
     let (node, has_tls) = (settings.node.node, tls.is_some());
+    let shards = directory.placement().shards;
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -137,10 +145,19 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
     let proxy = proxy.transpose().context("cannot start the proxy")?;
     let url = proxy.as_ref().map(|proxy| proxy.url());
-    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, tls = has_tls, "serving");
+    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, shards, tls = has_tls, "serving");
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())
+}
+
+fn check_requirements(
+    arguments: &ServeArgs,
+    settings: &ServeConfig,
+    placement: Placement,
+) -> Result<Backend, NodeError> {
+    assign_cpus(placement, settings.node.shard_cpus.as_ref())?;
+    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), placement.shards)
 }
 
 /// A node's listen addresses.
@@ -179,7 +196,7 @@ fn load_tls(settings: &ServeConfig, addresses: &Addresses) -> Result<Option<Serv
 }
 
 /// `--check` for a node that is running, and therefore holds its ports and writes to its WAL.
-fn check_running(arguments: &ServeArgs, settings: &ServeConfig, shards: u16) -> Result<()> {
+fn check_running(arguments: &ServeArgs, settings: &ServeConfig, placement: Placement) -> Result<()> {
     let addresses = Addresses {
         client: resolve_listen_address(&settings.client)?,
         peer: resolve_listen_address(&settings.peer)?,
@@ -207,7 +224,7 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, shards: u16) -> 
     }
     proxy::embedded(settings)?;
     load_tls(settings, &addresses)?;
-    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), shards)?;
+    check_requirements(arguments, settings, placement)?;
     print("the configuration is valid, and the node appears to be running; restart it to apply any changes");
     for address in in_use {
         print(&format!("{address} is in use; make sure that no other process uses it"));

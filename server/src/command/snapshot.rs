@@ -83,7 +83,6 @@ fn header_json(header: &BackupHeader) -> Value {
     json!({
         "cluster": header.cluster.to_string(),
         "cells": header.cells(),
-        "shards": header.shards,
         "epoch": header.epoch().0,
         "bootstrap_ids": bootstrap_ids.collect::<Vec<_>>(),
     })

@@ -17,7 +17,7 @@ use std::time::Duration;
 use lockstep_core::hello::Port;
 use lockstep_core::provision::Backups;
 use lockstep_node::acceptor::Ingress;
-use lockstep_node::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, choose_segment_bytes};
+use lockstep_node::format::{FormatOptions, JOIN_FILE};
 use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::FileName;
@@ -108,8 +108,9 @@ pub(crate) async fn wait(
 ) -> Result<(), NodeError> {
     let kernel = NodeError::kernel("cannot serve the ports");
     let files = settings.tls.clone().map(ServerTls::load).transpose()?;
-    let ingress = Ingress::without_shards(unattended.own.node, files, unattended.shards, unattended.cells)
-        .map_err(kernel)?;
+    let ingress =
+        Ingress::without_shards(unattended.own.node, files, unattended.placement(&settings.node.data))
+            .map_err(kernel)?;
     let (order_sender, order) = oneshot::channel();
     let (backups_sender, backups) = watch::channel(Backups::Unchecked);
     let node = Arc::new(listener::Waiting {
@@ -179,16 +180,13 @@ async fn restored(data: &Path) {
 }
 
 fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeError> {
-    let (Unattended { name, cells, shards, segment_bytes, .. }, Order { cluster, node, contacts }) =
-        (settings, order);
-    let segment_bytes =
-        segment_bytes.unwrap_or_else(|| choose_segment_bytes(data, shards, DEFAULT_SEGMENT_BYTES));
+    let (Unattended { name, cells, sizing, .. }, Order { cluster, node, contacts }) = (settings, order);
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
-    let options = FormatOptions { cluster, node, shards, cells, segment_bytes };
+    let options = FormatOptions { cluster, node, cells, sizing };
     let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
-    lockstep_node::format::format_with(data, &options, &files)?;
-    tracing::info!(%node, %cluster, "formatted the data directory");
+    let formatted = lockstep_node::format::format_with(data, &options, &files)?;
+    tracing::info!(%node, %cluster, "formatted the data directory, {formatted}");
     Ok(())
 }

@@ -82,7 +82,7 @@ export class Cluster {
     }
     const list = nodes.map(({ node, client, peer }) => `{ id = ${node}, client = '${client}', peer = '${peer}' }`);
     for (const it of nodes) {
-      await this.run(`format --data data${it.node} --node ${it.node} --cluster ${this.id} --cells ${cells} --segment-mib 4`);
+      await this.run(`format --data data${it.node} --node ${it.node} --cluster ${this.id} --cells ${cells} --shards 1 --segment-mib 4`);
       const lines = [`data = 'data${it.node}'`, `node = ${it.node}`, `nodes = [${list}]`, `listen.http = '${it.http}'`];
       this.write(`${it.node}.toml`, [...lines, extra(it.node)].join('\n'));
       it.process = this.start(`serve --config ${it.node}.toml`);

@@ -172,7 +172,7 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     assert_restored(&cluster, &old);
 }
 
-/// Uses two shards, and cells that appear in zero, one or two backups.
+/// Uses a different shard count for each restore, and cells that appear in zero, one or two backups.
 #[test]
 fn each_cell_is_restored_from_its_newest_backup() {
     let mut cluster = start_cluster(1, layout(4, 2));
@@ -191,14 +191,14 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     for files in ["early late", "late early"] {
         cluster.wipe();
-        let report = restore(&cli, 0, &format!("{files} --epoch 1"));
+        let report = restore(&cli, 0, &format!("{files} --epoch 1 --shards 1"));
         for (cell, old) in old.iter().enumerate() {
             assert_eq!(report["cells"][cell]["discarded_holds"], old.holds.len(), "cell {cell}: {report}");
         }
     }
 
     cluster.wipe();
-    let report = restore(&cli, 0, "late other --epoch 1");
+    let report = restore(&cli, 0, "late other --epoch 1 --shards 3");
     let is_known: Vec<bool> = (0..4).map(|cell| report["cells"][cell]["backup"] == true).collect();
     assert_eq!(is_known, [false, true, true, false], "{report}");
     cluster.start_all();
@@ -218,8 +218,8 @@ fn no_cell_bootstraps_if_the_members_restored_one_cell_differently() {
     Worker::start(&cluster, CellId(1), 3);
     cli.ok("snapshot save --cell 1 later");
     cluster.wipe();
-    restore(&cli, 0, "all --epoch 1");
-    restore(&cli, 1, "all later --epoch 1");
+    restore(&cli, 0, "all --epoch 1 --shards 1");
+    restore(&cli, 1, "all later --epoch 1 --shards 1");
     cluster.start_all();
     await_stderr(cluster.process(0), "cell 0 is not bootstrapped: node 2 has a different initial state");
     assert_eq!(cluster.leader_among(&[0, 1], CELL), None);

@@ -424,7 +424,6 @@ fn connect_as_peer(cluster: &Cluster, to: usize, node: u16) -> TcpStream {
         shard: 0,
         incarnation: Incarnation([3; 16]),
         cells: cluster.layout.cells,
-        shards: cluster.layout.shards,
         timing: Timing::default(),
     };
     let mut stream = connect(cluster.nodes[to].peer);

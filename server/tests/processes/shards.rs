@@ -1,16 +1,18 @@
-//! Multiple cells and shards per node: shared WALs and request routing.
+//! Multiple cells and shards per node: shared WALs, request routing, different shard counts and pinning.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
 use lockstep_local::latency::latency_limit;
-use lockstep_wire::{CellId, NodeId};
+use lockstep_wire::{CellId, NodeId, namespace_in_cell};
+use serde_json::json;
 
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::dev::kill_and_verify;
-use crate::load::client_config;
+use crate::load::{Load, client_config};
 use crate::nodes::{configure, connect, kill_all, reformat, start_cluster, stop};
 use crate::process::layout;
 use crate::worker::Worker;
@@ -65,24 +67,98 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
 }
 
 #[test]
-fn layout_mismatch_is_rejected_and_logged_on_both_ends() {
-    let mut cluster = Cluster::format(3, layout(2, 2), "");
-    reformat(&cluster, 1, layout(2, 1));
-    reformat(&cluster, 2, layout(8, 2));
+fn cell_count_mismatch_is_rejected_and_logged_on_both_ends() {
+    let mut cluster = Cluster::format(2, layout(2, 2), "");
+    reformat(&cluster, 1, layout(8, 1));
     cluster.start_all();
-    for (id, option, [one, other]) in [(2, "shards", [2, 1]), (3, "cells", [2, 8])] {
-        // The accepting end detects the mismatch and reports it to the other.
-        let expected = [
-            format!("node 1 was formatted with --{option} {one}, node {id} with --{option} {other}"),
-            format!("node {id} was formatted with --{option} {other}, node 1 with --{option} {one}"),
-        ];
-        for end in [0, id - 1] {
-            wait_until(&expected[0], WAIT_TIMEOUT, || {
-                let log = cluster.process(end).stderr();
-                expected.iter().find(|expected| log.contains(*expected))
-            });
+    // The accepting end detects the mismatch and reports it to the other.
+    let expected = [
+        "node 1 was formatted with --cells 2, node 2 with --cells 8",
+        "node 2 was formatted with --cells 8, node 1 with --cells 2",
+    ];
+    for end in 0..2 {
+        wait_until(expected[0], WAIT_TIMEOUT, || {
+            let log = cluster.process(end).stderr();
+            expected.iter().find(|expected| log.contains(*expected))
+        });
+    }
+}
+
+/// Each new node leads all cells for a while, so its links carry traffic in both roles.
+#[test]
+fn one_shard_node_is_replaced_by_a_four_shard_node_and_back_under_load() {
+    let mut cluster = start_cluster(3, layout(4, 1));
+    let cli = Cli::of(&cluster).at(&cluster.endpoints()[..2]);
+    let loads = [0, 1, 2, 3]
+        .map(|cell| Load::start(&cluster.endpoints(), &namespace_in_cell("load", CellId(cell), 4)));
+    wait_until("every load keeps a hold", WAIT_TIMEOUT, || {
+        loads.iter().all(|load| load.verify_kept() > 0).then_some(())
+    });
+    for (old, shards, expected) in [
+        (3, 4, "Shards of node 4:\n  shard 0  cell 0  any CPU\n  shard 1  cell 1  any CPU\n"),
+        (4, 1, "Shards of nodes 1, 2, 5:\n  shard 0  cells 0-3  any CPU\n"),
+    ] {
+        cluster.layout = layout(4, shards);
+        let index = cluster.add_node("");
+        let (id, client) = (cluster.nodes[index].id, cluster.nodes[index].client);
+        cli.eventually(&format!("members replace {old} {client}"), 0, "");
+        let (status, log) = cluster.wait(old - 1, WAIT_TIMEOUT);
+        assert_eq!(status.code(), Some(78), "{log}");
+        cli.eventually(&format!("transfer-leader --to {id}"), 0, "");
+        cli.eventually("status", 0, expected);
+        for load in &loads {
+            load.await_successes(20);
+            load.verify_kept();
         }
     }
+    loads.into_iter().for_each(Load::finish);
+    (0..4).for_each(|cell| cluster.assert_converged(CellId(cell)));
+}
+
+#[test]
+fn shard_cpus_pins_only_the_shard_threads() {
+    let allowed = |path: &Path| {
+        let status = std::fs::read_to_string(path.join("status")).unwrap_or_default();
+        Some(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?.trim().to_owned())
+    };
+    let inherited = allowed(Path::new("/proc/self")).expect("the kernel reports the affinity");
+    let cpu: u16 =
+        inherited.rsplit([',', '-']).next().and_then(|cpu| cpu.parse().ok()).expect("a CPU number");
+    let mut cluster = Cluster::format(1, layout(2, 2), "");
+    let cli = Cli::of(&cluster);
+    for (cpus, expected) in [
+        (format!("{cpu}"), "`shard_cpus`: the node has 2 shards, but the list has a CPU for only 1"),
+        (format!("{cpu},1023"), "`shard_cpus`: cannot run on CPU 1023"),
+        ("7-4".to_owned(), "`shard_cpus`: \"7-4\" is not a CPU number"),
+    ] {
+        configure(&cluster, 0, &format!("shard_cpus = '{cpus}'"));
+        cli.fails("serve --config node-1.toml", 78, expected);
+    }
+
+    reformat(&cluster, 0, layout(2, 1));
+    configure(&cluster, 0, &format!("shard_cpus = '{cpu}'"));
+    cluster.start_all();
+    let status = cli.eventually("status --json", 0, "").json();
+    assert_eq!(
+        status["cells"][1]["members"][0]["shard"],
+        json!({ "number": 0, "cells": [0, 1], "cpu": cpu })
+    );
+    for task in std::fs::read_dir(format!("/proc/{}/task", cluster.process(0).id())).expect("a process") {
+        let task = task.expect("a thread").path();
+        let name = std::fs::read_to_string(task.join("comm")).unwrap_or_default();
+        let expected = if name.starts_with("shard-") { cpu.to_string() } else { inherited.clone() };
+        // The kernel decides where its io_uring workers run.
+        assert!(name.starts_with("iou-") || allowed(&task).is_none_or(|cpus| cpus == expected), "{name}");
+    }
+}
+
+#[test]
+fn format_prints_its_shard_count_and_needs_a_cell_for_each() {
+    let directory = crate::directory();
+    let (cli, format) = (Cli::new(directory.path()), "format --data data --node 1 --cells 1 --segment-mib 1");
+    cli.fails(&format!("{format} --shards 2"), 70, "cannot format 2 shards, because each needs a cell");
+    assert!(!cli.path("data").exists());
+    cli.prints(format, "using 1 MiB WAL segments and 1 shard (one per cell)");
 }
 
 /// A rolling change of the timing settings must not exclude a node or trigger an election.

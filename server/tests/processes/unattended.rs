@@ -38,7 +38,7 @@ impl Pods {
         let (names, [client, peer, http]) = ((0..members).map(|at| pods.name(at)).collect::<Vec<_>>(), ports);
         let text = format!(
             "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n\
-             [unattended]\nmembers = {names:?}\ncells = 2\nsegment_mib = 1\n\
+             [unattended]\nmembers = {names:?}\ncells = 2\nshards = 2\nsegment_mib = 1\n\
              client = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\n"
         );
         pods.offline().write("config", &text.replace("ROOT", pods.directory.path().to_str().unwrap()));
@@ -166,7 +166,9 @@ fn directory_formatted_by_hand_starts_only_after_a_restore() {
     offline.prints("snapshot inspect backup", &origin);
 
     pods.lose_volume(0);
-    offline.ok(&format!("format --data {name} --node 1 --cluster {cluster} --cells 2 --segment-mib 1"));
+    offline.ok(&format!(
+        "format --data {name} --node 1 --cluster {cluster} --cells 2 --shards 2 --segment-mib 1"
+    ));
     let restore = format!("restore --config config --name {name} --grace 0s backup");
     offline.expect(&restore, 2, "");
     for reason in ["formatted by hand and not restored", "a restore was interrupted"] {

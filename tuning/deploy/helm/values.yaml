@@ -35,8 +35,10 @@ init:
 node:
   # After the install, change this by one at a time, together with `lockstep members`.
   replicas: 3
-  # The cell and shard counts can never change.
+  # The cell count can never change.
   cells: 8
+  # Threads per node, at most one per cell. Request a CPU for each. A change applies only to new volumes.
+  # With null, a node chooses by its host's cores, which suits only dedicated hosts.
   shards: 1
   storage:
     size: 10Gi

@@ -96,7 +96,8 @@ def start_cluster(stack):
     cluster, nodes = os.urandom(16).hex(), {}
     for n in NODES:
         lockstep("cert", "node", f"db{n}", "--host", ",".join(it[n].split(":")[0] for it in (CLIENT, PEER, HTTP)))
-        lockstep(*f"format --data data{n} --node {n} --cluster {cluster} --cells {CELLS} --segment-mib 4".split())
+        layout = f"--cells {CELLS} --shards 1 --segment-mib 4"
+        lockstep(*f"format --data data{n} --node {n} --cluster {cluster} {layout}".split())
         # There is no store, and a newly formatted node would insist on listing its backup prefix.
         Path(f"data{n}/unused").unlink()
         Path(f"node{n}.toml").write_text(f"""

@@ -11,7 +11,7 @@ use crate::request::Mode;
 use crate::rows::Rows;
 use crate::{
     FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex, NodeId, RequestId, Revision,
-    SessionId, Term,
+    SessionId, ShardView, Term,
 };
 
 /// Maximum length of a role name.
@@ -157,6 +157,8 @@ structs! {
         pub role: &'a str as Max<ROLE_BYTES_MAX>,
         /// The node's I/O backend: `uring` or `epoll`.
         pub io_backend: &'a str as Max<BACKEND_BYTES_MAX>,
+        /// The shard that runs the cell on this node.
+        pub shard: ShardView,
         /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
         pub tls_warning: &'a str as Detail,
         /// Why this node's last scheduled backup failed. Empty if it did not.
@@ -231,8 +233,6 @@ structs! {
         pub client_address: &'a str as Max<ADDRESS_BYTES_MAX>,
         /// Number of cells in the cluster. Cell ids start at 0.
         pub cells: u16,
-        /// Number of shards that the node was formatted with.
-        pub shards: u16,
         /// The current leader, or 0 if unknown.
         pub leader: NodeId,
         /// The leader's client address, or empty if unknown.

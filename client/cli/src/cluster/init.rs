@@ -48,7 +48,6 @@ struct Layout {
     /// Client addresses, by id.
     members: Vec<String>,
     cells: u16,
-    shards: u16,
 }
 
 /// A node that responded.
@@ -108,7 +107,7 @@ pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> R
             let differs = |(id, node): &(u16, &Observed)| node.node.0 != *id || node.layout != *layout;
             if let Some((id, _)) = (1..).zip(nodes.iter().flatten()).find(differs) {
                 return Ok(refuse(&format!(
-                    "{} has another name, `members`, `cells` or `shards` than expected; give all nodes the \
+                    "{} has another name, `members` or `cells` than expected; give all nodes the \
                      same `[unattended]` table",
                     addresses[usize::from(id) - 1]
                 )));
@@ -189,12 +188,9 @@ async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<O
     let mut nodes = Vec::new();
     for (index, reply) in replies {
         let node = match reply {
-            Ok(Some(EmptyNodeInfo { nonce, node, cells, shards, members, .. })) => Ok(Observed {
-                state: MemberState::Empty,
-                node,
-                nonce,
-                layout: Layout { members, cells, shards },
-            }),
+            Ok(Some(EmptyNodeInfo { nonce, node, cells, members, .. })) => {
+                Ok(Observed { state: MemberState::Empty, node, nonce, layout: Layout { members, cells } })
+            }
             Ok(None) => observe_formatted(cluster, &addresses[index]).await,
             Err(error) => Err(error),
         };
@@ -216,6 +212,6 @@ async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed,
         _ => MemberState::Bootstrapped(info.cluster),
     };
     let members = info.members.into_iter().map(|member| member.client_address).collect();
-    let layout = Layout { members, cells: info.cells, shards: info.shards };
+    let layout = Layout { members, cells: info.cells };
     Ok(Observed { state, node: info.node, nonce: 0, layout })
 }

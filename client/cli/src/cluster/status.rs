@@ -3,7 +3,7 @@
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_inspect::cluster::query_cells;
-use lockstep_inspect::status::report::{as_json, describe, describe_backends};
+use lockstep_inspect::status::report::{as_json, describe, describe_backends, describe_shards};
 use lockstep_inspect::status::{leader, query_with_retry};
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::print;
 
-/// Show cell status and unhealthy members.
+/// Show cell status, unhealthy members and each node's shards.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
     /// Show only this cell, with all its members (default: all cells).
@@ -38,7 +38,12 @@ pub(crate) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
     } else {
         let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
         let statuses = all.iter().flat_map(|(_, members)| members.values().flatten());
-        print(&texts.chain(describe_backends(statuses)).collect::<String>());
+        print(
+            &texts
+                .chain([describe_shards(statuses.clone())])
+                .chain(describe_backends(statuses))
+                .collect::<String>(),
+        );
     }
     let are_all_committing =
         all.iter().all(|(_, members)| leader(members).is_some_and(|leader| !leader.is_commit_stalled));

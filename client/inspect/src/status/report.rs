@@ -1,10 +1,10 @@
 //! The text and JSON of `lockstep status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
 use lockstep_client::core::StatusInfo;
-use lockstep_wire::{CellId, LogIndex, NodeId};
+use lockstep_wire::{CellId, LogIndex, NodeId, ShardView};
 use serde_json::{Value, json};
 
 use super::{
@@ -115,6 +115,39 @@ pub fn describe_backends<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> 
     Some(format!("I/O backend: {}\n", each.join(", ")))
 }
 
+/// Lists the shards of the responding nodes. Nodes with the same shards share a table.
+pub fn describe_shards<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> String {
+    let mut by_node: BTreeMap<NodeId, BTreeSet<ShardView>> = BTreeMap::new();
+    for status in statuses {
+        by_node.entry(status.node).or_default().insert(status.shard);
+    }
+    let mut by_shards: BTreeMap<BTreeSet<ShardView>, Vec<NodeId>> = BTreeMap::new();
+    for (node, shards) in by_node {
+        by_shards.entry(shards).or_default().push(node);
+    }
+    let mut groups = Vec::from_iter(by_shards);
+    groups.sort_by_key(|(_, nodes)| nodes[0]);
+    let describe = |(shards, nodes): (BTreeSet<ShardView>, Vec<NodeId>)| {
+        let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+        let ids: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+        format!("Shards of {noun} {}:\n{}", ids.join(", "), table::indented(shards.iter().map(shard_columns)))
+    };
+    groups.into_iter().map(describe).collect()
+}
+
+/// Describes a shard's number, cells and CPU.
+pub fn shard_columns(shard: &ShardView) -> [String; 3] {
+    let noun = if shard.cells.count() == 1 { "cell" } else { "cells" };
+    let cpu = shard.cpu.map_or("any CPU".to_owned(), |cpu| format!("CPU {cpu}"));
+    [format!("shard {}", shard.number), format!("{noun} {}", shard.cells), cpu]
+}
+
+/// Returns a shard's number, cells and CPU. The CPU is `null` unless the shard is pinned.
+pub fn shard_json(shard: &ShardView) -> Value {
+    let cells: Vec<u16> = shard.cells.iter().map(|cell| cell.0).collect();
+    json!({ "number": shard.number, "cells": cells, "cpu": shard.cpu })
+}
+
 fn grace_period_line(leader: &StatusInfo) -> String {
     if leader.in_grace_period {
         format!(
@@ -136,6 +169,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "node": status.node.0,
                 "role": status.role,
                 "io_backend": status.io_backend,
+                "shard": shard_json(&status.shard),
                 "tls_warning": (!status.tls_warning.is_empty()).then_some(&status.tls_warning),
                 "epoch": status.lineage.epoch.0,
                 "bootstrap_id": status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),

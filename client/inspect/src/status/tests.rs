@@ -11,6 +11,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         node: NodeId(node),
         role: role.to_owned(),
         io_backend: "uring".to_owned(),
+        shard: lockstep_wire::Placement::new(1, 1).shard(0),
         tls_warning: String::new(),
         backup_warning: String::new(),
         lineage: lockstep_wire::Lineage::default(),

@@ -3,7 +3,8 @@
 use lockstep_wire::policy::{Policy, PolicyId};
 use lockstep_wire::reply;
 use lockstep_wire::{
-    BackupChunk, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, SnapshotId, Term,
+    BackupChunk, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
+    SnapshotId, Term,
 };
 
 /// A member in [`StatusInfo`], as seen by the responding node.
@@ -33,6 +34,8 @@ pub struct StatusInfo {
     pub role: String,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: String,
+    /// The shard that runs the cell on this node.
+    pub shard: ShardView,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
     pub tls_warning: String,
     /// Why this node's last scheduled backup failed. Empty if it did not.
@@ -119,8 +122,6 @@ pub struct MembersInfo {
     pub client_address: String,
     /// Number of cells in the cluster.
     pub cells: u16,
-    /// Number of shards that the node was formatted with.
-    pub shards: u16,
     /// The known leader, or 0.
     pub leader: NodeId,
     /// The leader's client address; empty if unknown.
@@ -177,6 +178,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             node: view.node,
             role: view.role.to_owned(),
             io_backend: view.io_backend.to_owned(),
+            shard: view.shard,
             tls_warning: view.tls_warning.to_owned(),
             backup_warning: view.backup_warning.to_owned(),
             lineage: view.lineage,
@@ -229,7 +231,6 @@ impl MembersInfo {
             peer_address: view.peer_address.to_owned(),
             client_address: view.client_address.to_owned(),
             cells: view.cells,
-            shards: view.shards,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),
             last: view.last,

@@ -66,6 +66,7 @@ impl Cell {
             node: self.config.node,
             role: self.raft.role_name(),
             io_backend: self.config.io_backend,
+            shard: self.config.shard,
             tls_warning: &self.health.tls_warning,
             backup_warning: &self.health.backup_warning,
             lineage: self.lineage(),

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub(crate) struct Mailbox {
     /// The shard's reply, signalled through `status_ready`.
     status: Mutex<Option<StatusReport>>,
     status_ready: Condvar,
+    /// The shard's connection count after its last iteration.
+    pub(crate) connections: AtomicUsize,
 }
 
 /// A shard's status and its thread's CPU time.

@@ -18,10 +18,10 @@ use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
 use lockstep_wire::CellId;
 
-use super::handoff::{Handoff, Mailboxes};
+use super::handoff::Handoff;
 use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
-use crate::acceptor::Acceptor;
+use crate::acceptor::{Acceptor, Ingress};
 use crate::report::Reporter;
 use crate::resolver::Resolver;
 
@@ -63,7 +63,8 @@ pub(super) struct SystemHost<'d> {
     disk: LogDisk,
     resolver: Resolver,
     removed: Arc<AtomicU16>,
-    mailboxes: Mailboxes,
+    shard: u16,
+    ingress: Arc<Ingress>,
     pub(super) reporter: Reporter,
 }
 
@@ -81,7 +82,8 @@ impl<'d> SystemHost<'d> {
         let acceptors: io::Result<_> =
             listeners.map(|(port, fd)| Acceptor::new(port, fd, Arc::clone(&plan.ingress))).collect();
         Ok(SystemHost {
-            mailboxes: Arc::clone(&plan.ingress.mailboxes),
+            shard: plan.shard,
+            ingress: Arc::clone(&plan.ingress),
             driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
@@ -248,9 +250,16 @@ impl Host for SystemHost<'_> {
         self.removed.fetch_add(1, Ordering::AcqRel) + 1
     }
 
+    fn other_connections(&self) -> usize {
+        let others =
+            self.ingress.mailboxes.iter().enumerate().filter(|(shard, _)| *shard != usize::from(self.shard));
+        others.map(|(_, mailbox)| mailbox.connections.load(Ordering::Relaxed)).sum()
+    }
+
     fn relay(&mut self, cell: CellId, step: &[u8]) {
-        self.mailboxes[usize::from(cell.0) % self.mailboxes.len()]
-            .push(Handoff::Step { cell, step: step.to_vec() });
+        if let Some(shard) = self.ingress.placement.shard_of(cell) {
+            self.ingress.mailboxes[usize::from(shard)].push(Handoff::Step { cell, step: step.to_vec() });
+        }
     }
 }
 

@@ -61,7 +61,7 @@ class Deployment:
         )
         for i in IDS:
             self._run(f"cert node db{i} --host {HOST}")
-            self._run(f"format --data data{i} --node {i} --cells 2 --cluster {cluster} --segment-mib 4")
+            self._run(f"format --data data{i} --node {i} --cells 2 --shards 1 --cluster {cluster} --segment-mib 4")
             (self.directory / f"node{i}.toml").write_text(f"""
                 data = "data{i}"
                 node = {i}

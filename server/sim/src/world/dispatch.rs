@@ -29,7 +29,7 @@ impl World {
             Event::Dial { wire } => self.on_dial(wire),
             Event::DialResult { wire, is_refused } => self.on_dial_result(wire, is_refused),
             Event::Closed { wire, end } => self.on_closed(wire, end),
-            Event::DiskDone { node, incarnation, ticket } => {
+            Event::DiskDone { node, incarnation, shard, ticket } => {
                 if let Some(completion) = self.nodes[node].on_disk_done(incarnation, ticket) {
                     let words = [
                         40,
@@ -41,7 +41,7 @@ impl World {
                         let outcome = completion.result.as_ref().map(Vec::len);
                         format!("disk {node} op {} done: {outcome:?}", completion.op.0)
                     });
-                    self.deliver_to_node(node, Arrival::Disk(completion));
+                    self.deliver_to_node(node, Arrival::Disk { shard, completion });
                 }
             }
             Event::Iteration { node } => {

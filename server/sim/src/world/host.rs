@@ -3,43 +3,33 @@
 //! It executes the shard's I/O and reports appends, syncs and replies to the checkers. `machine` models disk
 //! failures.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report, Time};
 use lockstep_shard::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode};
-use lockstep_wal::disk::{Action, DiskOp, OpId, Storage as _};
+use lockstep_wal::disk::{Action, DiskOp, Storage as _};
 use lockstep_wal::{Log, Lsn, Record};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
+use lockstep_wire::{CellId, CellSet, LogIndex, NodeId, RecordKind, Retry, Term};
 
 use super::checker::{Checkers, Mirror};
 use super::network::{End, Listener, Site, WireId};
 use super::operator::{MEMBERSHIP_CONNECTION, PendingChanges};
 use super::plan::Plan;
-use super::process::{Arrival, NodeEnv, TRANSFER_CONNECTION};
+use super::process::{NodeEnv, TRANSFER_CONNECTION};
 use super::schedule::Event as Scheduled;
+use super::shard_io::{PendingRecord, ShardIo};
 use super::tenants::POLICY_CONNECTION;
 use super::trace::hash_debug;
 use super::upgrades::UPGRADE_CONNECTION;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
 
-/// An appended record that is not durable yet.
-#[derive(Clone, Copy, Debug)]
-struct PendingRecord {
-    lsn: Lsn,
-    cell: CellId,
-    index: LogIndex,
-    term: Term,
-    /// A snapshot record covers all entries through `index`.
-    is_snapshot: bool,
-}
-
-/// The state of a process outside its shard.
+/// The state of a process outside its shards.
 #[derive(Debug)]
 pub(super) struct HostState {
     /// Frames for the connections of `tenants`.
@@ -61,35 +51,14 @@ pub(super) struct HostState {
     pub(super) is_joining: bool,
     /// Cells from which the node was removed.
     pub(super) removed: BTreeSet<CellId>,
-    pending_records: VecDeque<PendingRecord>,
-    pending_hard_states: VecDeque<(Lsn, CellId, HardState)>,
-    pending_manifests: VecDeque<(Lsn, CellId)>,
-    appended: Lsn,
-    durable: Lsn,
-    durable_at_last_check: Lsn,
-    is_low_on_space: bool,
-    /// In-flight operations, and whether each is a read.
-    disk_ops: BTreeMap<OpId, bool>,
+    /// The shards that have no space for their next segment.
+    low_on_space: BTreeSet<u16>,
     /// A disk operation has failed.
     pub(super) has_met_error: bool,
     /// A write or sync has failed.
     pub(super) has_lost_write: bool,
     /// The latest term in which this process led each cell.
     led_terms: BTreeMap<CellId, Term>,
-    /// Undelivered input, with the local arrival time.
-    pub(super) inbox: VecDeque<(Arrival, Time)>,
-    /// Number of arrivals delivered to the shard.
-    pub(super) delivered: u64,
-    /// Send and close completions for the next iteration.
-    pub(super) completions: Vec<Event<'static, WireId>>,
-    /// The value that `delivered` must reach before drains complete.
-    receive_barrier: Option<u64>,
-    /// The arrival count when each cell last requested a drain.
-    arrived_at_drain: BTreeMap<CellId, u64>,
-    wires: BTreeMap<ConnectionId, (WireId, End)>,
-    connections: BTreeMap<WireId, ConnectionId>,
-    /// The cell of each client connection.
-    client_cells: BTreeMap<WireId, CellId>,
     pub(super) changes: PendingChanges,
     /// Cells with an operator-requested leadership transfer in progress.
     pub(super) transferring: BTreeSet<CellId>,
@@ -100,7 +69,7 @@ pub(super) struct HostState {
 }
 
 impl HostState {
-    pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, cells: &[CellId]) -> HostState {
+    pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, cells: CellSet) -> HostState {
         HostState {
             tenant_replies: Vec::new(),
             index,
@@ -109,30 +78,15 @@ impl HostState {
             election_ms_max: plan.timing(index).election_ms_max,
             has_hard_state: false,
             hard_states: BTreeMap::new(),
-            mirrors: cells.iter().map(|cell| (*cell, Mirror::new())).collect(),
+            mirrors: cells.iter().map(|cell| (cell, Mirror::new())).collect(),
             manifests: BTreeMap::new(),
             lost_cells: BTreeSet::new(),
             is_joining: index >= plan.nodes,
             removed: BTreeSet::new(),
-            pending_records: VecDeque::new(),
-            pending_hard_states: VecDeque::new(),
-            pending_manifests: VecDeque::new(),
-            appended: Lsn(0),
-            durable: Lsn(0),
-            durable_at_last_check: Lsn(0),
-            is_low_on_space: false,
-            disk_ops: BTreeMap::new(),
+            low_on_space: BTreeSet::new(),
             has_met_error: false,
             has_lost_write: false,
             led_terms: BTreeMap::new(),
-            inbox: VecDeque::new(),
-            delivered: 0,
-            completions: Vec::new(),
-            receive_barrier: None,
-            arrived_at_drain: BTreeMap::new(),
-            wires: BTreeMap::new(),
-            connections: BTreeMap::new(),
-            client_cells: BTreeMap::new(),
             changes: PendingChanges::default(),
             transferring: BTreeSet::new(),
             is_stopping: false,
@@ -160,54 +114,15 @@ impl HostState {
         }
     }
 
-    /// Total number of arrivals, delivered or not.
-    pub(super) fn arrived(&self) -> u64 {
-        self.delivered + self.inbox.len() as u64
-    }
-
-    /// Whether another iteration must run immediately.
-    pub(super) fn is_unfinished(&self) -> bool {
-        self.receive_barrier.is_some() || !self.inbox.is_empty()
-    }
-
-    /// Undelivered input that arrived before the cell's last drain request.
-    pub(super) fn unread(&self, cell: CellId) -> impl Iterator<Item = &Arrival> {
-        let arrived_at_drain = self.arrived_at_drain.get(&cell).copied().unwrap_or_default();
-        let count =
-            usize::try_from(arrived_at_drain.saturating_sub(self.delivered)).expect("count fits in usize");
-        self.inbox.iter().take(count).map(|(arrival, _)| arrival)
-    }
-
-    /// The shard's id for a wire, unless the shard has closed it.
-    pub(super) fn connection(&self, wire: WireId) -> Option<ConnectionId> {
-        self.connections.get(&wire).copied()
-    }
-
-    pub(super) fn serves_client(&self, wire: WireId, cell: CellId) -> bool {
-        self.client_cells.get(&wire) == Some(&cell)
-    }
-
-    pub(super) fn on_disk_done(&mut self, op: OpId, is_error: bool) {
-        let is_read = self.disk_ops.remove(&op).unwrap_or_default();
-        if is_error {
-            self.has_met_error = true;
-            self.has_lost_write |= !is_read;
-        }
-    }
-
     /// Whether the node was removed from all cells.
     pub(super) fn was_removed(&self) -> bool {
         self.removed.len() == self.mirrors.len()
-    }
-
-    fn connect(&mut self, id: ConnectionId, wire: WireId, end: End) {
-        self.wires.insert(id, (wire, end));
-        self.connections.insert(wire, id);
     }
 }
 
 pub(super) struct SimulatedHost<'h, 'w> {
     pub(super) host_state: &'h mut HostState,
+    pub(super) io: &'h mut ShardIo,
     pub(super) env: &'h mut NodeEnv<'w>,
     /// The local time of the current iteration.
     pub(super) now: Time,
@@ -220,50 +135,50 @@ impl Network for SimulatedHost<'_, '_> {
         let index =
             Plan::node_index(target.address).ok_or_else(|| format!("unknown address {}", target.address))?;
         let wire = self.env.fabric.dial(Site::Node(self.host_state.index), index, Listener::Peer);
-        self.host_state.connect(id, wire, End::Dialer);
+        self.io.connect(id, wire, End::Dialer);
         Ok((wire, target.address.to_owned()))
     }
 
     fn read(&mut self, id: ConnectionId, wire: WireId, _: ReadMode) {
         // There is no read backpressure. Outgoing connections are already registered.
-        if !self.host_state.wires.contains_key(&id) {
-            self.host_state.connect(id, wire, End::Acceptor);
+        if !self.io.wires.contains_key(&id) {
+            self.io.connect(id, wire, End::Acceptor);
         }
     }
 
     fn stop_reading(&mut self, _: WireId) {}
 
     fn send(&mut self, id: ConnectionId, wire: WireId, bytes: Vec<u8>) {
-        if let Some((_, end)) = self.host_state.wires.get(&id) {
+        if let Some((_, end)) = self.io.wires.get(&id) {
             self.env.fabric.write(wire, *end, bytes);
         }
-        self.host_state.completions.push(Event::Sent { id, buffer: Vec::new(), is_complete: true });
+        self.io.completions.push(Event::Sent { id, buffer: Vec::new(), is_complete: true });
     }
 
     fn shutdown_write(&mut self, wire: WireId) {
-        if let Some((_, end)) = self.host_state.connection(wire).and_then(|id| self.host_state.wires.get(&id))
-        {
+        if let Some((_, end)) = self.io.connection(wire).and_then(|id| self.io.wires.get(&id)) {
             self.env.fabric.close(wire, *end);
         }
     }
 
     fn close(&mut self, id: ConnectionId, wire: WireId) {
-        if let Some((_, end)) = self.host_state.wires.remove(&id) {
+        if let Some((_, end)) = self.io.wires.remove(&id) {
             self.env.fabric.close(wire, end);
         }
-        self.host_state.connections.remove(&wire);
-        self.host_state.client_cells.remove(&wire);
-        self.host_state.completions.push(Event::Closed { id });
+        self.io.connections.remove(&wire);
+        self.io.client_cells.remove(&wire);
+        self.io.completions.push(Event::Closed { id });
     }
 
     fn accept(&mut self, _: Port) {}
 
     fn stop_accepting(&mut self) {
-        self.host_state.is_accepting = false;
+        // Shard 0 owns the listeners.
+        self.host_state.is_accepting &= self.io.number != 0;
     }
 
     fn set_receive_barrier(&mut self) -> bool {
-        self.host_state.receive_barrier = Some(self.host_state.arrived());
+        self.io.receive_barrier = Some(self.io.arrived());
         true
     }
 
@@ -277,12 +192,10 @@ impl Network for SimulatedHost<'_, '_> {
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {
-        let is_reached = self
-            .host_state
-            .receive_barrier
-            .is_none_or(|receive_barrier| self.host_state.delivered >= receive_barrier);
+        let is_reached =
+            self.io.receive_barrier.is_none_or(|receive_barrier| self.io.delivered >= receive_barrier);
         if is_reached {
-            self.host_state.receive_barrier = None;
+            self.io.receive_barrier = None;
         }
         is_reached
     }
@@ -291,20 +204,23 @@ impl Network for SimulatedHost<'_, '_> {
 impl Disk for SimulatedHost<'_, '_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         let (host_state, machine) = (&mut *self.host_state, &mut *self.env.machine);
-        host_state.disk_ops.insert(op.id, matches!(op.action, Action::Read { .. }));
+        self.io.disk_ops.insert(op.id, matches!(op.action, Action::Read { .. }));
         let delay = machine.disk_delay(self.env.fabric.now());
         let ticket = machine.disk.submit(log, op);
-        let event =
-            Scheduled::DiskDone { node: host_state.index, incarnation: host_state.incarnation, ticket };
+        let event = Scheduled::DiskDone {
+            node: host_state.index,
+            incarnation: host_state.incarnation,
+            shard: self.io.number,
+            ticket,
+        };
         self.env.fabric.schedule.after(delay, event);
     }
 
     fn free_bytes(&mut self) -> Option<u64> {
-        let host_state = &mut *self.host_state;
-        if host_state.is_low_on_space {
-            let durable = host_state.durable;
-            if durable < host_state.appended
-                && std::mem::replace(&mut host_state.durable_at_last_check, durable) == durable
+        if self.host_state.low_on_space.contains(&self.io.number) {
+            let durable = self.io.durable;
+            if durable < self.io.appended
+                && std::mem::replace(&mut self.io.durable_at_last_check, durable) == durable
             {
                 self.env.checkers.hit(Mark::SpaceWaitedFor);
             }
@@ -323,6 +239,11 @@ impl Host for SimulatedHost<'_, '_> {
         self.now.since(Time(0)).ms() + u64::from(self.host_state.node.0) * 100_000
     }
 
+    /// No run approaches the connection limit.
+    fn other_connections(&self) -> usize {
+        0
+    }
+
     fn count_removal(&mut self) -> u16 {
         u16::try_from(self.host_state.removed.len()).expect("cell count fits in u16")
     }
@@ -339,9 +260,16 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 self.trace(&[26], || format!("node {node}: no connection: {detail}"));
             }
             LogEvent::NoSpace { .. } | LogEvent::SpaceAvailable => {
-                let is_low = matches!(news, LogEvent::NoSpace { .. });
-                self.host_state.is_low_on_space = is_low;
-                self.env.checkers.on_space(node, is_low);
+                let low_on_space = &mut self.host_state.low_on_space;
+                let was_low = !low_on_space.is_empty();
+                if matches!(news, LogEvent::NoSpace { .. }) {
+                    low_on_space.insert(self.io.number);
+                } else {
+                    low_on_space.remove(&self.io.number);
+                }
+                if was_low == low_on_space.is_empty() {
+                    self.env.checkers.on_space(node, !was_low);
+                }
             }
             LogEvent::NoSpaceForSnapshot { .. } => self.env.checkers.hit(Mark::NoSpaceForSnapshot),
             LogEvent::Removed { cell } => {
@@ -370,7 +298,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_client(&mut self, cell: CellId, wire: WireId) {
-        self.host_state.client_cells.insert(wire, cell);
+        self.io.client_cells.insert(wire, cell);
     }
 
     fn on_request(&mut self, cell: &Cell, id: CellId, wire: WireId, request: &Request<'_>) {
@@ -392,7 +320,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 self.host_state.tenant_replies.push((*connection, bytes[frame.clone()].to_vec()));
             }
             Effect::Reply { connection, frame, .. } => {
-                if let Some((wire, _)) = self.host_state.wires.get(connection).copied() {
+                if let Some((wire, _)) = self.io.wires.get(connection).copied() {
                     let frame = &bytes[frame.clone()];
                     self.env.checkers.on_reply_sent(id, wire, frame);
                     self.record_renewals(cell, id, wire, frame);
@@ -405,7 +333,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 self.env.checkers.hit(Mark::AppliedDuringSnapshot);
             }
             Effect::Drain(_) => {
-                self.host_state.arrived_at_drain.insert(id, self.host_state.arrived());
+                self.io.arrived_at_drain.insert(id, self.io.arrived());
             }
             Effect::Halt(halt) => {
                 let node = self.host_state.node;
@@ -434,7 +362,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             self.check_expiry(cell, id, payload);
         }
         let (host_state, checkers) = (&mut *self.host_state, &mut *self.env.checkers);
-        host_state.appended = lsn;
+        self.io.appended = lsn;
         let node = host_state.node;
         // Bootstrap records carry no Raft promise. A joining node may get them from a member that never knew
         // its previous incarnation.
@@ -445,7 +373,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         let mirror = host_state.mirrors.entry(id).or_default();
         let (index, term) = (head.index, head.term);
         let mut push_pending = |is_snapshot| {
-            host_state.pending_records.push_back(PendingRecord { lsn, cell: id, index, term, is_snapshot })
+            self.io.pending_records.push_back(PendingRecord { lsn, cell: id, index, term, is_snapshot })
         };
         match head.kind {
             RecordKind::Entry => {
@@ -456,12 +384,12 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             RecordKind::Truncate => {
                 checkers.hit(Mark::SuffixTruncated);
                 checkers.cell(id).memberships.on_truncated(mirror, index);
-                host_state.pending_records.retain(|record| record.cell != id || record.index < index);
+                self.io.pending_records.retain(|record| record.cell != id || record.index < index);
                 checkers.cell(id).disks.on_truncated(node, index);
             }
             RecordKind::HardState => {
                 let hard_state = decode_hard_state(head, payload);
-                host_state.pending_hard_states.push_back((lsn, id, hard_state));
+                self.io.pending_hard_states.push_back((lsn, id, hard_state));
                 checkers.cell(id).memberships.on_vote(node, hard_state.term, hard_state.vote);
             }
             RecordKind::Snapshot => {
@@ -470,7 +398,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             RecordKind::Manifest => {
                 host_state.manifests.insert(id, payload.to_vec());
-                host_state.pending_manifests.push_back((lsn, id));
+                self.io.pending_manifests.push_back((lsn, id));
             }
             RecordKind::Bootstrapped => {}
         }
@@ -479,13 +407,13 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
 
     fn on_durable(&mut self, durable: Lsn) {
         let (host_state, checkers) = (&mut *self.host_state, &mut *self.env.checkers);
-        host_state.durable = durable;
+        self.io.durable = durable;
         let node = host_state.node;
         while let Some(PendingRecord { lsn, cell, index, term, is_snapshot }) =
-            host_state.pending_records.front().copied()
+            self.io.pending_records.front().copied()
             && lsn <= durable
         {
-            host_state.pending_records.pop_front();
+            self.io.pending_records.pop_front();
             let checkers = checkers.cell(cell);
             if is_snapshot {
                 checkers.disks.on_snapshot(node, checkers.committed_log.terms_through(index));
@@ -493,16 +421,16 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 checkers.disks.on_durable(node, index, term);
             }
         }
-        while let Some((lsn, cell, hard_state)) = host_state.pending_hard_states.front().copied()
+        while let Some((lsn, cell, hard_state)) = self.io.pending_hard_states.front().copied()
             && lsn <= durable
         {
-            host_state.pending_hard_states.pop_front();
+            self.io.pending_hard_states.pop_front();
             checkers.cell(cell).disks.on_hard_state_durable(node, hard_state);
         }
-        while let Some((lsn, cell)) = host_state.pending_manifests.front().copied()
+        while let Some((lsn, cell)) = self.io.pending_manifests.front().copied()
             && lsn <= durable
         {
-            host_state.pending_manifests.pop_front();
+            self.io.pending_manifests.pop_front();
             checkers.on_manifest_stored(cell, node, &host_state.manifests[&cell]);
         }
     }

@@ -212,8 +212,8 @@ impl World {
         let state = &mut self.nodes[node];
         match state.start(&self.plan, now, &self.checkers) {
             Ok(()) => {
-                let oldest = state.process.as_ref().map(|process| process.recovered.oldest);
-                if oldest.is_some_and(|oldest| state.machine.must_fail_recovery(oldest)) {
+                let recovered = state.process.as_ref().map_or(&[][..], |process| &process.recovered);
+                if state.machine.must_fail_recovery(recovered) {
                     let location = format!("{:?}", state.machine.damage());
                     self.checkers.on_undetected_corruption(Plan::node_id(node), &location);
                 }
@@ -355,16 +355,20 @@ impl World {
             self.checkers.hit(Mark::HardStateRead);
         }
         let found = process.recovered.clone();
+        let shards = |other: &Process| other.recovered.len();
+        if self.nodes.iter().flat_map(|node| &node.process).any(|other| shards(other) != shards(process)) {
+            self.checkers.hit(Mark::ShardCountsDiffer);
+        }
         if self.nodes[node].machine.is_full() {
             self.checkers.hit(Mark::StartedFull);
         }
-        if found.is_torn {
+        if found.iter().any(|log| log.is_torn) {
             self.checkers.hit(Mark::TornBatchCut);
         }
-        if found.newest > found.oldest {
+        if found.iter().any(|log| log.newest > log.oldest) {
             self.checkers.hit(Mark::SegmentsRotated);
         }
-        if found.oldest > SegmentSequence(1) {
+        if found.iter().any(|log| log.oldest > SegmentSequence(1)) {
             self.checkers.hit(Mark::SegmentsRecycled);
         }
     }

@@ -71,22 +71,20 @@ impl SimulatedHost<'_, '_> {
         }
         let leader = self.leader_id(cell);
         let ended: Vec<SessionId> = sessions.iter().collect();
-        let (host_state, checkers) = (&*self.host_state, &mut *self.env.checkers);
-        let unread: Vec<SessionId> = host_state
+        let (io, checkers) = (&*self.io, &mut *self.env.checkers);
+        let unread: Vec<SessionId> = io
             .unread(id)
             .filter_map(|arrival| match arrival {
-                Arrival::Bytes { wire, bytes } if host_state.serves_client(*wire, id) => {
-                    Some(keep_alives_in(bytes))
-                }
+                Arrival::Bytes { wire, bytes } if io.serves_client(*wire, id) => Some(keep_alives_in(bytes)),
                 _ => None,
             })
             .flatten()
             .collect();
-        let all: Vec<Unread> = host_state
+        let all: Vec<Unread> = io
             .inbox
             .iter()
             .filter_map(|(arrival, clock)| match arrival {
-                Arrival::Bytes { wire, bytes } if host_state.serves_client(*wire, id) => {
+                Arrival::Bytes { wire, bytes } if io.serves_client(*wire, id) => {
                     let by_nonce = |nonce: &Nonce| checkers.session_by_nonce(id, nonce);
                     Some(unread_in(wire.0, clock.0, bytes, by_nonce))
                 }

@@ -8,7 +8,7 @@
 
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
 use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk};
-use lockstep_wal::{Failure, RecoveryError, SnapshotFileError, Superblock, format};
+use lockstep_wal::{Failure, Inspection, RecoveryError, SnapshotFileError, Superblock, format};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Incarnation};
 
@@ -31,6 +31,9 @@ pub(super) struct Machine {
     /// Decides crash outcomes and disk faults.
     pub(super) fault_rng: Rng,
     pub(super) identity: RngStream,
+    /// Decides the shard count of each disk, and which shard is corrupted.
+    sharding: RngStream,
+    shards: u16,
     latencies: RngStream,
     latency_mean: u64,
     slow_until: SimTime,
@@ -47,12 +50,15 @@ impl Machine {
         let number = index as u64;
         let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
         let incarnation = Incarnation(identity.bytes_16());
-        let (disk, _) = formatted(plan, index, incarnation);
+        let mut sharding = RngStream::new(plan.seed, Purpose::Shards, number);
+        let (disk, superblock) = formatted(plan, index, incarnation, &mut sharding);
         let mut crash = RngStream::new(plan.seed, Purpose::Crash, number);
         let mut machine = Machine {
             disk,
             fault_rng: Rng::new(crash.next_u64()),
             identity,
+            sharding,
+            shards: superblock.shards,
             latencies: RngStream::new(plan.seed, Purpose::Disk, number),
             latency_mean: plan.disk_latency_mean,
             slow_until: 0,
@@ -87,7 +93,8 @@ impl Machine {
 
     /// Flips a bit in the WAL and returns its location, or `None` if no data is eligible.
     pub(super) fn corrupt_log(&mut self) -> Option<Corruption> {
-        let corruption = self.disk.corrupt_log(ShardId(0), &mut self.fault_rng)?;
+        let shard = ShardId(draw_below(self.shards, &mut self.sharding));
+        let corruption = self.disk.corrupt_log(shard, &mut self.fault_rng)?;
         self.damage = Some(Damage::Corruption(corruption));
         Some(corruption)
     }
@@ -123,8 +130,9 @@ impl Machine {
     /// Installs a formatted disk with error injection disabled.
     pub(super) fn replace_disk(&mut self, plan: &Plan, index: usize) -> Superblock {
         self.incarnation = Incarnation(self.identity.bytes_16());
-        let (disk, superblock) = formatted(plan, index, self.incarnation);
+        let (disk, superblock) = formatted(plan, index, self.incarnation, &mut self.sharding);
         self.disk = disk;
+        self.shards = superblock.shards;
         self.damage = None;
         self.corrupt_snapshots.clear();
         superblock
@@ -184,17 +192,17 @@ impl Machine {
         })
     }
 
-    /// Whether the corruption is in a segment that recovery reads, i.e. `oldest` or later.
-    pub(super) fn must_fail_recovery(&self, oldest: SegmentSequence) -> bool {
+    /// Whether the corruption is in a segment that recovery has read. `recovered` is indexed by shard.
+    pub(super) fn must_fail_recovery(&self, recovered: &[Inspection]) -> bool {
         let Some(Damage::Corruption(Corruption {
-            file: FileName::Segment { sequence, .. },
+            file: FileName::Segment { shard, sequence },
             extent: Some(_),
             ..
         })) = self.damage
         else {
             return false;
         };
-        sequence >= oldest
+        sequence >= recovered[usize::from(shard.0)].oldest
     }
 
     /// Whether an injected I/O error or corruption accounts for a WAL failure.
@@ -233,13 +241,22 @@ impl Machine {
     }
 }
 
-fn formatted(plan: &Plan, index: usize, incarnation: Incarnation) -> (MemoryDisk, Superblock) {
+fn draw_below(bound: u16, rng: &mut RngStream) -> u16 {
+    u16::try_from(rng.below(bound.into())).expect("the result is below the bound")
+}
+
+fn formatted(
+    plan: &Plan,
+    index: usize,
+    incarnation: Incarnation,
+    sharding: &mut RngStream,
+) -> (MemoryDisk, Superblock) {
     let mut disk = MemoryDisk::new();
     let superblock = Superblock {
         cluster: plan.cluster(),
         node: Plan::node_id(index),
         incarnation,
-        shards: 1,
+        shards: 1 + draw_below(plan.shards_max.min(plan.cells), sharding),
         cells: plan.cells,
         segment_bytes: plan.segment_bytes,
     };

@@ -114,8 +114,9 @@ impl World {
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
         let input = Input::Relayed(step);
-        process
-            .with_shard(Time(state.clock.read(now)), &mut env, |shard, host| shard.step(cell, input, host));
+        process.with_shard(cell, Time(state.clock.read(now)), &mut env, |shard, host| {
+            shard.step(cell, input, host)
+        });
         state.schedule_iteration(now, &mut fabric.schedule);
     }
 }

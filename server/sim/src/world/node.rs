@@ -12,7 +12,7 @@ use lockstep_wire::{CellId, Levels};
 use super::checker::Checkers;
 use super::clock::Clock;
 use super::machine::Machine;
-use super::plan::Plan;
+use super::plan::{Plan, SHARDS_MAX};
 use super::process::Process;
 use super::schedule::{Event, Schedule, SimTime};
 
@@ -42,14 +42,14 @@ struct Stall {
     until: SimTime,
 }
 
-/// The clock reading and arrival count at the start of an iteration.
+/// The clock reading and arrival counts at the start of an iteration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IterationStart {
     /// The true time at which the clock was read.
     pub(super) at: SimTime,
     pub(super) clock: Time,
-    /// Counted from process start.
-    pub(super) arrived: u64,
+    /// By shard, counted from process start.
+    pub(super) arrived: [u64; SHARDS_MAX],
 }
 
 impl Node {
@@ -71,7 +71,7 @@ impl Node {
     }
 
     pub(super) fn cell(&self, cell: CellId) -> Option<&Cell> {
-        self.process.as_ref()?.cells().get(&cell)
+        self.process.as_ref()?.cell(cell)
     }
 
     /// Recovers from disk and starts the process.
@@ -179,7 +179,7 @@ impl Node {
     }
 
     fn iteration_start(&self, now: SimTime) -> IterationStart {
-        let arrived = self.process.as_ref().map_or(0, Process::arrived);
+        let arrived = self.process.as_ref().map(Process::arrived).unwrap_or_default();
         IterationStart { at: now, clock: Time(self.clock.read(now)), arrived }
     }
 }

@@ -10,7 +10,7 @@ use lockstep_core::{
 use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::{
-    BootstrapId, CellId, ClusterId, Epoch, Incarnation, Levels, Name, NodeId, namespace_in_cell,
+    BootstrapId, CellId, ClusterId, Epoch, Incarnation, Levels, Name, NodeId, ShardView, namespace_in_cell,
 };
 
 use super::defect::Defect;
@@ -21,6 +21,9 @@ use crate::random::{Purpose, RngStream};
 /// Timing of a differently configured node. Two of its heartbeat intervals exceed the others' minimum
 /// election timeout.
 const SLOW_TIMING_MS: (u64, u64, u64) = (400, 900, 1_600);
+
+/// The most shards that a simulated node can have.
+pub(super) const SHARDS_MAX: usize = 4;
 
 /// The enabled faults and their frequency.
 #[derive(Clone, Debug, Default)]
@@ -126,8 +129,10 @@ pub struct Plan {
     pub early_spares: usize,
     /// Mean time between operator actions.
     pub operator_gap_mean: SimTime,
-    /// Number of cells, which share one WAL.
+    /// Number of cells.
     pub cells: u16,
+    /// Each new data directory gets a random number of shards, up to this and to `cells`.
+    pub shards_max: u16,
     /// Lock table limits.
     pub limits: Limits,
     /// Mean one-way network latency, in ns.
@@ -236,6 +241,7 @@ impl Plan {
             plan.movers = 2;
         }
         plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
+        plan.shards_max = RngStream::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
     }
@@ -302,6 +308,7 @@ impl Plan {
             early_spares: 0,
             operator_gap_mean: 1_000 * MS,
             cells: 1,
+            shards_max: 1,
             limits: Limits::default(),
             latency_mean: 100_000,
             late_permille: 0,
@@ -418,6 +425,7 @@ impl Plan {
         index: usize,
         process_incarnation: u64,
         incarnation: Incarnation,
+        shard: ShardView,
     ) -> Vec<CellConfig> {
         let members: Vec<Member> = (0..self.nodes)
             .map(|index| Member {
@@ -428,14 +436,16 @@ impl Plan {
             .collect();
         let Timing { heartbeat_ms, election_ms_min, election_ms_max } = self.timing(index);
         let span = |ms: u32| Span::from_ms(u64::from(ms));
-        (0..self.cells)
+        shard
+            .cells
+            .iter()
             .map(|cell| {
-                let number = (index as u64) << 40 | process_incarnation << 16 | u64::from(cell) | 1 << 63;
+                let number = (index as u64) << 40 | process_incarnation << 16 | u64::from(cell.0) | 1 << 63;
                 let mut rng = RngStream::new(self.seed, Purpose::Identity, number);
                 CellConfig {
-                    cell: CellId(cell),
+                    cell,
                     cells: self.cells,
-                    shards: 1,
+                    shard,
                     node: Plan::node_id(index),
                     members: members.clone(),
                     is_joining: false,

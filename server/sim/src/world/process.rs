@@ -1,9 +1,12 @@
-//! A simulated server process: startup, event loop and operator requests for a production shard. `host`
-//! executes its I/O.
+//! A simulated server process: startup, event loop and operator requests for production shards. `host`
+//! executes their I/O.
+//!
+//! An iteration of the process runs one iteration of each shard. The shards have their own input, connections and
+//! WAL, and share the disk. A shard that fails takes the process down at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_core::hello::Identity;
+use lockstep_core::hello::{Identity, route};
 use lockstep_core::{Cell, ConnectionId, Input, Time};
 use lockstep_shard::{
     ClientBudget, Event, Recovery, Shard, ShardConfig, ShardExit, ShardRecoveryError, UnusableSnapshot,
@@ -11,10 +14,12 @@ use lockstep_shard::{
 };
 use lockstep_wal::disk::{DiskDone, DiskError, ShardId};
 use lockstep_wal::memory::Completion;
-use lockstep_wal::{Failure, Inspection, RecoveryError, lock_directory};
+use lockstep_wal::{Failure, Inspection, RecoveryError, Superblock, lock_directory};
+use lockstep_wire::frame::Assembler;
+use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, Correlation, Levels, NodeId};
+use lockstep_wire::{CellId, Correlation, Levels, NodeId, Placement};
 
 use super::checker::Checkers;
 use super::defect::Defect;
@@ -22,7 +27,8 @@ use super::host::{HostState, SimulatedHost};
 use super::machine::Machine;
 use super::network::{Fabric, Listener, WireId};
 use super::node::IterationStart;
-use super::plan::Plan;
+use super::plan::{Plan, SHARDS_MAX};
+use super::shard_io::ShardIo;
 use crate::mark::Mark;
 
 /// A reserved connection id for leadership transfer requests.
@@ -40,7 +46,7 @@ pub(super) enum Arrival {
     Refused { wire: WireId },
     Closed { wire: WireId },
     Bytes { wire: WireId, bytes: Vec<u8> },
-    Disk(Completion),
+    Disk { shard: u16, completion: Completion },
 }
 
 /// The parts of the world that a process uses.
@@ -62,23 +68,36 @@ pub(super) struct IterationEnd {
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) host_state: HostState,
-    /// The state of the WAL at startup.
-    pub(super) recovered: Inspection,
+    /// The state of each shard's WAL at startup.
+    pub(super) recovered: Vec<Inspection>,
     /// Recorded snapshots that failed to load.
     pub(super) snapshot_errors: Vec<UnusableSnapshot>,
-    shard: Shard<WireId>,
+    placement: Placement,
+    threads: Vec<ShardThread>,
+    /// Accepted connections whose first frame is incomplete, with their input so far.
+    unrouted: BTreeMap<WireId, (Listener, Vec<u8>)>,
+    /// The shard of each accepted connection.
+    routes: BTreeMap<WireId, u16>,
     defect: Option<Defect>,
-    /// Maximum number of arrivals delivered per iteration.
+    /// Maximum number of arrivals delivered to a shard per iteration.
     arrivals_max: u64,
-    has_exited: bool,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+struct ShardThread {
+    shard: Shard<WireId>,
+    io: ShardIo,
+    /// The shard has completed a graceful shutdown.
+    has_stopped: bool,
 }
 
 impl Process {
-    /// Recovers from disk and creates the shard.
+    /// Recovers from disk and creates the shards.
     ///
     /// # Errors
     ///
-    /// Fails if the disk or its WAL is unusable.
+    /// Fails if the disk or a WAL is unusable.
     pub(super) fn start(
         plan: &Plan,
         (index, incarnation, levels): (usize, u64, Levels),
@@ -88,183 +107,192 @@ impl Process {
         let salt = machine.identity.next_u64();
         let disk = &mut machine.disk;
         let superblock = lock_directory(disk)?;
-        let mut configs = plan.cell_configs(index, incarnation, superblock.incarnation);
-        for config in &mut configs {
-            config.levels = levels;
-            checkers.configure_joiner(plan, index, config);
-        }
-        let cells: Vec<CellId> = configs.iter().map(|config| config.cell).collect();
-        let mut host_state = HostState::new(plan, index, incarnation, &cells);
-        let shard = ShardId(0);
+        let placement = superblock.placement();
+        let mut process = Process {
+            host_state: HostState::new(plan, index, incarnation, placement.cells),
+            recovered: Vec::new(),
+            snapshot_errors: Vec::new(),
+            placement,
+            threads: Vec::new(),
+            unrouted: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            defect: plan.defect,
+            arrivals_max: plan.arrivals_max,
+            has_failed: false,
+        };
         let unreadable = |error| match error {
             ShardRecoveryError::Wal(cause) => cause,
             ShardRecoveryError::UnknownCell { .. } => panic!("{error}"),
         };
-        let mut recovery = Recovery::new(&configs, disk).expect("listing a memory disk cannot fail");
-        let guesses = recovery.candidates().iter();
-        let loaded = guesses.filter_map(|guess| Some((guess.cell, load_candidate(disk, guess)?))).collect();
-        let (mut log, recovered) = recovery
-            .read_log(disk, &superblock, (shard, salt), &mut |record| {
-                host_state.on_recovered_record(record, checkers)
-            })
-            .map_err(unreadable)?;
-        let (restores, snapshot_errors) =
-            recovery.finish(disk, &superblock, (shard, &mut log), loaded).map_err(unreadable)?;
-        let config = ShardConfig {
-            shard: 0,
-            identity: Identity {
-                cluster: plan.cluster(),
-                node: Plan::node_id(index),
-                incarnation: superblock.incarnation,
-                cells: plan.cells,
-                shards: 1,
-                timing: plan.timing(index),
-            },
-            peer_address: Plan::address(index),
-            connections_max: CONNECTIONS_MAX,
-            budget: ClientBudget {
-                input_per_iteration: plan.apply_per_iteration,
-                ..ClientBudget::per_shard(1)
-            },
-            uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
-        };
-        Ok(Process {
-            host_state,
-            recovered,
-            snapshot_errors,
-            shard: Shard::new(config, (log, restores), configs, now),
-            defect: plan.defect,
-            arrivals_max: plan.arrivals_max,
-            has_exited: false,
-        })
+        for number in 0..placement.shards {
+            let mut configs =
+                plan.cell_configs(index, incarnation, superblock.incarnation, placement.shard(number));
+            for config in &mut configs {
+                config.levels = levels;
+                checkers.configure_joiner(plan, index, config);
+            }
+            let mut recovery = Recovery::new(&configs, disk).expect("listing a memory disk cannot fail");
+            let guesses = recovery.candidates().iter();
+            let loaded =
+                guesses.filter_map(|guess| Some((guess.cell, load_candidate(disk, guess)?))).collect();
+            let (mut log, recovered) = recovery
+                .read_log(disk, &superblock, (ShardId(number), salt), &mut |record| {
+                    process.host_state.on_recovered_record(record, checkers)
+                })
+                .map_err(unreadable)?;
+            let (restores, snapshot_errors) = recovery
+                .finish(disk, &superblock, (ShardId(number), &mut log), loaded)
+                .map_err(unreadable)?;
+            process.recovered.push(recovered);
+            process.snapshot_errors.extend(snapshot_errors);
+            process.threads.push(ShardThread {
+                shard: Shard::new(
+                    shard_config(plan, index, &superblock, number),
+                    (log, restores),
+                    configs,
+                    now,
+                ),
+                io: ShardIo { number, ..ShardIo::default() },
+                has_stopped: false,
+            });
+        }
+        Ok(process)
     }
 
-    pub(super) fn cells(&self) -> &BTreeMap<CellId, Cell> {
-        self.shard.cells()
+    pub(super) fn cells(&self) -> impl Iterator<Item = (&CellId, &Cell)> {
+        self.threads.iter().flat_map(|thread| thread.shard.cells())
     }
 
+    pub(super) fn cell(&self, cell: CellId) -> Option<&Cell> {
+        self.threads.iter().find_map(|thread| thread.shard.cells().get(&cell))
+    }
+
+    /// Queues an arrival for its shard. Like the real acceptor, this holds a new connection back until its first
+    /// frame selects a shard. A sole shard gets it at once, which exercises the shard's own handshake timers.
     pub(super) fn enqueue(&mut self, arrival: Arrival, clock: Time) {
-        self.host_state.inbox.push_back((arrival, clock));
+        let shard = match arrival {
+            Arrival::Accepted { wire, listener } if self.threads.len() > 1 => {
+                self.unrouted.insert(wire, (listener, Vec::new()));
+                return;
+            }
+            Arrival::Bytes { wire, bytes } if self.unrouted.contains_key(&wire) => {
+                return self.route(wire, &bytes, clock);
+            }
+            Arrival::Closed { wire } if self.unrouted.remove(&wire).is_some() => return,
+            Arrival::Disk { shard, .. } => shard,
+            Arrival::Accepted { wire, .. }
+            | Arrival::Connected { wire }
+            | Arrival::Refused { wire }
+            | Arrival::Closed { wire }
+            | Arrival::Bytes { wire, .. } => {
+                let dialer = || self.threads.iter().find(|it| it.io.connection(wire).is_some());
+                // Shard 0 ignores the input of a connection that another shard has closed.
+                self.routes.get(&wire).copied().or_else(|| Some(dialer()?.io.number)).unwrap_or(0)
+            }
+        };
+        self.threads[usize::from(shard)].io.inbox.push_back((arrival, clock));
     }
 
-    /// Total number of arrivals, delivered or not.
-    pub(super) fn arrived(&self) -> u64 {
-        self.host_state.arrived()
+    fn route(&mut self, wire: WireId, more: &[u8], clock: Time) {
+        let Some((listener, mut bytes)) = self.unrouted.remove(&wire) else { return };
+        bytes.extend_from_slice(more);
+        if matches!(Assembler::default().next(&mut &bytes[..], FIRST_FRAME_BYTES_MAX), Ok(None)) {
+            self.unrouted.insert(wire, (listener, bytes));
+            return;
+        }
+        let shard = route(self.placement, &bytes);
+        self.routes.insert(wire, shard);
+        let arrivals = [Arrival::Accepted { wire, listener }, Arrival::Bytes { wire, bytes }];
+        self.threads[usize::from(shard)].io.inbox.extend(arrivals.map(|arrival| (arrival, clock)));
+    }
+
+    /// Each shard's total number of arrivals, delivered or not.
+    pub(super) fn arrived(&self) -> [u64; SHARDS_MAX] {
+        std::array::from_fn(|shard| self.threads.get(shard).map_or(0, |thread| thread.io.arrived()))
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.shard.is_stopping()
+        self.threads.iter().any(|thread| thread.shard.is_stopping())
     }
 
-    /// The error that stopped the WAL, if any.
+    /// The error that stopped a WAL, if any.
     pub(super) fn failure(&self) -> Option<Failure> {
-        self.shard.log().failure()
+        self.threads.iter().find_map(|thread| thread.shard.log().failure())
     }
 
-    /// Runs one event-loop iteration with the input that arrived before its clock reading.
+    /// Runs one event-loop iteration of each shard, with the input that arrived before its clock reading.
     pub(super) fn run_iteration(&mut self, start: IterationStart, env: &mut NodeEnv<'_>) -> IterationEnd {
-        let outcome = if self.has_exited { Ok(true) } else { self.drive_shard(start, env) };
-        self.has_exited |= outcome != Ok(false);
-        if self.host_state.has_lost_write && !self.has_exited {
-            env.checkers.on_failure_ignored(self.host_state.node);
-        }
-        if outcome == Ok(true) && self.has_transferred() {
-            env.checkers.hit(Mark::TransferredOnShutdown);
-        }
-        let is_unfinished = self.host_state.is_unfinished();
-        let host = SimulatedHost { host_state: &mut self.host_state, env, now: start.clock };
-        IterationEnd { deadline: self.shard.deadline(&host), is_unfinished, has_exited: self.has_exited }
-    }
-
-    fn drive_shard(&mut self, start: IterationStart, env: &mut NodeEnv<'_>) -> Result<bool, ShardExit> {
-        let now = start.clock;
-        let shard = &mut self.shard;
-        let mut host = SimulatedHost { host_state: &mut self.host_state, env, now };
-        shard.run_slice(now, &mut host)?;
-        shard.begin_iteration(now);
-        let end = match self.defect {
-            Some(Defect::ClockBeforeArrivals) => host.host_state.arrived(),
-            Some(Defect::ClientClockStops) | None => start.arrived,
-        };
-        let end = end.min(host.host_state.delivered.saturating_add(self.arrivals_max));
-        for event in std::mem::take(&mut host.host_state.completions) {
-            shard.on_event(event, &mut host)?;
-        }
-        while host.host_state.delivered < end
-            && let Some((arrival, _)) = host.host_state.inbox.pop_front()
-        {
-            host.host_state.delivered += 1;
-            match arrival {
-                Arrival::Disk(completion) => {
-                    let DiskDone { op, result } = completion.done();
-                    host.host_state.on_disk_done(op, matches!(result, Err(DiskError::Io(_))));
-                    shard.on_disk_done(DiskDone { op, result });
+        let mut end = IterationEnd { deadline: Time::NEVER, is_unfinished: false, has_exited: false };
+        for ShardThread { shard, io, has_stopped } in &mut self.threads {
+            if self.has_failed || *has_stopped {
+                continue;
+            }
+            let arrived = match self.defect {
+                Some(Defect::ClockBeforeArrivals) => io.arrived(),
+                Some(Defect::ClientClockStops) | None => start.arrived[usize::from(io.number)],
+            };
+            let until = arrived.min(io.delivered.saturating_add(self.arrivals_max));
+            let mut host = SimulatedHost { host_state: &mut self.host_state, io, env, now: start.clock };
+            match drive_shard(shard, until, &mut host) {
+                Ok(false) => {
+                    end.deadline = end.deadline.min(shard.deadline(&host));
+                    end.is_unfinished |= io.is_unfinished();
                 }
-                Arrival::Accepted { wire, listener } => {
-                    let (port, transport) = (listener.port(), Transport::default());
-                    shard
-                        .on_event(Event::Accepted { port, socket: wire, transport, bytes: &[] }, &mut host)?;
-                }
-                Arrival::Connected { wire } => {
-                    if let Some(id) = host.host_state.connection(wire) {
-                        shard.on_event(Event::Connected { id }, &mut host)?;
-                    }
-                }
-                Arrival::Refused { wire } => {
-                    if let Some(id) = host.host_state.connection(wire) {
-                        let error = "connection refused".to_owned();
-                        shard.on_event(Event::DialFailed { id, error, is_refused: true }, &mut host)?;
-                    }
-                }
-                Arrival::Closed { wire } => {
-                    if let Some(id) = host.host_state.connection(wire) {
-                        shard.on_event(Event::Disconnected { id }, &mut host)?;
-                    }
-                }
-                Arrival::Bytes { wire, bytes } => {
-                    if let Some(id) = host.host_state.connection(wire) {
-                        shard.on_event(
-                            Event::Received { id, bytes: &bytes, is_still_reading: true },
-                            &mut host,
-                        )?;
-                    }
-                }
+                Ok(true) => *has_stopped = true,
+                Err(_) => self.has_failed = true,
             }
         }
-        shard.end_iteration(&mut host)
+        let has_stopped = self.threads.iter().all(|thread| thread.has_stopped);
+        end.has_exited = self.has_failed || has_stopped;
+        if self.host_state.has_lost_write && !end.has_exited {
+            env.checkers.on_failure_ignored(self.host_state.node);
+        }
+        if has_stopped && self.has_transferred() {
+            env.checkers.hit(Mark::TransferredOnShutdown);
+        }
+        end
     }
 
     /// Whether the node was a leader when shutdown began and other nodes now lead all cells.
     fn has_transferred(&self) -> bool {
         let node = self.host_state.node;
         let is_led_by_another = |cell: &Cell| cell.raft().leader().is_some_and(|leader| leader != node);
-        self.host_state.led_when_stopped && self.cells().values().all(is_led_by_another)
+        self.host_state.led_when_stopped && self.cells().all(|(_, cell)| is_led_by_another(cell))
     }
 
-    /// Runs `action` on the shard between iterations.
+    /// Runs `action` between iterations, on the shard that runs `cell`.
     pub(super) fn with_shard(
         &mut self,
+        cell: CellId,
         now: Time,
         env: &mut NodeEnv<'_>,
         action: impl FnOnce(&mut Shard<WireId>, &mut SimulatedHost<'_, '_>) -> Result<(), ShardExit>,
     ) {
-        if self.has_exited {
+        let number = self.placement.shard_of(cell).expect("a node has every cell");
+        let ShardThread { shard, io, has_stopped } = &mut self.threads[usize::from(number)];
+        if self.has_failed || *has_stopped {
             return;
         }
-        self.shard.begin_iteration(now);
-        let mut host = SimulatedHost { host_state: &mut self.host_state, env, now };
-        self.has_exited |= action(&mut self.shard, &mut host).is_err();
+        shard.begin_iteration(now);
+        let mut host = SimulatedHost { host_state: &mut self.host_state, io, env, now };
+        self.has_failed |= action(shard, &mut host).is_err();
     }
 
     pub(super) fn take_snapshots(&mut self, now: Time, env: &mut NodeEnv<'_>) {
-        self.with_shard(now, env, |shard, host| shard.step_all(|_| Input::SnapshotDue, host));
+        for cell in self.placement.cells.iter() {
+            self.with_shard(cell, now, env, |shard, host| shard.step(cell, Input::SnapshotDue, host));
+        }
     }
 
     /// Starts a graceful shutdown.
     pub(super) fn stop(&mut self, now: Time, env: &mut NodeEnv<'_>) {
+        let is_leader = self.cells().any(|(_, cell)| cell.raft().is_leader());
         self.host_state.is_stopping = true;
-        self.host_state.led_when_stopped = self.cells().values().any(|cell| cell.raft().is_leader());
-        self.with_shard(now, env, |shard, host| shard.stop(host));
+        self.host_state.led_when_stopped = is_leader;
+        // A shard ignores repeated requests.
+        for cell in self.placement.cells.iter() {
+            self.with_shard(cell, now, env, |shard, host| shard.stop(host));
+        }
     }
 
     /// Submits an operator request to a cell.
@@ -277,20 +305,90 @@ impl Process {
         env: &mut NodeEnv<'_>,
     ) {
         let input = Input::Request { connection, correlation, request };
-        self.with_shard(now, env, |shard, host| shard.step(cell, input, host));
+        self.with_shard(cell, now, env, |shard, host| shard.step(cell, input, host));
     }
 
     /// Requests a transfer of every cell that this node leads. Returns whether the set of running transfers changed.
     pub(super) fn transfer(&mut self, to: Option<NodeId>, now: Time, env: &mut NodeEnv<'_>) -> bool {
         let was_transferring = std::mem::take(&mut self.host_state.transferring);
-        let led = self.cells().iter().filter(|(_, cell)| cell.raft().is_leader());
+        let led = self.cells().filter(|(_, cell)| cell.raft().is_leader());
         for cell in led.map(|(cell, _)| *cell).collect::<Vec<_>>() {
             let request = Request::Admin(AdminRequest::TransferLeader { to: to.unwrap_or_default() });
             self.request(cell, (TRANSFER_CONNECTION, Correlation(1)), request, now, env);
         }
-        let transferring = self.cells().iter().filter(|(_, cell)| cell.raft().is_transferring());
+        let transferring = self.cells().filter(|(_, cell)| cell.raft().is_transferring());
         let transferring: BTreeSet<CellId> = transferring.map(|(cell, _)| *cell).collect();
         self.host_state.transferring = transferring;
         self.host_state.transferring != was_transferring
     }
+}
+
+fn shard_config(plan: &Plan, index: usize, superblock: &Superblock, shard: u16) -> ShardConfig {
+    ShardConfig {
+        shard,
+        identity: Identity {
+            cluster: plan.cluster(),
+            node: Plan::node_id(index),
+            incarnation: superblock.incarnation,
+            cells: plan.cells,
+            placement: superblock.placement(),
+            timing: plan.timing(index),
+        },
+        peer_address: Plan::address(index),
+        connections_max: CONNECTIONS_MAX,
+        budget: ClientBudget {
+            input_per_iteration: plan.apply_per_iteration,
+            ..ClientBudget::per_shard(superblock.shards)
+        },
+        uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
+    }
+}
+
+/// Runs one iteration, which delivers arrivals until their total reaches `until`. Returns whether the shard has
+/// stopped.
+fn drive_shard(
+    shard: &mut Shard<WireId>,
+    until: u64,
+    host: &mut SimulatedHost<'_, '_>,
+) -> Result<bool, ShardExit> {
+    shard.run_slice(host.now, host)?;
+    shard.begin_iteration(host.now);
+    for event in std::mem::take(&mut host.io.completions) {
+        shard.on_event(event, host)?;
+    }
+    while host.io.delivered < until
+        && let Some((arrival, _)) = host.io.inbox.pop_front()
+    {
+        host.io.delivered += 1;
+        let event = match &arrival {
+            Arrival::Disk { completion, .. } => {
+                let DiskDone { op, result } = completion.done();
+                let is_read = host.io.disk_ops.remove(&op).unwrap_or_default();
+                if matches!(result, Err(DiskError::Io(_))) {
+                    host.host_state.has_met_error = true;
+                    host.host_state.has_lost_write |= !is_read;
+                }
+                shard.on_disk_done(DiskDone { op, result });
+                None
+            }
+            Arrival::Accepted { wire, listener } => {
+                let (port, transport) = (listener.port(), Transport::default());
+                Some(Event::Accepted { port, socket: *wire, transport, bytes: &[] })
+            }
+            Arrival::Connected { wire } => host.io.connection(*wire).map(|id| Event::Connected { id }),
+            Arrival::Refused { wire } => host.io.connection(*wire).map(|id| Event::DialFailed {
+                id,
+                error: "connection refused".to_owned(),
+                is_refused: true,
+            }),
+            Arrival::Closed { wire } => host.io.connection(*wire).map(|id| Event::Disconnected { id }),
+            Arrival::Bytes { wire, bytes } => {
+                host.io.connection(*wire).map(|id| Event::Received { id, bytes, is_still_reading: true })
+            }
+        };
+        if let Some(event) = event {
+            shard.on_event(event, host)?;
+        }
+    }
+    shard.end_iteration(host)
 }

@@ -6,7 +6,7 @@
 use lockstep_core::table::{Limits, RestoredRoutes, Table, TableLoader};
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::memory::MemoryDisk;
-use lockstep_wal::{Log, RecordKind, load_snapshot, lock_directory};
+use lockstep_wal::{Log, RecordKind, Superblock, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Epoch, LogIndex, SnapshotId};
@@ -15,8 +15,6 @@ use super::World;
 use super::fault::Fault;
 use super::machine::Machine;
 use super::plan::Plan;
-
-const SHARD: ShardId = ShardId(0);
 
 struct Backup {
     cell: CellId,
@@ -81,8 +79,9 @@ impl Machine {
         let mut disk = self.disk.clone();
         disk.kill(&mut Rng::new(1));
         let superblock = lock_directory(&mut disk).ok()?;
-        let (log, _) = Log::open(&mut disk, &superblock, SHARD, 1, &mut |_, _| {}).ok()?;
+        let logs = open_logs(&mut disk, &superblock, 1)?;
         let backup = |cell| {
+            let log = &logs[usize::from(superblock.placement().shard_of(cell)?)];
             let intact = log.snapshots(cell).filter_map(|snapshot| {
                 let table = load(&mut disk, cell, snapshot, limits)?;
                 Some(Backup { cell, snapshot, table })
@@ -98,9 +97,10 @@ impl Machine {
     fn restore(&mut self, plan: &Plan, index: usize, states: &mut [Backup]) {
         let superblock = self.replace_disk(plan, index);
         let salt = self.identity.next_u64();
-        let opened = Log::open(&mut self.disk, &superblock, SHARD, salt, &mut |_, _| {});
-        let (mut log, _) = opened.expect("a fresh disk holds an empty log");
+        let mut logs = open_logs(&mut self.disk, &superblock, salt).expect("a fresh disk holds empty logs");
         for Backup { cell, snapshot, table } in states {
+            let shard = superblock.placement().shard_of(*cell).expect("a node has every cell");
+            let log = &mut logs[usize::from(shard)];
             let mut bytes = Vec::new();
             table.begin_snapshot();
             assert!(table.write_snapshot(&mut bytes, usize::MAX), "an unbounded write completes");
@@ -109,7 +109,7 @@ impl Machine {
             for (chunk, bytes) in bytes.chunks(SNAPSHOT_CHUNK_BYTES_MAX).enumerate() {
                 let number = u32::try_from(chunk).expect("chunk number fits in u32");
                 log.write_snapshot(*cell, number, chunk + 1 == count, bytes);
-                self.disk.run_until_idle(&mut log, &mut self.fault_rng);
+                self.disk.run_until_idle(log, &mut self.fault_rng);
                 log.poll_snapshot().expect("a fresh disk has free space");
             }
             let SnapshotId { index, term } = *snapshot;
@@ -118,10 +118,17 @@ impl Machine {
                 .expect("a fresh log takes a truncation");
             log.append(*cell, RecordKind::Snapshot, term, index, b"")
                 .expect("a fresh log accepts a snapshot record");
-            self.disk.run_until_idle(&mut log, &mut self.fault_rng);
+            self.disk.run_until_idle(log, &mut self.fault_rng);
         }
         self.set_error_rate(plan.disk_error_ppm);
     }
+}
+
+/// Opens the log of each shard.
+fn open_logs(disk: &mut MemoryDisk, superblock: &Superblock, salt: u64) -> Option<Vec<Log>> {
+    let open =
+        |shard| Log::open(disk, superblock, ShardId(shard), salt, &mut |_, _| {}).ok().map(|(log, _)| log);
+    (0..superblock.shards).map(open).collect()
 }
 
 fn load(disk: &mut MemoryDisk, cell: CellId, snapshot: SnapshotId, limits: Limits) -> Option<Table> {

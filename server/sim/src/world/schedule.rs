@@ -76,6 +76,8 @@ pub enum Event {
         node: usize,
         /// The incarnation of the submitting process.
         incarnation: u64,
+        /// The submitting shard.
+        shard: u16,
         /// The operation.
         ticket: Ticket,
     },

@@ -244,8 +244,9 @@ impl Tenants {
         checkers.now = now;
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
-        process
-            .with_shard(Time(state.clock.read(now)), &mut env, |shard, host| shard.step(CELL, input, host));
+        process.with_shard(CELL, Time(state.clock.read(now)), &mut env, |shard, host| {
+            shard.step(CELL, input, host)
+        });
         state.schedule_iteration(now, &mut fabric.schedule);
     }
 

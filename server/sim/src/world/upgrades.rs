@@ -14,7 +14,7 @@ use super::World;
 use super::checker::Checkers;
 use super::fault::Fault;
 use super::plan::Plan;
-use super::process::NodeEnv;
+use super::process::{NodeEnv, Process};
 use super::schedule::{Event, MS};
 use crate::mark::Mark;
 
@@ -61,7 +61,8 @@ impl World {
         let World { nodes, fabric, checkers, .. } = self;
         let (state, now) = (&mut nodes[leader], fabric.now());
         let Some(process) = &mut state.process else { return };
-        let last = process.cells()[&cell].raft().last_index();
+        let last_index = |process: &Process| process.cell(cell).map(|cell| cell.raft().last_index());
+        let last = last_index(process);
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
         let (call, request) = (
@@ -69,7 +70,7 @@ impl World {
             Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST)),
         );
         process.request(cell, call, request, Time(state.clock.read(now)), &mut env);
-        let is_proposed = process.cells()[&cell].raft().last_index() > last;
+        let is_proposed = last_index(process) > last;
         state.schedule_iteration(now, &mut fabric.schedule);
         let percent = self.upgrade_rng.one_of(&[0, 40, 100]);
         for node in (0..self.nodes.len()).filter(|node| is_proposed && *node != leader) {

@@ -14,7 +14,7 @@ use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_node::NodeAddress;
-use lockstep_node::format::FormatOptions;
+use lockstep_node::format::{FormatOptions, Sizing};
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 
@@ -37,7 +37,6 @@ struct Requested {
     cluster: Option<ClusterId>,
     node: Option<u16>,
     cells: Option<u16>,
-    shards: Option<u16>,
 }
 
 pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Result<u8, Error> {
@@ -75,9 +74,9 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     let mut cluster = Cluster::new(arguments.join.clone(), TIMEOUT, arguments.credentials.clone());
     cluster.discover_unique(None).await?;
     let cells = all_memberships(&cluster).await?;
-    let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;
-    let requested = Requested { cluster: *id, node: *node, cells: *cell_count, shards: *shards };
-    let plan = match plan(&cells, requested, |shards| arguments.segment_bytes(shards)) {
+    let FormatArgs { cluster: id, node, cells: cell_count, .. } = arguments;
+    let requested = Requested { cluster: *id, node: *node, cells: *cell_count };
+    let plan = match plan(&cells, requested, arguments.sizing()) {
         Ok(plan) => plan,
         Err(reason) => return fail(&reason),
     };
@@ -102,11 +101,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
 }
 
 /// Derives the format parameters from the cluster, or describes the conflicting flag.
-fn plan(
-    cells: &[MembersInfo],
-    requested: Requested,
-    segment_bytes: impl FnOnce(u16) -> u64,
-) -> Result<FormatOptions, String> {
+fn plan(cells: &[MembersInfo], requested: Requested, sizing: Sizing) -> Result<FormatOptions, String> {
     let first = cells.first().ok_or("the cluster has no cells")?;
     // Node ids are never reused within a cluster.
     let highest = cells.iter().map(|cell| cell.node_max.0).max().unwrap_or(0);
@@ -114,20 +109,15 @@ fn plan(
     if let Some(cluster) = requested.cluster.filter(|cluster| *cluster != first.cluster) {
         return Err(format!("--cluster {cluster}: the cluster id is {}; omit this option", first.cluster));
     }
-    for (option, requested, actual) in
-        [("cells", requested.cells, first.cells), ("shards", requested.shards, first.shards)]
-    {
-        if let Some(requested) = requested.filter(|requested| *requested != actual) {
-            return Err(format!("--{option} {requested}: the cluster has {actual}; omit this option"));
-        }
+    if let Some(cells) = requested.cells.filter(|cells| *cells != first.cells) {
+        return Err(format!("--cells {cells}: the cluster has {}; omit this option", first.cells));
     }
     let node = requested.node.unwrap_or(next);
     // Higher ids are allowed so that several nodes can be prepared at once.
     if node < next {
         return Err(format!("--node {node}: id already used, the next free id is {next}; omit this option"));
     }
-    let MembersInfo { cluster, cells, shards, .. } = *first;
-    Ok(FormatOptions { cluster, node: NodeId(node), shards, cells, segment_bytes: segment_bytes(shards) })
+    Ok(FormatOptions { cluster: first.cluster, node: NodeId(node), cells: first.cells, sizing })
 }
 
 /// Returns the peers to list in the configuration. A member whose address the new node reuses is assumed
@@ -210,7 +200,6 @@ mod tests {
             peer_address: "10.0.0.1:7500".to_owned(),
             client_address: "10.0.0.1:7400".to_owned(),
             cells: 2,
-            shards: 2,
             leader: NodeId(1),
             leader_address: String::new(),
             last: LogIndex(90),
@@ -227,25 +216,20 @@ mod tests {
     #[test]
     fn new_node_inherits_cluster_settings() {
         let cells = [cell(), MembersInfo { node_max: NodeId(5), ..cell() }];
-        let plan_for = |requested| plan(&cells, requested, |_| 1 << 20);
+        let plan_for = |requested| plan(&cells, requested, Sizing::default());
         let expected = FormatOptions {
             cluster: ClusterId([1; 16]),
             node: NodeId(6),
-            shards: 2,
             cells: 2,
-            segment_bytes: 1 << 20,
+            sizing: Sizing::default(),
         };
-        assert_eq!(plan_for(Requested::default()), Ok(expected), "above the ids of every cell");
+        assert_eq!(plan_for(Requested::default()), Ok(expected.clone()), "above the ids of every cell");
         let cluster = Some(expected.cluster);
-        assert_eq!(
-            plan_for(Requested { cluster, node: Some(6), cells: Some(2), shards: Some(2) }),
-            Ok(expected)
-        );
+        assert_eq!(plan_for(Requested { cluster, node: Some(6), cells: Some(2) }), Ok(expected));
         for (requested, option) in [
             (Requested { cluster: Some(ClusterId([2; 16])), ..Requested::default() }, "--cluster"),
             (Requested { node: Some(5), ..Requested::default() }, "the next free id is 6"),
             (Requested { cells: Some(8), ..Requested::default() }, "--cells 8: the cluster has 2"),
-            (Requested { shards: Some(1), ..Requested::default() }, "--shards 1: the cluster has 2"),
         ] {
             let reason = plan_for(requested).expect_err(option);
             assert!(reason.contains(option), "{reason}");
@@ -253,7 +237,7 @@ mod tests {
         let skipping = plan_for(Requested { node: Some(7), ..Requested::default() });
         assert_eq!(skipping.map(|plan| plan.node), Ok(NodeId(7)), "node 6 may be joining concurrently");
         let full = [MembersInfo { node_max: NodeId(u16::MAX), ..cell() }];
-        assert!(plan(&full, Requested::default(), |_| 1 << 20).is_err());
+        assert!(plan(&full, Requested::default(), Sizing::default()).is_err());
     }
 
     #[test]

@@ -190,11 +190,7 @@ mod tests {
                 url: format!("s3://b/{word}").parse().unwrap(),
                 time_ms: 0,
                 bytes: 0,
-                header: BackupHeader {
-                    cluster: ClusterId([cluster; 16]),
-                    shards: 1,
-                    lineages: vec![lineage],
-                },
+                header: BackupHeader { cluster: ClusterId([cluster; 16]), lineages: vec![lineage] },
                 is_verified: Some(word.contains('v')),
             }
         };

@@ -174,7 +174,7 @@ async fn read_header(cluster: &mut Cluster, cells: &[CellId]) -> Result<BackupHe
     for cell in cells {
         lineages[usize::from(cell.0)] = locate_leader(cluster, *cell).await?.1.lineage;
     }
-    Ok(BackupHeader { cluster: cluster.id, shards: cluster.shards, lineages })
+    Ok(BackupHeader { cluster: cluster.id, lineages })
 }
 
 /// Returns the leader's address and status. Adds the members to the endpoints, in case the leader fails.

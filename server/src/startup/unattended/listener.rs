@@ -83,7 +83,14 @@ impl Waiting {
         let hello = Hello::decode(first.body).ok().filter(|_| first.header.kind == kind::HELLO)?;
         let access = authorize(&self.admins, &transport, hello.credentials);
         let (cluster, incarnation, timing) = (ClusterId::default(), Incarnation([0; 16]), Timing::default());
-        let nobody = Identity { cluster, node: NodeId(0), incarnation, cells: 0, shards: 0, timing };
+        let nobody = Identity {
+            cluster,
+            node: NodeId(0),
+            incarnation,
+            cells: 0,
+            placement: Default::default(),
+            timing,
+        };
         let mut output = Vec::new();
         encode_reply(&nobody, None, first.header, (Status::NoQuorum, WAITING), &mut output);
         send(socket, &mut channel, output).await?;
@@ -92,13 +99,12 @@ impl Waiting {
             return None;
         }
         let (header, body) = receive(socket, &mut channel).await.filter(|it| it.0.kind == provision::KIND)?;
-        let Unattended { own, cells, shards, .. } = &self.settings;
+        let Unattended { own, cells, .. } = &self.settings;
         let members: Vec<Endpoint<'_>> = self.members.iter().map(|member| Endpoint(member)).collect();
         let node = EmptyNode {
             nonce: self.nonce,
             own: Contact { node: own.node, peer_address: &own.peer, client_address: &own.client },
             cells: *cells,
-            shards: *shards,
             members: Rows::Slice(&members),
         };
         let backups = self.backups.borrow().clone();

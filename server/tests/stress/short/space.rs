@@ -218,7 +218,7 @@ fn segments_are_sized_to_fit_a_small_volume() {
         Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
     };
     for (line, code, expected) in [
-        ("format --data DISK/node --node 1 --segment-mib 64", 70, "at least 192 MiB required"),
+        ("format --data DISK/node --node 1 --shards 1 --segment-mib 64", 70, "at least 192 MiB required"),
         ("format --data DISK/node --node 1", 0, "using 1 MiB WAL segments"),
         ("dev --data DISK/dev --listen 127.0.0.1:0 --replicas 7", 70, "at least 21 MiB required"),
     ] {

@@ -30,7 +30,9 @@ unattended.members = {{ toJson $members }}
 unattended.client = "{name}.{{ include "lockstep.domain" . }}:7400"
 unattended.peer = "{name}.{{ include "lockstep.domain" . }}:7401"
 unattended.cells = {{ .Values.node.cells }}
-unattended.shards = {{ .Values.node.shards }}
+{{- with .Values.node.shards }}
+unattended.shards = {{ . }}
+{{- end }}
 listen.client = "0.0.0.0:7400"
 listen.peer = "0.0.0.0:7401"
 listen.http = "0.0.0.0:7402"

@@ -4,15 +4,8 @@ use super::*;
 
 pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
     let timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
-    let identity = PeerIdentity {
-        node: NodeId(1),
-        to: NodeId(2),
-        shard: 1,
-        incarnation: INCARNATION,
-        cells: 8,
-        shards: 2,
-        timing,
-    };
+    let identity =
+        PeerIdentity { node: NodeId(1), to: NodeId(2), shard: 1, incarnation: INCARNATION, cells: 8, timing };
     let hello = |role, awaits_leader| {
         let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
         let (protocol_min, protocol_max) = (1, 1);
@@ -38,6 +31,7 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
         leader: NodeId(1),
         leader_address: ADDRESS,
         cells: 8,
+        placement: crate::Placement::new(8, 2),
         timing,
         lineage: LINEAGE,
         term: Term(7),

@@ -85,11 +85,11 @@ pub(super) fn add_error(cells: &[CellView], add: &MembershipChange) -> Option<St
 /// Returns the addition that would follow and the node's id, or why the node does not fit the cluster.
 fn plan(empty: &EmptyNodeInfo, cells: &[CellView]) -> Result<(MembershipChange, NodeId), String> {
     let first = &cells.first().ok_or("the cluster has no cells")?.members;
-    if (empty.cells, empty.shards) != (first.cells, first.shards) {
+    if empty.cells != first.cells {
         return Err(format!(
-            "the node is configured for another layout; set `cells = {}` and `shards = {}` in its \
-             `[unattended]` table and restart it",
-            first.cells, first.shards
+            "the node is configured for another cell count; set `cells = {}` in its `[unattended]` table and \
+             restart it",
+            first.cells
         ));
     }
     let highest = cells.iter().map(|view| view.members.node_max.0).max().unwrap_or(0);

@@ -29,7 +29,6 @@ pub(super) fn cell() -> MembersInfo {
         peer_address: "10.0.0.1:7500".to_owned(),
         client_address: "10.0.0.1:7400".to_owned(),
         cells: 2,
-        shards: 2,
         leader: NodeId(1),
         leader_address: String::new(),
         last: LogIndex(90),
@@ -133,11 +132,6 @@ fn incompatible_node_is_rejected() {
             "joining",
             "formatted with 1 cell, but the cluster has 2 cells",
         ),
-        (
-            MembersInfo { shards: 1, ..joining_node(4) },
-            "joining",
-            "formatted with 1 shard, but the cluster has 2 shards",
-        ),
         (joining_node(4), "bootstrapping", "set `join = true`"),
         (
             MembersInfo { peer_address: String::new(), ..joining_node(4) },
@@ -204,7 +198,6 @@ fn members_are_shown_with_lag() {
         peer_address: String::new(),
         client_address: String::new(),
         cells: 4,
-        shards: 2,
         leader: NodeId(1),
         leader_address: String::new(),
         last: LogIndex(90),

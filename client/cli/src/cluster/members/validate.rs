@@ -25,14 +25,6 @@ pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -
             members.cells
         ));
     }
-    if new.shards != members.shards {
-        return Some(format!(
-            "node {node} was formatted with {}, but the cluster has {}; reformat it with --shards {}",
-            pluralize(new.shards, "shard"),
-            pluralize(members.shards, "shard"),
-            members.shards
-        ));
-    }
     if !new.levels.contains(members.level) {
         return Some(
             MembershipError::UnsupportedLevel { node, levels: new.levels, level: members.level }.to_string(),

@@ -71,7 +71,6 @@ impl<'a> Members<'a> {
             peer_address: own.map_or("", |member| member.peer_address.as_str()),
             client_address: own.map_or("", |member| member.client_address.as_str()),
             cells: self.config.cells,
-            shards: self.config.shards,
             leader,
             leader_address: self.client_address(leader),
             last: self.raft.last_index(),

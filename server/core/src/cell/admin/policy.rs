@@ -147,7 +147,7 @@ impl Cell {
         if work == 0 || self.authorizer().satisfies(call.subject, Need::ClusterAdmin) {
             return None;
         }
-        let pause = Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
+        let pause = Span::from_ms(work as u64 * u64::from(self.config.shard.cells.count()));
         let now = self.timers.last_step();
         let meters = &mut self.leader_state.meters;
         let own = meters.excerpts_due.entry(call.subject.id).or_default();

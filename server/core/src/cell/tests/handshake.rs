@@ -1,7 +1,7 @@
 //! Peer identity checks at both ends of a link.
 
 use lockstep_wire::hello::{Hello, HelloReply, PeerIdentity, Role, Timing};
-use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
+use lockstep_wire::{ClusterId, Incarnation, NodeId, Placement, Rows, Status};
 
 use super::harness::{CELL, Harness};
 use crate::hello::{Accepted, HelloRejection, Identity, Port, accept, validate_reply};
@@ -17,7 +17,7 @@ fn inbound(harness: &Harness, node: u16, incarnation: [u8; 16]) -> Result<Accept
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         cells: 1,
-        shards: 1,
+        placement: Placement::new(1, 1),
         timing,
     };
     let identity = PeerIdentity {
@@ -26,7 +26,6 @@ fn inbound(harness: &Harness, node: u16, incarnation: [u8; 16]) -> Result<Accept
         shard: 0,
         incarnation: Incarnation(incarnation),
         cells: 1,
-        shards: 1,
         timing,
     };
     let hello = Hello {
@@ -55,19 +54,20 @@ fn outbound(harness: &Harness, node: u16, incarnation: [u8; 16], status: Status)
         leader: NodeId(0),
         leader_address: "",
         cells: 1,
+        placement: Placement::new(1, 1),
         lineage: lockstep_wire::Lineage::default(),
         term: lockstep_wire::Term(0),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };
-    validate_reply([harness.cell(1)], NodeId(2), &reply)
+    validate_reply([harness.cell(1)], NodeId(2), CELL, &reply)
 }
 
 #[test]
 fn wrong_incarnation_is_rejected_in_both_directions() {
     let harness = Harness::serving(3);
     let incarnation = Incarnation([2; 16]);
-    assert_eq!(inbound(&harness, 2, [2; 16]), Ok(Accepted::Peer { node: NodeId(2), incarnation, shard: 0 }));
+    assert_eq!(inbound(&harness, 2, [2; 16]), Ok(Accepted::Peer { node: NodeId(2), incarnation }));
     let rejection = inbound(&harness, 2, [77; 16]).expect_err("the incarnation differs");
     assert_eq!(rejection.status, Status::Denied);
     assert!(rejection.detail.contains("different data directory than the member"), "{}", rejection.detail);

@@ -255,7 +255,7 @@ impl Harness {
         let config = CellConfig {
             cell: CELL,
             cells,
-            shards: 1,
+            shard: lockstep_wire::Placement::new(cells, 1).shard(0),
             node: NodeId(node),
             members,
             is_joining,

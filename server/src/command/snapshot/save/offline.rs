@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use lockstep_cli::{exit, print_stderr};
-use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table};
 use lockstep_core::{RecordHead, Restore};
 use lockstep_wal::disk::{DiskError, ShardId};
@@ -50,7 +49,7 @@ pub(super) async fn from_directory(
     let only = args.cell.map(CellId);
     let (mut states, mut missing) = (Vec::new(), Vec::new());
     for shard in (0..shards).map(ShardId) {
-        let selected = (0..cells).map(CellId).filter(|cell| shard_of(*cell, shards) == shard.0);
+        let selected = opened.superblock.placement().shard(shard.0).cells.iter();
         let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
         if !selected.is_empty() {
             last_states(data, &mut opened, shard, &selected, &mut states, &mut missing)?;
@@ -64,7 +63,7 @@ pub(super) async fn from_directory(
         print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
     }
     states.sort_unstable_by_key(|state| state.cell);
-    let mut header = BackupHeader { cluster, shards, lineages: vec![Lineage::default(); cells.into()] };
+    let mut header = BackupHeader { cluster, lineages: vec![Lineage::default(); cells.into()] };
     for state in &states {
         header.lineages[usize::from(state.cell.0)] = state.lineage;
     }

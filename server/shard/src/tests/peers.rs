@@ -1,0 +1,78 @@
+//! Links to a peer whose shard count differs.
+
+use std::ops::Range;
+
+use lockstep_core::Lane;
+use lockstep_core::hello::{encode_peer_hello, encode_reply};
+use lockstep_wire::Placement;
+
+use super::*;
+
+const PEER: NodeId = NodeId(2);
+
+fn remote(harness: &Harness, shards: u16) -> Identity {
+    let local = harness.shard.config.identity.clone();
+    Identity { node: PEER, placement: Placement::new(local.cells, shards), ..local }
+}
+
+/// Opens a control connection from a shard of the peer, which makes the local shard dial back.
+fn connect(harness: &mut Harness, shard: u16) -> usize {
+    harness.accepted = harness.host.ids.len();
+    let (socket, mut bytes) = (harness.connect(Port::Peer), Vec::new());
+    encode_peer_hello(&remote(harness, 2), "b:2", shard, NodeId(1), CellId(0), Lane::Control, &mut bytes);
+    harness.send(socket, &bytes);
+    socket
+}
+
+/// Answers the dialed sockets as a peer with this many shards. Returns the cells that their Hellos named.
+fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
+    assert_eq!(harness.host.ids.len(), sockets.end, "the number of dialed connections");
+    let mut heads = Vec::new();
+    for socket in sockets.clone() {
+        harness.iterate(vec![Event::Connected { id: harness.host.ids[socket] }]);
+        let (sent, mut assembler) = (harness.take_sent(socket), Assembler::default());
+        heads.push(assembler.next(&mut &sent[..], CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header);
+    }
+    for (socket, head) in sockets.zip(&heads) {
+        let mut bytes = Vec::new();
+        encode_reply(&remote(harness, shards), None, *head, (Status::Ok, ""), &mut bytes);
+        harness.send(socket, &bytes);
+    }
+    heads.iter().map(|head| head.cell.0).collect()
+}
+
+fn links_up(harness: &Harness) -> Vec<String> {
+    let links = harness.shard.peers[&PEER].links.iter();
+    links.filter(|link| link.is_up).map(|link| link.cells.to_string()).collect()
+}
+
+#[test]
+fn links_follow_the_placement_of_the_peer() {
+    let mut harness = Harness::with_cells(4);
+    harness.shard.config.connections_max = 100;
+    connect(&mut harness, 0);
+    assert_eq!(answer(&mut harness, 1..3, 2), [0, 0]);
+    assert_eq!(answer(&mut harness, 3..7, 2), [0, 0, 1, 1]);
+    assert_eq!(links_up(&harness), ["0,2", "1,3"]);
+
+    harness.iterate(vec![Event::Disconnected { id: harness.host.ids[5] }]);
+    assert_eq!(links_up(&harness), ["0,2"], "links fail separately");
+    // The peer was reformatted with one shard.
+    assert_eq!(answer(&mut harness, 7..9, 1), [1, 1]);
+    assert_eq!(answer(&mut harness, 9..11, 1), [0, 0]);
+    assert_eq!(links_up(&harness), ["0-3"]);
+    assert_eq!(harness.host.closed.len(), 8, "no earlier connection is left open");
+}
+
+#[test]
+fn only_connections_from_the_same_shard_are_duplicates() {
+    for (shards, is_duplicate) in [([0, 1], false), ([1, 1], true)] {
+        let mut harness = Harness::with_cells(2);
+        let sockets = shards.map(|shard| connect(&mut harness, shard));
+        for _ in 0..8 {
+            harness.advance(1_000);
+            sockets.iter().for_each(|socket| harness.send(*socket, &[]));
+        }
+        assert_eq!(harness.shard.duplicate_node == PEER, is_duplicate);
+    }
+}

@@ -1,0 +1,85 @@
+//! The I/O state of one simulated shard: its undelivered input, its connections and its pending WAL records.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_core::{ConnectionId, Time};
+use lockstep_shard::Event;
+use lockstep_wal::Lsn;
+use lockstep_wal::disk::OpId;
+use lockstep_wire::{CellId, LogIndex, Term};
+
+use super::network::{End, WireId};
+use super::process::Arrival;
+use crate::oracle::majority::HardState;
+
+/// An appended record that is not durable yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingRecord {
+    pub(super) lsn: Lsn,
+    pub(super) cell: CellId,
+    pub(super) index: LogIndex,
+    pub(super) term: Term,
+    /// A snapshot record covers all entries through `index`.
+    pub(super) is_snapshot: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ShardIo {
+    pub(super) number: u16,
+    pub(super) pending_records: VecDeque<PendingRecord>,
+    pub(super) pending_hard_states: VecDeque<(Lsn, CellId, HardState)>,
+    pub(super) pending_manifests: VecDeque<(Lsn, CellId)>,
+    pub(super) appended: Lsn,
+    pub(super) durable: Lsn,
+    pub(super) durable_at_last_check: Lsn,
+    /// In-flight operations, and whether each is a read.
+    pub(super) disk_ops: BTreeMap<OpId, bool>,
+    /// Undelivered input, with the local arrival time.
+    pub(super) inbox: VecDeque<(Arrival, Time)>,
+    /// Number of arrivals delivered to the shard.
+    pub(super) delivered: u64,
+    /// Send and close completions for the next iteration.
+    pub(super) completions: Vec<Event<'static, WireId>>,
+    /// The value that `delivered` must reach before drains complete.
+    pub(super) receive_barrier: Option<u64>,
+    /// The arrival count when each cell last requested a drain.
+    pub(super) arrived_at_drain: BTreeMap<CellId, u64>,
+    pub(super) wires: BTreeMap<ConnectionId, (WireId, End)>,
+    pub(super) connections: BTreeMap<WireId, ConnectionId>,
+    /// The cell of each client connection.
+    pub(super) client_cells: BTreeMap<WireId, CellId>,
+}
+
+impl ShardIo {
+    /// Total number of arrivals, delivered or not.
+    pub(super) fn arrived(&self) -> u64 {
+        self.delivered + self.inbox.len() as u64
+    }
+
+    /// Whether another iteration must run immediately.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.receive_barrier.is_some() || !self.inbox.is_empty()
+    }
+
+    /// Undelivered input that arrived before the cell's last drain request.
+    pub(super) fn unread(&self, cell: CellId) -> impl Iterator<Item = &Arrival> {
+        let arrived_at_drain = self.arrived_at_drain.get(&cell).copied().unwrap_or_default();
+        let count =
+            usize::try_from(arrived_at_drain.saturating_sub(self.delivered)).expect("count fits in usize");
+        self.inbox.iter().take(count).map(|(arrival, _)| arrival)
+    }
+
+    /// The shard's id for a wire, unless the shard has closed it.
+    pub(super) fn connection(&self, wire: WireId) -> Option<ConnectionId> {
+        self.connections.get(&wire).copied()
+    }
+
+    pub(super) fn serves_client(&self, wire: WireId, cell: CellId) -> bool {
+        self.client_cells.get(&wire) == Some(&cell)
+    }
+
+    pub(super) fn connect(&mut self, id: ConnectionId, wire: WireId, end: End) {
+        self.wires.insert(id, (wire, end));
+        self.connections.insert(wire, id);
+    }
+}
