@@ -1,6 +1,6 @@
 //! Time and timers. The driver supplies all timestamps; the core never reads a clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::Hash;
 
 use lockstep_wire::mutant;
@@ -50,12 +50,12 @@ pub(super) fn validity_ns(ms: u32) -> u64 {
 #[derive(Debug)]
 pub(super) struct Timers<K> {
     by_time: BTreeSet<(Time, K)>,
-    by_key: BTreeMap<K, Time>,
+    by_key: IdMap<K, Time>,
 }
 
-impl<K: Copy + Ord> Timers<K> {
+impl<K: Copy + Ord + Hash> Timers<K> {
     pub(super) fn new() -> Timers<K> {
-        Timers { by_time: BTreeSet::new(), by_key: BTreeMap::new() }
+        Timers { by_time: BTreeSet::new(), by_key: IdMap::default() }
     }
 
     /// Sets or replaces the deadline of `key`.
@@ -84,7 +84,8 @@ impl<K: Copy + Ord> Timers<K> {
         if at > until {
             return None;
         }
-        self.clear(key);
+        self.by_time.pop_first();
+        self.by_key.remove(&key);
         Some(key)
     }
 }
@@ -101,7 +102,7 @@ pub struct LazyTimers<K> {
     sorted: Timers<K>,
 }
 
-impl<K: Copy + Ord> Default for LazyTimers<K> {
+impl<K: Copy + Ord + Hash> Default for LazyTimers<K> {
     fn default() -> LazyTimers<K> {
         LazyTimers { unsorted: IdMap::default(), sort_at: None, sorted: Timers::new() }
     }

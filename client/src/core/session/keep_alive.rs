@@ -54,8 +54,8 @@ impl ClientCore {
     pub(super) fn on_attached(&mut self, rows: Rows<'_, Attached>, keys: &[SessionKey], sent_at: Time) {
         self.leader_confirmed_at = Some(self.now);
         let mut confirmed = 0;
-        for row in rows.iter() {
-            let Some(key) = self.key_in_batch(row.session, keys) else { continue };
+        for (position, row) in rows.iter().enumerate() {
+            let Some(key) = self.key_in_batch(row.session, keys, position) else { continue };
             let Some(session) = self.sessions.get_mut(&key) else { continue };
             session.is_keep_alive_pending = false;
             match row.status {
@@ -81,8 +81,8 @@ impl ClientCore {
     pub(super) fn on_kept_alive(&mut self, rows: Rows<'_, KeptAlive>, keys: &[SessionKey], sent_at: Time) {
         self.leader_confirmed_at = Some(self.now);
         let mut confirmed = 0;
-        for row in rows.iter() {
-            let Some(key) = self.key_in_batch(row.session, keys) else { continue };
+        for (position, row) in rows.iter().enumerate() {
+            let Some(key) = self.key_in_batch(row.session, keys, position) else { continue };
             let Some(session) = self.sessions.get_mut(&key) else { continue };
             session.is_keep_alive_pending = false;
             match row.status {
@@ -104,8 +104,12 @@ impl ClientCore {
         }
     }
 
-    /// Returns the key of session `id` if it is in the sorted batch `keys`.
-    fn key_in_batch(&self, id: SessionId, keys: &[SessionKey]) -> Option<SessionKey> {
+    /// Returns the key of session `id` if it is in the sorted batch `keys`. A reply that omits no session
+    /// has it at the same `position` as the request, which saves two searches.
+    fn key_in_batch(&self, id: SessionId, keys: &[SessionKey], position: usize) -> Option<SessionKey> {
+        if let Some(key) = keys.get(position).filter(|key| self.session_id(**key) == Some(id)) {
+            return Some(*key);
+        }
         let key = *self.by_id.get(&id)?;
         keys.binary_search(&key).is_ok().then_some(key)
     }
