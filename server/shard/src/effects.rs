@@ -100,6 +100,9 @@ impl<S: Copy + Debug> Shard<S> {
                 });
             }
             Effect::StageSnapshot { snapshot, chunk, is_last, bytes: range } => {
+                if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
+                    metrics.snapshot_bytes += range.len() as u64;
+                }
                 self.log.stage(cell, *snapshot, *chunk, *is_last, &bytes[range.clone()]);
             }
             Effect::DropSnapshot => self.log.drop_snapshot(cell),

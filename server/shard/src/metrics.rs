@@ -95,6 +95,8 @@ pub struct CellMetrics {
     pub commits: Histogram,
     /// Number of snapshots that this replica has completed.
     pub snapshots: u64,
+    /// Bytes of local and received snapshots, counted as each chunk is queued for the disk.
+    pub snapshot_bytes: u64,
     /// When this replica last completed or installed a snapshot, in Unix milliseconds, or 0.
     pub last_snapshot_ms: u64,
     /// Number of terms in which this replica has seen a leader.

@@ -189,6 +189,9 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
         ConstCounter::new(it.leader_changes)
     })?;
     counters.encode(out, "snapshots", "Snapshots completed.", |it| ConstCounter::new(it.snapshots))?;
+    counters.encode(out, "snapshot_written_bytes", "Bytes written to snapshots.", |it| {
+        ConstCounter::new(it.snapshot_bytes)
+    })?;
     let help = "Time of the last snapshot since startup, or 0.";
     counters.encode(out, "snapshot_last_success_timestamp_seconds", help, |it| {
         gauge(it.last_snapshot_ms / 1_000)
