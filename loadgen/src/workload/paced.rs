@@ -18,6 +18,9 @@ const WAIT_MS: u32 = 10_000;
 pub(crate) const WRITES_MAX: u32 = 256;
 /// Bounds the work of one tick when the generator is behind.
 const ARRIVALS_PER_TICK_MAX: usize = 1_024;
+/// Arrivals are scheduled for the next multiple of this, so that they share wakeups and packets. Those cost more
+/// CPU time than the writes themselves.
+const SCHEDULE_STEP_NS: u64 = 1_000_000;
 
 /// The parameters that hold in every phase.
 #[derive(Clone, Copy, Debug)]
@@ -119,14 +122,14 @@ impl Paced {
     /// Returns the time of the next arrival, or of the next start or end of a phase.
     fn next_due(&self) -> Option<Time> {
         match self.next.zip(self.phase.as_ref()) {
-            Some((next, phase)) => Some(next.min(phase.until())),
+            Some((next, phase)) => Some(scheduled_time(next).min(phase.until())),
             None => self.connection.group.phase(self.phases_started).map(|phase| phase.from),
         }
     }
 
     /// Handles the event at [`Paced::next_due`].
     fn advance(&mut self, core: &mut ClientCore, now: Time) {
-        let Some((due, phase)) = self.next.take().zip(self.phase.clone()) else {
+        let Some((arrival, phase)) = self.next.take().zip(self.phase.clone()) else {
             let phase = self.connection.group.phase(self.phases_started).expect("a phase is due");
             self.next = Some(self.next_arrival(phase.from, &phase));
             self.phase = Some(phase);
@@ -134,10 +137,11 @@ impl Paced {
             self.retries = 0;
             return;
         };
+        let due = scheduled_time(arrival);
         if due >= phase.until() {
             return phase.on_connection_done();
         }
-        self.next = Some(self.next_arrival(due, &phase));
+        self.next = Some(self.next_arrival(arrival, &phase));
         // Absent clients issue no requests. This hides no latency, because the outage is fixed in advance.
         if self.outage().is_some_and(|outage| (outage.from..outage.until).contains(&due)) {
             return;
@@ -244,6 +248,10 @@ impl Paced {
     }
 }
 
+fn scheduled_time(arrival: Time) -> Time {
+    arrival.0.checked_next_multiple_of(SCHEDULE_STEP_NS).map_or(Time::NEVER, Time)
+}
+
 impl Workload for Paced {
     fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
         self.connection.close_sessions(core, now);
@@ -321,6 +329,20 @@ mod tests {
     use super::*;
     use crate::measure::{LATENCY_US_MAX, Phase};
     use crate::workload::connection::testing::{START, connection, core, finish_opens};
+
+    #[test]
+    fn arrivals_share_ticks_and_keep_their_rate() {
+        let (mut paced, mut core) = (Paced::new(connection(1), Pacing::default()), core());
+        paced.on_tick(&mut core, START);
+        let phase = paced.connection.group.schedule(Phase::paced("steady", 100, 100_000), START);
+        let mut ticks = 0;
+        while let Some(now) = paced.deadline().filter(|_| ticks < 1_000) {
+            paced.on_tick(&mut core, now);
+            ticks += 1;
+        }
+        let lag = phase.summarize().send_lag;
+        assert!(ticks == 101 && (4_600..5_400).contains(&lag.count) && lag.max_us == 0, "{ticks}: {lag:?}");
+    }
 
     #[test]
     fn unsent_and_unanswered_requests_are_infinitely_slow() {
