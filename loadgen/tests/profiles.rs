@@ -248,6 +248,8 @@ fn capacity_is_not_confirmed_without_a_snapshot() {
         let rate = run.number("/results/scenarios/0/rate").min(run.number("/results/scenarios/2/rate"));
         let confirmed = run.number("/results/confirmations/0/target_per_second");
         assert!((confirmed - 0.7 * rate).abs() <= 1.0 && run.code == Some(4));
+        assert_eq!(run.number("/results/limit/rate"), rate);
+        assert!(results["write_cost"].is_object() && results["contradictions"].is_array());
         assert_eq!(results["scenarios"][3]["passes"][0]["usage"]["nodes"].as_array().map(Vec::len), Some(4));
     }
 }
@@ -267,6 +269,7 @@ fn capacity_confirmation_lasts_until_a_snapshot() {
     let last = run.report["results"]["confirmations"].as_array().and_then(|all| all.last());
     if checks_latency() || last.is_some_and(|it| it["is_met"] == true && it["seconds"].as_f64() < Some(19.0))
     {
+        assert_eq!(last.expect("a confirmation")["overlaps_snapshot"], true);
         assert_eq!(run.expect_code(0).report["results"]["is_confirmed"], true);
     }
 }

@@ -2,6 +2,7 @@
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
 mod results;
+mod scenario;
 mod search;
 mod usage;
 
@@ -12,8 +13,9 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
 
-use self::results::{Pass, Results, Scenario};
-use self::search::{HEADROOM, SAMPLES_MIN};
+use self::results::Results;
+use self::scenario::{Pass, Scenario};
+use self::search::Search;
 use self::usage::{Sample, Usage};
 use super::population;
 use crate::clock;
@@ -26,12 +28,19 @@ use crate::report::Report;
 use crate::workload::paced::Pacing;
 
 const PASS_MS: u32 = 5_000;
+/// Acquires in each pass that repeats a rate that has met the objective.
+const SAMPLES_MIN: u32 = 10_000;
+/// The recommended fraction of the limit.
+const HEADROOM: f64 = 0.7;
+/// The fractions of the limit to confirm, until one meets the objective. One miss does not lower the result.
+const CONFIRMATIONS: [f64; 3] = [HEADROOM, HEADROOM, HEADROOM * HEADROOM];
 /// Pause after loading the state or changing the set of running nodes.
 const SETTLE_MS: u32 = 10_000;
-const CONFIRMATIONS_MAX: usize = 3;
 /// A confirmation that is waiting for snapshots can last this many times its minimum duration.
 const EXTENSION_MAX: u64 = 10;
 const CATCH_UP_MS_MAX: u64 = 300_000;
+/// The index of the scenario with all cells and all nodes.
+const HEALTHY: usize = 0;
 
 /// Options of the `capacity` profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -123,55 +132,88 @@ struct Bench<'b> {
 
 impl Bench<'_> {
     fn measure(&mut self) -> anyhow::Result<()> {
-        let mut start = self.options.writes / 4;
-        for is_degraded in [false, true] {
-            if is_degraded {
-                let Some(cluster) = &mut self.cluster else { break };
-                progress("Killing one node.");
-                cluster.kill(cluster.nodes.len() - 1);
-                local::leaders(cluster)?;
-            }
-            self.sleep(self.options.scaled(SETTLE_MS))?;
-            let Some(rate) = self.search(false, is_degraded, start)? else { return Ok(()) };
-            start = rate / 2;
-            if self.results.cells > 1 {
-                self.search(true, is_degraded, start)?;
-            }
-        }
-        let Some(&Scenario { rate: Some(mut rate), is_degraded, .. }) = self.results.weakest(false) else {
+        let max = self.options.max_writes;
+        self.sleep(self.options.scaled(SETTLE_MS))?;
+        let Some(healthy) = self.search_scenarios(false, Search::new(self.options.writes / 4, max))? else {
             return Ok(());
         };
-        if !is_degraded {
-            self.restart_node()?;
+        if self.cluster.is_some() {
+            self.kill_node()?;
+            let Some(degraded) = self.search_scenarios(true, Search::near(healthy, max))? else {
+                return Ok(());
+            };
+            // The confirmation runs on the same nodes as the slower search.
+            if healthy <= degraded {
+                self.restart_node()?;
+                self.retest_healthy()?;
+                if self.results.scenarios[HEALTHY].limit.rate > Some(degraded) {
+                    self.kill_node()?;
+                }
+            }
         }
-        for _ in 0..CONFIRMATIONS_MAX {
-            rate = rounded(f64::from(rate) * HEADROOM);
-            if self.confirm(rate)? {
+        let Some(rate) = self.results.weakest(false).and_then(|it| it.limit.rate) else { return Ok(()) };
+        for fraction in CONFIRMATIONS {
+            if self.confirm(rounded(f64::from(rate) * fraction))? {
                 break;
             }
         }
         Ok(())
     }
 
-    fn search(&mut self, is_hot: bool, is_degraded: bool, start: u32) -> anyhow::Result<Option<u32>> {
-        let scenario =
-            Scenario::new(is_hot, is_degraded, &query::members(&self.options.population.fleet.endpoints)?);
-        let (index, name) = (self.results.scenarios.len(), scenario.name);
-        self.results.scenarios.push(scenario);
-        let rate = search::highest_rate(start, self.options.max_writes, |rate, is_deciding| {
-            // A pair is two writes. The extra 5% covers the randomness of the arrivals.
-            let samples_ms = if is_deciding { SAMPLES_MIN * 2_100 / rate } else { 0 };
-            let duration_ms = self.options.scaled(PASS_MS.max(samples_ms));
-            let before = self.sample()?;
-            let phase = self.run.start_phase(Phase { is_hot, ..Phase::paced(name, duration_ms, rate) });
-            self.wait(name, &phase, duration_ms)?;
-            let pass = self.finish(&phase, &before)?;
-            let is_met = pass.is_met;
-            self.results.scenarios[index].passes.push(pass);
-            Ok(is_met)
-        })?;
-        self.results.on_search_done(rate);
-        Ok(rate)
+    /// Searches with all cells loaded, and then with one hot cell. Returns the rate of the former.
+    fn search_scenarios(&mut self, is_degraded: bool, search: Search) -> anyhow::Result<Option<u32>> {
+        let members = query::members(&self.options.population.fleet.endpoints)?;
+        let index = self.results.scenarios.len();
+        self.results.scenarios.push(Scenario::new(false, is_degraded, &members));
+        let Some(rate) = self.search(index, search)? else { return Ok(None) };
+        if self.results.cells > 1 {
+            self.results.scenarios.push(Scenario::new(true, is_degraded, &members));
+            self.search(index + 1, Search::near(rate, self.options.max_writes))?;
+        }
+        Ok(Some(rate))
+    }
+
+    /// If the cluster was faster with a node down, outside load may have ended the first search. One pass between
+    /// the two results decides whether to repeat it.
+    fn retest_healthy(&mut self) -> anyhow::Result<()> {
+        let Some(contradiction) = self.results.contradiction_of(&self.results.scenarios[HEALTHY]) else {
+            return Ok(());
+        };
+        let mut search =
+            Search::near(contradiction.missed_rate.midpoint(contradiction.met_rate), self.options.max_writes);
+        if let Some(rate) = search.next_rate()
+            && self.pass(HEALTHY, rate)?
+        {
+            search.on_pass(true);
+            self.search(HEALTHY, search)?;
+        }
+        Ok(())
+    }
+
+    /// Completes a search for the scenario at `index`, and returns its rate.
+    fn search(&mut self, index: usize, mut search: Search) -> anyhow::Result<Option<u32>> {
+        while let Some(rate) = search.next_rate() {
+            search.on_pass(self.pass(index, rate)?);
+        }
+        let limit = search.limit();
+        self.results.scenarios[index].on_search_done(limit, self.results.slo_p99_us);
+        Ok(limit.rate)
+    }
+
+    /// Adds a pass to the scenario at `index`, and returns whether it met the objective.
+    fn pass(&mut self, index: usize, rate: u32) -> anyhow::Result<bool> {
+        let Scenario { name, is_hot, ref passes, .. } = self.results.scenarios[index];
+        let is_deciding = passes.iter().any(|pass| pass.is_met && pass.rate() == rate);
+        // A pair is two writes. The extra 5% covers the randomness of the arrivals.
+        let samples_ms = if is_deciding { SAMPLES_MIN * 2_100 / rate } else { 0 };
+        let duration_ms = self.options.scaled(PASS_MS.max(samples_ms));
+        let before = self.sample()?;
+        let phase = self.run.start_phase(Phase { is_hot, ..Phase::paced(name, duration_ms, rate) });
+        self.wait(name, &phase, duration_ms)?;
+        let pass = self.finish(&phase, &before)?;
+        let is_met = pass.is_met;
+        self.results.scenarios[index].passes.push(pass);
+        Ok(is_met)
     }
 
     /// Runs for the minimum duration, and then until every replica has completed a snapshot.
@@ -212,15 +254,26 @@ impl Bench<'_> {
         let result = self.run.complete(phase);
         self.sleep(0)?;
         self.cluster.as_deref_mut().map_or(Ok(()), local::ensure_running)?;
-        let pass = Pass::new(result, self.usage(before)?, self.results.slo_p99_us);
+        let cells = if phase.spec.is_hot { 1 } else { self.results.cells.into() };
+        let writers = cells * self.options.population.writers;
+        let pass = Pass::new(result, self.usage(before)?, self.results.slo_p99_us, writers);
         progress(&format!(
             "{}: {} writes/s, p99 {}: {}",
             phase.spec.name,
             grouped(phase.spec.rate),
             format_us(pass.p99_us()),
-            pass.result()
+            pass.label()
         ));
         Ok(pass)
+    }
+
+    /// Kills the last node of a local cluster.
+    fn kill_node(&mut self) -> anyhow::Result<()> {
+        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        progress("Killing one node.");
+        cluster.kill(cluster.nodes.len() - 1);
+        local::leaders(cluster)?;
+        self.sleep(self.options.scaled(SETTLE_MS))
     }
 
     /// Restarts the killed node of a local cluster, and restores the original leaders.

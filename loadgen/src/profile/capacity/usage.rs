@@ -1,5 +1,6 @@
 //! Resource usage during a pass.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use lockstep_local::process::cpu_time;
@@ -23,8 +24,9 @@ pub(super) struct Sample {
 }
 
 /// Averages between two samples. CPU utilization ranges from 0 to 1.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Usage {
+    executors: u32,
     /// Per executor.
     generator_cpu: f64,
     /// Of the generator's host.
@@ -45,6 +47,25 @@ pub(super) struct NodeUsage {
     pub(super) wal_p99_us: u64,
     /// Completed by the cell with the fewest.
     pub(super) snapshots: u32,
+    pub(super) snapshot_mib_per_second: f64,
+}
+
+/// CPU time per write in microseconds, including the keep-alives of the same period.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct WriteCost {
+    generator_us: f64,
+    /// Of the busiest shard, assuming that it has an equal share of its node's writes.
+    shard_us: f64,
+    /// How many busy generator cores it takes to keep one shard busy.
+    generator_cores_per_shard: f64,
+}
+
+impl fmt::Display for WriteCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WriteCost { generator_us, shard_us, generator_cores_per_shard } = self;
+        write!(f, "Generator cores per shard (CPU per write): ")?;
+        write!(f, "{generator_us:.1} us / {shard_us:.1} us = {generator_cores_per_shard:.1}")
+    }
 }
 
 impl Sample {
@@ -74,16 +95,32 @@ impl Sample {
                     .map(|(_, count)| rounded(count))
                     .min()
                     .unwrap_or(0),
+                snapshot_mib_per_second: increase.sum("lockstep_snapshot_written_bytes_total", &[])
+                    / MIB
+                    / seconds,
             }
         });
         let [host_cpu, host_steal] = self.host.since(before.host);
         let generator_cpu =
             (self.generator - before.generator).as_secs_f64() / seconds / f64::from(executors);
-        Usage { generator_cpu, host_cpu, host_steal, nodes: nodes.collect() }
+        Usage { executors, generator_cpu, host_cpu, host_steal, nodes: nodes.collect() }
     }
 }
 
 impl Usage {
+    /// Returns `None` without the nodes' metrics.
+    pub(super) fn write_cost(&self, writes_per_second: f64) -> Option<WriteCost> {
+        let busiest = self.nodes.iter().max_by(|a, b| a.shard_cpu.total_cmp(&b.shard_cpu))?;
+        let us_per_write = |cpu: f64, threads: u32| cpu * f64::from(threads) * 1e6 / writes_per_second;
+        let generator_us = us_per_write(self.generator_cpu, self.executors);
+        let shard_us = us_per_write(busiest.shard_cpu, busiest.shards);
+        Some(WriteCost { generator_us, shard_us, generator_cores_per_shard: generator_us / shard_us })
+    }
+
+    pub(super) fn is_shard_saturated(&self) -> bool {
+        self.nodes.iter().any(|node| node.shard_cpu >= SATURATED)
+    }
+
     /// Names the likely cause of a missed objective, with the evidence.
     pub(super) fn bottleneck(&self, slo_us: u64, has_high_lag: bool) -> String {
         let shard_cpu = self.nodes.iter().map(|node| node.shard_cpu).fold(0.0, f64::max);
@@ -93,7 +130,7 @@ impl Usage {
         let causes = [
             (self.host_cpu >= SATURATED, "CPU of the generator's host"),
             (has_high_lag, "the generator"),
-            (shard_cpu >= SATURATED, "shard CPU"),
+            (self.is_shard_saturated(), "shard CPU"),
             (2 * wal_us >= slo_us, "disk latency"),
             (self.generator_cpu >= SATURATED, "the generator"),
             (self.nodes.is_empty(), "unknown without --metrics"),
@@ -101,7 +138,7 @@ impl Usage {
         let cause = causes
             .iter()
             .find(|cause| cause.0)
-            .map_or("no saturated resource; check the network and --writers", |cause| cause.1);
+            .map_or("no saturated resource; check the network", |cause| cause.1);
         let [host, generator, shard] =
             [self.host_cpu, self.generator_cpu, shard_cpu].map(|cpu| rounded(cpu * 100.0));
         let nodes = format!(", busiest shard {shard}%, WAL p99 under {}", format_us(wal_us));
@@ -117,6 +154,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn write_cost_counts_all_executors_and_shards() {
+        let node = |shard_cpu| NodeUsage { shards: 4, shard_cpu, ..NodeUsage::default() };
+        let nodes = vec![node(0.125), node(0.25)];
+        let usage = Usage { executors: 3, generator_cpu: 0.5, nodes, ..Usage::default() };
+        let cost = WriteCost { generator_us: 15.0, shard_us: 10.0, generator_cores_per_shard: 1.5 };
+        assert_eq!(usage.write_cost(100_000.0), Some(cost));
+    }
+
+    #[test]
     fn bottleneck_follows_the_evidence() {
         for (shard_cpu, wal_p99_us, has_high_lag, cause) in [
             (0.9, 100, false, "shard CPU"),
@@ -125,7 +171,7 @@ mod tests {
             (0.2, 100, false, "no "),
         ] {
             let nodes = vec![NodeUsage { shard_cpu, wal_p99_us, ..NodeUsage::default() }];
-            let usage = Usage { generator_cpu: 0.1, host_cpu: 0.1, host_steal: 0.0, nodes };
+            let usage = Usage { generator_cpu: 0.1, host_cpu: 0.1, nodes, ..Usage::default() };
             assert!(usage.bottleneck(5_000, has_high_lag).starts_with(cause), "{cause}");
         }
     }
