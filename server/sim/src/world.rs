@@ -11,6 +11,7 @@ mod client_events;
 mod clock;
 pub mod defect;
 mod dispatch;
+pub mod failover;
 pub mod fault;
 mod host;
 mod injection;

@@ -85,6 +85,10 @@ impl Client {
         Time(self.clock.read(now))
     }
 
+    pub(super) fn wires(&self) -> impl Iterator<Item = WireId> {
+        self.wires.values().copied()
+    }
+
     pub(super) fn on_arrival(&mut self, arrival: ClientArrival, env: &mut ClientEnv<'_>) {
         if !self.is_running {
             return;

@@ -129,9 +129,19 @@ impl Proxies {
         }
     }
 
+    pub(super) fn stop_faults(&mut self) {
+        self.next_fault = SimTime::MAX;
+    }
+
+    /// The open connections, with the number of their proxy.
+    pub(super) fn wires(&self) -> impl Iterator<Item = (usize, WireId)> {
+        let proxies = self.proxies.iter().enumerate();
+        proxies.flat_map(|(number, proxy)| proxy.wires.values().map(move |wire| (number, *wire)))
+    }
+
     /// Stops the faults. Each caller abandons its locks, and must then complete one read.
     pub(super) fn wind_down(&mut self) {
-        self.next_fault = SimTime::MAX;
+        self.stop_faults();
         self.applications.iter_mut().for_each(Application::wind_down);
     }
 

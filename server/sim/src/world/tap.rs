@@ -15,10 +15,11 @@ use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
+use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Retry, Rows, SessionId};
 
 use super::checker::Checkers;
 use super::network::WireId;
+use super::schedule::SimTime;
 use super::trace::{hash_bytes, hash_debug};
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
@@ -161,6 +162,10 @@ struct Connection {
     pending: BTreeMap<Correlation, Pending>,
     /// The pending acquires that already held or awaited their lock when they were sent.
     repeats: BTreeSet<Correlation>,
+    /// The send time of each write that has had no reply.
+    unanswered_writes: BTreeMap<Correlation, SimTime>,
+    /// A write has had a reply that needs no retry.
+    has_served_write: bool,
 }
 
 #[derive(Debug, Default)]
@@ -174,6 +179,15 @@ impl Tap {
     pub(super) fn clear_connections(&mut self) {
         self.connections.clear();
     }
+
+    /// The send time of the oldest write that has had no reply.
+    pub(super) fn oldest_unanswered_write(&self, wire: WireId) -> Option<SimTime> {
+        self.connections.get(&wire)?.unanswered_writes.values().copied().min()
+    }
+
+    pub(super) fn has_served_write(&self, wire: WireId) -> bool {
+        self.connections.get(&wire).is_some_and(|connection| connection.has_served_write)
+    }
 }
 
 impl Checkers {
@@ -186,6 +200,7 @@ impl Checkers {
                 let pending = self.track_request(&frame);
                 if let Some(operation) = pending.operation() {
                     self.cell(frame.header.cell).rejections.on_sent(operation);
+                    connection.unanswered_writes.insert(frame.header.correlation, self.now);
                 }
                 if self.is_live_acquire(frame.header.cell, &pending) {
                     connection.repeats.insert(frame.header.correlation);
@@ -212,6 +227,10 @@ impl Checkers {
                 _ => {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
                     let correlation = frame.header.correlation;
+                    if connection.unanswered_writes.remove(&correlation).is_some() {
+                        connection.has_served_write |=
+                            matches!(reply.status().retry(), Retry::Done | Retry::Never);
+                    }
                     let is_last = !matches!(reply, Reply::Queued { .. });
                     let pending = if is_last {
                         connection.pending.remove(&correlation)

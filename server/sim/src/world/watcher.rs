@@ -36,6 +36,8 @@ pub(super) struct Watcher {
     consumers: Vec<Consumer>,
     watches_started: u64,
     wires: BTreeMap<ConnectionId, WireId>,
+    /// The connection that delivered the last batch.
+    pub(super) batch_wire: Option<WireId>,
     next_step: SimTime,
     is_done: bool,
     pub(super) next_wake: Option<SimTime>,
@@ -58,6 +60,7 @@ impl Watcher {
             consumers: Vec::new(),
             watches_started: 0,
             wires: BTreeMap::new(),
+            batch_wire: None,
             next_step: 0,
             is_done: false,
             next_wake: None,
@@ -84,13 +87,13 @@ impl Watcher {
             self.step(env);
         }
         self.core.on_tick(Time(now));
-        self.drain_core(env);
+        self.drain_core(None, env);
     }
 
     pub(super) fn on_arrival(&mut self, arrival: ClientArrival, env: &mut ClientEnv<'_>) {
         use ClientArrival::{Bytes, Closed, Connected, Refused};
         let (Connected(wire) | Refused(wire) | Closed(wire) | Bytes(wire, _)) = &arrival;
-        let Some((&connection, _)) = self.wires.iter().find(|(_, open)| *open == wire) else { return };
+        let Some((&connection, &wire)) = self.wires.iter().find(|(_, open)| *open == wire) else { return };
         let now = Time(env.fabric.now());
         match arrival {
             Connected(_) => self.core.on_connected(connection, now),
@@ -100,7 +103,7 @@ impl Watcher {
                 self.core.on_disconnected(connection, "closed by the member", now);
             }
         }
-        self.drain_core(env);
+        self.drain_core(Some(wire), env);
     }
 
     fn step(&mut self, env: &mut ClientEnv<'_>) {
@@ -136,7 +139,8 @@ impl Watcher {
         }
     }
 
-    fn drain_core(&mut self, env: &mut ClientEnv<'_>) {
+    /// `source` is the connection whose input the core has just handled.
+    fn drain_core(&mut self, source: Option<WireId>, env: &mut ClientEnv<'_>) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
@@ -163,6 +167,7 @@ impl Watcher {
                 WatchEvent::Failed(_, failure) => panic!("a valid watch failed: {failure:?}"),
                 WatchEvent::Progress(_) | WatchEvent::Stalled(_) => continue,
             };
+            self.batch_wire = source.or(self.batch_wire);
             let consumer =
                 self.consumers.iter_mut().find(|it| it.id == id).expect("the watch was not dropped");
             let since = std::mem::replace(&mut consumer.since, batch.revision);

@@ -5,6 +5,7 @@
 
 mod clients;
 mod degradation;
+mod failover;
 mod faults;
 mod leases;
 mod membership;

@@ -1,0 +1,206 @@
+//! Scenarios that bound the failover gap when a leader's machine goes silent, in an otherwise healthy cluster.
+//!
+//! Each seed draws the cluster's size, latencies and timing, and the kinds of fault. The progress of clients
+//! and proxies is read from the [tap](super::tap), so the checks do not depend on how a link fails over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lockstep_wire::CellId;
+
+use super::World;
+use super::fault::{Cuts, Fault, cut_both};
+use super::network::{End, Site, WireId};
+use super::plan::Plan;
+use super::schedule::{MS, SimTime};
+use super::trace::Trace;
+use crate::oracle::{Verdict, Violation, violated};
+use crate::random::{Purpose, RngStream};
+
+/// Checked by [`silent_leader`].
+const GAP: &str = "clients leave a silent leader soon after the minimum election timeout";
+/// Checked by [`slow_leader`].
+const SLOW_LEADER: &str = "a slow leader keeps its term and its connections";
+
+const CELL: CellId = CellId(0);
+const ROUNDS: usize = 3;
+/// The default and the fast setting: heartbeat interval, and minimum and maximum election timeout.
+const TIMINGS_MS: [(u64, u64, u64); 2] = [(50, 250, 1_000), (20, 100, 1_000)];
+/// Makes the attempt timeout 2.5 s, so that it cannot explain a failover.
+const TTL_MS: u32 = 10_000;
+/// Time for a node to rejoin, and for the clients to connect.
+const SETTLE: SimTime = 1_000 * MS;
+/// The silence after which a watch expects input, because members report progress every 5 s.
+const WATCH_SILENCE: SimTime = 6_000 * MS;
+/// The part of the margin that is spent in timers: the followers' ranks, and repeated pre-votes.
+const MARGIN_FIXED: SimTime = 40 * MS;
+/// An election, a probe, a reconnect and a write take about 20 messages and 4 disk writes in sequence. The
+/// margin allows twice their mean.
+const MARGIN_MESSAGES: u64 = 40;
+const MARGIN_DISK_WRITES: u64 = 8;
+
+/// A process with its own links to the cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Sender {
+    Client(usize),
+    Proxy(usize),
+}
+
+/// Freezes, isolates or powers off the leader. A write that it leaves unanswered must get a reply from another
+/// node within the minimum election timeout plus a margin. By then the sender's other links, which serve leases and
+/// watches, must have left too. A client that only watches must leave once a progress report is overdue.
+///
+/// # Errors
+/// Returns the first violation of any rule.
+pub fn silent_leader(plan: Plan) -> Verdict {
+    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 50);
+    let mut world = busy_world(plan, &mut rng);
+    for round in 1..=ROUNDS {
+        let node = world.await_leader(&mut rng)?;
+        let cuts = world.links_of(node, (0..world.plan.nodes).map(Site::Node).chain(world.client_sites()));
+        let (fault, recovery) = match rng.below(3) {
+            0 => (Fault::Pause { node, stops_clock: rng.percent(50) }, Fault::Resume(node)),
+            1 => (Fault::Cut(cuts.clone()), Fault::Heal(cuts)),
+            _ => (Fault::PowerLoss(node), Fault::Start(node)),
+        };
+        let watches: Vec<WireId> = world.watchers.iter().filter_map(|watcher| watcher.batch_wire).collect();
+        let watch_deadline = world.now() + WATCH_SILENCE + world.gap_limit();
+        world.inject(&fault);
+        world.check_gaps(node)?;
+        // This takes long, so one round has to suffice.
+        if round == ROUNDS && watches.iter().any(|wire| world.leads_to(*wire, node)) {
+            world.run_for(watch_deadline - world.now())?;
+            if watches.iter().any(|wire| world.leads_to(*wire, node)) {
+                return violated(GAP, format!("a watcher still waits for node {node}"));
+            }
+        }
+        world.inject(&recovery);
+    }
+    Ok(())
+}
+
+/// Pauses the leader for less than the election timeout, or delays its clients' traffic for longer than that.
+/// Neither may cause an election, or close a connection that the leader serves.
+///
+/// # Errors
+/// Returns the first violation of any rule.
+pub fn slow_leader(plan: Plan) -> Verdict {
+    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 51);
+    let mut world = busy_world(plan, &mut rng);
+    let (heartbeat_ms, election_ms_min, _) = world.plan.timing_ms;
+    for _ in 0..ROUNDS {
+        let node = world.await_leader(&mut rng)?;
+        let (term, served) = (world.term(node, CELL), world.served_wires());
+        let cuts = world.links_of(node, world.client_sites());
+        let (fault, recovery, span) = if rng.percent(50) {
+            // The followers may have waited for a heartbeat interval already.
+            let span = (election_ms_min - heartbeat_ms) * MS - MARGIN_MESSAGES / 2 * world.plan.latency_mean;
+            (Fault::Pause { node, stops_clock: false }, Fault::Resume(node), span - MS)
+        } else {
+            (Fault::Cut(cuts.clone()), Fault::Heal(cuts), 3 * election_ms_min * MS)
+        };
+        world.inject(&fault);
+        world.run_for(span)?;
+        world.inject(&recovery);
+        world.run_for(election_ms_min * MS)?;
+        if (world.leader(CELL), world.term(node, CELL)) != (Some(node), term) {
+            return violated(SLOW_LEADER, format!("node {node} was replaced after {span} ns of {fault:?}"));
+        }
+        if let Some((sender, wire)) = served.difference(&world.served_wires()).next() {
+            return violated(SLOW_LEADER, format!("{sender:?} closed {wire:?} after {span} ns of {fault:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// A healthy cluster whose clients and proxies write several times per election timeout.
+fn busy_world(mut plan: Plan, rng: &mut RngStream) -> World {
+    plan.nodes = rng.one_of(&[3, 5]);
+    plan.latency_mean = rng.one_of(&[20_000, 100_000, 500_000]);
+    plan.disk_latency_mean = rng.one_of(&[100_000, 300_000, 2 * MS]);
+    plan.timing_ms = rng.one_of(&TIMINGS_MS);
+    plan.callers = 3;
+    plan.watchers = 2;
+    let workload = &mut plan.workload;
+    workload.clients = 3;
+    workload.names = 20;
+    workload.ttl_ms = (TTL_MS, TTL_MS);
+    workload.think_mean = 100 * MS;
+    workload.hold_mean = 30 * MS;
+    workload.lease_percent = rng.one_of(&[0, 30, 100]);
+    // An abandoned write is not sent again, so it would never get a reply.
+    workload.cancel_percent = 0;
+    workload.close_percent = 0;
+    let mut world = World::new(plan, Trace::silent());
+    world.proxies.stop_faults();
+    world
+}
+
+impl World {
+    /// Runs until a random point of the heartbeat interval, and returns the leader.
+    fn await_leader(&mut self, rng: &mut RngStream) -> Result<usize, Violation> {
+        self.run_for(SETTLE + rng.below(self.plan.timing_ms.0 * MS))?;
+        self.leader(CELL).map_or_else(|| violated(GAP, "a healthy cell has no leader".to_owned()), Ok)
+    }
+
+    fn client_sites(&self) -> impl Iterator<Item = Site> + use<> {
+        (0..=self.plan.proxies_index()).map(Site::Client)
+    }
+
+    fn links_of(&self, node: usize, others: impl Iterator<Item = Site>) -> Cuts {
+        let mut cuts = Cuts::new();
+        for other in others.filter(|other| *other != Site::Node(node)) {
+            cut_both(&mut cuts, Site::Node(node), other);
+        }
+        cuts
+    }
+
+    fn wires(&self) -> impl Iterator<Item = (Sender, WireId)> {
+        let clients =
+            self.clients.iter().flat_map(|it| it.wires().map(|wire| (Sender::Client(it.index), wire)));
+        clients.chain(self.proxies.wires().map(|(proxy, wire)| (Sender::Proxy(proxy), wire)))
+    }
+
+    /// The open connections on which a write has had a reply.
+    fn served_wires(&self) -> BTreeSet<(Sender, WireId)> {
+        self.wires().filter(|(_, wire)| self.checkers.tap.has_served_write(*wire)).collect()
+    }
+
+    fn leads_to(&self, wire: WireId, node: usize) -> bool {
+        let network = &self.fabric.network;
+        network.is_open(wire, End::Dialer)
+            && network.site(wire, End::Acceptor).is_some_and(|(site, _)| site == Site::Node(node))
+    }
+
+    fn gap_limit(&self) -> SimTime {
+        self.plan.timing_ms.1 * MS
+            + MARGIN_FIXED
+            + MARGIN_MESSAGES * self.plan.latency_mean
+            + MARGIN_DISK_WRITES * self.plan.disk_latency_mean
+    }
+
+    /// Runs for two gap limits after `silent` stopped responding.
+    fn check_gaps(&mut self, silent: usize) -> Verdict {
+        let (start, limit) = (self.now(), self.gap_limit());
+        let mut stale: Vec<_> = self.wires().collect();
+        // Since when each sender has waited for the silent node.
+        let mut waiting = BTreeMap::new();
+        while self.now() < start + 2 * limit {
+            self.run_for(MS)?;
+            stale.retain(|(_, wire)| self.leads_to(*wire, silent));
+            for (sender, wire) in &stale {
+                if let Some(sent_at) = self.checkers.tap.oldest_unanswered_write(*wire) {
+                    waiting.entry(*sender).or_insert(sent_at.max(start));
+                }
+            }
+            for (sender, _) in self.served_wires() {
+                if stale.iter().all(|(owner, _)| *owner != sender) {
+                    waiting.remove(&sender);
+                }
+            }
+            if let Some((sender, _)) = waiting.iter().find(|(_, since)| self.now() > **since + limit) {
+                return violated(GAP, format!("{sender:?} has waited {limit} ns for node {silent}"));
+            }
+        }
+        Ok(())
+    }
+}

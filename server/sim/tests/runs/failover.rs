@@ -1,0 +1,22 @@
+//! The failover gap after a leader goes silent, and the stability of a slow leader.
+
+use lockstep_sim::oracle::Verdict;
+use lockstep_sim::world::failover::{silent_leader, slow_leader};
+use lockstep_sim::world::plan::Plan;
+
+/// Runs a scenario with many seeds, and reports all that fail.
+fn search(scenario: fn(Plan) -> Verdict, seeds: u64) {
+    let failure = |seed| Some(format!("seed {seed}: {}", scenario(Plan::fault_free(seed)).err()?));
+    let failures: Vec<String> = (1..=seeds).filter_map(failure).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn clients_leave_a_silent_leader_within_the_minimum_election_timeout() {
+    search(silent_leader, 24);
+}
+
+#[test]
+fn slow_leader_keeps_its_term_and_its_clients() {
+    search(slow_leader, 12);
+}
