@@ -7,7 +7,6 @@
 
 mod client;
 mod nemesis;
-mod network;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,10 +24,10 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
+use crate::network::Network;
 use crate::{WAIT_TIMEOUT, env_number, wait_until};
 use client::{Actor, History, KEPT_TTL_MS};
 use nemesis::Nemesis;
-use network::Network;
 
 const CELL: CellId = CellId(0);
 const NODES: usize = 5;

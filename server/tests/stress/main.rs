@@ -9,7 +9,9 @@ mod frozen_disks;
 mod kills;
 mod leases;
 mod moves;
+mod network;
 mod short;
+mod silence;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;

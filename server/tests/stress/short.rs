@@ -17,6 +17,7 @@ use crate::log::recycle_wal;
 use crate::moves::move_under_load;
 use crate::nodes::stop;
 use crate::process::SINGLE_CELL;
+use crate::silence::Trial;
 use crate::support::reserve_files;
 use crate::support::tls::SLOW_ELECTIONS;
 use crate::{WAIT_TIMEOUT, tls};
@@ -43,6 +44,12 @@ fn rolling_restart_fails_no_call_and_loses_no_session() {
     assert!(load.verify_kept() > 0, "the load keeps some locks");
     load.finish();
     cluster.assert_converged(CELL);
+}
+
+#[test]
+fn clients_leave_a_frozen_leader_before_their_attempt_timeout() {
+    // The margin is wide, because other tests share the machine.
+    Trial { rounds: 3, margin: Duration::from_millis(450), ..Trial::default() }.freeze(3);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockstep_client::session::{Hold, Session};
-use lockstep_client::{Client, Config};
+use lockstep_client::{Client, Config, Error};
 use lockstep_wire::FencingToken;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -55,12 +55,22 @@ impl Load {
     }
 
     pub(crate) fn start_with(config: Config, namespace: &str) -> Load {
+        Load::start_connecting(Client::connect(config), namespace)
+    }
+
+    /// Like [`Load::start`], with an I/O thread of its own, in the caller's network namespace.
+    #[allow(dead_code, reason = "only the stress tests use it")]
+    pub(crate) fn start_on_new_thread(endpoints: &[SocketAddr], namespace: &str) -> Load {
+        Load::start_connecting(Client::connect_on_new_thread(client_config(endpoints)), namespace)
+    }
+
+    fn start_connecting(connecting: impl Future<Output = Result<Client, Error>>, namespace: &str) -> Load {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("create runtime");
-        let client = runtime.block_on(Client::connect(config)).expect("a client connects");
+        let client = runtime.block_on(connecting).expect("a client connects");
         let records = Arc::new(Records::default());
         let tasks = (0..TASKS)
             .map(|number| {
@@ -85,11 +95,7 @@ impl Load {
 
     /// Returns the longest time without a success in `from..to`.
     pub(crate) fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
-        let mut times: Vec<Instant> = lock(&self.records.successes).clone();
-        times.retain(|at| (from..to).contains(at));
-        times.extend([from, to]);
-        times.sort_unstable();
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        longest_gap(&lock(&self.records.successes), from, to)
     }
 
     /// Asserts that the cell still has every kept hold, and returns their number.
@@ -121,6 +127,14 @@ impl Load {
         });
         assert_eq!(lock(&self.records.failures).as_slice(), [] as [String; 0], "calls have failed");
     }
+}
+
+/// Returns the longest part of `from..to` that contains none of `successes`.
+pub(crate) fn longest_gap(successes: &[Instant], from: Instant, to: Instant) -> Duration {
+    let mut times: Vec<Instant> = successes.iter().copied().filter(|at| (from..to).contains(at)).collect();
+    times.extend([from, to]);
+    times.sort_unstable();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 async fn work(client: &Client, records: &Records, namespace: &str, number: usize) {

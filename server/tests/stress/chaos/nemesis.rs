@@ -8,9 +8,9 @@ use lockstep_sim::random::{Purpose, RngStream};
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
-use super::network::Network;
 use crate::cluster::{Cluster, free_port};
 use crate::directory;
+use crate::network::Network;
 use crate::process::SINGLE_CELL;
 
 const CELL: CellId = CellId(0);
@@ -62,10 +62,7 @@ impl Nemesis<'_> {
         seed: u64,
     ) -> Nemesis<'_> {
         let addresses: Vec<_> = match network {
-            Some(network) => {
-                let address = |at, port| (network.address(at), port).into();
-                (0..nodes).map(|at| (address(at, 7400), address(at, 7401))).collect()
-            }
+            Some(network) => network.node_addresses(nodes),
             None => (0..nodes).map(|_| (free_port(), free_port())).collect(),
         };
         let cluster =

@@ -5,7 +5,7 @@
 //! untouched. A cut silently drops packets in one direction. The simulator covers delay and loss.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -35,14 +35,17 @@ impl Network {
         ip(&switch, "link add br0 type bridge")?;
         ip(&switch, "addr add 10.0.0.100/24 dev br0")?;
         ip(&switch, "link set br0 up")?;
+        ip(&switch, "link set lo up")?;
         let sites = (1..=sites).map(|number| Site::build(&switch, number)).collect::<Result<_, _>>()?;
         let network = Network { switch, sites };
         network.probe()?;
         Ok(network)
     }
 
-    pub(super) fn address(&self, site: usize) -> Ipv4Addr {
-        self.sites[site].address
+    /// Returns the client and peer addresses of nodes at the first sites.
+    pub(super) fn node_addresses(&self, nodes: usize) -> Vec<(SocketAddr, SocketAddr)> {
+        let addresses = |site: &Site| ((site.address, 7400).into(), (site.address, 7401).into());
+        self.sites[..nodes].iter().map(addresses).collect()
     }
 
     /// Runs a closure in a site's namespace. Its threads and child processes inherit the namespace.
@@ -50,7 +53,7 @@ impl Network {
         in_namespace(&self.sites[site].namespace, run)
     }
 
-    /// Runs a closure in the bridge's namespace, from which all sites are always reachable.
+    /// Runs a closure in the bridge's namespace, which no cut affects.
     pub(super) fn run_at_switch<T: Send>(&self, run: impl FnOnce() -> T + Send) -> T {
         in_namespace(&self.switch, run)
     }
@@ -65,6 +68,20 @@ impl Network {
         self.rule("del", from, to).expect("failed to heal the link");
     }
 
+    /// Drops all packets to and from a site, with nftables.
+    pub(super) fn isolate(&self, site: usize) -> Result<(), String> {
+        let chain = |hook| {
+            format!("add chain ip test {hook}_chain {{ type filter hook {hook} priority 0 ; policy drop ; }}")
+        };
+        let rules = format!("add table ip test ; {} ; {}", chain("input"), chain("output"));
+        run_tool(&self.sites[site].namespace, "nft", &rules)
+    }
+
+    /// Undoes [`Network::isolate`].
+    pub(super) fn reconnect(&self, site: usize) -> Result<(), String> {
+        run_tool(&self.sites[site].namespace, "nft", "flush ruleset")
+    }
+
     fn rule(&self, verb: &str, from: usize, to: usize) -> Result<(), String> {
         let source = self.sites[from].address;
         ip(&self.sites[to].namespace, &format!("rule {verb} pref 10 from {source} iif eth0 blackhole"))
@@ -72,7 +89,7 @@ impl Network {
 
     /// Checks that cuts work: some kernels accept the rule but ignore it.
     fn probe(&self) -> Result<(), String> {
-        let address = std::net::SocketAddr::from((self.address(1), 7400));
+        let address = SocketAddr::from((self.sites[1].address, 7400));
         let listener =
             self.run_at(1, || std::net::TcpListener::bind(address)).map_err(|error| error.to_string())?;
         let passes = || {
@@ -151,14 +168,18 @@ fn open_namespace(child: &mut Child) -> Option<File> {
     None
 }
 
-/// Runs `ip` in a namespace. Fails on a non-zero exit status.
 fn ip(namespace: &File, arguments: &str) -> Result<(), String> {
+    run_tool(namespace, "ip", arguments)
+}
+
+/// Runs a program in a namespace. Fails on a non-zero exit status.
+fn run_tool(namespace: &File, program: &str, arguments: &str) -> Result<(), String> {
     let output = in_namespace(namespace, || {
-        Command::new("ip").args(arguments.split_whitespace()).stdin(Stdio::null()).output()
+        Command::new(program).args(arguments.split_whitespace()).stdin(Stdio::null()).output()
     });
-    let output = output.map_err(|error| format!("ip: {error}"))?;
+    let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    Err(format!("ip {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+    Err(format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
