@@ -75,8 +75,11 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
         && options.check.is_enabled
     {
         ensure!(
-            local.cells.or(local.shards).is_none() && reporting.slo.is_none(),
-            "--check has a fixed layout and its own pass criteria; remove --cells, --shards and --slo"
+            local.cells.or(local.shards).is_none()
+                && local.heartbeat_ms.or(local.election_ms_min).is_none()
+                && reporting.slo.is_none(),
+            "--check has a fixed cluster and its own pass criteria; remove --cells, --shards, --heartbeat-ms, \
+             --election-ms-min and --slo"
         );
         return soak::check::run(options.clone(), local.disk.as_deref());
     }

@@ -245,6 +245,8 @@ fn add_totals(report: &mut Report, fleet: &Fleet, monitor: &Monitor, tally: Tall
     }
     report.pending_ms_max = tally.pending_ms_max;
     report.opens_failed = monitor.opens_failed.load(Ordering::Relaxed);
+    report.reconnects = monitor.reconnects.load(Ordering::Relaxed);
+    report.probes = monitor.probes.load(Ordering::Relaxed);
     report.sessions_lost = tally.sessions_lost;
     report.errors = tally.timeline.error_totals();
     report.last_error = tally.last_error;

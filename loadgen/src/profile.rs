@@ -16,4 +16,5 @@ pub(crate) mod peak;
 mod population;
 pub(crate) mod scorecard;
 pub(crate) mod soak;
+mod stability;
 pub(crate) mod storm;

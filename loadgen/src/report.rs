@@ -51,6 +51,10 @@ pub(crate) struct Report {
     pub(crate) opens_failed: u64,
     /// Includes losses outside the measurement window, and those of `runs`.
     pub(crate) sessions_lost: u64,
+    /// Native connections that were replaced, other than by a storm or a namespace move.
+    pub(crate) reconnects: u64,
+    /// Second connections that clients opened because their leader was silent.
+    pub(crate) probes: u64,
     /// Error counts by kind.
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) last_error: String,

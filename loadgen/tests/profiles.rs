@@ -39,6 +39,15 @@ fn rate_floor(per_second: f64) -> f64 {
     if checks_latency() { per_second } else { f64::MIN_POSITIVE }
 }
 
+/// Asserts that a run checked for elections and reconnect storms. A busy machine can cause both.
+fn assert_stable(run: &Outcome) {
+    let checks = run.report["checks"].as_array().expect("a list of checks");
+    for name in ["no election", "no reconnect storm"] {
+        let check = checks.iter().find(|check| check["name"] == name).expect(name);
+        assert!(check["passed"] == true || !checks_latency(), "{check}");
+    }
+}
+
 #[test]
 fn run_without_endpoints_loads_every_local_cell() {
     let run = Loadgen::run("pairs --seconds 2 --disk .").expect_code(0);
@@ -68,6 +77,7 @@ fn failover_reports_downtime_and_no_violation() {
         assert!(cost["library_gaps_ms"][0].as_u64() >= Some(*ms_min));
     }
     assert_eq!(run.report["cells"].as_array().map(Vec::len), Some(8));
+    assert!(run.number("/reconnects") >= 4.0);
 }
 
 #[test]
@@ -200,6 +210,7 @@ fn peak_reaches_a_sustainable_rate() {
 fn overload_loses_no_session() {
     let run = run_on_cluster("overload --clients 200 --seconds 8 --saturation 600");
     assert_eq!(run.report["sessions_lost"], 0);
+    assert_stable(&run);
     let by_phase = |key: &str| [0, 1, 2, 3].map(|phase| run.number(&format!("/phases/{phase}/{key}")));
     assert_eq!(by_phase("target_per_second"), [300.0, 900.0, 1_800.0, 300.0]);
     let done = by_phase("writes_per_second");
@@ -224,6 +235,8 @@ fn deploy_recovers_and_agrees_with_the_nodes_metrics() {
     );
     assert!(run.report["sessions_lost"] == 0 && run.number("/operations/return/count") == 200.0);
     assert!(run.number("/all_recovered_ms") >= 500.0);
+    assert_stable(&run);
+    assert!(run.number("/node_totals/heartbeat_gap_ms_max") > 0.0);
     let scheduled = [0, 1, 2, 3].map(|phase| run.number(&format!("/phases/{phase}/acquire/count")));
     assert!((120.0..280.0).contains(&scheduled[2]));
     let grants = 300.0 + scheduled.iter().sum::<f64>();

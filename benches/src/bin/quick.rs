@@ -98,9 +98,8 @@ fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<
     if arguments.processes {
         let cluster = local::start(&local::Options {
             cells: Some(1),
-            shards: None,
-            tls: false,
             disk: Some(parent_dir.to_owned()),
+            ..local::Options::default()
         })?;
         return measure(&cluster.endpoints(), arguments).context("measuring the cell");
     }

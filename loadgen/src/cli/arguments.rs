@@ -151,8 +151,11 @@ impl Arguments {
         let Arguments { profile, reporting, local, proxy, .. } = self;
         ensure!(
             proxy.proxy.is_none()
-                || matches!(profile, Profile::Pairs(_) | Profile::Heartbeats(_) | Profile::Storm(_)),
-            "only `pairs`, `heartbeats` and `storm` support --proxy"
+                || matches!(
+                    profile,
+                    Profile::Pairs(_) | Profile::Heartbeats(_) | Profile::Storm(_) | Profile::Failover(_)
+                ),
+            "only `pairs`, `heartbeats`, `storm` and `failover` support --proxy"
         );
         if let Profile::Capacity(options) = &*profile {
             ensure!(
@@ -168,8 +171,8 @@ impl Arguments {
         ensure!(
             profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
                 || *local == local::Options::default(),
-            "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with --endpoints or \
-         LOCKSTEP_ENDPOINTS"
+            "--cells, --shards, --disk, --tls, --heartbeat-ms and --election-ms-min configure the local cluster and \
+             cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
         );
         Ok(())
     }

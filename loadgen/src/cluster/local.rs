@@ -47,6 +47,20 @@ pub struct Options {
     /// Use mutual TLS for clients and peers, with generated certificates
     #[arg(long, global = true)]
     pub tls: bool,
+    /// The nodes' `timing.heartbeat_ms` [default: the server's]
+    #[arg(long, global = true, value_name = "MS")]
+    pub heartbeat_ms: Option<u32>,
+    /// The nodes' `timing.election_ms_min` [default: the server's]
+    #[arg(long, global = true, value_name = "MS")]
+    pub election_ms_min: Option<u32>,
+}
+
+impl Options {
+    /// Returns the configuration lines that override the server's timing.
+    fn timing(&self) -> String {
+        let keys = [("heartbeat_ms", self.heartbeat_ms), ("election_ms_min", self.election_ms_min)];
+        keys.into_iter().filter_map(|(key, ms)| Some(format!("timing.{key} = {}\n", ms?))).collect()
+    }
 }
 
 /// Starts five local `lockstep serve` processes and waits until they are ready for measurement.
@@ -60,7 +74,7 @@ pub fn start(options: &Options) -> anyhow::Result<Cluster> {
     let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, SEGMENT_MIB)?;
     for node in &cluster.nodes {
         let config = std::fs::read_to_string(&node.config)?;
-        std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{config}", free_port()))?;
+        std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{}{config}", free_port(), options.timing()))?;
     }
     progress(&format!("Starting a local cluster: {NODES} processes of {}.", program.display()));
     cluster.start_all();

@@ -103,6 +103,8 @@ pub(crate) struct Totals {
     acquire_mean_us: u32,
     refusals: u32,
     sessions_expired: u32,
+    /// The longest time between two messages from one leader, in the last five to ten minutes.
+    heartbeat_gap_ms_max: u32,
 }
 
 impl Totals {
@@ -118,6 +120,7 @@ impl Totals {
             replies("OVERLOADED") + replies("QUOTA_EXCEEDED")
         };
         let seconds = sum("lockstep_request_duration_seconds_sum", &[acquire]);
+        let gaps = nodes.iter().flat_map(|node| node.series("lockstep_raft_heartbeat_gap_seconds"));
         Ok(Totals {
             grants: rounded(granted(acquire) + granted(("call", "acquire_lease"))),
             acquire_mean_us: rounded(
@@ -127,6 +130,7 @@ impl Totals {
                 ["acquire", "release", "acquire_lease", "release_lease"].map(refused).iter().sum(),
             ),
             sessions_expired: rounded(sum("lockstep_sessions_ended_total", &[("reason", "expired")])),
+            heartbeat_gap_ms_max: rounded(gaps.map(|(_, seconds)| seconds * 1e3).fold(0.0, f64::max)),
         })
     }
 }
@@ -136,7 +140,8 @@ impl fmt::Display for Totals {
         let [grants, refusals, expired] = [self.grants, self.refusals, self.sessions_expired].map(grouped);
         let mean = format_us(self.acquire_mean_us.into());
         write!(f, "node metrics, including setup and teardown: {grants} grants (mean {mean}), ")?;
-        write!(f, "{refusals} refused writes, {expired} expired sessions")
+        write!(f, "{refusals} refused writes, {expired} expired sessions, ")?;
+        write!(f, "worst recent heartbeat gap {} ms", self.heartbeat_gap_ms_max)
     }
 }
 

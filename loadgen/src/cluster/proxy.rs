@@ -17,7 +17,7 @@ use super::{credentials, local, query};
 /// Selects the gRPC proxy instead of the native protocol.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
-#[command(next_help_heading = "gRPC proxy (pairs, heartbeats and storm)")]
+#[command(next_help_heading = "gRPC proxy (pairs, heartbeats, storm and failover)")]
 pub(crate) struct Options {
     /// Send the load through these proxies. Without a value, one is started for the local cluster
     #[arg(long, global = true, num_args = 0.., require_equals = true, value_delimiter = ',')]

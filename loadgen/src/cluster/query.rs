@@ -1,4 +1,4 @@
-//! Queries that precede a run.
+//! Queries before and after a run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,13 +30,23 @@ pub(crate) fn members(endpoints: &[String]) -> anyhow::Result<MembersInfo> {
 
 /// Asks each reachable endpoint for its I/O backend.
 pub(crate) fn io_backends(endpoints: &[String]) -> BTreeSet<String> {
-    connections(endpoints).flat_map(|mut node| node.status()).map(|status| status.io_backend).collect()
+    connections(endpoints, CellId(0))
+        .flat_map(|mut node| node.status())
+        .map(|status| status.io_backend)
+        .collect()
+}
+
+/// Returns each cell's highest term among the reachable endpoints.
+pub(crate) fn terms(endpoints: &[String]) -> Vec<Option<u64>> {
+    let cells = connections(endpoints, CellId(0)).next().map_or(0, |node| node.cells);
+    let statuses = |cell| connections(endpoints, CellId(cell)).flat_map(|mut node| node.status());
+    (0..cells).map(|cell| statuses(cell).map(|status| status.term).max()).collect()
 }
 
 /// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
 pub(crate) fn policy_warning(endpoints: &[String]) -> Option<String> {
     let request = Request::Policy(PolicyRequest::WhoAmI);
-    let response = connections(endpoints).find_map(|mut node| node.call(&request).ok())?;
+    let response = connections(endpoints, CellId(0)).find_map(|mut node| node.call(&request).ok())?;
     let Reply::Policy(reply) = response.reply() else { return None };
     let policy = Policy::decode(reply.encoded).ok()?;
     let principal = policy.principals.values().next()?;
@@ -53,10 +63,10 @@ pub(crate) fn policy_warning(endpoints: &[String]) -> Option<String> {
 }
 
 /// Connects to each reachable endpoint in turn.
-fn connections(endpoints: &[String]) -> impl Iterator<Item = Connection> {
+fn connections(endpoints: &[String], cell: CellId) -> impl Iterator<Item = Connection> {
     let Credentials { tls, token } = credentials();
     let token = token.map(|token| token.current());
     endpoints
         .iter()
-        .flat_map(move |endpoint| Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref()))
+        .flat_map(move |endpoint| Connection::open_as(endpoint, cell, tls.as_ref(), token.as_ref()))
 }

@@ -81,6 +81,8 @@ struct Driver {
     outage: OutageState,
     /// Set from a connection attempt until the next reply of a leader.
     is_leader_unconfirmed: bool,
+    /// A leader has replied on the current connection, so replacing it counts as an unplanned reconnect.
+    is_established: bool,
 }
 
 #[derive(Debug)]
@@ -109,6 +111,7 @@ impl Driver {
             config,
             outage: OutageState::Pending,
             is_leader_unconfirmed: false,
+            is_established: false,
         }
     }
 
@@ -129,7 +132,7 @@ impl Driver {
             self.on_time(now);
             self.deliver_events(now);
             // A new connection attempt makes no progress until it is polled.
-            is_idle &= !self.execute_actions();
+            is_idle &= !self.execute_actions(now);
             if let Some(event) = self.sockets.poll_send(cx) {
                 is_idle = false;
                 self.on_socket_event(event);
@@ -189,7 +192,8 @@ impl Driver {
         let Some(Outage { from, until, is_restart }) = self.workload.outage() else { return };
         match &mut self.outage {
             OutageState::Pending if from <= now => {
-                self.outage = OutageState::Active(self.sockets.disconnect_all())
+                self.is_established = false;
+                self.outage = OutageState::Active(self.sockets.disconnect_all());
             }
             OutageState::Active(connections) if until <= now => {
                 let connections = std::mem::take(connections);
@@ -208,6 +212,7 @@ impl Driver {
     }
 
     fn replace_core(&mut self, now: Time) {
+        self.is_established = false;
         self.sockets.disconnect_all();
         self.core = ClientCore::new(self.config.clone(), now);
     }
@@ -220,6 +225,7 @@ impl Driver {
                 && let Some(endpoint) = self.core.leader_endpoint()
             {
                 self.is_leader_unconfirmed = false;
+                self.is_established = true;
                 self.monitor.on_served(self.cell.0, endpoint, now);
             }
             self.is_close_acked |= self.close_deadline.is_some()
@@ -240,12 +246,17 @@ impl Driver {
     }
 
     /// Executes the core's actions. Returns whether one started a connection.
-    fn execute_actions(&mut self) -> bool {
+    fn execute_actions(&mut self, now: Time) -> bool {
         let mut is_connecting = false;
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
                     is_connecting = true;
+                    if self.core.leader_endpoint().is_some() {
+                        self.monitor.on_probe(now);
+                    } else if std::mem::take(&mut self.is_established) {
+                        self.monitor.on_reconnect(now);
+                    }
                     self.sockets.connect(connection, endpoint);
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),

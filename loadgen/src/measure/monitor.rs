@@ -31,6 +31,9 @@ pub(crate) struct Monitor {
     pub(crate) locks: AtomicU64,
     /// Includes failures outside the window.
     pub(crate) opens_failed: AtomicU64,
+    /// Within the window: connections that were replaced unexpectedly, and second connections that were opened.
+    pub(crate) reconnects: AtomicU64,
+    pub(crate) probes: AtomicU64,
     /// When a client last recovered from an outage.
     pub(super) last_return: AtomicU64,
     is_stopped: AtomicBool,
@@ -61,6 +64,8 @@ impl Monitor {
             sessions: AtomicU64::new(0),
             locks: AtomicU64::new(0),
             opens_failed: AtomicU64::new(0),
+            reconnects: AtomicU64::new(0),
+            probes: AtomicU64::new(0),
             last_return: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             leaders: Mutex::default(),
@@ -101,6 +106,14 @@ impl Monitor {
             let (at_ms, endpoint) = (now.ms_since(self.started_at()), endpoint.to_owned());
             leaders.changes.push(LeaderChange { at_ms, cell, endpoint });
         }
+    }
+
+    pub(crate) fn on_reconnect(&self, now: Time) {
+        self.reconnects.fetch_add(self.is_measuring(now).into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn on_probe(&self, now: Time) {
+        self.probes.fetch_add(self.is_measuring(now).into(), Ordering::Relaxed);
     }
 
     /// Records that a connection to `cell` has finished closing.

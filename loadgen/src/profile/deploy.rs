@@ -9,6 +9,7 @@ use anyhow::ensure;
 use lockstep_local::cleanup::is_interrupted;
 use serde_json::json;
 
+use super::stability::Baseline;
 use super::{population, storm};
 use crate::engine;
 use crate::engine::fleet::Fleet;
@@ -60,7 +61,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
     ];
     let storm = Storm { after_ms: third, window_ms, is_restart: false };
     let clients = population.populate(Fleet::new(fleet)?.with_storm(storm), Pacing::default())?;
+    let baseline = Baseline::query(&fleet.endpoints);
     let mut report = engine::run(clients, &phases)?;
+    baseline.check(&mut report);
 
     let missing = u64::from(fleet.clients).saturating_sub(report.operation(Operation::Return).latency.count);
     if missing > 0 && !is_interrupted() {

@@ -101,7 +101,9 @@ impl Downtime {
         let fault = self.fault;
         let [gaps, library] = [&self.gaps_ms, &self.library_gaps_ms]
             .map(|gaps| gaps.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
-        report.highlight(format!("{median_ms:.0} ms"), format!("median gap after a leader is {fault}"));
+        let worst_ms = self.gaps_ms.iter().max().unwrap_or(&0);
+        let label = format!("median gap after a leader is {fault} (worst: {worst_ms} ms)");
+        report.highlight(format!("{median_ms:.0} ms"), label);
         report.notes.push(format!(
             "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms)"
         ));

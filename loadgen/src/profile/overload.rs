@@ -1,12 +1,13 @@
 //! The `overload` profile: drives the cluster past saturation and checks that it recovers.
 //!
 //! It measures the saturation point, then offers 0.5x, 1.5x, 3x and 0.5x of that rate on the same sessions.
-//! The cluster should maintain its throughput, reject the excess, lose no session and return to its earlier
-//! latency.
+//! The cluster should maintain its throughput, reject the excess, keep its leaders, connections and sessions,
+//! and return to its earlier latency.
 
 use anyhow::ensure;
 
 use super::peak::Saturation;
+use super::stability::Baseline;
 use crate::engine;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
@@ -48,7 +49,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
         }
     });
     let pacing = Pacing { backlog_timeout_ms: BACKLOG_TIMEOUT_MS, ..Pacing::default() };
+    let baseline = Baseline::query(&options.fleet.endpoints);
     let mut report = engine::run(Fleet::new(&options.fleet)?.with_clients(Load::Paced(pacing)), &phases)?;
+    baseline.check(&mut report);
     saturation.add_to(&mut report);
 
     let results = report.phases.clone();
