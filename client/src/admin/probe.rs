@@ -90,7 +90,9 @@ pub async fn cluster_at(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<MembersInfo, Error> {
-    discover(endpoints, &start_probes(endpoints, timeout, credentials)?).await.map(|(_, members)| members)
+    discover(endpoints, &start_probes(&system()?, endpoints, timeout, credentials)?)
+        .await
+        .map(|(_, members)| members)
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.

@@ -234,7 +234,12 @@ impl Client {
         let mut endpoints = self.0.config.endpoints.clone();
         let mut probes = self.0.probes.borrow().clone();
         if probes.is_empty() {
-            probes = start_probes(&endpoints, self.0.config.call_timeout, &self.0.config.credentials)?;
+            probes = start_probes(
+                self.host(),
+                &endpoints,
+                self.0.config.call_timeout,
+                &self.0.config.credentials,
+            )?;
             self.0.probes.send_replace(probes.clone());
         }
         let found = discover(&endpoints, &probes).await;

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::api::session::unexpected_outcome;
 use crate::core::{ClientConfig, MembersInfo, Outcome, Query};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
-use crate::runtime::host::system;
+use crate::runtime::host::Host;
 use crate::runtime::tls;
 
 /// Exists in every cluster.
@@ -21,13 +22,14 @@ const FIRST_CELL: CellId = CellId(0);
 
 /// Starts one driver per endpoint, for [`discover`].
 pub(crate) fn start_probes(
+    host: &Arc<dyn Host>,
     endpoints: &[String],
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<Vec<Handle>, Error> {
     let configs =
         endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, None, credentials))
+    Ok(start(host, configs.collect::<Result<_, _>>()?, None, credentials))
 }
 
 /// Returns the index of the first endpoint to respond, and its view of cell 0.

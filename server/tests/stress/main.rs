@@ -1,8 +1,6 @@
 //! Long process tests under load and faults, which `cargo test` omits.
 //!
 //! `.ci/run` runs the module `short`, and `.ci/nightly` runs the others.
-//!
-//! Run `chaos` in its own process: it starts the client's shared I/O thread inside a network namespace.
 
 mod chaos;
 mod frozen_disks;
