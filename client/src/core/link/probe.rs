@@ -8,7 +8,7 @@ use lockstep_wire::hello::HelloReply;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{ClusterId, NodeId, Status};
+use lockstep_wire::{ClusterId, NodeId, Status, mutant};
 
 use super::known_cell::Succession;
 use super::{Link, Target};
@@ -122,6 +122,7 @@ impl<T> Link<T> {
             return self.close_probe();
         }
         self.probes.pause(now, &mut self.rng);
+        mutant!(LinkNeverProbes, { return });
         let Some(endpoint) = self.endpoints.select_other(now, &mut self.rng) else { return };
         let connection = self.next_connection();
         let timeout_at = now.plus_ms(self.attempt_timeout_ms);
@@ -159,6 +160,7 @@ impl<T> Link<T> {
             && reply.status == Status::Ok
             && (self.cluster == reply.cluster || self.cluster == ClusterId::default())
             && self.known.advance_lineage(reply.lineage).is_ok();
+        mutant!(ProbeIgnoresTerm, { return self.leave_for(reply.leader_address, now) });
         if !is_own_cell || reply.leader == NodeId(0) || reply.term <= self.term {
             return;
         }
