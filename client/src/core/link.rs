@@ -545,6 +545,9 @@ impl<T> Link<T> {
         self.on_members(&hello.members);
         self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
         if hello.leader != NodeId(0) && hello.term != self.term {
+            if self.term != Term(0) && hello.term > self.term {
+                self.endpoints.on_elected(hello.leader_address);
+            }
             self.term = hello.term;
             self.probes.reset_pause();
         }

@@ -159,6 +159,11 @@ impl Endpoints {
         self.unresponsive = Some((self.address.clone(), until));
     }
 
+    /// Stops avoiding a member that has won an election since.
+    pub(super) fn on_elected(&mut self, address: &str) {
+        self.unresponsive.take_if(|(unresponsive, _)| unresponsive == address);
+    }
+
     fn is_unresponsive(&self, address: &str, now: Time) -> bool {
         self.unresponsive
             .as_ref()

@@ -127,6 +127,20 @@ fn silent_leader_is_left_for_a_later_term_at_once() {
 }
 
 #[test]
+fn silent_leader_is_no_longer_avoided_once_it_is_elected_again() {
+    let mut script = Script::awaiting_reply();
+    let (probe, _) = script.next_connect(200).unwrap();
+    script.answer(probe, &reply(2, 3, 6));
+    let (connection, _) = script.next_connect(0).unwrap();
+    script.answer(connection, &reply(3, 3, 6));
+    script.link.on_progress();
+    script.link.on_disconnected(connection, "reset", script.now);
+    let (connection, _) = script.next_connect(0).unwrap();
+    script.answer(connection, &reply(2, 1, 7));
+    assert_eq!(script.next_connect(0).expect("the hint is followed at once").1, "1:1");
+}
+
+#[test]
 fn no_other_answer_costs_the_connection() {
     let later = reply(2, 3, 6);
     for answer in [
