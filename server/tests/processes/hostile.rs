@@ -366,15 +366,16 @@ fn connection_flood_leaves_time_for_handshake() {
 }
 
 #[test]
-fn non_listening_shard_reserves_descriptors_for_peers() {
+fn one_shard_can_use_all_client_descriptors_but_no_reserved_ones() {
     let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     cluster.start_limited(0, "-n 1100");
     let other = CellId(1);
     drop(leader(&cluster.endpoints(), other, WAIT_TIMEOUT));
     let try_connect = |_| Connection::open(cluster.nodes[0].client, other).ok();
-    let clients: Vec<Connection> = (0..600).map_while(try_connect).collect();
-    assert!((300..500).contains(&clients.len()), "{} clients were let in", clients.len());
+    let clients: Vec<Connection> = (0..800).map_while(try_connect).collect();
+    // The limit leaves 698 descriptors for clients, of which one host gets 8/9.
+    assert!((600..640).contains(&clients.len()), "{} clients were let in", clients.len());
 }
 
 #[test]
