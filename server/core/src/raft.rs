@@ -269,6 +269,10 @@ impl Raft {
         // After a cluster restore, a node that originally joined is an initial member.
         config.is_joining &= restored.loaded.is_none() || restored.manifest.is_some();
         config.assert_valid();
+        assert!(
+            !restored.is_bootstrapped || restored.manifest.is_some(),
+            "a bootstrapped cell has a manifest"
+        );
         assert!(restored.has_payloads(), "unapplied payloads must be in memory");
         let through = restored.loaded.map_or(LogIndex(0), |snapshot| snapshot.index);
         let missing_snapshot = restored.recorded_snapshot.filter(|_| restored.lacks_state());

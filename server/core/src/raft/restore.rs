@@ -88,10 +88,8 @@ impl Restored {
                 );
                 self.manifest = Some(manifest);
             }
-            RecordKind::Bootstrapped => {
-                assert!(self.manifest.is_some(), "a bootstrapped cell has a manifest");
-                self.is_bootstrapped = true;
-            }
+            // The manifest may follow: the WAL carries each record forward when its own segment is recycled.
+            RecordKind::Bootstrapped => self.is_bootstrapped = true,
         }
     }
 
@@ -250,6 +248,16 @@ mod tests {
         assert_eq!((restored.term, restored.vote), (Term(3), None));
         assert_eq!(restored.log.payload(LogIndex(2)), Some(&b"c"[..]));
         assert_eq!(restored.log.term_at(LogIndex(1)), Some(Term(1)));
+    }
+
+    #[test]
+    fn manifest_may_be_carried_past_the_bootstrapped_record() {
+        let mut restored = Restored::new();
+        // A bootstrap id and an empty member list.
+        let payload = [&[1; 16][..], &[0; 2]].concat();
+        record(&mut restored, RecordKind::Bootstrapped, 0, 0, &[]);
+        record(&mut restored, RecordKind::Manifest, 0, 0, &payload);
+        assert!(restored.is_bootstrapped && restored.bootstrap_id() == Some(BootstrapId([1; 16])));
     }
 
     #[test]
