@@ -230,7 +230,7 @@ impl<T> Link<T> {
     /// Handles a lost connection or a failed connection attempt.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
         if self.probes.owns(connection) {
-            self.on_probe_lost();
+            self.on_probe_ended(now);
         } else if connection == self.connection && self.is_open() {
             self.drop_connection();
             self.back_off(reason, "", now);

@@ -20,6 +20,9 @@ const ELECTION_MS_ASSUMED: u64 = 250;
 /// The least interval between the starts of two probes begins at half an election timeout, and grows by this factor.
 const PAUSE_FACTOR: u64 = 4;
 const PAUSE_MS_MAX: u64 = 5_000;
+/// A probe that is this late is skipped. The client itself is then paused or overloaded, so input may be waiting
+/// unread, and a connection would add to the load.
+const LATENESS_MS_MAX: u64 = 50;
 
 /// When to probe, and the probe in flight.
 #[derive(Debug)]
@@ -115,14 +118,15 @@ impl<T> Link<T> {
 
     /// Times out the probe in flight, or starts one that is due.
     pub(super) fn tick_probe(&mut self, now: Time) {
-        if self.probes.deadline().is_none_or(|at| now < at) {
-            return;
-        }
+        let Some(due) = self.probes.deadline().filter(|at| *at <= now) else { return };
         if self.probes.in_flight.is_some() {
-            return self.close_probe();
+            return self.finish_probe(now);
         }
         self.probes.pause(now, &mut self.rng);
         mutant!(LinkNeverProbes, { return });
+        if now.ms_since(due) > LATENESS_MS_MAX {
+            return;
+        }
         let Some(endpoint) = self.endpoints.select_other(now, &mut self.rng) else { return };
         let connection = self.next_connection();
         let timeout_at = now.plus_ms(self.attempt_timeout_ms);
@@ -136,8 +140,10 @@ impl<T> Link<T> {
         self.actions.push_back(Action::Send { connection, bytes });
     }
 
-    pub(super) fn on_probe_lost(&mut self) {
+    pub(super) fn on_probe_ended(&mut self, now: Time) {
         self.probes.in_flight = None;
+        // The next probe may be due already, but it is not late.
+        self.probes.not_before = self.probes.not_before.max(now);
     }
 
     /// Consumes the bytes of the probe's connection. Its first frame ends the probe.
@@ -147,10 +153,10 @@ impl<T> Link<T> {
         match assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX) {
             Ok(None) => probe.assembler = assembler,
             Ok(Some(frame)) => {
-                self.close_probe();
+                self.finish_probe(now);
                 self.on_probe_reply(&frame, now);
             }
-            Err(_) => self.close_probe(),
+            Err(_) => self.finish_probe(now),
         }
     }
 
@@ -184,6 +190,11 @@ impl<T> Link<T> {
         self.probes.reset_pause();
         self.avoid_member(now);
         self.fail_over("stopped responding, and another member leads", leader_address, now);
+    }
+
+    fn finish_probe(&mut self, now: Time) {
+        self.close_probe();
+        self.on_probe_ended(now);
     }
 
     fn close_probe(&mut self) {

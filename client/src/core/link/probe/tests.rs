@@ -192,6 +192,24 @@ fn leader_that_is_always_slow_causes_few_probes() {
 }
 
 #[test]
+fn client_that_was_paused_reads_before_it_probes() {
+    let mut script = Script::awaiting_reply();
+    assert_eq!(script.next_connect(0), None);
+    script.now = script.now.plus_ms(300);
+    assert_eq!(script.next_connect(0), None);
+    assert!(script.next_connect(100).is_some());
+}
+
+#[test]
+fn slow_answer_without_a_leader_is_followed_by_another_probe() {
+    let mut script = Script::awaiting_reply();
+    let (probe, _) = script.next_connect(200).unwrap();
+    assert_eq!(script.next_connect(300), None);
+    script.answer(probe, &reply(2, 0, 6));
+    assert!(script.next_connect(0).is_some());
+}
+
+#[test]
 fn first_connection_does_not_wait_for_a_silent_endpoint() {
     let (mut script, _) = Script::connecting(&KnownCell::default(), Target::Leader);
     let (probe, _) = script.next_connect(ELECTION_MS_ASSUMED).unwrap();
