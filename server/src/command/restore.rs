@@ -300,9 +300,6 @@ impl RestoreArgs {
         if self.name.is_some() {
             line += " --name NAME";
         }
-        if let Some(shards) = self.shards {
-            line += &format!(" --shards {shards}");
-        }
         let grace = match self.grace {
             Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
             Some(Grace::Safe) | None => "safe".to_owned(),

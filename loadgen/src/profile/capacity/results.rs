@@ -135,7 +135,7 @@ impl Results {
                 self.extrapolated.as_ref().is_some_and(|it| it.cells as usize > CELLS_MAX),
                 "The target needs more cells than one cluster can have.",
             ),
-            (true, "Cell and shard counts are fixed when a cluster is formatted. Extra cells cost little."),
+            (true, "The cell count is fixed when a cluster is formatted. Extra cells cost little."),
         ];
         self.notes = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
     }
@@ -180,7 +180,10 @@ impl Results {
         report.results = serde_json::json!(self);
         report.notes.push(self.to_string());
         let label = if self.is_confirmed { "writes/s recommended" } else { "writes/s, unconfirmed" };
-        report.highlight(self.recommended_per_second.map_or("none".to_owned(), grouped), label);
+        match self.recommended_per_second {
+            Some(rate) => report.highlight(grouped(rate), label),
+            None => report.highlight("no rate".to_owned(), "was confirmed"),
+        }
         if let Some(range) = self.weakest(false).and_then(Scenario::range) {
             report.highlight(range, "writes/s limit");
         }
