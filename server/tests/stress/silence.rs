@@ -77,8 +77,8 @@ fn unreachable_leader_is_replaced_quickly_with_fast_timing() {
 #[test]
 fn frozen_leader_with_ten_thousand_connections_loses_no_session() {
     const CONNECTIONS: usize = 10_000;
-    // All clients share one I/O thread and one range of ports, and must reconnect within a keep-alive interval.
-    const TTL: Duration = Duration::from_secs(21);
+    // All clients share one I/O thread, which keeps up only in an optimized build.
+    const TTL: Duration = Duration::from_secs(10);
     // A client that waits for a reply opens a second connection.
     if getrlimit(Resource::Nofile).maximum.is_some_and(|files| files < 2 * CONNECTIONS as u64) {
         return skip("the open file limit is below 20,000");
