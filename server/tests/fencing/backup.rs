@@ -299,7 +299,8 @@ fn scheduled_backups_restore_a_secured_cluster() {
             spec.config.display()
         );
         let output = admin.expect(&line, 0, "the backup's policy returns");
-        backup = output.split_whitespace().last().unwrap().to_owned();
+        let next = output.lines().find(|line| line.starts_with("  lockstep restore")).expect(&output);
+        backup = next.split_whitespace().last().unwrap().to_owned();
         assert!(backup >= newest, "{output}");
     }
     let old_series = format!("prod/{}/epoch-0", cluster.id);
