@@ -1,0 +1,211 @@
+"""A secured cluster of three nodes and two proxies, its faults, and an operator's view of it."""
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import ssl
+import subprocess
+import time
+import urllib.request
+
+BINARY = os.environ["LOCKSTEP_BINARY"]
+# Neither outgoing connections nor a parallel test's cluster can take the port of a server that is restarting.
+HOST = f"127.0.0.{2 + os.getpid() % 250}"
+NODES = ("node1", "node2", "node3")
+PROXIES = ("proxy1", "proxy2")
+# The epoch is a fence's top 16 bits. This one puts fences above 2^62, where a double loses the low 10 bits.
+EPOCH = 20_000
+OWNER = "blocker-812"
+
+
+def wait_until(condition, failure, timeout=20):
+    """Returns the first true result of `condition`."""
+    deadline = time.monotonic() + timeout
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"{failure} after {timeout} s"
+        time.sleep(0.2)
+    return result
+
+
+@contextlib.contextmanager
+def paused(*processes):
+    try:
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+            os.waitpid(process.pid, os.WUNTRACED)
+        yield
+    finally:
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+
+
+def clean_environment():
+    return {key: value for key, value in os.environ.items() if not key.startswith("LOCKSTEP_")}
+
+
+def tls_flags(name):
+    return f"--tls-ca certs/ca.crt --tls-cert certs/{name}.crt --tls-key certs/{name}.key"
+
+
+class Cluster:
+    def __init__(self, directory):
+        self.directory = directory
+        self.processes = {}
+        with contextlib.ExitStack() as stack:
+            self.addresses = {
+                name: f"{HOST}:{stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1]}"
+                for name in (*NODES, *PROXIES, *(f"{node}-peer" for node in NODES), "dev", "dev-proxy")
+            }
+        self._operator = f"--endpoints {self.join(NODES)} {tls_flags('ops')} --timeout 30s"
+
+    def join(self, servers):
+        return ",".join(self.addresses[server] for server in servers)
+
+    def create(self):
+        for arguments in ("ca test", "ca other --dir other", "client ops", "client app", f"proxy edge --host {HOST}"):
+            self._run(f"cert {arguments}")
+        # Only a restore sets the epoch, so start from the backup of an empty cluster.
+        with self.development_server():
+            self._run(f"snapshot save empty.backup --endpoints {self.addresses['dev']}")
+        members = ", ".join(
+            f'{{ id = {i}, client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
+            for i, node in enumerate(NODES, 1)
+        )
+        for i, node in enumerate(NODES, 1):
+            self._run(f"cert node {node} --host {HOST}")
+            (self.directory / f"{node}.toml").write_text(f"""
+                data = "{node}"
+                node = {i}
+                admins = ["cert:ops"]
+                tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
+                nodes = [{members}]
+            """)
+            self._run(
+                f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace 0s --shards 1 --segment-mib 4"
+            )
+        self._run("token create unknown.token")
+        (self.directory / "policy.toml").write_text(f"""
+            principals."cert:app" = {{}}
+            principals."token:app".tokens = ["{self._run("token create app.token")}"]
+            principals."token:reader".tokens = ["{self._run("token create reader.token")}"]
+            namespaces."*" = {{ lock = ["cert:app", "token:app"], read = ["token:reader"] }}
+        """)
+        self._start(NODES)
+        self.operate("policy apply policy.toml")
+        self._start(PROXIES)
+
+    def close(self):
+        self._kill(self.processes)
+
+    def _command(self, arguments, **options):
+        command = [BINARY, *arguments.split()]
+        return subprocess.Popen(command, cwd=self.directory, env=clean_environment(), text=True, **options)
+
+    def _run(self, arguments, check=True):
+        process = self._command(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        output, errors = process.communicate()
+        if process.returncode == 0:
+            return output.strip()
+        if check:
+            raise RuntimeError(f"lockstep {arguments} exited with {process.returncode}: {errors}")
+        return None
+
+    def _spawn(self, name, arguments):
+        with open(self.directory / f"{name}.log", "a") as log:
+            self.processes[name] = self._command(arguments, stdout=log, stderr=log)
+
+    def _start(self, servers):
+        for server in servers:
+            if server in NODES:
+                self._spawn(server, f"serve --config {server}.toml")
+            else:
+                options = f"--listen {self.addresses[server]} --endpoints {self.join(NODES)} {tls_flags('edge')}"
+                self._spawn(server, f"proxy {options}")
+        for proxy in set(servers) & set(PROXIES):
+            self._await_proxy(f"https://{self.addresses[proxy]}")
+
+    def _await_proxy(self, url):
+        context = ssl.create_default_context(cafile=self.directory / "certs/ca.crt")
+
+        def is_ready():
+            with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/readyz", timeout=5, context=context):
+                return True
+
+        wait_until(is_ready, f"{url} is not ready", 60)
+
+    def _kill(self, servers):
+        for server in servers:
+            self.processes[server].kill()
+        for server in servers:
+            self.processes[server].wait()
+
+    @contextlib.contextmanager
+    def development_server(self):
+        """Runs a separate cluster without TLS, whose servers are `dev` and `dev-proxy`."""
+        listen = f"--listen {self.addresses['dev']} --proxy-listen {self.addresses['dev-proxy']}"
+        self._spawn("dev", f"dev --replicas 1 --cells 2 --data dev {listen}")
+        try:
+            self._await_proxy(f"http://{self.addresses['dev-proxy']}")
+            yield
+        finally:
+            self._kill(["dev"])
+
+    @contextlib.contextmanager
+    def killed(self, *servers):
+        """Kills servers, and restarts them after the block."""
+        self._kill(servers)
+        try:
+            yield
+        finally:
+            self._start(servers)
+
+    def frozen(self, *servers):
+        """Stops servers for a block. Their connections stay open."""
+        return paused(*(self.processes[server] for server in servers))
+
+    def operate(self, arguments, check=True):
+        """Runs a command as the operator. Returns its output, or without `check` None if it fails."""
+        return self._run(f"{arguments} {self._operator}", check)
+
+    def await_health(self):
+        wait_until(lambda: self.operate("health", check=False) is not None, "the cluster is unhealthy", 60)
+
+    def holders(self, name):
+        return json.loads(self.operate(f"get {name} --json"))["holders"]
+
+    def waiters(self, name):
+        return json.loads(self.operate(f"get {name} --all --json"))["waiters"]
+
+    def await_waiter(self, name):
+        return wait_until(lambda: self.waiters(name), "no waiter is queued")[0]
+
+    def await_unused(self, name, timeout=20):
+        wait_until(lambda: not self.waiters(name) and not self.holders(name), "a hold or wait remains", timeout)
+
+    def block(self, name):
+        """Takes a lock with a lease that outlasts any fault. Returns a function that releases it."""
+        key_file = f"--key-file {time.monotonic_ns()}.key"
+        self.operate(f"lease acquire {name} --ttl 10m --wait 30s --owner {OWNER} {key_file}")
+        return lambda: self.operate(f"lease release {key_file}")
+
+    def _cell(self, name):
+        namespaces = map(json.loads, self.operate("namespace list --json").splitlines())
+        return next(row["cell"] for row in namespaces if row["namespace"] == name.split("/")[2])
+
+    def leader(self, name):
+        """Returns the node that leads the cell of a lock that is in use."""
+        self.await_health()
+        return f"node{json.loads(self.operate('status --json'))['cells'][self._cell(name)]['leader']}"
+
+    @contextlib.contextmanager
+    def moving(self, name):
+        """Moves a held lock's namespace to the other cell. The block must release the lock."""
+        # A move is refused if a lease outlasts its timeout.
+        options = f"--to-cell {1 - self._cell(name)} --drain-timeout 20m {self._operator}"
+        self._spawn("move", f"namespace move {name.split('/')[2]} {options}")
+        wait_until(lambda: self.holders(name)[0]["release_requested"], "the move has not started")
+        yield
+        if self.processes["move"].wait(60) != 0:
+            raise RuntimeError(f"the move failed; see {self.directory}/move.log")

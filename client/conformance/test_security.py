@@ -1,0 +1,40 @@
+"""Credentials. The other tests use TLS and a token file."""
+
+import shutil
+
+from cluster import wait_until
+from driver import NATIVE
+
+
+def test_plaintext_needs_no_credentials(cluster, start, name):
+    with cluster.development_server():
+        server = "dev" if start.language in NATIVE else "dev-proxy"
+        start(servers=[server], TLS_CA=None, TOKEN_FILE=None).acquire("a", name)
+
+
+def test_client_certificate(cluster, start, name):
+    start(TOKEN_FILE=None, TLS_CERT="certs/app.crt", TLS_KEY="certs/app.key").acquire("a", name)
+    assert cluster.holders(name)[0]["principal"] == "cert:app"
+
+
+def test_refusal_is_not_retried(cluster, start, name):
+    for token_file in (None, "unknown.token", "reader.token"):
+        start(TOKEN_FILE=token_file).ask(f"acquire a {name} exclusive forever", "error")
+
+
+def test_server_of_another_ca_is_rejected(cluster, start, name):
+    start(TLS_CA="other/ca.crt").ask(f"acquire a {name} exclusive 2000", "error", "busy")
+
+
+def test_token_file_is_read_again(cluster, start, name):
+    token_file = cluster.directory / "rotating.token"
+    shutil.copy(cluster.directory / "unknown.token", token_file)
+    worker = start(TOKEN_FILE=token_file)
+    worker.ask(f"acquire a {name} exclusive try", "error")
+    shutil.copy(cluster.directory / "app.token", token_file)
+    ids = iter(range(1000))
+
+    def is_accepted():
+        return worker.ask(f"acquire b{next(ids)} {name} exclusive try", "acquired", "error").kind == "acquired"
+
+    wait_until(is_accepted, "the new token is not used", 8)
