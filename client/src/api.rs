@@ -1,6 +1,7 @@
 //! The API for applications, and the task that drives the core for it.
 
 pub mod blocking;
+pub(crate) mod busy;
 pub(crate) mod claim;
 pub(crate) mod client;
 pub(crate) mod discovery;

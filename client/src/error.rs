@@ -7,7 +7,7 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
 
-use crate::core::{Failure, LossReason};
+use crate::core::{Failure, LockInfo, LossReason};
 
 /// An error from a client operation. Use [`Error::kind`] to decide how to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,10 +22,12 @@ pub enum Error {
         detail: String,
     },
     /// An acquire without a wait time found the lock taken.
-    #[error("{name} is busy: it has another holder, a waiter or a delay")]
+    #[error("{name} is busy{}", explain(state.as_deref()))]
     Busy {
         /// The lock.
         name: String,
+        /// The lock's state just after the attempt, unless it could not be read within 500 ms.
+        state: Option<Box<LockInfo>>,
     },
     /// A reentrant acquire found its owner already in the wait queue.
     #[error("owner {owner:?} is already waiting for {name}; retry after that acquire completes")]
@@ -36,12 +38,14 @@ pub enum Error {
         owner: String,
     },
     /// The lock was not granted within the wait time.
-    #[error("{name} was not granted within {waited:?}; retry or wait longer")]
+    #[error("{name} was not granted within {waited:?}{}", explain(state.as_deref()))]
     TimedOut {
         /// The lock.
         name: String,
         /// The wait time.
         waited: Duration,
+        /// The lock's state just after the attempt, unless it could not be read within 500 ms.
+        state: Option<Box<LockInfo>>,
     },
     /// The lock was granted, but the hold ended before the client learned of it.
     #[error(
@@ -118,7 +122,7 @@ pub enum Error {
         reason: LossReason,
     },
     /// The request timed out and was not executed.
-    #[error("{operation}: cell unavailable ({last_error}); not executed, safe to retry")]
+    #[error("{operation}: cluster unavailable ({last_error}); not executed, safe to retry")]
     Unavailable {
         /// The attempted operation.
         operation: String,
@@ -137,8 +141,8 @@ pub enum Error {
     },
     /// The cell's disks are full, or its state has reached the memory quota.
     #[error(
-        "{operation}: the cell's disks are full or it is at its memory quota; not executed. Existing locks \
-         remain held and can be released. Retry after freeing disk space (see `lockstep status`) or locks"
+        "{operation}: the cluster's disks are full or it is at its memory quota; not executed. Existing \
+         locks remain held and can be released. Retry after freeing disk space (see `lockstep status`) or locks"
     )]
     NoSpace {
         /// The attempted operation.
@@ -162,7 +166,7 @@ pub enum Error {
         token: FencingToken,
     },
     /// The lock and the session belong to different cells, possibly because the namespace was moved.
-    #[error("{name} is not in this session's cell; use a session opened for that name")]
+    #[error("this session cannot acquire {name}; use a new session opened for that name")]
     WrongCell {
         /// The lock.
         name: String,
@@ -232,6 +236,44 @@ pub fn abbreviate(text: &str) -> String {
         return text.to_owned();
     }
     text.chars().take(KEPT_CHARS).chain("...".chars()).collect()
+}
+
+/// Quotes a label that a client chose, unless it is one plain word. The result is safe to print to a terminal,
+/// and cannot imitate the text around it.
+pub fn format_label(client_id: &str) -> String {
+    let is_plain = client_id.bytes().all(|byte| byte.is_ascii() && byte != b' ');
+    if is_plain { client_id.escape_debug().to_string() } else { format!("{client_id:?}") }
+}
+
+/// Describes why a lock is unavailable, such as `held by db1/77 (5m 3s left)`. Returns `None` if it is free.
+pub fn describe_obstacle(lock: &LockInfo) -> Option<String> {
+    if lock.in_grace_period {
+        let notice = "no locks are granted in the post-restore grace period; see `lockstep status`";
+        return Some(notice.to_owned());
+    }
+    let Some(holder) = lock.holders.first() else {
+        return Some(format!("blocked by a lock-delay or min-hold ({})", left(lock.delays.first()?.left_ms)));
+    };
+    let mut text = format!("held by {}", format_label(&holder.client_id));
+    if holder.left_ms > 0 {
+        text += &format!(" ({})", left(holder.left_ms));
+    }
+    if lock.holders_total > 1 {
+        text += &format!(" and {} more", lock.holders_total - 1);
+    }
+    Some(text)
+}
+
+fn left(ms: u32) -> String {
+    match ms.div_ceil(1_000) {
+        seconds @ 0..60 => format!("{seconds}s left"),
+        seconds @ 60..3_600 => format!("{}m {}s left", seconds / 60, seconds % 60),
+        seconds => format!("{}h {}m left", seconds / 3_600, seconds / 60 % 60),
+    }
+}
+
+fn explain(state: Option<&LockInfo>) -> String {
+    after_colon(&state.and_then(describe_obstacle).unwrap_or_default())
 }
 
 fn after_colon(detail: &str) -> String {

@@ -72,9 +72,9 @@ pub use api::name::escape_segment;
 pub use api::token::TokenInfo;
 pub use api::watch::{Observer, Watch};
 pub use api::{blocking, session};
-#[doc(hidden)]
-pub use error::abbreviate;
 pub use error::{Error, ErrorKind};
+#[doc(hidden)]
+pub use error::{abbreviate, describe_obstacle, format_label};
 pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;

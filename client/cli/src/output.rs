@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+pub(crate) use lockstep_client::format_label;
 use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;
@@ -9,12 +10,6 @@ use crate::exit;
 /// Completes a sentence that starts with "cell".
 pub(crate) const GRACE_PERIOD_NOTICE: &str =
     "is in its post-restore grace period (`lockstep status` shows the time left)";
-
-/// Formats a label that a client chose. One of several words is quoted, so that it cannot imitate a principal.
-pub(crate) fn format_label(client_id: &str) -> String {
-    let is_plain = client_id.bytes().all(|byte| byte.is_ascii() && byte != b' ');
-    if is_plain { escape(client_id) } else { format!("{client_id:?}") }
-}
 
 /// Formats a client id with its principal.
 pub(crate) fn format_client(client_id: &str, principal: &str) -> String {

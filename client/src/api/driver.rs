@@ -297,6 +297,9 @@ impl Driver {
                 }
             }
         }
+        if self.core.poll_retry() {
+            tracing::warn!(last_error = self.core.last_error(), "cannot reach the cluster; retrying");
+        }
         if self.core.poll_denial() {
             self.credentials.reload_token();
         }
@@ -356,7 +359,7 @@ impl Driver {
         let (cell, last_error) = (self.cell, self.core.last_error());
         match (state.condition(), condition) {
             (_, Condition::Jeopardy) => {
-                tracing::warn!(%cell, last_error, "session in jeopardy: the cell is not responding; do not rely on its locks");
+                tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until the cluster responds");
             }
             (Condition::Jeopardy, Condition::Safe) => {
                 tracing::info!(%cell, "session recovered")
@@ -427,9 +430,9 @@ impl Driver {
         }
         let name = state.name.clone();
         match outcome {
-            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name }),
+            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name, state: None }),
             Outcome::TimedOut => {
-                Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)) })
+                Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)), state: None })
             }
             Outcome::Lost { token, reason } => Err(Error::Lost { name, token, reason }),
             Outcome::Failed(failure) => Err(Error::from_acquire(&name, failure)),

@@ -244,7 +244,7 @@ impl LockHandle {
     fn hold_of(&self, name: &str) -> Result<&Hold, Error> {
         let hold = self.0.holds.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
             operation: format!("looking up {name}"),
-            detail: "not one of this handle's locks".to_owned(),
+            detail: format!("this handle's locks are {}", Vec::from_iter(self.names()).join(", ")),
         })?;
         self.ensure_held().map(|()| &**hold)
     }

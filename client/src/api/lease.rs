@@ -114,7 +114,7 @@ impl LeaseBuilder {
                 ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
             };
             if !can_retry || host.until(deadline) <= backoff {
-                return Err(error);
+                return Err(self.lock.client.explain_busy(error).await);
             }
             tracing::warn!(%error, "acquire failed; retrying");
             host.sleep(backoff).await;
@@ -156,15 +156,15 @@ impl LeaseBuilder {
         let timeout_at = client.host().now().plus_validity(wait_ms);
         match client.call_lease_in_cell(&name, &key, operation).await? {
             Outcome::Leased(grant) => Ok(Lease { client: client.clone(), name, key, grant }),
-            Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name }),
+            Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name, state: None }),
             // The wait was not refreshed in time, because of a pause or a partition.
             Outcome::TimedOut if client.host().now() < timeout_at => {
                 Err(Error::LeaseEnded { name, token: FencingToken(0), reason: EndReason::Expired })
             }
             Outcome::TimedOut if deadline == Time::NEVER => {
-                Err(Error::TimedOut { name, waited: Duration::from_millis(wait_ms.into()) })
+                Err(Error::TimedOut { name, waited: Duration::from_millis(wait_ms.into()), state: None })
             }
-            Outcome::TimedOut => Err(Error::TimedOut { name, waited: self.lock.wait }),
+            Outcome::TimedOut => Err(Error::TimedOut { name, waited: self.lock.wait, state: None }),
             other => Err(unexpected_outcome("acquiring a lease", &other)),
         }
     }

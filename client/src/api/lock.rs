@@ -65,7 +65,8 @@ impl Lock {
     }
 
     /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
-    /// [`ErrorKind::Busy`]. This does not limit how long the lock is held.
+    /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 500 ms. This does not limit
+    /// how long the lock is held.
     ///
     /// By default the client waits indefinitely, rejoining the wait queue once a day. Zero tries once without
     /// queueing, which may take up to [`Config::call_timeout`](crate::Config::call_timeout).
@@ -166,6 +167,14 @@ impl Lock {
     /// last error if the cluster was unavailable. Permanent errors, such as an invalid name or a closed
     /// client, are returned immediately.
     pub async fn acquire(&self) -> Result<LockGuard, Error> {
+        match self.acquire_all(self.wait).await {
+            Ok(guard) => Ok(guard),
+            Err(error) => Err(self.client.explain_busy(error).await),
+        }
+    }
+
+    /// Acquires the locks within [`Lock::wait`]. With a `queue_max` of zero, this tries each lock once.
+    async fn acquire_all(&self, queue_max: Duration) -> Result<LockGuard, Error> {
         let mode = self.validate()?;
         let deadline = if self.wait.is_zero() { Time::NEVER } else { self.client.host().after(self.wait) };
         loop {
@@ -176,7 +185,7 @@ impl Lock {
                     None => Claim::new(mode),
                 };
                 if claim.hold.get().is_none() {
-                    let hold = self.acquire_one(name, mode, deadline).await?;
+                    let hold = self.acquire_one(name, mode, deadline, queue_max).await?;
                     claim.hold.get_or_init(|| Arc::new(hold));
                 }
                 claims.push(claim);
@@ -189,14 +198,14 @@ impl Lock {
         }
     }
 
-    /// Acquires the lock without queueing, or returns `None` if it is taken. Ignores [`Lock::wait`].
+    /// Acquires the lock without queueing, or returns `None` if it is taken.
     ///
     /// # Errors
-    /// Fails if the options are invalid, or the cell does not respond within
-    /// [`Config::call_timeout`](crate::Config::call_timeout).
+    /// Fails if the options are invalid, or the cluster does not respond within
+    /// [`Config::call_timeout`](crate::Config::call_timeout) or a nonzero [`Lock::wait`].
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
-        match self.clone().wait(Duration::ZERO).acquire().await {
+        match self.acquire_all(Duration::ZERO).await {
             Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
             result => result.map(Some),
         }
@@ -209,7 +218,10 @@ impl Lock {
     /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
     pub async fn acquire_in(self, session: &Session) -> Result<Hold, Error> {
         let (name, mode) = self.single("`acquire_in`")?;
-        session.acquire_here(self.options(name, mode, self.wait)).await
+        match session.acquire_here(self.options(name, mode, self.wait)).await {
+            Ok(hold) => Ok(hold),
+            Err(error) => Err(self.client.explain_busy(error).await),
+        }
     }
 
     /// Validates the options for a `feature` that supports only a single, non-reentrant lock.
@@ -258,11 +270,17 @@ impl Lock {
     }
 
     /// Acquires one lock, retrying transient errors until `deadline`.
-    async fn acquire_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
+    async fn acquire_one(
+        &self,
+        name: &str,
+        mode: Mode,
+        deadline: Time,
+        queue_max: Duration,
+    ) -> Result<Hold, Error> {
         let host = self.client.host();
         let (mut backoff, mut redirects) = (BACKOFF_MIN, Redirects::default());
         loop {
-            let error = match self.try_one(name, mode, deadline).await {
+            let error = match self.try_one(name, mode, deadline, queue_max).await {
                 Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
@@ -270,7 +288,7 @@ impl Lock {
             if self.client.is_closed() {
                 return Err(Error::Closed { operation: format!("acquiring {name}") });
             }
-            if self.wait.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
+            if queue_max.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
                 return Err(error);
             }
             tracing::warn!(lock = name, %error, "acquire failed; retrying");
@@ -280,10 +298,16 @@ impl Lock {
     }
 
     /// Makes one attempt, waiting until `deadline` or the cell's maximum wait time.
-    async fn try_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
+    async fn try_one(
+        &self,
+        name: &str,
+        mode: Mode,
+        deadline: Time,
+        queue_max: Duration,
+    ) -> Result<Hold, Error> {
         let operation = || format!("acquiring {name}");
         let no_response = |cause| format!("no response within {:?}; {cause}", self.wait);
-        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait };
+        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait, state: None };
         let unavailable = |last_error| Err(Error::Unavailable { operation: operation(), last_error });
         let session = match self.with_deadline(deadline, self.client.session(name)).await {
             // No acquire was sent, and an unconfirmed session expires on its own.
@@ -291,7 +315,7 @@ impl Lock {
             Some(session) => session?,
             None => return unavailable(no_response(self.client.last_error(name).await?)),
         };
-        let wait = self.client.host().until(deadline).min(self.wait);
+        let wait = self.client.host().until(deadline).min(queue_max);
         let state = HoldState::new(name);
         let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&state));
         // Dropping the future cancels the acquire.

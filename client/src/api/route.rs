@@ -77,7 +77,7 @@ impl Client {
         routes.learn(path, route);
         let (delay, elapsed) = redirects.next(&**self.host());
         if elapsed >= self.call_timeout() {
-            let last_error = format!("cell {} has not adopted the moved namespace yet", routes.cell(path));
+            let last_error = "the namespace is still being moved".to_owned();
             return Err(Error::Unavailable { operation, last_error });
         }
         if !delay.is_zero() {

@@ -125,6 +125,8 @@ pub struct Link<T> {
     sent_token: Option<BearerToken>,
     /// See [`super::ClientCore::poll_denial`].
     pub(super) was_denied: bool,
+    /// See [`super::ClientCore::poll_retry`].
+    pub(super) has_retry_to_log: bool,
     role: Role,
     /// The cell count from the last Hello reply, or 0.
     cells: u16,
@@ -168,6 +170,7 @@ impl<T> Link<T> {
             token: config.token.clone(),
             sent_token: None,
             was_denied: false,
+            has_retry_to_log: false,
             role: if config.is_proxy { Role::Proxy } else { Role::Client },
             cells: 0,
             target,
@@ -469,7 +472,12 @@ impl<T> Link<T> {
 
     fn back_off(&mut self, reason: &str, hint: &str, now: Time) {
         let hint = if self.target == Target::Leader { hint } else { "" };
+        let before = self.endpoints.failures;
         self.phase = Phase::Backoff(self.endpoints.fail_over(now, reason, hint, &mut self.rng));
+        // One failure is routine, and so is a pinned member that is down.
+        let failures = self.endpoints.failures;
+        self.has_retry_to_log |=
+            self.target == Target::Leader && failures > before.max(1) && failures.is_power_of_two();
         if let Some(found) = self.endpoints.take_replacement() {
             let failure = Failure::ClusterChanged { expected: self.cluster, found };
             self.events.push_back(LinkEvent::Failed(failure));

@@ -131,8 +131,8 @@ impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LossReason::Ended(reason) => f.write_str(reason.name()),
-            LossReason::Unconfirmed => f.write_str("not confirmed by the cell in time"),
-            LossReason::Unknown => f.write_str("unknown to the cell"),
+            LossReason::Unconfirmed => f.write_str("not confirmed by the cluster in time"),
+            LossReason::Unknown => f.write_str("unknown to the cluster"),
             LossReason::ClusterChanged => f.write_str("the cluster was replaced"),
         }
     }

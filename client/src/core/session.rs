@@ -242,6 +242,11 @@ impl ClientCore {
         std::mem::take(&mut self.link.was_denied)
     }
 
+    /// Returns whether the driver should log that reconnecting keeps failing. This gets rarer during an outage.
+    pub fn poll_retry(&mut self) -> bool {
+        std::mem::take(&mut self.link.has_retry_to_log)
+    }
+
     /// Returns the number of pending calls, including cancelled ones that await a reply.
     pub fn outstanding_total(&self) -> usize {
         self.calls.len() + self.leases.outstanding_total()

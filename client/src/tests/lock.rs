@@ -102,6 +102,7 @@ async fn wait_times_out_as_busy() {
         let started = tokio::time::Instant::now();
         let busy = cell.client().lock(NAME).wait(wait).acquire().await.unwrap_err();
         assert_eq!(busy.kind(), ErrorKind::Busy, "{busy}");
+        assert!(busy.to_string().contains(": held by "), "{busy}");
         assert!(started.elapsed() <= Duration::from_millis(elapsed_ms_max), "{:?}", started.elapsed());
     }
     let invalid = cell.client().lock("worker").acquire().await.unwrap_err();
@@ -382,7 +383,21 @@ async fn session_distinguishes_holders_with_the_same_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_lost_lock_is_logged_once() {
+async fn wait_bounds_a_try_during_an_outage() {
+    let cell = Cell::new();
+    let client = cell.client();
+    drop(client.lock(OTHER).acquire().await.unwrap());
+    cell.partition(&client);
+    let (started, wait) = (tokio::time::Instant::now(), Duration::from_millis(300));
+    client.lock(NAME).wait(wait).try_acquire().await.unwrap_err();
+    assert!(started.elapsed() <= wait, "{:?}", started.elapsed());
+    cell.reconnect(&client);
+    sleep(TTL).await;
+    assert!(!cell.is_held(NAME));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_are_logged_and_each_lost_lock_once() {
     // With a single dispatcher, tracing would cache the disinterest of other tests' threads.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let (reader, writer) = std::io::pipe().unwrap();
@@ -392,7 +407,7 @@ async fn each_lost_lock_is_logged_once() {
     let client = cell.client();
     drop(client.lock(OTHER).acquire().await.unwrap());
     client.lock(OTHER).acquire().await.unwrap().resign();
-    for reason in ["revoked", "not confirmed by the cell in time", "closed"] {
+    for reason in ["revoked", "not confirmed by the cluster in time", "closed"] {
         let guard = client.lock(NAME).acquire().await.unwrap();
         expected.push(format!("lock={NAME:?} fence={} reason={reason:?}", guard.fence().unwrap()));
         match reason {
@@ -409,6 +424,7 @@ async fn each_lost_lock_is_logged_once() {
     let text = std::io::read_to_string(reader).unwrap();
     let losses: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("lock lost ")?.1)).collect();
     assert_eq!(losses, expected);
+    assert!((1..10).contains(&text.matches("cannot reach the cluster; retrying").count()), "{text}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,8 +53,7 @@ async fn busy_and_invalid_locks_have_clear_errors() {
     let client = Cell::new().client();
     let held = hold(&client, NAME).await.unwrap();
     let error = client.lock(NAME).wait(Duration::ZERO).acquire_in(held.session()).await.unwrap_err();
-    expect_test::expect!["/ls/demo/job is busy: it has another holder, a waiter or a delay"]
-        .assert_eq(&error.to_string());
+    assert_eq!(error.to_string(), format!("{NAME} is busy: held by {}", client.id()));
     let error = hold(&client, "job").await.unwrap_err();
     expect_test::expect![[r#""job": lock name must start with /ls/, as in /ls/demo/job; nothing was sent"#]]
         .assert_eq(&error.to_string());

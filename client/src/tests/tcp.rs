@@ -143,7 +143,7 @@ async fn connect_error_names_the_endpoints() {
     let mut config = Config::new(["127.0.0.1:1"]);
     config.call_timeout = Duration::from_millis(300);
     let error = Client::connect(config).await.unwrap_err();
-    expect_test::expect!["connecting to the cluster at 127.0.0.1:1: cell unavailable (127.0.0.1:1: Connection refused (os error 111)); not executed, safe to retry"]
+    expect_test::expect!["connecting to the cluster at 127.0.0.1:1: cluster unavailable (127.0.0.1:1: Connection refused (os error 111)); not executed, safe to retry"]
         .assert_eq(&error.to_string());
     let error = Client::connect(Config::new::<String>([])).await.unwrap_err();
     assert!(matches!(error, Error::Invalid { .. }));
@@ -266,5 +266,5 @@ async fn unconfirmed_session_makes_an_acquire_unavailable() {
     timeout(TTL, async { while client.get(NAME).await.is_err() {} }).await.unwrap();
     server.with(|cell| cell.faults.is_slow = true);
     let error = client.lock(NAME).try_acquire().await.unwrap_err();
-    assert!(error.to_string().starts_with(&format!("acquiring {NAME}: cell unavailable")), "{error}");
+    assert!(error.to_string().starts_with(&format!("acquiring {NAME}: cluster unavailable")), "{error}");
 }

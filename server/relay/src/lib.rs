@@ -410,11 +410,11 @@ impl Relay {
         let result = match call.position {
             Some(position) => Ok(Response::Acquired(Acquired::Queued { position })),
             None if call.attempts.may_have_executed(call.state == State::Sent) => {
-                Err(Error::new(Status::OutcomeUnknown, "the cell did not confirm the request; repeat it"))
+                Err(Error::new(Status::OutcomeUnknown, "the cluster did not confirm the request; repeat it"))
             }
             None => Err(Error::new(
                 Status::NoQuorum,
-                "the proxy cannot reach a working leader of the cell; see its log",
+                "the proxy cannot reach the cluster, or it has no working leader; see the proxy's log",
             )),
         };
         self.finish(id, result);

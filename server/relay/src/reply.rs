@@ -221,5 +221,5 @@ impl Call {
 }
 
 fn unexpected_reply() -> Error {
-    Error::new(Status::OutcomeUnknown, "the cell sent an unexpected reply")
+    Error::new(Status::OutcomeUnknown, "the cluster sent an unexpected reply")
 }

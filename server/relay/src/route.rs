@@ -24,7 +24,7 @@ impl Relay {
         let namespace = call.operation.namespace();
         self.routes.learn(&format!("/ls/{namespace}"), route);
         if call.operation.session().is_some() {
-            let detail = "the namespace was moved to another cell; close this session and open a new one";
+            let detail = "the namespace was moved; close this session and open a new one";
             return self.finish(id, Err(Error::new(Status::SessionMoved, detail)));
         }
         let is_adoption_pending = self.routes.cell_of_namespace(namespace) == call.cell;

@@ -38,7 +38,7 @@ impl Relay {
                         }
                         Failure::Rejected { status, detail } => Error::new(status, detail),
                         Failure::Backlog => Error::overloaded("the proxy's memory for watches is full"),
-                        _ => Error::new(Status::NoQuorum, "the proxy cannot reach the cell"),
+                        _ => Error::new(Status::NoQuorum, "the proxy cannot reach the cluster"),
                     };
                     self.finish(CallId(id), Err(error));
                 }

@@ -129,7 +129,7 @@ async fn waiting_command_follows_a_move() {
     within(async { while client.get(JOB).await.unwrap().waiters.is_empty() {} }).await;
     client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
     guard.release().await.unwrap();
-    expect_exit(command, 0, "was moved to another cell");
+    expect_exit(command, 0, "was moved; waiting for it again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -4,10 +4,9 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::{Client, Error, Lock, LockInfo};
-use lockstep_inspect::timestamp::left;
+use lockstep_client::{Client, Lock, describe_obstacle};
 
-use crate::output::{GRACE_PERIOD_NOTICE, format_label, print_stderr};
+use crate::output::print_stderr;
 
 /// Delay before reporting that an acquire is waiting, and before campaigning again.
 pub(crate) const NOTICE_DELAY: Duration = Duration::from_millis(700);
@@ -65,44 +64,19 @@ impl AcquireArgs {
 pub(crate) async fn report_wait(client: &Client, name: &str) {
     tokio::time::sleep(NOTICE_DELAY).await;
     if let Ok(lock) = client.get(name).await {
-        print_stderr(&wait_notice(name, obstacle(&lock).as_deref(), lock.waiters_total.saturating_sub(1)));
+        print_stderr(&wait_notice(
+            name,
+            describe_obstacle(&lock).as_deref(),
+            lock.waiters_total.saturating_sub(1),
+        ));
     }
 }
 
 fn wait_notice(name: &str, obstacle: Option<&str>, other_waiters: u32) -> String {
-    let state = obstacle.unwrap_or("it has no holder, but the cell has not granted it yet");
+    let state = obstacle.unwrap_or("it has no holder, but has not been granted yet");
     let waiters =
         if other_waiters == 0 { String::new() } else { format!(", other waiters: {other_waiters}") };
     format!("waiting for {name}; {state}{waiters}")
-}
-
-/// Explains an acquire that was not granted. Returns `None` for other errors, or if the cause is gone.
-pub(crate) async fn explain_conflict(client: &Client, error: &Error, timeout: Duration) -> Option<String> {
-    let (name, result) = match error {
-        Error::Busy { name } => (name, "is busy".to_owned()),
-        Error::TimedOut { name, waited } => (name, format!("was not granted within {waited:?}")),
-        _ => return None,
-    };
-    let lock = tokio::time::timeout(timeout, client.get(name)).await.ok()?.ok()?;
-    Some(format!("{name} {result}: {}", obstacle(&lock)?))
-}
-
-/// Describes why a lock is unavailable.
-fn obstacle(lock: &LockInfo) -> Option<String> {
-    if lock.in_grace_period {
-        return Some(format!("its cell {GRACE_PERIOD_NOTICE}"));
-    }
-    let Some(holder) = lock.holders.first() else {
-        return Some(format!("blocked by a lock-delay or min-hold ({})", left(lock.delays.first()?.left_ms)));
-    };
-    let mut text = format!("held by {}", format_label(&holder.client_id));
-    if holder.left_ms > 0 {
-        text += &format!(" ({})", left(holder.left_ms));
-    }
-    if lock.holders_total > 1 {
-        text += &format!(" and {} more", lock.holders_total - 1);
-    }
-    Some(text)
 }
 
 #[cfg(test)]

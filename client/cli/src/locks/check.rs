@@ -23,7 +23,7 @@ pub struct CheckArgs {
     /// Fencing token, as in LOCKSTEP_TOKEN.
     token: u64,
     /// Holder's session, as in LOCKSTEP_SESSION; required for shared locks and semaphores.
-    #[arg(long, value_name = "CELL:ID")]
+    #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]

@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::key_file::{KeyFile, Record};
-use super::acquire::{AcquireArgs, explain_conflict, report_wait};
+use super::acquire::{AcquireArgs, report_wait};
 use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
@@ -52,7 +52,7 @@ pub struct LeaseArgs {
 enum Action {
     /// Acquire a lease and store its key in a new file.
     ///
-    /// An existing key file is replaced only if the cell confirms that its lease has ended. If this command is
+    /// An existing key file is replaced only if the cluster confirms that its lease has ended. If this command is
     /// killed, or its outcome is unknown, rerun it with --resume or run `lease release`.
     Acquire(NewLease),
     /// Extend a lease. This never shortens it.
@@ -181,12 +181,6 @@ async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
             "{} may hold a lease; rerun with --resume, or run `lockstep lease release`",
             path.display()
         ));
-    }
-    if let Err(error) = &result
-        && let Some(conflict) = explain_conflict(&client, error, args.cluster.timeout).await
-    {
-        print_stderr(&conflict);
-        return Ok(exit::NOT_ACQUIRED);
     }
     result
 }

@@ -17,7 +17,7 @@ use lockstep_inspect::status::diagnose;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
-use super::acquire::{AcquireArgs, NOTICE_DELAY, explain_conflict, report_wait};
+use super::acquire::{AcquireArgs, NOTICE_DELAY, report_wait};
 use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
@@ -193,10 +193,7 @@ async fn run_once(
         return Ok(RunOutcome::Code(exit::CANNOT_RUN));
     }
     let holds = tokio::select! {
-        acquired = acquire_all(args, client) => match acquired {
-            Ok(holds) => holds,
-            Err(error) => return report_conflict(args, client, error).await,
-        },
+        acquired = acquire_all(args, client) => acquired?,
         signal = signals.next() => {
             // Dropping the acquire cancels it. Give the driver time to send the cancellation before exiting.
             tokio::time::sleep(CANCEL_TIMEOUT).await;
@@ -276,17 +273,6 @@ async fn report_missed_renewal(client: &Client, name: &str) {
     }
 }
 
-/// Names the holder if --try or --wait failed. Returns any other error.
-async fn report_conflict(
-    args: &LockArgs,
-    client: &OnceCell<Client>,
-    error: Error,
-) -> Result<RunOutcome, Error> {
-    let Some(client) = client.get().filter(|_| args.options.wait().is_some()) else { return Err(error) };
-    print_stderr(&explain_conflict(client, &error, CLOSE_TIMEOUT).await.ok_or(error)?);
-    Ok(RunOutcome::Code(exit::NOT_ACQUIRED))
-}
-
 /// Acquires each lock in its own session. On failure, dropping the earlier holds releases them.
 async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<Hold>, Error> {
     let client = client.get_or_try_init(|| args.cluster.connect()).await?;
@@ -325,10 +311,10 @@ async fn acquire(
                 print_stderr(&format!("session ended ({reason}); waiting for {name} again"));
             }
             Err(Error::WrongCell { .. }) => {
-                print_stderr(&format!("{name} was moved to another cell; waiting for it there"))
+                print_stderr(&format!("the namespace of {name} was moved; waiting for it again"))
             }
-            Err(Error::TimedOut { name, waited }) => {
-                return Err(Error::TimedOut { name, waited: args.options.wait().unwrap_or(waited) });
+            Err(Error::TimedOut { name, waited, state }) => {
+                return Err(Error::TimedOut { name, waited: args.options.wait().unwrap_or(waited), state });
             }
             outcome => return outcome,
         }

@@ -29,7 +29,7 @@ pub struct RevokeArgs {
     token: u64,
     /// Holder's session or lease id, such as 3:42; required for shared locks and semaphores, whose holders can
     /// have the same token. All holds of this session with the token are revoked.
-    #[arg(long, value_name = "CELL:ID")]
+    #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
     /// End the hold without waiting for its holder.
     #[arg(long)]

@@ -32,7 +32,7 @@ enum Action {
     /// Show a session's holds and waits.
     Show {
         /// Session id, such as 3:42 (see `lockstep sessions`).
-        #[arg(value_name = "CELL:ID")]
+        #[arg(value_name = "SESSION")]
         session: SessionName,
     },
     /// Forcibly end a session and release its locks.
@@ -41,7 +41,7 @@ enum Action {
     /// protected.
     End {
         /// Session id, such as 3:42 (see `lockstep sessions`).
-        #[arg(value_name = "CELL:ID")]
+        #[arg(value_name = "SESSION")]
         session: SessionName,
     },
 }

@@ -22,7 +22,7 @@ pub struct ClearDelayArgs {
     /// Token of the delay, as shown by `lockstep get`.
     token: u64,
     /// Clear only the delay of this session or lease; shared and semaphore holds can have the same token.
-    #[arg(long, value_name = "CELL:ID")]
+    #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]

@@ -35,7 +35,7 @@ pub(super) struct Endpoints {
     /// A member that timed out, and until when to avoid it.
     unresponsive: Option<(String, Time)>,
     /// Failovers since the last confirmation.
-    failures: u32,
+    pub(super) failures: u32,
     /// The current or most recent endpoint.
     pub(super) address: String,
     /// The most recent leader hint.

@@ -183,7 +183,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
         std::thread::sleep(TTL / 4);
     }
     let lock = "lock /ls/space/new -- true";
-    expect_exit(outlast(cli.spawn(lock), &mut connection, &holder), 74, "the cell's disks are full");
+    expect_exit(outlast(cli.spawn(lock), &mut connection, &holder), 74, "the cluster's disks are full");
     expect_exit(outlast(cli.spawn("status"), &mut connection, &holder), 0, "  disk full");
 
     // The node can restart on a full disk, and an existing hold can be released.
