@@ -216,7 +216,7 @@ pub struct AcquireRequest {
     /// For `MODE_SEMAPHORE`, the number of permits, from 1 to 65,535. Otherwise 0.
     #[prost(uint32, tag = "5")]
     pub permits: u32,
-    /// How long to wait in the queue, up to 24 h. 0 tries once.
+    /// How long to wait in the queue, up to 24 h. 0 tries once. One call waits for at most 10 s; see `OUTCOME_QUEUED`.
     #[prost(uint32, tag = "6")]
     pub wait_ms: u32,
     /// Up to 1,024 bytes that readers and watchers see, such as a leader's address.
@@ -227,7 +227,7 @@ pub struct AcquireRequest {
     pub options: ::core::option::Option<HoldOptions>,
 }
 /// The reply of `Acquire`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcquireResponse {
     /// The caller holds the lock only if this is `OUTCOME_GRANTED`.
     #[prost(enumeration = "Outcome", tag = "1")]
@@ -238,6 +238,9 @@ pub struct AcquireResponse {
     /// For `OUTCOME_QUEUED`, the position at which the request entered the queue, from 1.
     #[prost(uint32, tag = "3")]
     pub position: u32,
+    /// For any outcome but `OUTCOME_GRANTED`, a description for people, with the next step.
+    #[prost(string, optional, tag = "4")]
+    pub detail: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The request of `Release`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -319,7 +322,7 @@ pub struct AcquireLeaseRequest {
     /// For `MODE_SEMAPHORE`, the number of permits, from 1 to 65,535. Otherwise 0.
     #[prost(uint32, tag = "6")]
     pub permits: u32,
-    /// How long to wait in the queue, up to 24 h. 0 tries once.
+    /// How long to wait in the queue, up to 24 h. 0 tries once. One call waits for at most 10 s; see `OUTCOME_QUEUED`.
     #[prost(uint32, tag = "7")]
     pub wait_ms: u32,
     /// Up to 1,024 bytes that readers and watchers see.
@@ -330,7 +333,7 @@ pub struct AcquireLeaseRequest {
     pub options: ::core::option::Option<HoldOptions>,
 }
 /// The reply of `AcquireLease`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcquireLeaseResponse {
     /// The caller holds the lock only if this is `OUTCOME_GRANTED`.
     #[prost(enumeration = "Outcome", tag = "1")]
@@ -341,6 +344,9 @@ pub struct AcquireLeaseResponse {
     /// For `OUTCOME_QUEUED`, the position at which the request entered the queue, from 1.
     #[prost(uint32, tag = "3")]
     pub position: u32,
+    /// For any outcome but `OUTCOME_GRANTED`, a description for people, with the next step.
+    #[prost(string, optional, tag = "4")]
+    pub detail: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The request of `RenewLease`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -682,7 +688,8 @@ pub enum Outcome {
     Unspecified = 0,
     /// The caller holds the lock.
     Granted = 1,
-    /// The caller is still waiting. Repeat the request.
+    /// The call has waited for 10 s, or the proxy is shutting down. The request is still queued, and can be granted at any
+    /// time. Repeat it, or abandon it with `Cancel` or `ReleaseLease`.
     Queued = 2,
     /// The lock was not granted within `wait_ms`.
     TimedOut = 3,
@@ -1094,9 +1101,11 @@ pub mod lock_service_client {
                 .insert(GrpcMethod::new("lockstep.v1.LockService", "SetValue"));
             self.inner.unary(req, path, codec).await
         }
-        /// Acquires a lock for a fixed time, without a session. Waiting is a long poll, as for `Acquire`. Repeat a queued
-        /// request at once, because the wait ends after 30 s without one. To abandon it, call `ReleaseLease`. If the caller
-        /// vanishes without closing its connection, that poll can still get the lease for its whole TTL.
+        /// Acquires a lock for a fixed time, without a session. Waiting is a long poll: after at most 10 s the outcome is
+        /// `OUTCOME_QUEUED`. Repeat the request at once, because the wait ends after 30 s without one.
+        ///
+        /// **A caller that abandons an acquire must call `ReleaseLease`.** Otherwise the request can still be granted, and then
+        /// blocks the lock for up to 30 s, or for its whole TTL if the caller vanished without closing its connection.
         ///
         /// A repeat extends a granted lease. If the policy no longer permits that, it reports the remaining time instead.
         ///
@@ -1378,9 +1387,11 @@ pub mod lock_service_server {
             tonic::Response<super::SetValueResponse>,
             tonic::Status,
         >;
-        /// Acquires a lock for a fixed time, without a session. Waiting is a long poll, as for `Acquire`. Repeat a queued
-        /// request at once, because the wait ends after 30 s without one. To abandon it, call `ReleaseLease`. If the caller
-        /// vanishes without closing its connection, that poll can still get the lease for its whole TTL.
+        /// Acquires a lock for a fixed time, without a session. Waiting is a long poll: after at most 10 s the outcome is
+        /// `OUTCOME_QUEUED`. Repeat the request at once, because the wait ends after 30 s without one.
+        ///
+        /// **A caller that abandons an acquire must call `ReleaseLease`.** Otherwise the request can still be granted, and then
+        /// blocks the lock for up to 30 s, or for its whole TTL if the caller vanished without closing its connection.
         ///
         /// A repeat extends a granted lease. If the policy no longer permits that, it reports the remaining time instead.
         ///

@@ -21,7 +21,9 @@ pub(crate) fn mode(mode: i32, permits: u32) -> Result<Mode, Problem> {
             Err(Problem::invalid(format!("`permits` must be between 1 and 65535, got {permits}")))
         }
         (Ok(_), _) => Err(Problem::invalid("`permits` requires the mode MODE_SEMAPHORE")),
-        (Err(_), _) => Err(Problem::invalid(format!("unknown `mode` {mode}"))),
+        (Err(_), _) => Err(Problem::invalid(format!(
+            "unknown `mode` {mode}; use MODE_EXCLUSIVE, MODE_SHARED or MODE_SEMAPHORE"
+        ))),
     }
 }
 
@@ -74,7 +76,20 @@ pub(crate) fn acquired(acquired: Acquired) -> Result<v1::AcquireResponse, Proble
         Acquired::Cancelled => (Outcome::Cancelled, None, 0),
         Acquired::Lost { token, reason } => return Err(Problem::lost(token, reason)),
     };
-    Ok(v1::AcquireResponse { outcome: outcome.into(), grant, position })
+    let detail = explain(outcome).map(str::to_owned);
+    Ok(v1::AcquireResponse { outcome: outcome.into(), grant, position, detail })
+}
+
+fn explain(outcome: Outcome) -> Option<&'static str> {
+    match outcome {
+        Outcome::Unspecified | Outcome::Granted => None,
+        Outcome::Queued => Some(
+            "still queued, because one call waits for at most 10 s. Repeat the same request to keep waiting. To \
+             give up, call `cancel`, or `release-lease` for a lease; otherwise the lock can still be granted",
+        ),
+        Outcome::TimedOut => Some("the lock stayed busy for `wait_ms`; `get-lock` shows its holder"),
+        Outcome::Cancelled => Some("the wait was cancelled, by the caller or by a change of policy"),
+    }
 }
 
 /// Splits a batch into at least one message. The last has the cursor.

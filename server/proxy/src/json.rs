@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use prost::Message;
-use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
 
 use crate::problem::Problem;
 use crate::service::Api;
@@ -39,8 +39,26 @@ pub(crate) async fn call(
     let mut input = serde_json::Deserializer::from_slice(body);
     let request = DynamicMessage::deserialize(method.input(), &mut input)
         .and_then(|request| input.end().map(|()| request))
-        .map_err(|error| Problem::invalid(format!("invalid JSON request: {error}")))?;
+        .map_err(|error| {
+            let fields = describe_fields(&method.input());
+            Problem::invalid(format!("invalid JSON request: {error}; the fields are {fields}"))
+        })?;
     api.call_json(method, request).await
+}
+
+/// Lists a message's fields, with the values of its enums and the fields of its parts.
+fn describe_fields(message: &MessageDescriptor) -> String {
+    let fields = message.fields().map(|field| match field.kind() {
+        Kind::Message(part) => format!("{} {{{}}}", field.name(), describe_fields(&part)),
+        Kind::Enum(choices) => {
+            // 0 is the unspecified value.
+            let values = choices.values().filter(|value| value.number() != 0);
+            let names: Vec<_> = values.map(|value| value.name().to_owned()).collect();
+            format!("{} ({})", field.name(), names.join(" | "))
+        }
+        _ => field.name().to_owned(),
+    });
+    fields.collect::<Vec<_>>().join(", ")
 }
 
 pub(crate) fn typed<T: Message + Default>(request: DynamicMessage) -> Result<T, Problem> {

@@ -83,8 +83,11 @@ impl Builder {
             responses["200"] = response(&description, "text/event-stream", &json!({ "type": "string" }));
         }
         if method.output().get_field_by_name("outcome").is_some() {
-            responses["423"] =
-                response("The lock was not granted. See `outcome`.", json::CONTENT_TYPE, &output);
+            responses["423"] = response(
+                "The lock was not granted. See `outcome` and `detail`: the request may still be queued.",
+                json::CONTENT_TYPE,
+                &output,
+            );
         }
         json!({
             "operationId": method.name(),

@@ -126,8 +126,8 @@ impl Api {
         let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
         let acquired =
             self.upstream().acquire_lease(&self.caller, &lease_key(&key)?, label(&owner), ttl_ms, lock);
-        let v1::AcquireResponse { outcome, grant, position } = convert::acquired(acquired.await?)?;
-        Ok(v1::AcquireLeaseResponse { outcome, grant, position })
+        let v1::AcquireResponse { outcome, grant, position, detail } = convert::acquired(acquired.await?)?;
+        Ok(v1::AcquireLeaseResponse { outcome, grant, position, detail })
     }
 
     async fn renew_lease(&self, request: v1::RenewLeaseRequest) -> Result<v1::RenewLeaseResponse> {

@@ -34,7 +34,8 @@ fn one_call_takes_a_lock_and_one_releases_it() {
         assert!(taken["grant"]["token"].is_string() && taken["grant"]["valid_ms"].as_u64() > Some(50_000));
         let held = &next_event().await["changes"][0]["held"];
         assert_eq!((&held["token"], &held["value"]), (&taken["grant"]["token"], &json!("aGk=")));
-        let busy = json!({ "outcome": "OUTCOME_TIMED_OUT", "position": 0 });
+        let detail = "the lock stayed busy for `wait_ms`; `get-lock` shows its holder";
+        let busy = json!({ "outcome": "OUTCOME_TIMED_OUT", "position": 0, "detail": detail });
         assert_eq!(caller.post("acquire-lease", lease(&other)).await, (423, busy));
 
         let renewal = json!({ "name": LOCK, "key": key, "ttl_ms": 120_000 });
@@ -183,6 +184,9 @@ fn bad_requests_get_a_typed_4xx_and_change_nothing() {
             assert!(problem["status"] == code && problem["reason"].is_string(), "{problem}");
         }
         assert_eq!(dev.caller.post("list-locks", json!({ "path": "/ls/shop" })).await.1["locks"], json!([]));
+        let problem = dev.caller.post("acquire-lease", json!({ "mode": "shared" })).await.1.to_string();
+        let choices = "ttl_ms, owner, mode (MODE_EXCLUSIVE | MODE_SHARED | MODE_SEMAPHORE), permits";
+        assert!(problem.contains(choices) && problem.contains("options {lock_delay_ms, "), "{problem}");
 
         let document: Value = serde_json::from_str(&dev.caller.get("/openapi.json").await.1).unwrap();
         let schemas = &document["components"]["schemas"];
