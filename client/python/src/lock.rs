@@ -45,10 +45,12 @@ impl Lock {
 impl Lock {
     fn acquire(&self) -> Result<Task> {
         let lock = self.0.get()?.clone();
-        Ok(Task::new(async move {
-            let guard = lock.acquire().await?;
-            Ok(Hold(Local::new((guard.handle(), Slot::new(guard)))))
-        }))
+        Ok(Task::new(async move { Ok(Hold::new(lock.acquire().await?)) }))
+    }
+
+    fn try_acquire(&self) -> Result<Task> {
+        let lock = self.0.get()?.clone();
+        Ok(Task::new(async move { Ok(lock.try_acquire().await?.map(Hold::new)) }))
     }
 
     fn lease(&self, ttl: Duration, owner: Option<String>, key: Option<&str>) -> Result<Task> {
@@ -67,6 +69,10 @@ impl Lock {
 pub(crate) struct Hold(Local<(LockHandle, Slot<LockGuard>)>);
 
 impl Hold {
+    fn new(guard: LockGuard) -> Hold {
+        Hold(Local::new((guard.handle(), Slot::new(guard))))
+    }
+
     fn handle(&self) -> Result<&LockHandle> {
         Ok(&self.0.get()?.0)
     }

@@ -142,3 +142,15 @@ async def test_semaphores_leases_reads_and_watches(client: AsyncClient) -> None:
             assert await hold.wait_release_requested(10) and not await hold.wait_lost(0)
             assert (await client.list_locks("/ls/test"))[0].holder_count == 2
     assert [batch async for batch in watch] == [] and (await client.get(NAME)).holders == []
+
+
+async def test_retries_are_logged_while_a_task_waits(caplog: pytest.LogCaptureFixture) -> None:
+    with Server() as server:
+        client = AsyncClient(server.endpoints, ttl=60, call_timeout=60)
+        await client.get(NAME)
+    waiter = asyncio.create_task(client.lock(NAME).acquire())
+    async with asyncio.timeout(5):
+        while "cannot reach the cluster; retrying" not in caplog.text:
+            await asyncio.sleep(0.05)
+    waiter.cancel()
+    await client.aclose()

@@ -29,7 +29,7 @@ def test_block_holds_the_lock_and_fences_increase(client: Client) -> None:
         assert client.check(NAME, hold.token, hold.session)
         assert [(lock.name, lock.mode) for lock in client.list_locks("/ls/test/")] == [(NAME, "exclusive")]
         assert lock.try_acquire() is None
-        with pytest.raises(LockBusyError):
+        with pytest.raises(LockBusyError, match=f"held by {client.id}"):
             client.lock(NAME, timeout=timedelta(milliseconds=500)).acquire()
     assert not hold.held and not client.check(NAME, first) and client.get(NAME).mode is None
     with pytest.raises(LockLostError):
@@ -61,8 +61,9 @@ def test_block_can_end_on_another_thread(client: Client) -> None:
     assert client.get(NAME).holders == []
 
 
-def test_unreferenced_hold_stays_held(server: Server, client: Client) -> None:
-    Client().lock(NAME).acquire()
+def test_unreferenced_hold_warns_and_stays_held(server: Server, client: Client) -> None:
+    with pytest.warns(ResourceWarning, match=NAME):
+        Client().lock(NAME).acquire()
     assert client.lock(NAME, timeout=0.3).try_acquire() is None
     with pytest.raises(LockBusyError):
         client.lock(NAME, timeout=0.3).acquire()
@@ -122,6 +123,17 @@ def test_outage_ends_a_hold_at_its_local_deadline(server: Server) -> None:
             with pytest.raises(LockLostError):
                 _ = hold.fence
         assert not hold.held
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+def test_timeout_bounds_a_try_during_an_outage(server: Server, client: Client, has_session: bool) -> None:
+    if has_session:
+        client.lock(NAME).acquire().release()
+    started = time.monotonic()
+    with server.outage(), pytest.raises((lockstep.UnavailableError, lockstep.OutcomeUnknownError)):
+        client.lock(NAME, timeout=0.3).try_acquire()
+    assert time.monotonic() - started < 3
+    client.lock(NAME, timeout=5).acquire().release()
 
 
 def test_unconfirmed_release_does_not_fail_the_block(server: Server, client: Client) -> None:
@@ -228,13 +240,13 @@ def test_closing_ends_watches_and_waits(server: Server, client: Client) -> None:
         drained = [pool.submit(list, watch) for watch in (first, second)]
         first.close()
         assert drained[0].result(10) == []
-        other.lock(NAME).acquire()
+        theirs = other.lock(NAME).acquire()
         hold = client.lock("/ls/test/other").acquire()
         waiter = pool.submit(client.lock(NAME).acquire)
         server.wait_for(NAME, waiters=1)
         client.close()
         drained[1].result(10)
-        assert isinstance(waiter.exception(10), lockstep.ClosedError) and not hold.held
+        assert isinstance(waiter.exception(10), lockstep.ClosedError) and not hold.held and theirs.held
     with pytest.raises(lockstep.ClosedError):
         client.get(NAME)
 
@@ -256,7 +268,7 @@ def test_invalid_arguments(client: Client) -> None:
     for call in calls:
         with pytest.raises(InvalidRequestError):
             call()
-    with pytest.raises(TypeError, match="timout"):
+    with pytest.raises(TypeError, match="timout.*are timeout, value"):
         client.lock(NAME, timout=1)  # type: ignore[call-arg]
     assert lockstep.escape_segment("a/b") == "a%2Fb"
 

@@ -2,7 +2,10 @@
 
 import ast
 import asyncio
+import threading
+import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -65,7 +68,7 @@ def test_scheduler_continues_only_with_a_new_fence(server: Server, lockstep_clie
 
     with pytest.raises(InterruptedError):
         names = {"lockstep": lockstep, "client": lockstep_client, "run_due_jobs": run_due_jobs}
-        exec(example("def schedule"), names)
+        exec(example("def schedule"), {**names, "threading": threading, "time": time, "signal": Mock()})
     assert fences[0] < fences[1]
 
 

@@ -2,10 +2,11 @@
 
 import signal
 import subprocess
+import textwrap
 
 import pytest
 
-from conftest import NAME, Spawn
+from conftest import NAME, Spawn, example
 from lockstep import Client
 from lockstep.testing import Server
 
@@ -47,6 +48,34 @@ def test_ctrl_c_leaves_the_queue(
         server.wait_for(NAME, waiters=0)
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_documented_election_hands_over_on_sigterm(server: Server, spawn: Spawn, is_async: bool) -> None:
+    name = "/ls/shop/scheduler"
+    script = f"import signal\n{'async ' * is_async}def run_due_jobs(fence): print(fence)\n"
+    if is_async:
+        body = textwrap.indent("client = lockstep.AsyncClient(ttl=60)\n" + example("async def schedule"), " ")
+        script += f"async def main():\n{body}asyncio.run(main())\n"
+    else:
+        script += example("def schedule")
+    # The process stays alive, so that its exit cannot pass as a release.
+    script += "print('returned')\nsys.stdin.read()"
+    candidates = []
+    for waiters in range(3):
+        candidates.append(spawn(script))
+        server.wait_for(name, waiters=waiters, timeout=30)
+    leader, standby, successor = candidates
+    fence = int(read_line(leader))
+
+    standby.terminate()
+    assert read_line(standby) == "returned"
+    server.wait_for(name, waiters=1)
+    leader.terminate()
+    server.wait_for(name, waiters=0)
+    assert int(read_line(successor)) > fence
+    assert_clean_exit(leader)
+    assert_clean_exit(standby)
+
+
 @pytest.mark.parametrize("end", ["pass", "sys.exit(3)"])
 def test_exit_releases_locks_and_stops_daemon_threads(server: Server, spawn: Spawn, end: str) -> None:
     process = spawn(f"""
@@ -54,7 +83,7 @@ def test_exit_releases_locks_and_stops_daemon_threads(server: Server, spawn: Spa
             while hold.fence:
                 time.sleep(0)
         hold = client.lock(NAME).acquire()
-        asyncio.run(lockstep.AsyncClient(ttl=60).lock("/ls/test/async").acquire())
+        other = asyncio.run(lockstep.AsyncClient(ttl=60).lock("/ls/test/async").acquire())
         for work in client.lock(NAME).acquire, lambda: list(client.watch(NAME)), lambda: spin(hold):
             threading.Thread(target=work, daemon=True).start()
         sys.stdin.read()
@@ -67,7 +96,7 @@ def test_exit_releases_locks_and_stops_daemon_threads(server: Server, spawn: Spa
 
 
 def test_exit_is_bounded_during_an_outage(server: Server, spawn: Spawn) -> None:
-    process = spawn("client.lock(NAME).acquire(); print('held'); sys.stdin.read()")
+    process = spawn("hold = client.lock(NAME).acquire(); print('held'); sys.stdin.read()")
     assert read_line(process) == "held"
     with server.outage():
         process.communicate(timeout=10)
@@ -95,7 +124,7 @@ def test_forked_child_neither_uses_nor_releases_the_parents_locks(spawn: Spawn) 
                 for call in lambda: hold.fence, hold.release, hold.wait_lost, lease.release, watch.next:
                     assert_forked(call)
                 assert lock.try_acquire() is None and client.id != parent_id
-                lockstep.Client(ttl=60).lock("/ls/test/child").acquire()
+                own = lockstep.Client(ttl=60).lock("/ls/test/child").acquire()
         client.close()
         del client, lock, hold, lease, watch
         gc.collect()

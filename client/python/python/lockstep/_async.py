@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from types import TracebackType
-from typing import Generic, Self, TypeVar, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack, cast
 
 from . import _native
 from ._base import (
@@ -21,7 +22,8 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._errors import ClosedError, LockBusyError, LockLostError
+from ._decorator import Decorated
+from ._errors import ClosedError, LockLostError
 from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._wait import wait
 
@@ -108,11 +110,12 @@ class AsyncLock(BaseLock):
         return AsyncHold(self._client, self._names, await wait(self._lock().acquire()))
 
     async def try_acquire(self) -> "AsyncHold | None":
-        """Acquire the lock without waiting, or return `None` if it is taken."""
-        try:
-            return AsyncHold(self._client, self._names, await wait(self._lock(wait=False).acquire()))
-        except LockBusyError:
-            return None
+        """Acquire the lock without waiting, or return `None` if it is taken.
+
+        During an outage, this raises an error after the lock's `timeout` or the client's `call_timeout`.
+        """
+        hold = await wait(self._lock().try_acquire())
+        return AsyncHold(self._client, self._names, hold) if hold else None
 
     async def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "AsyncLease":
         """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
@@ -128,20 +131,61 @@ class AsyncLock(BaseLock):
 
         A loss or a release request cancels `work`. The lock is released only after `work` has stopped.
         """
+        return cast(T, await self.lead_until(asyncio.Event(), work))
+
+    async def lead_until(self, stop: asyncio.Event, work: Callable[["AsyncHold"], Awaitable[T]]) -> T | None:
+        """Like `lead`, but start no new term once `stop` is set, for example by a SIGTERM handler.
+
+        A standby leaves the wait queue and returns `None`. A leader keeps the lock until `work` returns, and
+        then releases it at once, so `work` must check `stop` too.
+        """
         backoff = Backoff()
-        while True:
-            await asyncio.sleep(backoff.next_delay())
-            hold = await self.acquire()
+        while not stop.is_set() and (hold := await self._campaign(stop, backoff.next_delay())):
             hold._is_leader = True
             backoff.start_term()
             try:
                 async with hold:
-                    result = await work(hold)
+                    result = None if stop.is_set() else await work(hold)
             except LockLostError:
                 if not hold._was_lost:
                     raise
             if not hold._was_lost:
                 return result
+        return None
+
+    async def _campaign(self, stop: asyncio.Event, delay: float) -> "AsyncHold | None":
+        """Acquire the lock after `delay` seconds, unless `stop` is set first."""
+
+        async def expire_on_stop(scope: asyncio.Timeout) -> None:
+            await stop.wait()
+            scope.reschedule(0)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as scope:
+                monitor = asyncio.create_task(expire_on_stop(scope))
+                try:
+                    await asyncio.sleep(delay)
+                    return await self.acquire()
+                finally:
+                    monitor.cancel()
+        return None
+
+    def __call__(self, function: Callable[..., Awaitable[T]]) -> Callable[..., Coroutine[Any, Any, T]]:
+        """Decorate an async function, so that each call runs in its own `async with` block of this lock.
+
+        A parameter named `hold` receives the `AsyncHold`, and callers omit it. A field in the lock's name, as
+        in `/ls/shop/orders/{order_id}`, is replaced by that argument, escaped into one segment.
+        """
+        decorated = Decorated(function, self._names)
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError("AsyncClient can decorate only an async function; use Client")
+
+        async def wrapper(*args: Any, **kwargs: Any) -> T:
+            arguments = decorated.bind(args, kwargs)
+            async with await self._renamed(decorated.names(arguments)).acquire() as hold:
+                return cast(T, await decorated.call(arguments, hold))
+
+        return decorated.wrap(wrapper)
 
     async def __aenter__(self) -> "AsyncHold":
         with self._block.claiming(self):

@@ -2,15 +2,17 @@
 
 import atexit
 import contextlib
+import copy
 import math
 import os
 import threading
 import time
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import ClassVar, TypeAlias, TypedDict, Unpack
+from typing import ClassVar, NamedTuple, Self, TypeAlias, TypedDict, Unpack
 
 from . import _native
 from ._errors import (
@@ -33,8 +35,14 @@ RELEASE_TIMEOUT = 1.0
 _UNCONFIRMED = (TimeoutError, UnavailableError, OutcomeUnknownError)
 _NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
 
+
+class Unreleased(NamedTuple):
+    client: "BaseClient"
+    names: tuple[str, ...]
+
+
 # A hold must last until it is released, even if the caller keeps no reference to it or to its client.
-_holds: set["BaseHold"] = set()
+_holds: dict[_native.Hold, Unreleased] = {}
 _native_clients: weakref.WeakSet[_native.Client] = weakref.WeakSet()
 clients: weakref.WeakSet["BaseClient"] = weakref.WeakSet()
 
@@ -80,7 +88,7 @@ class LockOptions(TypedDict, total=False):
     """The keyword arguments of `lock` and `semaphore`."""
 
     timeout: Duration | None
-    """Limits the wait. 0 tries once, and the default waits indefinitely, even through outages."""
+    """Limits the wait, even during an outage. 0 tries once, and the default waits indefinitely."""
     value: bytes | str
     """Up to 1 KiB that other clients see, such as a leader's address."""
     lock_delay: Duration
@@ -214,18 +222,22 @@ class BaseClient:
             self._settings, endpoints=endpoints, tls=None, token=None, token_file=None, trust_env=False
         )
         previous = self._current
-        _holds.difference_update(self._holds())
+        self._forget_holds()
         self._current = self._open()
         if previous:
             block(previous.close())
 
     def _close(self) -> "_native.Task[object] | None":
         self._is_closed = True
-        _holds.difference_update(self._holds())
+        self._forget_holds()
         return self._current.close() if self._current else None
 
-    def _holds(self) -> list["BaseHold"]:
-        return [hold for hold in _holds.copy() if hold._client is self]
+    def _holds(self) -> dict[_native.Hold, tuple[str, ...]]:
+        return {hold: names for hold, (client, names) in _holds.copy().items() if client is self}
+
+    def _forget_holds(self) -> None:
+        for hold in self._holds():
+            _holds.pop(hold, None)
 
 
 class SingleBlock:
@@ -262,7 +274,8 @@ class BaseLock:
         self, client: BaseClient, names: Iterable[str], permits: int | None, **options: Unpack[LockOptions]
     ) -> None:
         if unknown := options.keys() - LockOptions.__annotations__.keys():
-            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+            choices = ", ".join(LockOptions.__annotations__)
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}; the options are {choices}")
         if permits is not None and not 1 <= permits <= 65_535:
             raise InvalidRequestError(f"permits must be between 1 and 65535, got {permits}")
         timeout = seconds(options.get("timeout"))
@@ -282,9 +295,13 @@ class BaseLock:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self._names)}>"
 
-    def _lock(self, *, wait: bool = True) -> _native.Lock:
-        request = self._request if wait else replace(self._request, wait=timedelta())
-        return self._client._client().lock(self._names, request)
+    def _lock(self) -> _native.Lock:
+        return self._client._client().lock(self._names, self._request)
+
+    def _renamed(self, names: Iterable[str]) -> Self:
+        lock = copy.copy(self)
+        lock._names = tuple(sorted(set(names)))
+        return lock
 
 
 class Backoff:
@@ -313,7 +330,16 @@ class BaseHold:
         # Whether the lock was already lost when it was released.
         self._was_lost = False
         self._block = SingleBlock("acquire the lock again for another block")
-        _holds.add(self)
+        _holds[hold] = Unreleased(client, names)
+
+    def __del__(self) -> None:
+        # Releasing the lock here would expose work that still relies on it.
+        if self._hold.remaining() > 0 and self._hold in _holds:
+            message = (
+                f"the hold on {', '.join(self._names)} was dropped without a release, and lasts until its "
+                "client closes; use a `with` statement, or call `release`"
+            )
+            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -365,7 +391,7 @@ class BaseHold:
 
     def _name(self) -> str:
         if len(self._names) > 1:
-            raise InvalidRequestError(f"this hold covers {len(self._names)} locks; use fence_of(name)")
+            raise InvalidRequestError(f"this hold covers {', '.join(self._names)}; use fence_of(name)")
         return self._names[0]
 
     def _enter(self) -> None:
@@ -400,7 +426,7 @@ class BaseHold:
         task = self._hold.release()
         self._was_lost |= not self._is_released and not self.held
         self._is_released = True
-        _holds.discard(self)
+        _holds.pop(self._hold, None)
         try:
             yield task
         except LockLostError:

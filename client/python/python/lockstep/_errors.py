@@ -6,7 +6,7 @@ class LockstepError(Exception):
 
 
 class LockBusyError(LockstepError):
-    """The lock was still taken when the timeout expired."""
+    """The lock was still taken when the timeout expired. The message names its holder."""
 
 
 class LockLostError(LockstepError):

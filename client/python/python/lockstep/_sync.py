@@ -1,10 +1,11 @@
 """The blocking API."""
 
 import inspect
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Generic, Self, TypeVar, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack, cast
 
 from . import _native
 from ._base import (
@@ -20,11 +21,14 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._errors import ClosedError, LockBusyError, LockLostError
+from ._decorator import Decorated
+from ._errors import ClosedError, LockLostError
 from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._wait import block
 
 T = TypeVar("T")
+
+_ASYNC_WORK = "an async function would run without the lock; use AsyncClient"
 
 
 class Client(BaseClient):
@@ -89,6 +93,13 @@ class Client(BaseClient):
         return Watch(self._client().observe(name), self)
 
 
+def _finished(result: T) -> T:
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(_ASYNC_WORK)
+    return result
+
+
 class Lock(BaseLock):
     """A description of a lock, from `Client.lock` or `Client.semaphore`.
 
@@ -105,11 +116,12 @@ class Lock(BaseLock):
         return Hold(self._client, self._names, block(self._lock().acquire()))
 
     def try_acquire(self) -> "Hold | None":
-        """Acquire the lock without waiting, or return `None` if it is taken."""
-        try:
-            return Hold(self._client, self._names, block(self._lock(wait=False).acquire()))
-        except LockBusyError:
-            return None
+        """Acquire the lock without waiting, or return `None` if it is taken.
+
+        During an outage, this raises an error after the lock's `timeout` or the client's `call_timeout`.
+        """
+        hold = block(self._lock().try_acquire())
+        return Hold(self._client, self._names, hold) if hold else None
 
     def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "Lease":
         """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
@@ -125,23 +137,51 @@ class Lock(BaseLock):
 
         `work` must read `hold.fence` or `hold.held` at each step. Both report a release request as a loss.
         """
+        return cast(T, self.lead_until(threading.Event(), work))
+
+    def lead_until(self, stop: threading.Event, work: Callable[["Hold"], T]) -> T | None:
+        """Like `lead`, but start no new term once `stop` is set, for example by a SIGTERM handler.
+
+        A standby leaves the wait queue and returns `None`. A leader keeps the lock until `work` returns, and
+        then releases it at once, so `work` must check `stop` too.
+        """
         backoff = Backoff()
-        while True:
+        while not stop.is_set():
             time.sleep(backoff.next_delay())
-            hold = self.acquire()
+            try:
+                hold = Hold(self._client, self._names, block(self._lock().acquire(), stop=stop))
+            except TimeoutError:
+                if stop.is_set():
+                    break
+                raise
             hold._is_leader = True
             backoff.start_term()
             try:
                 with hold:
-                    result = work(hold)
-                    if inspect.iscoroutine(result):
-                        result.close()
-                        raise TypeError("an async function would run without the lock; use AsyncClient")
+                    result = None if stop.is_set() else _finished(work(hold))
             except LockLostError:
                 if not hold._was_lost:
                     raise
             if not hold._was_lost:
                 return result
+        return None
+
+    def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
+        """Decorate a function, so that each call runs in its own `with` block of this lock.
+
+        A parameter named `hold` receives the `Hold`, and callers omit it. A field in the lock's name, as in
+        `/ls/shop/orders/{order_id}`, is replaced by that argument, escaped into one segment.
+        """
+        if inspect.iscoroutinefunction(function):
+            raise TypeError(_ASYNC_WORK)
+        decorated = Decorated(function, self._names)
+
+        def wrapper(*args: Any, **kwargs: Any) -> T:
+            arguments = decorated.bind(args, kwargs)
+            with self._renamed(decorated.names(arguments)).acquire() as hold:
+                return cast(T, _finished(decorated.call(arguments, hold)))
+
+        return decorated.wrap(wrapper)
 
     def __enter__(self) -> "Hold":
         with self._block.claiming(self):

@@ -20,7 +20,8 @@ from ._records import build
 
 T = TypeVar("T")
 
-# A signal that is delivered to another thread does not interrupt `poll`. This bounds its handler's delay.
+# A signal that is delivered to another thread does not interrupt `poll`. This bounds the delay of
+# its handler, of a stop event, and of the client's log messages.
 _POLL_SECONDS_MAX = 0.25
 
 logger = logging.getLogger("lockstep")
@@ -43,15 +44,15 @@ def begin_exit() -> None:
     _exiting_thread = threading.get_ident()
 
 
-def block(task: Task[T], timeout: float | None = None) -> T:
-    """Return the task's result, or raise `TimeoutError`."""
+def block(task: Task[T], timeout: float | None = None, stop: threading.Event | None = None) -> T:
+    """Return the task's result. Raises `TimeoutError` at the timeout, or soon after `stop` is set."""
     try:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         wakeups, poller = Wakeups(), select.poll()
         poller.register(wakeups.fileno(), select.POLLIN)
         while (ready := task.poll(wakeups, 0)) is None:
             checkpoint()
-            if (left := deadline - time.monotonic()) <= 0:
+            if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
                 raise TimeoutError
             poller.poll(min(left, _POLL_SECONDS_MAX) * 1000)
             wakeups.take()
@@ -83,15 +84,23 @@ class _Dispatcher:
         self.wakeups = Wakeups()
         self._loop = loop
         self._sleepers: dict[int, asyncio.Future[None]] = {}
+        self._log_timer: asyncio.TimerHandle | None = None
         loop.add_reader(self.wakeups.fileno(), self._wake)
         _dispatchers[id(loop)] = self
 
     async def sleep(self, key: int) -> None:
         self._sleepers[key] = future = self._loop.create_future()
         try:
+            if not self._log_timer:
+                self._log()
             await future
         finally:
             del self._sleepers[key]
+
+    def _log(self) -> None:
+        """Emit the client's warnings for as long as a task is waiting."""
+        self._log_timer = self._loop.call_later(_POLL_SECONDS_MAX, self._log) if self._sleepers else None
+        checkpoint()
 
     def _wake(self) -> None:
         for key in self.wakeups.take():

@@ -108,12 +108,12 @@ class Server:
 
         Returns once this process's holds have been notified. A lease is not notified.
         """
-        holds = [hold for client in self._clients() for hold in client._holds() if name in hold.names]
+        holds = [hold for it in self._clients() for hold, names in it._holds().items() if name in names]
         for holder in self._client.get(name).holders:
             self._client.revoke(name, holder.token, holder.session, force=force)
         for hold in holds:
-            if not hold._hold.is_inherited():
-                block(hold._hold.ending(timedelta(), not force), _NOTIFY_TIMEOUT)
+            if not hold.is_inherited():
+                block(hold.ending(timedelta(), not force), _NOTIFY_TIMEOUT)
 
     def wait_for(self, name: str, *, holders: int = 1, waiters: int = 0, timeout: float = 10) -> LockInfo:
         """Block until a lock has exactly these numbers of holders and waiters, or raise `TimeoutError`."""

@@ -1,0 +1,70 @@
+"""Adapts a function to run under a lock, for `Lock.__call__` and `AsyncLock.__call__`."""
+
+import functools
+import inspect
+import re
+import string
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from ._base import BaseHold, escape_segment
+
+T = TypeVar("T")
+
+# The parameter that receives the hold.
+_HOLD = "hold"
+
+
+class _NameFormatter(string.Formatter):
+    """Turns each argument into one escaped segment, so that it cannot name another lock."""
+
+    def format_field(self, value: object, format_spec: str) -> str:
+        if isinstance(value, bytes):
+            return escape_segment(value)
+        # Such text has a memory address, so each process would take a different lock.
+        if format(value) == object.__repr__(value):
+            raise TypeError(f"a {type(value).__name__} cannot be part of a lock name; use an attribute of it")
+        return escape_segment(format(value, format_spec))
+
+
+class Decorated:
+    """A function, and the names of its locks as templates of its arguments."""
+
+    def __init__(self, function: Callable[..., Any], templates: tuple[str, ...]) -> None:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a generator would run without the lock; use a `with` statement inside it")
+        self._function = function
+        self._templates = templates
+        self._inner = inspect.signature(function)
+        parameters = {name: it for name, it in self._inner.parameters.items() if name != _HOLD}
+        self._outer = self._inner.replace(parameters=list(parameters.values()))
+        for template in templates:
+            for _, field, _, _ in string.Formatter().parse(template):
+                if field is not None and re.split(r"[.\[]", field)[0] not in parameters:
+                    choices = ", ".join(parameters) or "none"
+                    raise TypeError(
+                        f"{{{field}}} in {template} is not a parameter; the choices are {choices}"
+                    )
+
+    def wrap(self, wrapper: Callable[..., T]) -> Callable[..., T]:
+        """Make `wrapper` look like the function. Frameworks must not see the hold's parameter."""
+        functools.update_wrapper(wrapper, self._function)
+        wrapper.__annotations__ = {name: it for name, it in wrapper.__annotations__.items() if name != _HOLD}
+        wrapper.__dict__["__signature__"] = self._outer
+        return wrapper
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return a call's arguments by name."""
+        bound = self._outer.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound.arguments
+
+    def names(self, arguments: dict[str, Any]) -> list[str]:
+        return [_NameFormatter().vformat(template, (), arguments) for template in self._templates]
+
+    def call(self, arguments: dict[str, Any], hold: BaseHold) -> Any:
+        bound = self._inner.bind_partial()
+        bound.arguments.update(arguments)
+        if _HOLD in self._inner.parameters:
+            bound.arguments[_HOLD] = hold
+        return self._function(*bound.args, **bound.kwargs)

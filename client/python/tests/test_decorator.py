@@ -1,0 +1,90 @@
+"""A lock as a function decorator."""
+
+import asyncio
+import inspect
+import typing
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import lockstep
+from conftest import NAME, example
+from lockstep import AsyncClient, AsyncHold, Client, Hold, LockBusyError, LockLostError
+from lockstep.testing import Server
+
+
+def test_documented_function_runs_under_the_lock_of_its_argument(lockstep_client: Client) -> None:
+    shipped = []
+
+    def mark_shipped(order_id: int, fence: int) -> None:
+        shipped.append(bool(lockstep_client.check(f"/ls/shop/orders/{order_id}", fence)))
+
+    names: dict[str, Any] = {"lockstep": lockstep, "client": lockstep_client, "mark_shipped": mark_shipped}
+    exec(example("def ship"), names)
+    assert shipped == [True] and lockstep_client.list_locks("/ls/shop") == []
+    # Frameworks read these to decide what to pass.
+    assert list(inspect.signature(names["ship"]).parameters) == ["order_id"]
+    assert "hold" not in typing.get_type_hints(names["ship"]) and names["ship"].__name__ == "ship"
+
+
+def test_arguments_are_escaped_and_passed_on(lockstep_client: Client) -> None:
+    class Shop:
+        region = "eu"
+
+        @lockstep_client.lock("/ls/test/{self.region}/{user}")
+        def visit(self, hold: Hold, user: object = "a/b", *rest: int, **options: int) -> object:
+            return hold.names, rest, options
+
+    assert Shop().visit() == (("/ls/test/eu/a%2Fb",), (), {})
+    assert Shop().visit(b"x", 1, size=2) == (("/ls/test/eu/x",), (1,), {"size": 2})
+    with pytest.raises(TypeError, match="cannot be part of a lock name"):
+        Shop().visit(object())
+
+
+def test_concurrent_calls_have_their_own_holds(lockstep_client: Client) -> None:
+    @lockstep_client.lock(NAME)
+    def work(_: int, *, hold: Hold) -> int:
+        return hold.fence
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(work, range(20)))) == 20
+
+
+def test_busy_or_lost_lock_fails_the_call(server: Server, lockstep_client: Client) -> None:
+    lose = lockstep_client.lock(NAME, timeout=0)(lambda: server.revoke(NAME))
+    with lockstep_client.lock(NAME), pytest.raises(LockBusyError):
+        lose()
+    with pytest.raises(LockLostError):
+        lose()
+
+
+def test_mistakes_are_refused_at_decoration(lockstep_client: Client) -> None:
+    def generator() -> Iterator[None]:
+        yield
+
+    with pytest.raises(TypeError, match="generator"):
+        lockstep_client.lock(NAME)(generator)
+    with pytest.raises(TypeError, match="use AsyncClient"):
+        lockstep_client.lock(NAME)(asyncio.sleep)
+    with pytest.raises(TypeError, match="use Client"):
+        AsyncClient().lock(NAME)(lambda: asyncio.sleep(0))
+    with pytest.raises(TypeError, match="the choices are user, order"):
+        lockstep_client.lock("/ls/test/{usr}")(lambda user, order, hold: None)
+
+
+@pytest.mark.anyio
+async def test_async_function_is_cancelled_at_a_loss(server: Server) -> None:
+    @AsyncClient().lock("/ls/test/{job}")
+    async def work(job: str, hold: AsyncHold) -> int:
+        if job == "job":
+            server.revoke(NAME)
+            await asyncio.sleep(10)
+            pytest.fail("the function was not cancelled")
+        return hold.fence
+
+    assert inspect.iscoroutinefunction(work)
+    assert len(set(await asyncio.gather(work("other"), work(job="other")))) == 2
+    with pytest.raises(LockLostError):
+        await work("job")
