@@ -1,0 +1,162 @@
+"""client/shell/with-lock, the script for CI jobs."""
+
+import contextlib
+import os
+import pathlib
+import signal
+import subprocess
+import time
+
+import pytest
+from deployment import wait_until
+
+SCRIPT = pathlib.Path(__file__).parents[4] / "client/shell/with-lock"
+# Prints its fence, and leaves a child that only SIGKILL ends. Its output ends once both have exited.
+WORK = '(trap "" TERM INT HUP; echo $LOCKSTEP_FENCE; exec sleep 100) & wait'
+
+
+@pytest.fixture
+def run(deployment, name):
+    def start(work, *options, ttl=5, **variables):
+        defaults = {
+            "PROXY": deployment.balancer,
+            "TLS_CA": deployment.ca,
+            "TOKEN_FILE": deployment.token_file,
+        }
+        environment = {f"LOCKSTEP_{key}": value for key, value in {**defaults, **variables}.items()}
+        process = subprocess.Popen(
+            [SCRIPT, "--ttl", str(ttl), *options, name, "bash", "-c", work],
+            env={"PATH": os.environ["PATH"], **environment},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+            # A background shell passes on an ignored SIGINT, which no script can handle.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+def read_fence(process):
+    line = process.stdout.readline()
+    assert line, process.stderr.read()
+    return int(line)
+
+
+def finish(process, code, message=""):
+    output, errors = process.communicate(timeout=30)
+    assert process.returncode == code and message in errors, errors
+    return output
+
+
+@contextlib.contextmanager
+def paused(process):
+    process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
+def assert_work_has_ended(process):
+    """Checks that only the script itself remains in its session."""
+    states = []
+    for stat in pathlib.Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            state, _, group, session = stat.read_text().rpartition(") ")[2].split()[:4]
+            if int(session) == process.pid and int(group) != process.pid:
+                states.append(state)
+    assert set(states) <= {"Z"}, states
+
+
+def test_waits_beyond_a_long_poll_and_holds_beyond_the_ttl(deployment, run, name):
+    with deployment.admin.lock(name) as hold:
+        first = hold.fence
+        process = run("echo $LOCKSTEP_FENCE; sleep 7; exit 3", "--owner", 'build "812"')
+        wait_until(lambda: deployment.admin.get(name).waiters)
+        time.sleep(11)
+    fence = read_fence(process)
+    time.sleep(5.5)
+    (holder,) = deployment.admin.get(name).holders
+    assert (holder.fence, holder.client_id) == (fence, 'build "812"') and fence > first
+    finish(process, 3, f'waiting for {name}: held by "{deployment.admin.id}"')
+    assert deployment.admin.get(name).holders == []
+
+
+@pytest.mark.parametrize("wait", ["0", "1"])
+def test_busy_lock_names_its_holder(deployment, run, name, wait):
+    with deployment.admin.lock(name):
+        assert finish(run(WORK, "--wait", wait), 75, f'is busy: held by "{deployment.admin.id}"') == ""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_signal_leaves_the_queue_and_releases_the_lock(deployment, run, name, number):
+    holder = run(WORK, ttl=15)
+    read_fence(holder)
+    waiter = run(WORK)
+    wait_until(lambda: deployment.admin.get(name).waiters)
+    started = time.monotonic()
+    waiter.send_signal(number)
+    assert finish(waiter, 128 + number) == "" and time.monotonic() - started < 5
+    assert deployment.admin.get(name).waiters == []
+    holder.send_signal(number)
+    finish(holder, 128 + number)
+    assert deployment.admin.get(name).holders == []
+
+
+def test_command_keeps_the_lock_while_it_shuts_down(deployment, run, name):
+    process = run("trap 'sleep 7; exit 0' TERM; " + WORK)
+    fence = read_fence(process)
+    process.terminate()
+    time.sleep(5.5)
+    assert deployment.admin.check(name, fence)
+    finish(process, 0)
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_revoke_stops_the_work(deployment, run, name, force):
+    process = run(WORK)
+    read_fence(process)
+    (holder,) = deployment.admin.get(name).holders
+    assert deployment.admin.revoke(name, holder.token, holder.session, force=force)
+    finish(process, 76, "revoked" if force else "asked for its release")
+    assert deployment.admin.get(name).holders == []
+
+
+@pytest.mark.parametrize("fault", ["frozen proxy", "stopped script", "killed script"])
+def test_work_stops_before_the_next_grant(deployment, run, name, fault):
+    process = run(WORK, PROXY=deployment.proxies[1])
+    read_fence(process)
+    if fault == "killed script":
+        os.killpg(process.pid, signal.SIGKILL)
+    victim = deployment.processes["proxy1"] if fault == "frozen proxy" else process
+    with paused(victim), deployment.admin.lock(name, timeout=30):
+        assert_work_has_ended(process)
+    finish(process, -signal.SIGKILL if fault == "killed script" else 76)
+
+
+def test_fails_over_with_a_client_certificate(deployment, run):
+    certs, proxies = deployment.directory / "certs", deployment.proxies
+    credentials = {"TOKEN_FILE": "", "TLS_CERT": certs / "shop.crt", "TLS_KEY": certs / "shop.key"}
+    addresses = f"127.0.0.1:1,{proxies[1]},https://{proxies[2]}"
+    process = run("echo $LOCKSTEP_FENCE; sleep 8", "--wait", "0", ttl=7, PROXY=addresses, **credentials)
+    read_fence(process)
+    with paused(deployment.processes["proxy1"]):
+        finish(process, 0, f"renew-lease failed at https://{proxies[1]}")
+
+
+def test_command_does_not_run_without_the_lock(run):
+    for process, code, message in [
+        (run(WORK, TOKEN_FILE=""), 77, ""),
+        (run(WORK, "--wait", "1", PROXY="127.0.0.1:1"), 69, "unavailable"),
+        (run(WORK, PROXY="http://192.0.2.1:7410"), 2, "without TLS"),
+        (run(WORK, "--timeout", "1"), 2, "the options are --wait"),
+        (run(WORK, "--wait", "5m"), 2, "0 to 86400"),
+        (run(WORK, "--owner", "x" * 200), 2, ""),
+    ]:
+        assert finish(process, code, message) == ""
