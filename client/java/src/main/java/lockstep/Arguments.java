@@ -1,0 +1,43 @@
+package lockstep;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.time.Duration;
+import java.util.regex.Pattern;
+
+/** Validates arguments before anything is sent, so that a mistake is reported even during an outage. */
+final class Arguments {
+    private static final Pattern NAME = Pattern.compile("/ls(/[^/\\p{Cc}\\p{Cs}]+){2,}");
+
+    private Arguments() {}
+
+    static void require(boolean condition, String message) {
+        if (!condition) {
+            throw new IllegalArgumentException(message);
+        }
+    }
+
+    static String name(String name) {
+        require(NAME.matcher(text("a lock name", name, 0, 512)).matches(), "a lock name must have the form "
+            + "/ls/<namespace>/<segment>..., without empty segments or control characters, got \"" + name + "\"");
+        return name;
+    }
+
+    /** The error omits the text, which may be a secret. */
+    static String text(String what, String text, int bytesMin, int bytesMax) {
+        int bytes = text.getBytes(UTF_8).length;
+        require(bytesMin <= bytes && bytes <= bytesMax,
+            what + " must have " + bytesMin + " to " + bytesMax + " bytes, got " + bytes);
+        return text;
+    }
+
+    static Duration leaseTtl(Duration ttl) {
+        require(isBetween(ttl, Duration.ofSeconds(1), Duration.ofHours(24)),
+            "a lease's TTL must be from 1 s to 24 h, got " + ttl);
+        return ttl;
+    }
+
+    static boolean isBetween(Duration duration, Duration min, Duration max) {
+        return duration.compareTo(min) >= 0 && duration.compareTo(max) <= 0;
+    }
+}

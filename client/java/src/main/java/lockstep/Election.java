@@ -1,0 +1,122 @@
+package lockstep;
+
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+
+/**
+ * A campaign for leadership, from {@link LockRequest#lead}. Its thread keeps the JVM running.
+ *
+ * <p>The work is interrupted when the lock is lost, when an operator asks for it, and when the election is closed. The
+ * lock is released only after the work has stopped. In the first two cases, the client then campaigns again. If the
+ * work returns or throws for a reason of its own, the election ends.
+ */
+public final class Election implements AutoCloseable {
+    private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(20);
+    private static final Duration CANCEL_TIMEOUT = Duration.ofSeconds(2);
+    private static final long REJOIN_DELAY_MS = 100;
+
+    /** The work of a leader. */
+    @FunctionalInterface
+    public interface Work {
+        /**
+         * Leads for one term. It must stop when its thread is interrupted.
+         *
+         * @param hold the leadership. Send its fence with every write. The election closes it
+         * @throws Exception ends the election, unless the election had interrupted the work
+         */
+        void run(Hold hold) throws Exception;
+    }
+
+    private final LockstepClient client;
+    private final LockRequest request;
+    private final Work work;
+    private final Thread thread;
+    private final CompletableFuture<Void> ended = new CompletableFuture<>();
+    private volatile boolean isClosed;
+
+    Election(LockstepClient client, LockRequest request, Work work) {
+        this.client = client;
+        this.request = request;
+        this.work = Objects.requireNonNull(work);
+        this.thread = new Thread(this::run, "lockstep " + request.name());
+        thread.setDaemon(false);
+    }
+
+    /**
+     * Waits until the election has ended.
+     *
+     * @throws ExecutionException if the work failed, or the cluster rejected the campaign
+     * @throws InterruptedException if the calling thread is interrupted. The election continues
+     */
+    public void await() throws ExecutionException, InterruptedException {
+        ended.get();
+    }
+
+    /**
+     * Resigns, or leaves the queue. Interrupts the work, and waits up to 20 s for it to stop and for the release. Work
+     * that takes longer keeps the lock until it stops. Any thread may call this, including a shutdown hook.
+     */
+    @Override
+    public void close() {
+        stop();
+        if (Thread.currentThread() != thread) {
+            Background.await(ended.exceptionally(failure -> null), CLOSE_TIMEOUT);
+            if (!ended.isDone()) {
+                Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
+            }
+        }
+    }
+
+    void start() {
+        thread.start();
+    }
+
+    /** Interrupts only once, because a second interrupt would disturb the work's cleanup. */
+    synchronized void stop() {
+        if (!isClosed) {
+            isClosed = true;
+            thread.interrupt();
+        }
+    }
+
+    private void run() {
+        try {
+            while (!isClosed && serveTerm(request.acquire())) {
+                // The work may have restored its interrupt. One from close() is also recorded in isClosed.
+                Thread.interrupted();
+                Thread.sleep(REJOIN_DELAY_MS);
+            }
+        } catch (Exception | Error failure) {
+            if (!(isClosed && failure instanceof InterruptedException)) {
+                Background.LOG.log(Level.ERROR, "the election for " + request.name() + " failed", failure);
+                ended.completeExceptionally(failure);
+            }
+        } finally {
+            // A standby's cancel is still in transit, and the process may exit as soon as close() returns.
+            Background.await(client.transport.cleanups(), CANCEL_TIMEOUT);
+            client.onElectionEnd(this);
+            ended.complete(null);
+        }
+    }
+
+    /** Returns whether the term was cut short, so that the client campaigns again. */
+    private boolean serveTerm(Hold hold) throws Exception {
+        CompletableFuture<Void> revokeRequested = hold.revokeRequested().toCompletableFuture();
+        try (hold) {
+            hold.interruptOnLoss();
+            revokeRequested.thenRun(hold::interruptWorker);
+            if (!isClosed) {
+                work.run(hold);
+            }
+        } catch (Exception failure) {
+            if (!isClosed && !hold.isLost() && !revokeRequested.isDone()) {
+                throw failure;
+            }
+            Background.LOG.log(Level.DEBUG, "the leader of " + request.name() + " stopped", failure);
+        }
+        return !isClosed && (hold.isLost() || revokeRequested.isDone());
+    }
+}

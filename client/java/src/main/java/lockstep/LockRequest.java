@@ -1,0 +1,129 @@
+package lockstep;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.time.Duration;
+import java.util.Base64;
+import java.util.Optional;
+
+/**
+ * Describes a lock to acquire. It is immutable and holds nothing, so it can be stored, shared and reused.
+ *
+ * <p>Waiters are served in order, and keep waiting through outages. An acquire that throws leaves no lock and no
+ * waiter behind. Each can throw {@link LockstepException} if the cluster rejects it, {@link IllegalArgumentException}
+ * for a duration outside its range, and {@link IllegalStateException} if the client is closed.
+ */
+public final class LockRequest {
+    private final LockstepClient client;
+    private final String name;
+    private final String mode;
+    private final int permits;
+    private final String value;
+
+    LockRequest(LockstepClient client, String name, String mode, int permits, String value) {
+        this.client = client;
+        this.name = Arguments.name(name);
+        this.mode = mode;
+        this.permits = permits;
+        this.value = value;
+    }
+
+    /**
+     * Publishes a value while the lock is held, such as a leader's address.
+     *
+     * @param text up to 1,024 bytes of UTF-8
+     * @return a new request
+     */
+    public LockRequest withValue(String text) {
+        return new LockRequest(client, name, mode, permits, Arguments.text("a value", text, 0, 1_024));
+    }
+
+    /**
+     * Waits for the lock without a time limit. The client renews the hold until it is closed.
+     *
+     * @return the hold
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Hold acquire() throws InterruptedException {
+        return acquire(Deadline.FOREVER);
+    }
+
+    /**
+     * Waits for the lock for a limited time.
+     *
+     * @param timeout the longest wait. Zero is like {@link #tryAcquire()}, but with an exception that names the holder
+     * @return the hold
+     * @throws LockBusyException if the lock stays taken
+     * @throws UnavailableException if the cluster has not answered 2 s after the timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Hold acquire(Duration timeout) throws InterruptedException {
+        var acquisition = new Acquisition(client, this, timeout);
+        return acquisition.hold().orElseThrow(acquisition::busy);
+    }
+
+    /**
+     * Takes the lock if it is free.
+     *
+     * @return the hold, or nothing if the lock is taken
+     * @throws UnavailableException after the {@linkplain LockstepClient.Builder#requestTimeout request timeout}
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Optional<Hold> tryAcquire() throws InterruptedException {
+        return new Acquisition(client, this, Duration.ZERO).hold();
+    }
+
+    /**
+     * Like {@link #acquire()}, but holds the lock for a fixed time.
+     *
+     * @param ttl the duration of the lease, from 1 s to 24 h
+     * @return the lease
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Lease acquireLease(Duration ttl) throws InterruptedException {
+        return acquireLease(ttl, Deadline.FOREVER);
+    }
+
+    /**
+     * Like {@link #acquire(Duration)}, but holds the lock for a fixed time.
+     *
+     * @param ttl the duration of the lease, from 1 s to 24 h
+     * @param timeout the longest wait
+     * @return the lease
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Lease acquireLease(Duration ttl, Duration timeout) throws InterruptedException {
+        var acquisition = new Acquisition(client, this, timeout);
+        return acquisition.lease(ttl).orElseThrow(acquisition::busy);
+    }
+
+    /**
+     * Like {@link #tryAcquire()}, but holds the lock for a fixed time.
+     *
+     * @param ttl the duration of the lease, from 1 s to 24 h
+     * @return the lease, or nothing if the lock is taken
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Optional<Lease> tryAcquireLease(Duration ttl) throws InterruptedException {
+        return new Acquisition(client, this, Duration.ZERO).lease(ttl);
+    }
+
+    /**
+     * Campaigns for the lock on a new thread, and runs the work there each time this client is elected.
+     *
+     * @param work the leader's work
+     * @return the election. Close it to resign
+     */
+    public Election lead(Election.Work work) {
+        return client.start(new Election(client, this, work));
+    }
+
+    String name() {
+        return name;
+    }
+
+    Call addFields(Call call) {
+        return call.with("name", name).with("mode", mode).with("permits", permits)
+            .with("value", Base64.getEncoder().encodeToString(value.getBytes(UTF_8)));
+    }
+}

@@ -1,0 +1,367 @@
+package lockstep;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Arrays;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+
+/**
+ * A client of a Lockstep cluster, through its proxies. Create one per process, and share it between threads. It
+ * connects on first use.
+ *
+ * <pre>{@code
+ * try (var client = LockstepClient.create(); var hold = client.lock("/ls/shop/import").acquire()) {
+ *     write(row, hold.fence());
+ * }
+ * }</pre>
+ *
+ * <p>A lock's name has the form {@code /ls/<namespace>/<segment>...}, with at most 512 bytes. Methods throw
+ * {@link IllegalArgumentException} for other names.
+ */
+public final class LockstepClient implements AutoCloseable {
+    final Transport transport;
+    final String clientId;
+    final Duration ttl;
+    final Duration requestTimeout;
+
+    // Guarded by this.
+    private final Map<String, Session> sessions = new HashMap<>();
+    private final Set<Election> elections = new HashSet<>();
+    private volatile boolean isClosed;
+
+    private LockstepClient(Builder settings, Transport transport) {
+        this.transport = transport;
+        this.clientId = settings.clientId;
+        this.ttl = settings.ttl;
+        this.requestTimeout = settings.requestTimeout;
+    }
+
+    /**
+     * Creates a client from the {@linkplain #builder(Map) environment variables}.
+     *
+     * @return the client
+     * @throws IllegalArgumentException if a setting is invalid, or a file cannot be read
+     */
+    public static LockstepClient create() {
+        return builder().build();
+    }
+
+    /**
+     * Starts a configuration with defaults from the {@linkplain #builder(Map) environment variables}.
+     *
+     * @return the builder
+     */
+    public static Builder builder() {
+        return builder(System.getenv());
+    }
+
+    /**
+     * Starts a configuration with defaults from the given variables, instead of the process's environment.
+     *
+     * @param environment any of {@code LOCKSTEP_PROXY} (comma-separated; default {@code 127.0.0.1:7410}),
+     *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY} and {@code LOCKSTEP_TOKEN_FILE}
+     * @return the builder
+     */
+    public static Builder builder(Map<String, String> environment) {
+        return new Builder(environment);
+    }
+
+    /**
+     * Describes an exclusive lock.
+     *
+     * @param name the lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest lock(String name) {
+        return new LockRequest(this, name, "MODE_EXCLUSIVE", 0, "");
+    }
+
+    /**
+     * Describes a reader lock, which admits other readers but no exclusive holder.
+     *
+     * @param name the lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest sharedLock(String name) {
+        return new LockRequest(this, name, "MODE_SHARED", 0, "");
+    }
+
+    /**
+     * Describes one permit of a semaphore.
+     *
+     * @param name the lock
+     * @param permits the number of holders that it admits, from 1 to 65,535
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest semaphore(String name, int permits) {
+        Arguments.require(1 <= permits && permits <= 65_535, "permits must be from 1 to 65535, got " + permits);
+        return new LockRequest(this, name, "MODE_SEMAPHORE", permits, "");
+    }
+
+    /**
+     * Continues a lease that any process acquired, and renews it.
+     *
+     * @param name the lock
+     * @param key the lease's {@link Lease#key()}
+     * @param ttl the new duration from now, from 1 s to 24 h. This never shortens the lease
+     * @return the lease
+     * @throws LockLostException if the lease has ended, or the key is wrong
+     * @throws UnavailableException after the request timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Lease resumeLease(String name, String key, Duration ttl) throws InterruptedException {
+        Arguments.name(name);
+        Arguments.text("a lease's key", key, 16, 128);
+        Arguments.leaseTtl(ttl);
+        return new Lease(this, name, key, Lease.renew(call("renew-lease", this::isClosed), name, key, ttl));
+    }
+
+    /**
+     * Follows the leader of an election without campaigning.
+     *
+     * @param name the election's lock
+     * @return a watch, which connects at its first {@link LeaderWatch#next()}
+     */
+    public LeaderWatch observe(String name) {
+        checkOpen();
+        return new LeaderWatch(this, name);
+    }
+
+    /**
+     * Closes the elections, ends all waits, and releases all locks except leases. Work that still uses a lock sees a
+     * loss. Waits up to 5 s for the cluster; after that, the locks expire with their TTL.
+     */
+    @Override
+    public void close() {
+        List<Election> running;
+        synchronized (this) {
+            running = List.copyOf(elections);
+        }
+        // A leader keeps its lock and the use of this client until its work has stopped.
+        running.forEach(Election::stop);
+        running.forEach(Election::close);
+        synchronized (this) {
+            isClosed = true;
+            sessions.values().forEach(session -> session.end("its client was closed"));
+        }
+        transport.close();
+    }
+
+    boolean isClosed() {
+        return isClosed;
+    }
+
+    void checkOpen() {
+        if (isClosed) {
+            throw new IllegalStateException("the client is closed");
+        }
+    }
+
+    /** Returns a call that does not wait for a lock. */
+    Call call(String method, BooleanSupplier isObsolete) {
+        checkOpen();
+        return new Call(transport, method, Deadline.after(requestTimeout), isObsolete);
+    }
+
+    synchronized Session session(String namespace) {
+        checkOpen();
+        Session session = sessions.get(namespace);
+        if (session == null || session.isOver()) {
+            session = new Session(this, namespace);
+            sessions.put(namespace, session);
+            Background.POOL.execute(session);
+        }
+        return session;
+    }
+
+    synchronized void onSessionEnd(String namespace, Session session) {
+        sessions.remove(namespace, session);
+    }
+
+    synchronized Election start(Election election) {
+        checkOpen();
+        elections.add(election);
+        election.start();
+        return election;
+    }
+
+    synchronized void onElectionEnd(Election election) {
+        elections.remove(election);
+    }
+
+    /** The settings of a client. Each replaces the default from the environment. */
+    public static final class Builder {
+        private List<String> proxies;
+        private Path ca;
+        private Path cert;
+        private Path key;
+        private SSLContext sslContext;
+        private Path tokenFile;
+        private Supplier<String> token;
+        private String clientId = hostName() + ":" + ProcessHandle.current().pid();
+        private Duration ttl = Duration.ofSeconds(10);
+        private Duration requestTimeout = Duration.ofSeconds(10);
+
+        private Builder(Map<String, String> environment) {
+            String addresses = environment.getOrDefault("LOCKSTEP_PROXY", "");
+            proxies(addresses.isBlank() ? new String[] {"127.0.0.1:7410"} : addresses.split(",", -1));
+            ca = path(environment.get("LOCKSTEP_TLS_CA"));
+            cert = path(environment.get("LOCKSTEP_TLS_CERT"));
+            key = path(environment.get("LOCKSTEP_TLS_KEY"));
+            tokenFile = path(environment.get("LOCKSTEP_TOKEN_FILE"));
+        }
+
+        /**
+         * Sets the proxies. The client uses the first, and moves to the next when one fails or stops responding.
+         *
+         * @param addresses at least one {@code host:port} or URL. An {@code https} URL enables TLS
+         * @return this builder
+         */
+        public Builder proxies(String... addresses) {
+            Arguments.require(addresses.length > 0, "at least one proxy is required");
+            proxies = Arrays.stream(addresses).map(String::strip).toList();
+            return this;
+        }
+
+        /**
+         * Enables TLS, and trusts these authorities instead of the JVM's.
+         *
+         * @param file a PEM bundle, such as {@code ca.crt}
+         * @return this builder
+         */
+        public Builder tlsCa(Path file) {
+            ca = Objects.requireNonNull(file);
+            return this;
+        }
+
+        /**
+         * Enables TLS, and authenticates with a client certificate. The files are read once.
+         *
+         * @param certFile the PEM certificate, followed by any intermediates
+         * @param keyFile its unencrypted PKCS #8 key, as {@code lockstep cert} writes it
+         * @return this builder
+         */
+        public Builder tlsCertificate(Path certFile, Path keyFile) {
+            cert = Objects.requireNonNull(certFile);
+            key = Objects.requireNonNull(keyFile);
+            return this;
+        }
+
+        /**
+         * Enables TLS with the application's own context, which takes precedence over all TLS files.
+         *
+         * @param context for example, one that uses a key store or reloads its certificate
+         * @return this builder
+         */
+        public Builder sslContext(SSLContext context) {
+            sslContext = Objects.requireNonNull(context);
+            return this;
+        }
+
+        /**
+         * Authenticates with a bearer token. Tokens need TLS, except on loopback.
+         *
+         * @param secret the token
+         * @return this builder
+         */
+        public Builder token(String secret) {
+            String valid = TokenFile.validate(secret.strip(), "a token");
+            token = () -> valid;
+            tokenFile = null;
+            return this;
+        }
+
+        /**
+         * Authenticates with a bearer token that can rotate. Tokens need TLS, except on loopback.
+         *
+         * @param file read for each request. While it is missing or invalid, the previous token is used
+         * @return this builder
+         */
+        public Builder tokenFile(Path file) {
+            tokenFile = Objects.requireNonNull(file);
+            return this;
+        }
+
+        /**
+         * Sets the name under which operators and other clients see this client's locks and leases.
+         *
+         * @param label 1 to 128 bytes. The default is the host name and process id
+         * @return this builder
+         */
+        public Builder clientId(String label) {
+            clientId = Arguments.text("a client id", label, 1, 128);
+            return this;
+        }
+
+        /**
+         * Sets how long locks outlast a crash. A lock survives a pause or an outage of up to two thirds of this time.
+         *
+         * @param duration from 1 s to 60 s. The default is 10 s
+         * @return this builder
+         */
+        public Builder ttl(Duration duration) {
+            Arguments.require(Arguments.isBetween(duration, Duration.ofSeconds(1), Duration.ofSeconds(60)),
+                "the TTL must be from 1 s to 60 s, got " + duration);
+            ttl = duration;
+            return this;
+        }
+
+        /**
+         * Limits the calls that do not wait for a lock, including their retries: a try, and a lease's renewal.
+         *
+         * @param duration a positive time. The default is 10 s
+         * @return this builder
+         */
+        public Builder requestTimeout(Duration duration) {
+            Arguments.require(duration.compareTo(Duration.ZERO) > 0, "the timeout must be positive, got " + duration);
+            requestTimeout = duration;
+            return this;
+        }
+
+        /**
+         * Creates the client, without connecting.
+         *
+         * @return the client
+         * @throws IllegalArgumentException if a setting is invalid, a file cannot be read, or a token would be sent
+         *     in plaintext to another host
+         */
+        public LockstepClient build() {
+            SSLContext tls = sslContext;
+            if (tls == null && (ca != null || cert != null || key != null)) {
+                Arguments.require((cert == null) == (key == null), "set both LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY");
+                tls = Tls.context(ca, cert, key);
+            }
+            boolean isTls = tls != null;
+            List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, isTls)).toList();
+            Supplier<String> bearer = tokenFile != null ? new TokenFile(tokenFile) : token;
+            for (Proxy proxy : parsed) {
+                Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),
+                    "a token needs TLS to reach " + proxy.url + "; set LOCKSTEP_TLS_CA, or use an https URL");
+            }
+            return new LockstepClient(this, new Transport(parsed, tls, bearer, ttl));
+        }
+
+        private static Path path(String text) {
+            return text == null || text.isEmpty() ? null : Path.of(text);
+        }
+
+        /** Avoids {@code InetAddress.getLocalHost}, which can block on DNS. */
+        private static String hostName() {
+            try {
+                return Files.readString(Path.of("/proc/sys/kernel/hostname")).strip();
+            } catch (IOException notLinux) {
+                return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
+            }
+        }
+    }
+}

@@ -1,0 +1,25 @@
+package lockstep;
+
+/** A failed operation. Subclasses cover the failures that applications usually handle. */
+public class LockstepException extends RuntimeException {
+    private static final long serialVersionUID = 1;
+
+    /** The stable name of the failure. */
+    private final String reason;
+
+    LockstepException(String reason, String message, Throwable cause) {
+        super(message, cause);
+        this.reason = reason;
+    }
+
+    /**
+     * Returns a stable name for the failure.
+     *
+     * @return {@code BUSY}, {@code LOST} or {@code UNAVAILABLE} for the subclasses, {@code TLS} for a rejected
+     *     certificate, {@code PROTOCOL} if the server is not a Lockstep proxy, or else the proxy's reason, such as
+     *     {@code UNAUTHENTICATED}, {@code DENIED}, {@code LIMIT} or {@code INVALID}
+     */
+    public String reason() {
+        return reason;
+    }
+}

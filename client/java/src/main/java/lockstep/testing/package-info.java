@@ -1,0 +1,2 @@
+/** Runs a real Lockstep server in an application's tests, with any test framework. */
+package lockstep.testing;

@@ -1,0 +1,263 @@
+package lockstep;
+
+import static java.time.Duration.ZERO;
+import static java.time.Duration.ofMillis;
+import static java.time.Duration.ofMinutes;
+import static java.time.Duration.ofSeconds;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.util.List;
+import java.util.Optional;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.Semaphore;
+import java.util.logging.Logger;
+import java.util.stream.IntStream;
+import lockstep.testing.TestServer;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Behaviour that is specific to Java. The conformance suite covers the protocol's rules. */
+@Timeout(60)
+class ClientTest {
+    private static TestServer server;
+
+    private final String name = "/ls/test/" + UUID.randomUUID();
+    private final LockstepClient client = server.clientBuilder().clientId("first").ttl(ofSeconds(3)).build();
+    private final LockstepClient other = server.clientBuilder().build();
+
+    @BeforeAll
+    static void startServer() throws Exception {
+        server = TestServer.start();
+    }
+
+    @AfterAll
+    static void stopServer() {
+        server.close();
+    }
+
+    @AfterEach
+    void closeClients() {
+        client.close();
+        other.close();
+    }
+
+    @Test
+    void holdBelongsToItsHandleAndNotToAThread() throws Exception {
+        LockRequest lock = client.lock(name);
+        Hold hold = lock.acquire();
+        assertEquals(Optional.empty(), lock.tryAcquire());
+        var busy = assertThrows(LockBusyException.class, () -> lock.acquire(ofMillis(50)));
+        assertTrue(busy.getMessage().contains("held by first"), busy.getMessage());
+        long fence = hold.fence();
+        spawn(() -> {
+            hold.close();
+            return null;
+        }).get();
+        hold.close();
+        assertThrows(LockLostException.class, hold::fence);
+        assertTrue(lock.tryAcquire().orElseThrow().fence() > fence);
+        assertFalse(hold.lost().toCompletableFuture().isDone());
+    }
+
+    @Test
+    void concurrentAcquiresGetDistinctSlots() throws Exception {
+        LockRequest permit = other.semaphore(name, 100);
+        var slots = new CopyOnWriteArrayList<Integer>();
+        for (var task : IntStream.range(0, 100).mapToObj(i -> spawn(permit::acquire)).toList()) {
+            slots.addIfAbsent(task.get().slot());
+        }
+        assertEquals(100, slots.size());
+    }
+
+    @Test
+    void lossInterruptsTheWorkAndCloseReportsIt() throws Exception {
+        Hold hold = client.lock(name).acquire().interruptOnLoss();
+        spawn(() -> {
+            server.revoke(name);
+            return null;
+        });
+        assertInstanceOf(LockLostException.class, hold.lost().toCompletableFuture().join());
+        assertTrue(Thread.currentThread().isInterrupted());
+        assertThrows(LockLostException.class, hold::close);
+        assertFalse(Thread.interrupted());
+    }
+
+    @Test
+    void closeReportsARevokeThatTheClientHadNotSeen() throws Exception {
+        try (var slow = server.clientBuilder().ttl(ofSeconds(60)).build()) {
+            Hold hold = slow.lock(name).acquire();
+            server.revoke(name);
+            assertThrows(LockLostException.class, hold::close);
+        }
+    }
+
+    @Test
+    void interruptedThreadStillReleasesAndKeepsItsInterrupt() throws Exception {
+        Hold hold = other.lock(name).acquire();
+        Thread.currentThread().interrupt();
+        hold.close();
+        assertThrows(InterruptedException.class, () -> other.lock(name).acquire());
+        assertTrue(other.lock(name).tryAcquire().isPresent());
+    }
+
+    @Test
+    void fullCommonPoolAndBlockedCallbackDoNotDelayRenewals() throws Exception {
+        var blocker = new Semaphore(0);
+        try {
+            for (int i = 0; i < ForkJoinPool.getCommonPoolParallelism(); i++) {
+                ForkJoinPool.commonPool().execute(blocker::acquireUninterruptibly);
+            }
+            Hold hold = client.lock(name).acquire();
+            hold.revokeRequested().thenRun(blocker::acquireUninterruptibly);
+            server.requestRevoke(name);
+            Thread.sleep(4_500);
+            assertTrue(hold.isHeld());
+        } finally {
+            blocker.release(Short.MAX_VALUE);
+        }
+    }
+
+    @Test
+    void leaseOutlivesItsClientAndResumesByKey() throws Exception {
+        Lease lease = client.lock(name).acquireLease(ofMinutes(1));
+        client.close();
+        assertEquals(Optional.empty(), other.lock(name).tryAcquireLease(ofMinutes(1)));
+        assertThrows(LockLostException.class, () -> other.resumeLease(name, "x".repeat(16), ofMinutes(1)));
+        try (Lease resumed = other.resumeLease(name, lease.key(), ofMinutes(5))) {
+            assertEquals(lease.fence(), resumed.fence());
+            assertTrue(resumed.remaining().compareTo(ofMinutes(4)) > 0);
+            server.requestRevoke(name);
+            resumed.renew(ofMinutes(5));
+            resumed.revokeRequested().toCompletableFuture().get();
+        }
+        assertThrows(LockLostException.class, () -> other.resumeLease(name, lease.key(), ofMinutes(1)));
+    }
+
+    @Test
+    void closingTheClientEndsItsHoldsWaitsAndWatches() throws Exception {
+        Hold hold = client.lock(name + "/held").acquire();
+        Hold blocker = other.lock(name).acquire();
+        LeaderWatch watch = client.observe(name);
+        watch.next();
+        List<FutureTask<?>> waits = List.of(
+            spawn(client.lock(name)::acquire), spawn(() -> client.lock(name).acquireLease(ofMinutes(1))),
+            spawn(watch::next));
+        Thread.sleep(300);
+        client.close();
+        for (var wait : waits) {
+            assertInstanceOf(IllegalStateException.class, assertThrows(ExecutionException.class, wait::get).getCause());
+        }
+        assertFalse(hold.isHeld());
+        blocker.close();
+        assertTrue(other.lock(name).tryAcquire().isPresent());
+        assertTrue(other.lock(hold.name()).tryAcquire().isPresent());
+    }
+
+    @Test
+    void leaderCampaignsAgainAfterARevokeAndResignsOnlyAfterItsCleanup() throws Exception {
+        var terms = new LinkedBlockingQueue<Long>();
+        var wasHeldInCleanup = new CopyOnWriteArrayList<Boolean>();
+        Election election = client.lock(name).withValue("é").lead(hold -> {
+            try {
+                terms.add(hold.fence());
+                Thread.sleep(60_000);
+            } catch (InterruptedException stop) {
+                Thread.sleep(50);
+                wasHeldInCleanup.add(hold.isHeld());
+                Thread.currentThread().interrupt();
+            }
+        });
+        long first = terms.take();
+        server.requestRevoke(name);
+        long second = terms.take();
+        server.revoke(name);
+        long third = terms.take();
+        assertTrue(first < second && second < third);
+        try (LeaderWatch watch = other.observe(name)) {
+            assertEquals(Optional.of(new Leader("é", third, "first")), watch.next());
+            client.close();
+            assertEquals(Optional.empty(), watch.next());
+        }
+        election.await();
+        assertEquals(List.of(true, false, true), wasHeldInCleanup);
+    }
+
+    @Test
+    void electionEndsWithItsWork() throws Exception {
+        other.lock(name).lead(hold -> {}).await();
+        var failure = new IOException("the work failed");
+        Election election = other.lock(name).lead(hold -> {
+            throw failure;
+        });
+        assertSame(failure, assertThrows(ExecutionException.class, election::await).getCause());
+        assertTrue(other.lock(name).tryAcquire().isPresent());
+    }
+
+    @Test
+    void closedStandbyLeavesTheQueue() throws Exception {
+        Hold leader = other.lock(name).acquire();
+        Election standby = client.lock(name).lead(hold -> {
+            throw new AssertionError("elected");
+        });
+        Thread.sleep(300);
+        standby.close();
+        standby.await();
+        leader.close();
+        assertTrue(other.lock(name).tryAcquire().isPresent());
+    }
+
+    @Test
+    void longPollLeavesAFrozenProxy() throws Exception {
+        try (var frozen = silentListener();
+             var patient = server.clientBuilder().proxies(address(frozen), server.proxy()).ttl(ofSeconds(3)).build()) {
+            assertTrue(patient.lock(name).acquireLease(ofMinutes(1), ofSeconds(5)).isHeld());
+        }
+    }
+
+    @Test
+    void tryIsBoundedAndLoggedDuringAnOutage() throws Exception {
+        var messages = new CopyOnWriteArrayList<String>();
+        Logger logger = Logger.getLogger("lockstep");
+        logger.setFilter(record -> messages.add(record.getMessage()));
+        try (var frozen = silentListener();
+             var lonely = server.clientBuilder().proxies(address(frozen)).ttl(ofSeconds(1))
+                 .requestTimeout(ofSeconds(1)).build()) {
+            var error = assertThrows(UnavailableException.class, () -> lonely.lock(name).acquire(ZERO));
+            assertTrue(error.getMessage().contains(address(frozen)), error.getMessage());
+            assertTrue(messages.stream().anyMatch(message -> message.startsWith("retrying")), messages.toString());
+        } finally {
+            logger.setFilter(null);
+        }
+    }
+
+    private static ServerSocket silentListener() throws IOException {
+        return new ServerSocket(0, 50, InetAddress.getByName("127.0.0.1"));
+    }
+
+    private static String address(ServerSocket listener) {
+        return "127.0.0.1:" + listener.getLocalPort();
+    }
+
+    private static <T> FutureTask<T> spawn(Callable<T> work) {
+        var task = new FutureTask<>(work);
+        new Thread(task).start();
+        return task;
+    }
+}

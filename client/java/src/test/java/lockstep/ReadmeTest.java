@@ -1,0 +1,145 @@
+package lockstep;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.File;
+import java.io.IOException;
+import java.lang.ProcessBuilder.Redirect;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.regex.Pattern;
+import javax.tools.ToolProvider;
+import lockstep.testing.TestServer;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
+
+/** Compiles and runs every program in the README. */
+@Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class ReadmeTest {
+    private static final String CLASS_PATH = System.getProperty("java.class.path");
+    private static final Pattern PROGRAM = Pattern.compile("(?s)```java\n(.*?class (\\w+).*?)```");
+
+    @TempDir
+    static Path directory;
+    private static int proxyPort;
+    private final List<Process> processes = new ArrayList<>();
+
+    @BeforeAll
+    static void compile() throws IOException {
+        proxyPort = freePort();
+        // Nothing listens on the first address.
+        String readme = Files.readString(Path.of("README.md"))
+            .replace("edge1.example.com:7410", "127.0.0.1:1")
+            .replace("edge2.example.com:7410", "127.0.0.17:" + proxyPort);
+        var arguments = new ArrayList<>(List.of("-Xlint:all,-path", "-Werror", "-cp", CLASS_PATH));
+        var names = new ArrayList<String>();
+        for (var program : PROGRAM.matcher(readme).results().toList()) {
+            names.add(program.group(2));
+            Path source = directory.resolve(program.group(2) + ".java");
+            arguments.add(Files.writeString(source, program.group(1)).toString());
+        }
+        assertEquals(List.of("Import", "Scheduler", "Follower", "Deploy", "Secured", "ImportTest"), names);
+        assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
+    }
+
+    @AfterEach
+    void stopProcesses() {
+        processes.forEach(process -> process.destroyForcibly().onExit().join());
+    }
+
+    @Test
+    void lockAndLeaseHaveFences() throws Exception {
+        try (var server = TestServer.start()) {
+            assertPrintsFence(java("Import", server.proxy()));
+            assertPrintsFence(java("Deploy", server.proxy()));
+        }
+    }
+
+    @Test
+    void leaderResignsOnSigterm() throws Exception {
+        try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
+            var follower = java("Follower", server.proxy()).inputReader();
+            assertEquals("no leader", follower.readLine());
+            Process leader = java("Scheduler", server.proxy());
+            assertEquals("10.0.0.1:80", follower.readLine());
+            leader.toHandle().destroy();
+            leader.waitFor();
+            assertTrue(client.lock("/ls/shop/scheduler").tryAcquire().isPresent());
+        }
+    }
+
+    @Test
+    void securedClusterAcceptsTheCertificate() throws Exception {
+        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop",
+            "format --data data --node 1 --cluster " + "17".repeat(16) + " --cells 1 --shards 1 --segment-mib 4")) {
+            assertEquals(0, lockstep(command).waitFor(), command);
+        }
+        Files.writeString(directory.resolve("node.toml"), """
+            data = "data"
+            node = 1
+            tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
+            nodes = [{ id = 1, client = "127.0.0.17:%s", peer = "127.0.0.17:%s" }]
+            proxy.listen = "127.0.0.17:%s"
+            """.formatted(freePort(), freePort(), proxyPort));
+        Process node = lockstep("serve --config node.toml");
+        Process program = java("Secured", "");
+        // The program would wait forever for a node that failed to start.
+        node.onExit().thenRun(program::destroy);
+        assertPrintsFence(program);
+    }
+
+    @Test
+    void exampleTestPasses() throws Exception {
+        try (var loader = new URLClassLoader(new URL[] {directory.toUri().toURL()}, getClass().getClassLoader())) {
+            var constructor = loader.loadClass("ImportTest").getDeclaredConstructor();
+            var test = constructor.getDeclaringClass().getDeclaredMethod("revokedLockHasNoFence");
+            constructor.setAccessible(true);
+            test.setAccessible(true);
+            test.invoke(constructor.newInstance());
+        }
+    }
+
+    private static void assertPrintsFence(Process program) throws Exception {
+        String output = new String(program.getInputStream().readAllBytes());
+        assertEquals(0, program.waitFor());
+        assertTrue(output.matches("\\w+ with fence \\d+\n"), output);
+    }
+
+    private Process java(String program, String proxy) throws IOException {
+        String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
+        String classPath = directory + File.pathSeparator + CLASS_PATH;
+        return start(proxy, List.of(java, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
+    }
+
+    private Process lockstep(String arguments) throws IOException {
+        var command = new ArrayList<>(List.of(arguments.split(" ")));
+        command.add(0, System.getenv().getOrDefault("LOCKSTEP_BINARY", "lockstep"));
+        return start("", command);
+    }
+
+    private Process start(String proxy, List<String> command) throws IOException {
+        var builder = new ProcessBuilder(command).directory(directory.toFile()).redirectError(Redirect.INHERIT);
+        builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
+        builder.environment().put("LOCKSTEP_PROXY", proxy);
+        Process process = builder.start();
+        processes.add(process);
+        return process;
+    }
+
+    /** On an address that outgoing connections do not use, so that the port stays free. */
+    private static int freePort() throws IOException {
+        try (var listener = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.17"))) {
+            return listener.getLocalPort();
+        }
+    }
+}
