@@ -24,7 +24,7 @@ use crate::api::route::Redirects;
 use crate::api::session::{ClosedSessionInfo, unexpected_outcome};
 pub use crate::core::{
     ChunkInfo, Diagnosis, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange,
-    PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
+    NodeInfo, PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;

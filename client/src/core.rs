@@ -40,8 +40,8 @@ pub use token_source::TokenSource;
 pub(crate) use validation::describe_ms;
 pub use view::{
     ChunkInfo, ClaimInfo, DelayInfo, Diagnosis, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,
-    MemberInfo, MembersInfo, PageInfo, PageRows, PolicyInfo, SessionInfo, SessionSummary, StatusInfo,
-    WaiterInfo,
+    MemberInfo, MembersInfo, NodeInfo, PageInfo, PageRows, PolicyInfo, SessionInfo, SessionSummary,
+    StatusInfo, WaiterInfo,
 };
 pub use watch::{Batch, Change, HoldInfo, ProxiedCaller, WATCHES_MAX, WatchEvent, WatchId, Watches};
 

@@ -7,7 +7,7 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
 
-use crate::core::{Failure, LockInfo, LossReason};
+use crate::core::{Failure, LockInfo, LossReason, NodeInfo};
 
 /// An error from a client operation. Use [`Error::kind`] to decide how to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -147,6 +147,14 @@ pub enum Error {
     NoSpace {
         /// The attempted operation.
         operation: String,
+    },
+    /// An admin request went to a node that does not host its cell.
+    #[error("{operation}: node {} does not host this cell; `lockstep cells` shows which nodes do", node.node)]
+    NotHosted {
+        /// The attempted operation.
+        operation: String,
+        /// The node, with the cell's last known members.
+        node: Box<NodeInfo>,
     },
     /// This client has too many pending calls.
     #[error("{operation}: too many pending calls in this client; not executed, retry after some complete")]
@@ -302,6 +310,7 @@ impl Error {
         match failure {
             Failure::Invalid { detail } => Error::Invalid { operation, detail },
             Failure::Rejected { status, detail } => Error::Rejected { operation, status, detail },
+            Failure::NotHosted(node) => Error::NotHosted { operation, node },
             Failure::Moved(route) => Error::Moved { operation, route },
             Failure::SessionEnded(reason) => Error::SessionEnded { operation, reason },
             Failure::NotExecuted { last_error } => Error::Unavailable { operation, last_error },
@@ -354,6 +363,7 @@ impl Error {
             | Error::Rejected { .. }
             | Error::AmbiguousToken { .. }
             | Error::WrongCell { .. }
+            | Error::NotHosted { .. }
             | Error::ClusterChanged { .. }
             | Error::Forked { .. }
             | Error::Closed { .. }

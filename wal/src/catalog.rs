@@ -6,7 +6,7 @@
 //!
 //! 1. [`Catalog::admit`] validates and applies the record when it gets its LSN.
 //! 2. [`Catalog::place`] stores its disk position once that is known.
-//! 3. [`Catalog::apply_durable`] releases the data that a truncation or snapshot record supersedes, once the
+//! 3. [`Catalog::apply_durable`] releases the data that a truncation, snapshot or retirement supersedes, once the
 //!    record is durable.
 //!
 //! An entry record is *current* if no later truncation covers its index. A cell's truncations form a stack
@@ -16,7 +16,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId};
+use lockstep_wire::{CellId, CellSet, LogIndex, RecordKind, SnapshotId};
 
 use crate::cell_index::{CarriedRecord, CellIndex, IndexPoint, OutOfOrder};
 use crate::disk::SegmentSequence;
@@ -62,6 +62,7 @@ pub(crate) struct OldSegmentEntry {
 enum Pending {
     Truncate { from: LogIndex },
     Snapshot(SnapshotRecord),
+    Retire,
 }
 
 /// A cell's entries start with a gap after its newest snapshot, or end before the snapshot index.
@@ -130,6 +131,10 @@ impl Catalog {
         let next = self.has_full_history.then_some(LogIndex(1));
         let cell = self.cells.entry(record.cell).or_insert_with(|| CellIndex::new(next));
         match record.kind {
+            RecordKind::Retired if !CellSet::ALL.contains(record.cell) => return Err(OutOfOrder),
+            RecordKind::Retired => self.pending.push_back((lsn, record.cell, Pending::Retire)),
+            // The record was carried forward before the retirement was durable.
+            _ if cell.is_retired() => return Ok(()),
             RecordKind::Entry => cell.admit_entry(record.index)?,
             RecordKind::Truncate => {
                 cell.admit_truncation(lsn, record.index)?;
@@ -154,9 +159,9 @@ impl Catalog {
         Ok(())
     }
 
-    /// Applies pending changes up to and including `durable`. Returns whether any was a snapshot record.
+    /// Applies pending changes up to and including `durable`. Returns whether snapshots may have become obsolete.
     pub(crate) fn apply_durable(&mut self, durable: Lsn) -> bool {
-        let mut has_snapshot = false;
+        let mut supersedes_snapshots = false;
         while let Some(&(lsn, cell_id, pending)) = self.pending.front().filter(|(lsn, ..)| *lsn <= durable) {
             self.pending.pop_front();
             self.retired_count.take();
@@ -179,11 +184,18 @@ impl Catalog {
                         is_newest_damaged: false,
                     };
                     cell.retained.drop_previous_if_compacted(cell.entries);
-                    has_snapshot = true;
+                    supersedes_snapshots = true;
+                }
+                Pending::Retire => {
+                    self.cells.get_mut(&cell_id).expect("record is admitted before it is durable").release();
+                    for segment in &mut self.segments {
+                        segment.last_entries.retain(|last| last.cell != cell_id);
+                    }
+                    supersedes_snapshots = true;
                 }
             }
         }
-        has_snapshot
+        supersedes_snapshots
     }
 
     /// Applies all recovered records and checks that each cell's entries connect to its newest snapshot:
@@ -237,7 +249,8 @@ impl Catalog {
             RecordKind::HardState
             | RecordKind::Snapshot
             | RecordKind::Manifest
-            | RecordKind::Bootstrapped => {
+            | RecordKind::Bootstrapped
+            | RecordKind::Retired => {
                 // This record may already be superseded by a newer admitted one. Records are placed in order,
                 // so the newer one corrects the position later.
                 let slot = carried_slot(record.kind).expect("this record kind has a slot");
@@ -249,6 +262,16 @@ impl Catalog {
     /// The cells that have records in this log.
     pub(crate) fn cells(&self) -> impl Iterator<Item = CellId> + '_ {
         self.cells.keys().copied()
+    }
+
+    /// The cells with a `Retired` record, durable or not.
+    pub(crate) fn retired_cells(&self) -> CellSet {
+        self.cells.iter().filter(|(_, cell)| cell.is_retired()).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the cell's `Retired` record is durable, so that nothing else of it is needed.
+    pub(crate) fn is_released(&self, cell: CellId) -> bool {
+        self.cells.get(&cell).is_some_and(|cell| cell.is_released)
     }
 
     pub(crate) fn retained(&self, cell: CellId) -> RetainedSnapshots {

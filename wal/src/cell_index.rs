@@ -13,7 +13,7 @@ use lockstep_wire::{LogIndex, SnapshotId, Term};
 
 use crate::catalog::Position;
 use crate::disk::SegmentSequence;
-use crate::record::{CARRIED_KINDS, Lsn};
+use crate::record::{CARRIED_KINDS, Lsn, RETIRED_SLOT};
 use crate::retention::{RetainedSnapshots, SnapshotRecord};
 
 /// Valid entry indexes. Fencing tokens store the index in 48 bits.
@@ -63,12 +63,26 @@ pub(crate) struct CellIndex {
     /// The newest snapshot record, durable or not.
     pub(crate) snapshot: Option<SnapshotRecord>,
     pub(crate) carried: [CarriedRecord; CARRIED_KINDS.len()],
+    /// The cell's `Retired` record is durable.
+    pub(crate) is_released: bool,
 }
 
 impl CellIndex {
     /// `next` is the required index of the first entry, or `None` to accept any.
     pub(crate) fn new(next: Option<LogIndex>) -> CellIndex {
         CellIndex { next, ..CellIndex::default() }
+    }
+
+    /// Whether the cell has a `Retired` record, durable or not.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.carried[RETIRED_SLOT].is_present
+    }
+
+    /// Forgets everything but the `Retired` record, which must be durable.
+    pub(crate) fn release(&mut self) {
+        let marker = std::mem::take(&mut self.carried[RETIRED_SLOT]);
+        *self = CellIndex { is_released: true, ..CellIndex::default() };
+        self.carried[RETIRED_SLOT] = marker;
     }
 
     pub(crate) fn admit_entry(&mut self, index: LogIndex) -> Result<(), OutOfOrder> {

@@ -10,7 +10,7 @@
 use std::fmt;
 
 use lockstep_wire::mutant;
-use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId, Term};
+use lockstep_wire::{CellId, CellSet, LogIndex, RecordKind, SnapshotId, Term};
 
 use crate::batch::{BatchHeader, prefix_that_fits};
 use crate::bytes::{length_u32, round_up_to_block};
@@ -210,6 +210,22 @@ impl Log {
         record.encode(&mut self.staged);
         self.appended = lsn;
         Ok(lsn)
+    }
+
+    /// Appends the record that retires the cell's replica, and returns its LSN. Once it is durable, the log removes
+    /// the cell's snapshots and stops retaining its other records. Append nothing for the cell afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Log::append`].
+    pub fn retire(&mut self, cell: CellId) -> Result<Lsn, AppendError> {
+        self.abandon_snapshot(cell);
+        self.append(cell, RecordKind::Retired, Term(0), LogIndex(0), &[])
+    }
+
+    /// The retired cells. After [`Log::open`], their records are durable.
+    pub fn retired_cells(&self) -> CellSet {
+        self.catalog.retired_cells()
     }
 
     /// The highest LSN that is guaranteed to survive a power loss.

@@ -22,8 +22,15 @@ impl fmt::Display for Lsn {
 
 /// Record kinds that are *carried* forward: a cell's newest record of each kind is rewritten before its
 /// segment is recycled.
-pub const CARRIED_KINDS: [RecordKind; 4] =
-    [RecordKind::HardState, RecordKind::Snapshot, RecordKind::Manifest, RecordKind::Bootstrapped];
+pub const CARRIED_KINDS: [RecordKind; 5] = [
+    RecordKind::HardState,
+    RecordKind::Snapshot,
+    RecordKind::Manifest,
+    RecordKind::Bootstrapped,
+    RecordKind::Retired,
+];
+
+pub(crate) const RETIRED_SLOT: usize = 4;
 
 /// The index of `kind` in [`CARRIED_KINDS`].
 pub(crate) fn carried_slot(kind: RecordKind) -> Option<usize> {
@@ -33,6 +40,7 @@ pub(crate) fn carried_slot(kind: RecordKind) -> Option<usize> {
         RecordKind::Snapshot => Some(1),
         RecordKind::Manifest => Some(2),
         RecordKind::Bootstrapped => Some(3),
+        RecordKind::Retired => Some(RETIRED_SLOT),
     }
 }
 

@@ -20,6 +20,8 @@ pub struct RecoveredRecords {
     pub manifest: Option<LoggedRecord>,
     /// The record confirming that the cell was bootstrapped.
     pub bootstrapped: Option<LoggedRecord>,
+    /// The record that retired the replica. If it is set, no other field is.
+    pub retired: Option<LoggedRecord>,
     /// The current, contiguous entries. May include entries that a snapshot had already released.
     pub entries: Vec<LoggedRecord>,
 }
@@ -36,6 +38,9 @@ impl RecoveredCells {
     /// Applies the next record.
     pub fn on_record(&mut self, lsn: Lsn, record: &Record<'_>) {
         let cell = self.cells.entry(record.cell).or_default();
+        if cell.retired.is_some() && record.kind != RecordKind::Retired {
+            return;
+        }
         let logged = LoggedRecord::new(lsn, record);
         match record.kind {
             RecordKind::Entry => cell.entries.push(logged),
@@ -47,6 +52,7 @@ impl RecoveredCells {
             RecordKind::Snapshot => cell.snapshot_record = Some(logged),
             RecordKind::Manifest => cell.manifest = Some(logged),
             RecordKind::Bootstrapped => cell.bootstrapped = Some(logged),
+            RecordKind::Retired => *cell = RecoveredRecords { retired: Some(logged), ..Default::default() },
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::{CellId, SnapshotId};
+use lockstep_wire::{CellId, CellSet, SnapshotId};
 
 use crate::batch::claimed_extent_bytes;
 use crate::catalog::Catalog;
@@ -39,6 +39,8 @@ pub struct Inspection {
     pub segments: Vec<SegmentInspection>,
     /// Each cell's retained snapshots, newest first. Their files are not checked.
     pub snapshots: BTreeMap<CellId, Vec<SnapshotId>>,
+    /// The retired cells, whose other records are void.
+    pub retired: CellSet,
 }
 
 /// Summary of an on-disk segment.
@@ -81,6 +83,7 @@ impl Inspection {
             is_torn: scan.is_torn,
             segments: scan.segments.clone(),
             snapshots: scan.catalog.cells().map(|cell| (cell, retained(cell))).collect(),
+            retired: scan.catalog.retired_cells(),
         }
     }
 }

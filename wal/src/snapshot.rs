@@ -282,9 +282,10 @@ impl Log {
         let mut obsolete = Vec::new();
         for (&cell, stored) in &self.snapshots.stored {
             let retained = self.catalog.retained(cell);
+            let is_superseded =
+                |index| retained.newest.is_some_and(|id| index < id.index) && !retained.contains(index);
             let older =
-                stored.iter().filter(|stored| retained.newest.is_some_and(|id| stored.index < id.index));
-            let older = older.filter(|stored| !retained.contains(stored.index));
+                stored.iter().filter(|stored| self.catalog.is_released(cell) || is_superseded(stored.index));
             obsolete.extend(older.map(|stored| FileName::Snapshot { cell, index: stored.index }));
         }
         for file in obsolete {

@@ -4,7 +4,7 @@
 //! copies that differ is an error.
 
 use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{ClusterId, Incarnation, NodeId, Placement};
+use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId, Placement};
 
 use crate::bytes::{array, checksum_excluding, get_u16, get_u32, get_u64, put};
 use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
@@ -31,6 +31,8 @@ pub struct Superblock {
     pub shards: u16,
     /// Number of cells in the cluster. Permanently determines which cell owns each namespace.
     pub cells: u16,
+    /// The cells that the directory was formatted to host, including any that it has since retired.
+    pub hosted: CellSet,
     /// The size of every segment: a multiple of `BLOCK_BYTES` within the limits of `layout`.
     pub segment_bytes: u64,
 }
@@ -38,7 +40,7 @@ pub struct Superblock {
 impl Superblock {
     /// Which shard runs which cell.
     pub fn placement(&self) -> Placement {
-        Placement::new(self.cells, self.shards)
+        Placement { cells: self.hosted, shards: self.shards }
     }
 
     /// Returns the first violated constraint, or `None` if the values are valid.
@@ -47,6 +49,8 @@ impl Superblock {
             Some("a node needs at least one shard")
         } else if self.cells == 0 || usize::from(self.cells) > CELLS_MAX {
             Some("the cell count must be between 1 and 64")
+        } else if self.hosted.is_empty() || !self.hosted.without(CellSet::all(self.cells)).is_empty() {
+            Some("a node must host at least one cell, and only cells of its cluster")
         } else if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
             Some("the segment size must be between 512 KiB and 1 GiB")
         } else if !self.segment_bytes.is_multiple_of(BLOCK_BYTES as u64) {
@@ -113,6 +117,7 @@ impl Superblock {
         put(&mut block, 50, &self.shards.to_le_bytes());
         put(&mut block, 52, &self.cells.to_le_bytes());
         put(&mut block, 56, &self.segment_bytes.to_le_bytes());
+        put(&mut block, 64, &self.hosted.0.to_le_bytes());
         let checksum = checksum_excluding(&block, CHECKSUM_OFFSET);
         put(&mut block, CHECKSUM_OFFSET, &checksum.to_le_bytes());
         block.repeat(SUPERBLOCK_COPIES)
@@ -136,6 +141,7 @@ impl Superblock {
             node: NodeId(get_u16(block, 48)),
             shards: get_u16(block, 50),
             cells: get_u16(block, 52),
+            hosted: CellSet(get_u64(block, 64)),
             segment_bytes: get_u64(block, 56),
         };
         match superblock.validation_error() {
@@ -199,6 +205,7 @@ mod tests {
             incarnation: Incarnation([0x44; 16]),
             shards: 0x55,
             cells: 0x18,
+            hosted: CellSet(0xf0),
             segment_bytes: SEGMENT_BYTES_MIN,
         }
     }
@@ -219,8 +226,8 @@ mod tests {
             44444444444444444444444444444444
             33225500180000000000080000000000
         "#]]
-        .assert_eq(&lines(&bytes[..64]));
-        assert!(bytes[64..BLOCK_BYTES].iter().all(|byte| *byte == 0), "padding is zeroed");
+        .assert_eq(&lines(&bytes[..80]));
+        assert!(bytes[80..BLOCK_BYTES].iter().all(|byte| *byte == 0), "padding is zeroed");
         assert_eq!(bytes[..BLOCK_BYTES], bytes[BLOCK_BYTES..], "there are two equal copies");
     }
 

@@ -7,7 +7,7 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::Rows;
-use crate::{ClusterId, Incarnation, Lineage, NodeId, Placement, Status, Term};
+use crate::{CellSet, ClusterId, Incarnation, Lineage, NodeId, Placement, Status, Term};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
@@ -28,6 +28,8 @@ pub enum Role {
     PeerControl(PeerIdentity),
     /// A peer's bulk lane, which carries entries.
     PeerBulk(PeerIdentity),
+    /// Any node of the cluster, for one exchange of [`crate::directory::ExchangeMessage`]s.
+    PeerExchange(PeerIdentity),
 }
 
 structs! {
@@ -115,14 +117,16 @@ structs! {
         pub cells: u16,
         /// The node's Raft timing.
         pub timing: Timing,
-        /// Client addresses of the members known to the node.
+        /// Client addresses of the cell's members, as far as the node knows. Also set for `NOT_HOSTED`.
         pub members: Rows<'a, Endpoint<'a>> as Max<MEMBERS_MAX>,
         /// The cell's lineage on this node. Zero in a rejection.
         pub lineage: Lineage,
         /// The cell's term on this node, which is the leader's if `leader` is not 0. Zero in a rejection.
         pub term: Term,
-        /// The node's cells and shards, by which a peer divides its links.
+        /// The cells and shards that the node was formatted with, by which a peer divides its links.
         pub placement: Placement,
+        /// The cells of `placement` that the node has not retired.
+        pub hosted: CellSet,
     }
 }
 
@@ -137,6 +141,7 @@ impl<'a> Hello<'a> {
             Role::Proxy => (if self.awaits_leader.is_some() { 5 } else { 4 }, None),
             Role::PeerControl(identity) => (1, Some(identity)),
             Role::PeerBulk(identity) => (2, Some(identity)),
+            Role::PeerExchange(identity) => (6, Some(identity)),
         };
         out.put_u8(code);
         if let Some(identity) = identity {
@@ -165,10 +170,14 @@ impl<'a> Hello<'a> {
         let role = match code {
             0 | 3 => Role::Client,
             4 | 5 => Role::Proxy,
-            1 | 2 => {
+            1 | 2 | 6 => {
                 let identity = PeerIdentity::read(&mut reader, "identity")?;
                 peer_address = reader.text(ADDRESS_BYTES_MAX, "peer_address")?;
-                if code == 1 { Role::PeerControl(identity) } else { Role::PeerBulk(identity) }
+                match code {
+                    1 => Role::PeerControl(identity),
+                    2 => Role::PeerBulk(identity),
+                    _ => Role::PeerExchange(identity),
+                }
             }
             _ => return Err(DecodeError::Invalid("role")),
         };

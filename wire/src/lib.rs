@@ -12,6 +12,7 @@ mod declare;
 mod class;
 pub mod cursor;
 pub mod diagnosis;
+pub mod directory;
 pub mod entry;
 pub mod field;
 pub mod frame;

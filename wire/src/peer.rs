@@ -127,8 +127,6 @@ byte_enum! {
         NotBootstrapped = 4,
         /// The node is not a member.
         NotMember = 5,
-        /// The node was removed permanently.
-        Removed = 6,
         /// The nodes are trying to bootstrap from different initial states.
         InitialStateMismatch = 7,
         /// The node does not support the cell's feature level.
@@ -282,6 +280,13 @@ variants! {
             /// The manifest's id.
             bootstrap_id: BootstrapId,
         } = 0x0205 BOOTSTRAPPED,
+        /// The receiver's removal has committed. It deletes its replica if both ids are its own.
+        Removed {
+            /// The id of the cell's manifest.
+            bootstrap_id: BootstrapId,
+            /// The incarnation in the receiver's hello.
+            incarnation: Incarnation,
+        } = 0x0206 REMOVED,
         /// Requests a vote or pre-vote.
         Vote {
             /// The kind of vote.
@@ -369,6 +374,7 @@ impl<'a> PeerMessage<'a> {
             | PeerMessage::Manifest(_)
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
+            | PeerMessage::Removed { .. }
             | PeerMessage::Move(_)
             | PeerMessage::Transfer(_)
             | PeerMessage::TransferReply(_)

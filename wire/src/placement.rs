@@ -3,6 +3,7 @@
 //! Each data directory has its own placement. A node learns that of a peer from the handshake.
 
 use std::fmt;
+use std::str::FromStr;
 
 use crate::CellId;
 use crate::field::Flagged;
@@ -17,6 +18,14 @@ pub struct CellSet(pub u64);
 newtypes!(CellSet);
 
 impl CellSet {
+    /// Every possible cell.
+    pub const ALL: CellSet = CellSet(u64::MAX);
+
+    /// The set of one cell, whose id must be below [`CELLS_MAX`].
+    pub const fn of(cell: CellId) -> CellSet {
+        CellSet(1 << cell.0)
+    }
+
     /// All cells of a cluster that has `count` of them.
     pub const fn all(count: u16) -> CellSet {
         CellSet(!u64::MAX.unbounded_shl(count as u32))
@@ -25,6 +34,26 @@ impl CellSet {
     /// Whether `cell` is in the set. Any id may be passed.
     pub fn contains(self, cell: CellId) -> bool {
         self.0.unbounded_shr(cell.0.into()) & 1 == 1
+    }
+
+    /// Whether the set has no cell.
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// The cells that are in either set.
+    pub fn union(self, other: CellSet) -> CellSet {
+        CellSet(self.0 | other.0)
+    }
+
+    /// The cells that are in both sets.
+    pub fn intersection(self, other: CellSet) -> CellSet {
+        CellSet(self.0 & other.0)
+    }
+
+    /// The cells that are not in `other`.
+    pub fn without(self, other: CellSet) -> CellSet {
+        CellSet(self.0 & !other.0)
     }
 
     /// The number of cells.
@@ -52,6 +81,22 @@ impl fmt::Display for CellSet {
             [first, _, .., last] if last - first + 1 == self.count() => write!(f, "{first}-{last}"),
             _ => f.write_str(&cells.iter().map(u16::to_string).collect::<Vec<_>>().join(",")),
         }
+    }
+}
+
+/// Parses a list of cells and ranges, such as `0,4-7`. The error is a message for the user.
+impl FromStr for CellSet {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<CellSet, String> {
+        let id = |text: &str| text.trim().parse().ok().filter(|id| usize::from(*id) < CELLS_MAX);
+        text.split(',').try_fold(CellSet::default(), |cells, item| {
+            let (first, last) = item.split_once('-').unwrap_or((item, item));
+            match id(first).zip(id(last)) {
+                Some((first, last)) if first <= last => Ok(cells.union((first..=last).map(CellId).collect())),
+                _ => Err(format!("expected cells from 0 to {}, such as `3` or `0,4-7`", CELLS_MAX - 1)),
+            }
+        })
     }
 }
 
@@ -99,8 +144,8 @@ impl Placement {
     /// Groups `cells` by the shard that runs them here, and omits those that the node does not have.
     pub fn partition(self, cells: CellSet) -> Vec<CellSet> {
         let shards = 0..self.shards.min(self.cells.count());
-        let groups = shards.map(|number| CellSet(self.shard(number).cells.0 & cells.0));
-        groups.filter(|group| group.count() > 0).collect()
+        let groups = shards.map(|number| self.shard(number).cells.intersection(cells));
+        groups.filter(|group| !group.is_empty()).collect()
     }
 }
 
@@ -123,8 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn sets_are_printed_as_lists_or_ranges() {
+    fn sets_are_printed_and_parsed_as_lists_or_ranges() {
         let sets = [set(&[3]), set(&[0, 1]), set(&[0, 4, 8]), CellSet::all(64)];
         assert_eq!(sets.map(|cells| cells.to_string()), ["3", "0,1", "0,4,8", "0-63"]);
+        assert!(sets.iter().all(|cells| cells.to_string().parse() == Ok(*cells)));
+        assert_eq!("5,0-1".parse(), Ok(set(&[0, 1, 5])));
+        for invalid in ["", "64", "3-2", "1,", "-1", "1-2-3", "a"] {
+            assert!(invalid.parse::<CellSet>().is_err(), "{invalid}");
+        }
     }
 }

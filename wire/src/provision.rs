@@ -8,7 +8,7 @@ use crate::hello::Endpoint;
 use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
 use crate::reply::DETAIL_BYTES_MAX;
 use crate::rows::Rows;
-use crate::{ClusterId, NodeId, Status};
+use crate::{CellSet, ClusterId, NodeId, Status};
 
 /// The frame kind of a Provision request.
 pub const KIND: u16 = 0x0002;
@@ -38,7 +38,9 @@ structs! {
         pub cluster: ClusterId,
         /// The node id.
         pub node: NodeId,
-        /// The members of the cluster to join. Empty for an initial member.
+        /// The cells to host. All of them for an initial member.
+        pub hosted: CellSet,
+        /// Members of those cells, or of some of them. Empty for an initial member.
         pub contacts: Rows<'a, Contact<'a>> as Max<{ MEMBERS_MAX - 1 }>,
         /// Whether to create a cluster even if the node's backup prefix may hold the backups of an earlier
         /// one.
@@ -127,6 +129,7 @@ mod tests {
             nonce: 9,
             cluster: ClusterId([7; 16]),
             node: NodeId(4),
+            hosted: CellSet(0xf0),
             contacts,
             ignores_backups: true,
         };
@@ -134,7 +137,8 @@ mod tests {
         assignment.put(&mut bytes);
         assert_eq!(
             bytes,
-            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\x01\0\x02\0\x01\0p\x01\0c\x01"].concat()
+            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\xf0\0\0\0\0\0\0\0\x01\0\x02\0\x01\0p\x01\0c\x01"]
+                .concat()
         );
         assert_eq!(Assignment::decode(&bytes), Ok(assignment));
         assert!((0..bytes.len()).all(|len| Assignment::decode(&bytes[..len]).is_err()));

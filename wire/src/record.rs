@@ -19,6 +19,8 @@ pub enum RecordKind {
     Manifest,
     /// Every member has confirmed the manifest.
     Bootstrapped,
+    /// The replica was removed from its cell. All other records of the cell are void.
+    Retired,
 }
 
 impl RecordKind {
@@ -31,6 +33,7 @@ impl RecordKind {
             RecordKind::Snapshot => 4,
             RecordKind::Manifest => 5,
             RecordKind::Bootstrapped => 6,
+            RecordKind::Retired => 7,
         }
     }
 
@@ -43,6 +46,7 @@ impl RecordKind {
             4 => Some(RecordKind::Snapshot),
             5 => Some(RecordKind::Manifest),
             6 => Some(RecordKind::Bootstrapped),
+            7 => Some(RecordKind::Retired),
             _ => None,
         }
     }

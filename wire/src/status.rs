@@ -115,6 +115,8 @@ statuses! {
     25 Moving "MOVING" Anywhere;
     /// Not executed: a proxied session's namespace has left the session's cell. Open a new session.
     26 SessionMoved "SESSION_MOVED" Never;
+    /// The node does not host the cell of a Hello. The reply lists the cell's last known members.
+    27 NotHosted "NOT_HOSTED" Anywhere;
 }
 
 impl Status {

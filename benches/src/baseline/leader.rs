@@ -138,6 +138,7 @@ impl Leader<'_> {
                 leader_address: &address,
                 cells: 1,
                 placement: lockstep_wire::Placement::new(1, 1),
+                hosted: lockstep_wire::CellSet::all(1),
                 lineage: lockstep_wire::Lineage::default(),
                 term: lockstep_wire::Term(0),
                 timing: Timing::default(),

@@ -11,7 +11,9 @@ use crate::api::client::call_timeout_ms;
 use crate::api::discovery::{discover, pinned_config, start_probes};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
-use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
+use crate::core::{
+    ChunkInfo, ClientConfig, MembersInfo, MembershipChange, NodeInfo, Outcome, Query, StatusInfo,
+};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::system;
@@ -78,8 +80,8 @@ pub async fn change_members(
     }
 }
 
-/// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count and the
-/// membership of cell 0.
+/// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count, the node's
+/// own cells and the members of cell 0.
 ///
 /// # Errors
 ///
@@ -89,10 +91,10 @@ pub async fn cluster_at(
     endpoints: &[String],
     timeout: Duration,
     credentials: &Credentials,
-) -> Result<MembersInfo, Error> {
+) -> Result<NodeInfo, Error> {
     discover(endpoints, &start_probes(&system()?, endpoints, timeout, credentials)?)
         .await
-        .map(|(_, members)| members)
+        .map(|(_, node)| node)
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.

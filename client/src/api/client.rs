@@ -246,7 +246,7 @@ impl Client {
         self.0.probes.send_replace(Vec::new());
         let (first, info) = found.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
         // Remember all members, in case this one fails before the first request.
-        for address in info.members.into_iter().map(|member| member.client_address) {
+        for address in info.members {
             if is_endpoint(&address) && !endpoints.contains(&address) {
                 endpoints.push(address);
             }

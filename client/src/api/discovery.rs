@@ -11,7 +11,7 @@ use lockstep_wire::{CellId, ClusterId, Status};
 use crate::api::client::{call_timeout_ms, random_seed};
 use crate::api::driver::{Handle, start};
 use crate::api::session::unexpected_outcome;
-use crate::core::{ClientConfig, MembersInfo, Outcome, Query};
+use crate::core::{ClientConfig, NodeInfo, Outcome, Query};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::Host;
@@ -32,17 +32,22 @@ pub(crate) fn start_probes(
     Ok(start(host, configs.collect::<Result<_, _>>()?, None, credentials))
 }
 
-/// Returns the index of the first endpoint to respond, and its view of cell 0.
-pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<(usize, MembersInfo), Error> {
+/// Returns the index of the first endpoint to respond, and what it knows of cell 0, which it need not host.
+pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<(usize, NodeInfo), Error> {
     let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
     if endpoints.is_empty() {
         return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
     }
-    let requests = probes.iter().map(|probe| probe.query(Query::Members, &operation));
-    let result = first_success(requests.map(Box::pin).collect()).await;
-    match result.map_err(|errors| all_unavailable(&operation, endpoints, errors))? {
-        (index, Outcome::Members(members)) => Ok((index, members)),
-        (_, other) => Err(unexpected_outcome(&operation, &other)),
+    let requests = probes.iter().map(|probe| Box::pin(describe(probe, &operation)));
+    first_success(requests.collect()).await.map_err(|errors| all_unavailable(&operation, endpoints, errors))
+}
+
+async fn describe(probe: &Handle, operation: &str) -> Result<NodeInfo, Error> {
+    match probe.query(Query::Members, operation).await {
+        Ok(Outcome::Members(members)) => Ok(members.into()),
+        Ok(other) => Err(unexpected_outcome(operation, &other)),
+        Err(Error::NotHosted { node, .. }) => Ok(*node),
+        Err(error) => Err(error),
     }
 }
 

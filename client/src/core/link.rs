@@ -19,7 +19,7 @@ use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Status, Term};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Lineage, NodeId, Rows, Status, Term};
 
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
@@ -30,6 +30,7 @@ use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::{LazyTimers, Time};
 use crate::core::token_source::TokenSource;
+use crate::core::view::NodeInfo;
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
@@ -130,6 +131,8 @@ pub struct Link<T> {
     role: Role,
     /// The cell count from the last Hello reply, or 0.
     cells: u16,
+    /// The cells that the connected member hosts.
+    pub(super) hosted: CellSet,
     target: Target,
     /// Timeout for connecting, and for the handshake.
     pub(super) attempt_timeout_ms: u64,
@@ -173,6 +176,7 @@ impl<T> Link<T> {
             has_retry_to_log: false,
             role: if config.is_proxy { Role::Proxy } else { Role::Client },
             cells: 0,
+            hosted: CellSet::default(),
             target,
             attempt_timeout_ms: config.attempt_timeout_ms.max(1),
             endpoints: Endpoints::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
@@ -520,7 +524,9 @@ impl<T> Link<T> {
 
     fn on_hello(&mut self, hello: &HelloReply<'_>, now: Time) {
         let HelloReply { status, detail, cluster, .. } = *hello;
-        if !matches!(status, Status::Ok | Status::NoQuorum) && self.target == Target::Pinned {
+        if !matches!(status, Status::Ok | Status::NoQuorum | Status::NotHosted)
+            && self.target == Target::Pinned
+        {
             self.fail_over(&describe_rejection(status, detail), "", now);
             let failure = Failure::Rejected { status, detail: detail.to_owned() };
             return self.events.push_back(LinkEvent::Failed(failure));
@@ -533,6 +539,9 @@ impl<T> Link<T> {
             self.endpoints.on_foreign_node(cluster, hello.node);
             let reason = format!("belongs to cluster {cluster}, expected {}", self.cluster);
             return self.fail_over(&reason, "", now);
+        }
+        if status == Status::NotHosted {
+            return self.on_not_hosted(hello, now);
         }
         if let Err(known) = self.known.advance_lineage(hello.lineage) {
             self.endpoints.on_foreign_node(cluster, hello.node);
@@ -550,6 +559,7 @@ impl<T> Link<T> {
         }
         self.cluster = cluster;
         self.cells = hello.cells;
+        self.hosted = hello.hosted;
         self.on_members(&hello.members);
         self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
         if hello.leader != NodeId(0) && hello.term != self.term {
@@ -571,6 +581,23 @@ impl<T> Link<T> {
         self.member = hello.node;
         self.phase = Phase::Ready;
         self.events.push_back(LinkEvent::Ready);
+    }
+
+    /// Follows a node's directory to the cell's members.
+    fn on_not_hosted(&mut self, hello: &HelloReply<'_>, now: Time) {
+        let HelloReply { cluster, node, cells, hosted, detail, .. } = *hello;
+        let members: Vec<String> = hello.members.iter().map(|member| member.0.to_owned()).collect();
+        self.endpoints.on_own_node();
+        if self.target == Target::Pinned {
+            self.fail_over(detail, "", now);
+            let node = Box::new(NodeInfo { cluster, node, cells, hosted, members });
+            return self.events.push_back(LinkEvent::Failed(Failure::NotHosted(node)));
+        }
+        self.on_members(&hello.members);
+        let hint = self.endpoints.select_other(now, &mut self.rng).filter(|_| !members.is_empty());
+        self.close();
+        let retry_at = self.endpoints.fail_over(now, detail, &hint.unwrap_or_default(), &mut self.rng);
+        self.phase = Phase::Backoff(retry_at);
     }
 
     fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {

@@ -9,7 +9,9 @@ use lockstep_wire::route::{NamespaceRow, Route};
 use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
 use crate::core::time::Time;
-use crate::core::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, PolicyInfo, SessionInfo, StatusInfo};
+use crate::core::view::{
+    ChunkInfo, LockInfo, MembersInfo, NodeInfo, PageInfo, PolicyInfo, SessionInfo, StatusInfo,
+};
 
 /// Identifies a connection within a core. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -254,6 +256,8 @@ pub enum Failure {
     },
     /// The cell does not own the lock's namespace, and the call holds nothing there. See [`super::Routes`].
     Moved(Route),
+    /// The one node that the call was meant for does not host the cell.
+    NotHosted(Box<NodeInfo>),
     /// The session ended. An acquire that fails this way holds nothing.
     SessionEnded(LossReason),
     /// The call timed out and was not executed.

@@ -8,7 +8,7 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
-    CellId, ClusterId, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId, SessionId,
+    CellId, CellSet, ClusterId, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId, SessionId,
     SnapshotId, routing_name,
 };
 
@@ -192,7 +192,12 @@ impl Query {
     }
 
     /// Converts a reply to an outcome. Returns `None` if the reply does not match the query.
-    pub(super) fn outcome(&self, (cluster, cell): (ClusterId, CellId), reply: &Reply<'_>) -> Option<Outcome> {
+    pub(super) fn outcome(
+        &self,
+        (cluster, hosted): (ClusterId, CellSet),
+        cell: CellId,
+        reply: &Reply<'_>,
+    ) -> Option<Outcome> {
         Some(match (self, reply) {
             (Query::Lock { .. }, Reply::Lock(view)) => Outcome::Lock(LockInfo::from_wire(cell, *view)),
             (Query::Token { .. }, Reply::Checked { is_current, latest_token, fence_floor }) => {
@@ -221,7 +226,7 @@ impl Query {
             }
             (Query::Status, Reply::Status(view)) => Outcome::Status(Box::new((*view).into())),
             (Query::Members, Reply::Members(view)) => {
-                Outcome::Members(MembersInfo::from_wire(cluster, *view))
+                Outcome::Members(MembersInfo::from_wire(cluster, hosted, *view))
             }
             (Query::Chunk { .. }, Reply::BackupChunk(chunk)) => Outcome::Chunk((*chunk).into()),
             (Query::Chunk { .. }, Reply::SnapshotCompacted) => Outcome::SnapshotGone,

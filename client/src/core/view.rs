@@ -10,7 +10,9 @@ use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Field, RequestId, Revision, SessionId, SessionName};
 
-pub use self::cluster::{ChunkInfo, MemberDetailInfo, MemberInfo, MembersInfo, PolicyInfo, StatusInfo};
+pub use self::cluster::{
+    ChunkInfo, MemberDetailInfo, MemberInfo, MembersInfo, NodeInfo, PolicyInfo, StatusInfo,
+};
 
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -201,6 +201,7 @@ impl Faults {
             leader_address: self.leader_hint.as_deref().unwrap_or_default(),
             cells: 1,
             placement: lockstep_wire::Placement::new(1, 1),
+            hosted: lockstep_wire::CellSet::all(1),
             lineage: self.lineage,
             term: Term(1),
             timing: Timing::default(),

@@ -145,7 +145,9 @@ impl Replica {
                 self.step(Input::Connected { connection, caller: &caller });
             }
             let mut reply = Vec::new();
-            hello::encode_reply(&IDENTITY, Some(&self.cell), frame.header, (Status::Ok, ""), &mut reply);
+            let hosting =
+                hello::Hosting { hosted: IDENTITY.placement.cells, replica: Some(&self.cell), members: &[] };
+            hello::encode_reply(&IDENTITY, hosting, frame.header, (Status::Ok, ""), &mut reply);
             return self.send(connection, Output::Frame(reply));
         }
         self.step(match Request::decode(frame) {

@@ -120,6 +120,7 @@ fn reject(request: Option<Header>, detail: &str, output: &mut Vec<u8>) -> Channe
         leader_address: "",
         cells: 0,
         placement: lockstep_wire::Placement::default(),
+        hosted: lockstep_wire::CellSet::default(),
         lineage: lockstep_wire::Lineage::default(),
         term: lockstep_wire::Term(0),
         timing: Timing::default(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use glommio::LocalExecutor;
-use lockstep_client::admin::{MembersInfo, cluster_at};
+use lockstep_client::admin::{MembersInfo, members_of};
 use lockstep_client::{Credentials, is_endpoint};
 use lockstep_local::connection::Connection;
 use lockstep_wire::CellId;
@@ -25,7 +25,12 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
 /// Queries the cluster's layout and members.
 pub(crate) fn members(endpoints: &[String]) -> anyhow::Result<MembersInfo> {
     // The client does its I/O on its own thread, so any executor can await it.
-    Ok(LocalExecutor::default().run(cluster_at(endpoints, CONNECT_TIMEOUT, &credentials()))?)
+    Ok(LocalExecutor::default().run(members_of(
+        &endpoints[0],
+        Default::default(),
+        CONNECT_TIMEOUT,
+        &credentials(),
+    ))?)
 }
 
 /// Asks each reachable endpoint for its I/O backend.

@@ -31,7 +31,8 @@ use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{
-    BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView, SnapshotId,
+    BootstrapId, CellId, CellSet, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
+    SnapshotId,
 };
 
 use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
@@ -421,6 +422,19 @@ impl Cell {
         Lineage { epoch: self.table.epoch(), bootstrap_id: self.raft.bootstrap_id().unwrap_or_default() }
     }
 
+    /// The epoch of the replica's state, or `None` while it has none or the cell is not bootstrapped.
+    pub fn epoch(&self) -> Option<Epoch> {
+        (self.table.applied() > LogIndex(0) && self.raft.is_bootstrapped()).then(|| self.table.epoch())
+    }
+
+    /// Reduces the cells of this replica's shard to `cells`, which then share the budgets of the others.
+    pub fn set_shard_cells(&mut self, cells: CellSet) {
+        let config = &mut self.config;
+        let budget = config.apply_per_iteration.saturating_mul(config.shard.cells.count().into());
+        config.apply_per_iteration = budget / usize::from(cells.count());
+        config.shard.cells = cells;
+    }
+
     /// The Raft state, for inspection.
     pub fn raft(&self) -> &Raft {
         &self.raft
@@ -468,6 +482,7 @@ impl Cell {
             | PeerMessage::Manifest(_)
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
+            | PeerMessage::Removed { .. }
             | PeerMessage::Vote { .. }
             | PeerMessage::VoteReply { .. }
             | PeerMessage::TimeoutNow { .. }

@@ -9,10 +9,10 @@ use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, HelloReply, PROTOCOL, PeerIdentity, Role, Timing};
 use lockstep_wire::limit::{FIRST_FRAME_BYTES_MAX, MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::request::kind;
-use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Placement, Rows, Status};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Incarnation, NodeId, Placement, Rows, Status};
 
 use crate::cell::Cell;
-use crate::effect::Lane;
+use crate::members::Member;
 use crate::time::Span;
 
 // With more than one version, each connection must remember the highest common one, and be answered in it.
@@ -44,6 +44,25 @@ pub struct Identity {
     pub timing: Timing,
 }
 
+impl Identity {
+    /// How the local `shard` introduces itself to node `to`.
+    pub fn to_peer(&self, shard: u16, to: NodeId) -> PeerIdentity {
+        let Identity { node, incarnation, cells, timing, .. } = *self;
+        PeerIdentity { node, to, shard, incarnation, cells, timing }
+    }
+}
+
+/// What a Hello reply says about cells.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Hosting<'a> {
+    /// The cells that the node hosts.
+    pub hosted: CellSet,
+    /// The replica of the Hello's cell, if the connection may learn about it.
+    pub replica: Option<&'a Cell>,
+    /// The members to list without a replica.
+    pub members: &'a [Member],
+}
+
 /// The role of an accepted connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accepted {
@@ -56,6 +75,8 @@ pub enum Accepted {
         /// The incarnation of the peer's data directory.
         incarnation: Incarnation,
     },
+    /// Any node of the cluster, for one exchange.
+    Exchange,
 }
 
 /// The reason for rejecting a Hello.
@@ -68,7 +89,7 @@ pub struct HelloRejection {
 }
 
 /// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell of
-/// its first frame. Shard 0 gets all others, and rejects them.
+/// its first frame. Shard 0 gets all others.
 pub fn route(placement: Placement, mut bytes: &[u8]) -> u16 {
     let mut assembler = Assembler::default();
     let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok().flatten();
@@ -87,32 +108,13 @@ pub fn incarnation_conflict<'c>(
     cells.into_iter().find_map(|cell| cell.incarnation_conflict(node, incarnation))
 }
 
-/// Encodes the Hello that opens a link from the local `shard` to the shard of node `to` that runs `cell`.
-pub fn encode_peer_hello(
-    local: &Identity,
-    peer_address: &str,
-    shard: u16,
-    to: NodeId,
-    cell: CellId,
-    lane: Lane,
-    out: &mut Vec<u8>,
-) {
-    let identity = PeerIdentity {
-        node: local.node,
-        to,
-        shard,
-        incarnation: local.incarnation,
-        cells: local.cells,
-        timing: local.timing,
-    };
+/// Encodes the Hello that opens a connection to the shard of a peer that runs `cell`.
+pub fn encode_peer_hello(local: &Identity, peer_address: &str, role: Role, cell: CellId, out: &mut Vec<u8>) {
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
         cluster: local.cluster,
-        role: match lane {
-            Lane::Control => Role::PeerControl(identity),
-            Lane::Bulk => Role::PeerBulk(identity),
-        },
+        role,
         awaits_leader: None,
         peer_address,
         credentials: b"",
@@ -121,11 +123,10 @@ pub fn encode_peer_hello(
     frame::encode(out, head, |out| hello.put(out));
 }
 
-/// Encodes the reply to the Hello with header `head`. `cell` is the connection's cell, or any other local
-/// cell.
+/// Encodes the reply to the Hello with header `head`.
 pub fn encode_reply(
     local: &Identity,
-    cell: Option<&Cell>,
+    Hosting { hosted, replica: cell, members }: Hosting<'_>,
     head: Header,
     (status, detail): (Status, &str),
     out: &mut Vec<u8>,
@@ -135,8 +136,9 @@ pub fn encode_reply(
         Some(cell) => cell.redirect(),
         None => (NodeId(0), ""),
     };
-    let members: Vec<Endpoint<'_>> =
-        cell.into_iter().flat_map(Cell::client_addresses).take(MEMBERS_MAX).map(Endpoint).collect();
+    let listed = members.iter().map(|member| member.client_address.as_str()).filter(|it| !it.is_empty());
+    let addresses = cell.into_iter().flat_map(Cell::client_addresses).chain(listed);
+    let members: Vec<Endpoint<'_>> = addresses.take(MEMBERS_MAX).map(Endpoint).collect();
     let reply = HelloReply {
         status,
         detail,
@@ -150,6 +152,7 @@ pub fn encode_reply(
         leader_address,
         cells: local.cells,
         placement: local.placement,
+        hosted,
         timing: local.timing,
         members: Rows::Slice(&members),
         lineage: cell.map(Cell::lineage).unwrap_or_default(),
@@ -183,19 +186,18 @@ pub fn timing_difference(local: &Identity, node: NodeId, remote: &Timing) -> Opt
     })
 }
 
-/// Validates the Hello reply on an outgoing link to `node` for `cell`.
+/// Validates the Hello reply on an outgoing link to `node`. A peer that does not host the link's cell may host others.
 ///
 /// # Errors
 ///
-/// Fails if the peer rejected the Hello, is a different node, does not have the cell, or has an incarnation
+/// Fails if the peer rejected the Hello, is a different node, or has an incarnation
 /// that conflicts with one known to `cells`.
 pub fn validate_reply<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,
-    cell: CellId,
     reply: &HelloReply<'_>,
 ) -> Result<(), String> {
-    if reply.status != Status::Ok {
+    if !matches!(reply.status, Status::Ok | Status::NotHosted) {
         return Err(reply.detail.to_owned());
     }
     if reply.node != node {
@@ -203,9 +205,6 @@ pub fn validate_reply<'c>(
             "expected node {node} at this address but found node {}; check the configured addresses",
             reply.node
         ));
-    }
-    if reply.placement.shard_of(cell).is_none() {
-        return Err(format!("node {node} does not have cell {cell}"));
     }
     incarnation_conflict(cells, node, reply.incarnation).map_or(Ok(()), Err)
 }
@@ -265,9 +264,14 @@ pub fn accept<'c>(
         (Role::Client | Role::Proxy, Port::Peer) => {
             reject(Status::Denied, "this is the peer port; clients must use the client port".to_owned())
         }
-        (Role::PeerControl(_) | Role::PeerBulk(_), Port::Client) => {
+        (Role::PeerControl(_) | Role::PeerBulk(_) | Role::PeerExchange(_), Port::Client) => {
             reject(Status::Denied, "this is the client port; peers must use the peer port".to_owned())
         }
+        // Any node will do. After a restore, the one at this address may even have the sender's id.
+        (Role::PeerExchange(peer), Port::Peer) => match cells_mismatch(local, &peer) {
+            Some(detail) => reject(Status::Denied, detail),
+            None => Ok(Accepted::Exchange),
+        },
         (Role::PeerControl(peer) | Role::PeerBulk(peer), Port::Peer) => {
             match peer_mismatch(local, &peer)
                 .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation))
@@ -290,6 +294,10 @@ fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     if peer.node == local.node || peer.node == NodeId(0) {
         return Some(format!("two nodes have the id {}; node ids must be unique", local.node));
     }
+    cells_mismatch(local, peer)
+}
+
+fn cells_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     (peer.cells != local.cells).then(|| {
         format!(
             "node {} was formatted with --cells {}, node {} with --cells {}; all nodes must use the same \

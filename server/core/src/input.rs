@@ -88,7 +88,7 @@ pub enum Input<'a> {
         /// The message.
         message: PeerMessage<'a>,
     },
-    /// The step of an [`crate::Effect::Relay`] from another cell on this node.
+    /// The step of an [`crate::Effect::Relay`] from another cell, on this node or in another group.
     Relayed(&'a [u8]),
     /// A heartbeat from a peer.
     Heartbeat {

@@ -4,6 +4,7 @@
 //! or unordered iteration.
 
 mod cell;
+mod directory;
 mod effect;
 mod grouped_queue;
 pub mod hello;
@@ -20,6 +21,7 @@ pub use cell::{
     CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NodeAdmin, Quota,
     Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits, WriteBacklog,
 };
+pub use directory::{Directory, Location};
 pub use effect::{
     AppendId, AuditEvent, AuditOutcome, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead,
     Report, RequestTime,

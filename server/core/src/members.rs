@@ -12,10 +12,6 @@ use lockstep_wire::{
 };
 use lockstep_wire::{Field, mutant};
 
-/// Maximum number of ids that a new member may skip. Gaps arise from changes that only other cells have
-/// applied.
-const ID_GAP_MAX: u32 = 16;
-
 /// A member of the cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -86,13 +82,6 @@ pub enum MembershipError {
         /// The next free id.
         next: u32,
     },
-    /// The id would skip too many ids, making them unusable.
-    IdTooFar {
-        /// The requested id.
-        node: NodeId,
-        /// The next free id.
-        next: u32,
-    },
     /// An address is missing.
     NoAddress,
     /// Another member uses one of the addresses.
@@ -151,7 +140,6 @@ impl MembershipError {
         match self {
             MembershipError::ZeroId
             | MembershipError::IdTaken { .. }
-            | MembershipError::IdTooFar { .. }
             | MembershipError::NoAddress
             | MembershipError::AddressTaken { .. }
             | MembershipError::NotMember(_) => true,
@@ -178,11 +166,6 @@ impl fmt::Display for MembershipError {
                 f,
                 "node id {node} was already used or skipped, and ids are never reused, even on the \
                  same machine; format the node with the next id, {next}"
-            ),
-            MembershipError::IdTooFar { node, next } => write!(
-                f,
-                "node id {node} would skip too many ids, making them unusable; format the node with \
-                 the next id, {next}"
             ),
             MembershipError::NoAddress => {
                 f.write_str("both a peer address and a client address are required")
@@ -403,12 +386,7 @@ impl Membership {
                 return Ok(());
             }
         });
-        match u32::from(node.0) {
-            id if id < next => Err(MembershipError::IdTaken { node, next }),
-            // Allow for changes that other cells have applied and this one has not.
-            id if id <= next + ID_GAP_MAX => Ok(()),
-            _ => Err(MembershipError::IdTooFar { node, next }),
-        }
+        if node <= self.node_max { Err(MembershipError::IdTaken { node, next }) } else { Ok(()) }
     }
 
     fn validate_addresses(
@@ -474,6 +452,11 @@ impl MembershipHistory {
 
     pub(crate) fn committed(&self) -> &Membership {
         &self.committed.membership
+    }
+
+    /// An index at which the committed membership was in effect.
+    pub(crate) fn committed_index(&self) -> LogIndex {
+        self.committed.index
     }
 
     pub(crate) fn is_changing(&self) -> bool {

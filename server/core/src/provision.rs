@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use lockstep_wire::policy::Delegation;
 use lockstep_wire::provision::{Assignment, EmptyNode};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
-use lockstep_wire::{ClusterId, NodeId, Status};
+use lockstep_wire::{CellSet, ClusterId, NodeId, Status};
 
 use crate::NodeAdmin;
 
@@ -82,6 +82,14 @@ pub fn validate<'a>(
         return Err((Status::Invalid, "the node id or the cluster id is invalid for this node"));
     }
     let is_joining = assignment.contacts.iter().next().is_some();
+    let all = CellSet::all(node.cells);
+    let is_subset = !assignment.hosted.is_empty() && assignment.hosted.without(all).is_empty();
+    if !is_subset || (!is_joining && assignment.hosted != all) {
+        return Err((
+            Status::Invalid,
+            "a node needs some of its cluster's cells, and an initial member needs all",
+        ));
+    }
     if is_joining || assignment.ignores_backups {
         return Ok(());
     }
@@ -186,6 +194,7 @@ mod tests {
                 nonce,
                 cluster,
                 node: NodeId(node),
+                hosted: CellSet::all(1),
                 contacts: Rows::Slice(contacts),
                 ignores_backups: false,
             };
@@ -208,11 +217,19 @@ mod tests {
             nonce: 9,
             cluster: A,
             node: own.node,
+            hosted: CellSet::all(1),
             contacts: Rows::Slice(&[]),
             ignores_backups: false,
         };
         let contacts = [own];
         let join = Assignment { node: NodeId(2), contacts: Rows::Slice(&contacts), ..create };
+        let two_cells = EmptyNode { cells: 2, ..empty };
+        assert_eq!(validate(&two_cells, &Backups::Absent, &join), Ok(()));
+        for invalid in
+            [create, Assignment { hosted: CellSet(0), ..join }, Assignment { hosted: CellSet(4), ..join }]
+        {
+            assert!(validate(&two_cells, &Backups::Absent, &invalid).is_err(), "{invalid:?}");
+        }
         for backups in [Backups::Unchecked, Backups::Possible("found".to_owned())] {
             assert!(validate(&empty, &backups, &create).is_err());
             assert_eq!(validate(&empty, &backups, &Assignment { ignores_backups: true, ..create }), Ok(()));

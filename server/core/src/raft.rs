@@ -133,6 +133,8 @@ struct Peer {
     levels: Option<Levels>,
     /// Why its hello was rejected. Its Raft messages are then ignored.
     rejection: Option<PeerRejection>,
+    /// The incarnation in its hello on this link, if its removal has committed.
+    removed: Option<Incarnation>,
     has_rejected_us: bool,
     /// Pre-bootstrap hellos received on this link since bootstrap.
     stale_hellos: u8,
@@ -154,6 +156,7 @@ impl Peer {
             hello: None,
             levels: None,
             rejection: None,
+            removed: None,
             has_rejected_us: false,
             stale_hellos: 0,
             hello_sent_at: None,
@@ -451,6 +454,7 @@ impl Raft {
         peer.hello = None;
         peer.levels = None;
         peer.rejection = None;
+        peer.removed = None;
         peer.has_rejected_us = false;
         peer.stale_hellos = 0;
         peer.hello_sent_at = None;
@@ -471,7 +475,10 @@ impl Raft {
         }
         match message {
             PeerMessage::CellHello(hello) => self.on_hello(from, hello, now, fx),
-            PeerMessage::Rejected { reason } => self.on_rejected(from, *reason, now, fx),
+            PeerMessage::Rejected { reason } => self.on_rejected(from, *reason, fx),
+            PeerMessage::Removed { bootstrap_id, incarnation } => {
+                self.on_removed(*bootstrap_id, *incarnation, now)
+            }
             PeerMessage::Manifest(manifest) => self.on_manifest(from, manifest, now, fx),
             PeerMessage::ManifestStored { bootstrap_id } => {
                 self.on_manifest_stored(from, *bootstrap_id, now, fx)

@@ -1,7 +1,7 @@
 //! A single-node shard on an in-memory host, with one connection at a time.
 
 use lockstep_core::hello::{Identity, Port};
-use lockstep_core::{Cell, CellConfig, ConnectionId, Member, Span, Time};
+use lockstep_core::{Cell, CellConfig, ConnectionId, Directory, Member, Span, Time};
 use lockstep_shard::{
     ClientBudget, DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Recovery, Shard,
     ShardConfig,
@@ -29,6 +29,7 @@ pub struct Trace {
 struct MemoryHost {
     disk: MemoryDisk,
     trace: Trace,
+    directory: Directory,
 }
 
 pub struct Node {
@@ -42,7 +43,8 @@ impl Node {
     pub fn start(admins: &[&str]) -> Node {
         let (cluster, node, incarnation) = (ClusterId(*b"a lockstep test "), NodeId(2), Incarnation([2; 16]));
         let (cells, shards, segment_bytes) = (4, 1, lockstep_wal::layout::SEGMENT_BYTES_MIN);
-        let superblock = Superblock { cluster, node, incarnation, shards, cells, segment_bytes };
+        let hosted = lockstep_wire::CellSet::all(cells);
+        let superblock = Superblock { cluster, node, incarnation, shards, cells, hosted, segment_bytes };
         let cell_config = |cell| CellConfig {
             cell: CellId(cell),
             cells,
@@ -93,7 +95,9 @@ impl Node {
             uncovered_entries_max: 1_000,
         };
         let now = Time(1_000_000_000);
-        let mut node = Node { shard: Shard::new(config, (log, restores), configs, now), host, now };
+        host.directory = Directory::new(hosted);
+        let shard = Shard::new(config, (log, restores), configs, &mut host.directory, now);
+        let mut node = Node { shard, host, now };
         node.settle();
         node
     }
@@ -202,9 +206,11 @@ impl Host for MemoryHost {
         0
     }
 
-    fn count_removal(&mut self) -> u16 {
-        panic!("the node was removed")
+    fn directory(&mut self) -> impl std::ops::DerefMut<Target = Directory> {
+        &mut self.directory
     }
+
+    fn save_directory(&mut self) {}
 }
 
 impl Observer<()> for MemoryHost {

@@ -185,6 +185,7 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
                         cluster,
                         node: NodeId(id),
                         cells: topology.cells,
+                        hosted: lockstep_wire::CellSet::all(topology.cells),
                         sizing: Sizing { shards: Some(1), segment_bytes: Some(segment_bytes), cpus: None },
                     };
                     // Ignore the disk space warning, which each node logs on startup.

@@ -12,7 +12,7 @@ use lockstep_ring::storage::DataDirectory;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
-use lockstep_wire::{ClusterId, Incarnation, NodeId};
+use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId};
 
 use crate::cpus::ShardCpus;
 use crate::directory::low_space_warning;
@@ -43,6 +43,8 @@ pub struct FormatOptions {
     pub node: NodeId,
     /// Number of cells. Must match on all nodes and cannot change.
     pub cells: u16,
+    /// The cells that the node will host. Only a node with all of them can be an initial member.
+    pub hosted: CellSet,
     /// The parameters that may differ between nodes.
     pub sizing: Sizing,
 }
@@ -107,11 +109,12 @@ pub fn format_with(
     files: &[(&str, &str)],
 ) -> Result<Formatted, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
-    let shards = ShardCount::choose(path, format.cells, &format.sizing);
-    if shards.count > format.cells {
+    let hosted = format.hosted.count();
+    let shards = ShardCount::choose(path, hosted, &format.sizing);
+    if shards.count > hosted {
         return Err(data_error(format!(
             "cannot format {} shards, because each needs a cell; lower the shard count to {} or omit it",
-            shards.count, format.cells
+            shards.count, hosted
         )));
     }
     let fitting = || choose_segment_bytes(path, shards.count, DEFAULT_SEGMENT_BYTES);
@@ -124,6 +127,7 @@ pub fn format_with(
         incarnation: Incarnation(incarnation),
         shards: shards.count,
         cells: format.cells,
+        hosted: format.hosted,
         segment_bytes,
     };
     if let Some(reason) = superblock.validation_error() {

@@ -13,6 +13,7 @@ mod directory;
 mod error;
 pub mod format;
 mod level;
+pub mod locations;
 pub mod marker;
 mod node;
 mod ports;

@@ -1,7 +1,7 @@
 //! Starts and stops the shard threads of a node.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -17,6 +17,7 @@ use crate::config::{NodeConfig, cell_configs};
 use crate::cpus::assign_cpus;
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
+use crate::locations::Locations;
 use crate::ports::Ports;
 use crate::random::random;
 use crate::requirements::raise_open_files;
@@ -53,6 +54,7 @@ pub struct Node {
     ingress: Arc<Ingress>,
     stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
+    directory_writer: JoinHandle<()>,
     exits: mpsc::Receiver<Result<(), ShardError>>,
     /// Holds the directory lock for the node's lifetime.
     _directory: DataDirectory,
@@ -85,7 +87,7 @@ impl Node {
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
-        let removed = Arc::new(AtomicU16::new(0));
+        let (locations, directory_writer) = Locations::start(&config.data, placement.cells)?;
         let own = config.nodes.iter().find(|other| other.node == config.node);
         let peer_address = own.map_or_else(String::new, |own| own.peer.clone());
         let resolver = Resolver::start()?;
@@ -120,12 +122,12 @@ impl Node {
                 listeners: listeners.take(),
                 ingress: Arc::clone(&ingress),
                 stop: Arc::clone(&stop),
-                removed: Arc::clone(&removed),
+                locations: locations.clone(),
                 origin: Instant::now(),
             };
             shards.push(spawn_shard(plan, ready.clone(), exit_sender.clone())?);
         }
-        drop((exit_sender, ready));
+        drop((exit_sender, ready, locations));
         let stop_handle = StopHandle { mailboxes, stop };
         let node = Node {
             backend,
@@ -134,6 +136,7 @@ impl Node {
             ingress,
             stop_handle,
             shards,
+            directory_writer,
             exits,
             _directory: directory,
         };
@@ -176,8 +179,9 @@ impl Node {
                 Err(mpsc::RecvError) => unreachable!("every shard reports its result"),
             }
         }
-        for shard in self.shards {
-            drop(shard.join());
+        // The directory must record the epoch that has halted a shard, so that the next start halts too.
+        for thread in self.shards.into_iter().chain([self.directory_writer]) {
+            drop(thread.join());
         }
         outcome
     }

@@ -231,7 +231,7 @@ impl Reporter {
                 tracing::warn!(%cell, %snapshot, "{error}; taking a new snapshot");
             }
             LogEvent::Removed { cell } => {
-                tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell");
+                tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell, and is deleting its replica");
             }
             LogEvent::Report { cell, report, requested_by } => {
                 log_cell_report(own, *cell, report, requested_by.as_ref().map(from), suppressed);

@@ -10,7 +10,7 @@ use lockstep_shard::UnsupportedLevel;
 use lockstep_wal::disk::{DiskError, ShardId};
 use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, SnapshotId};
+use lockstep_wire::{CellId, CellSet, SnapshotId};
 
 use crate::error::NodeError;
 use crate::format::{FormatOptions, Formatted, format_with, is_empty};
@@ -67,6 +67,10 @@ pub fn restore(
             "directory is formatted for node {node} of cluster {cluster} with --cells {cells} --shards {shards}, \
              which does not match the configuration and the backup; {MOVE_ASIDE}"
         )));
+    }
+    if superblock.hosted != CellSet::all(cells) {
+        let hosted = superblock.hosted;
+        return Err(data_error(format!("directory is formatted for cells {hosted} only; {MOVE_ASIDE}")));
     }
     let shard_of =
         |cell| ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"));
@@ -146,7 +150,8 @@ fn inspect_cell(
             | RecordKind::Entry
             | RecordKind::HardState
             | RecordKind::Manifest
-            | RecordKind::Bootstrapped => has_more = true,
+            | RecordKind::Bootstrapped
+            | RecordKind::Retired => has_more = true,
         }
     });
     result.map_err(|error| error.to_string())?;

@@ -12,7 +12,7 @@ pub(crate) mod stream;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use host::SystemHost;
@@ -21,10 +21,10 @@ use lockstep_core::hello::Identity;
 use lockstep_ring::{Backend, RingConfig};
 use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
-use lockstep_wire::NodeId;
 
 use crate::acceptor::Ingress;
 use crate::cpus::pin;
+use crate::locations::Locations;
 use crate::ports::Listeners;
 use crate::resolver::Resolver;
 
@@ -58,8 +58,7 @@ pub(crate) struct ShardPlan {
     pub(crate) listeners: Option<Listeners>,
     pub(crate) ingress: Arc<Ingress>,
     pub(crate) stop: Arc<AtomicBool>,
-    /// Number of cells that have removed this node.
-    pub(crate) removed: Arc<AtomicU16>,
+    pub(crate) locations: Locations,
     /// The instant that corresponds to `Time(0)`.
     pub(crate) origin: Instant,
 }
@@ -76,15 +75,6 @@ pub enum ShardError {
     /// A disk failure or an internal error occurred.
     #[error("{0}")]
     Failed(String),
-    /// The node was removed from every cell.
-    #[error(
-        "node {node} was permanently removed from the cluster; delete its data directory. To reuse \
-         this host, format and add it with a new node id"
-    )]
-    Removed {
-        /// The removed node.
-        node: NodeId,
-    },
     /// A required system call failed.
     #[error("{what}")]
     Kernel {
@@ -99,16 +89,17 @@ impl ShardError {
     /// Returns whether a restart would fail again, or be unsafe, until an operator intervenes.
     pub fn is_permanent(&self) -> bool {
         match self {
-            ShardError::Corrupt(_) | ShardError::Halted(_) | ShardError::Removed { .. } => true,
+            ShardError::Corrupt(_) | ShardError::Halted(_) => true,
             ShardError::Failed(_) | ShardError::Kernel { .. } => false,
         }
     }
+}
 
-    fn from_exit(end: ShardExit, node: NodeId) -> ShardError {
+impl From<ShardExit> for ShardError {
+    fn from(end: ShardExit) -> ShardError {
         match end {
             ShardExit::Halted(reason) => ShardError::Halted(reason),
             ShardExit::Failed(reason) => ShardError::Failed(reason),
-            ShardExit::Removed => ShardError::Removed { node },
         }
     }
 }
@@ -130,10 +121,9 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         budget: ClientBudget::per_shard(plan.identity.placement.shards),
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     };
-    let mut shard = Shard::new(config, recovered, plan.cells, started);
+    let mut shard = Shard::new(config, recovered, plan.cells, &mut plan.locations.lock(), started);
     let mut is_first_iteration = true;
     ready();
-    let node = plan.identity.node;
     let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];
     loop {
         let before = time_since(plan.origin, Instant::now());
@@ -147,7 +137,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         if shard.is_slice_due(before) {
             // Submit the previous iteration's sends and writes first, so that the slice does not delay them.
             driver.submit().map_err(kernel("I/O submission failed"))?;
-            shard.run_slice(before, &mut host).map_err(|end| ShardError::from_exit(end, node))?;
+            shard.run_slice(before, &mut host)?;
             timeout = Duration::ZERO;
         }
         driver.submit_and_wait(Some(timeout)).map_err(kernel("I/O submission failed"))?;
@@ -164,7 +154,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
             .and_then(|()| host.check_certificates(now, &mut shard))
             .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })
             .and_then(|()| shard.end_iteration(&mut host));
-        if end.map_err(|end| ShardError::from_exit(end, node))? {
+        if end? {
             return Ok(());
         }
         // Dial the configured addresses before a peer can advertise another, so that a wrong one is logged.

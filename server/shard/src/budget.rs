@@ -158,7 +158,7 @@ impl<S: Copy + Debug> Shard<S> {
             return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
         };
         if !bytes.is_empty() {
-            self.release_hello(id);
+            self.release_hello(id, host);
         }
         if !self.deferred.backlogs.contains_key(&id) {
             if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {

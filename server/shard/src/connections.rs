@@ -40,6 +40,8 @@ pub(crate) enum Stage {
     Peer { node: NodeId, incarnation: Incarnation },
     /// An outgoing peer connection. `incarnation` is set once the peer accepts our Hello.
     Link { link: LinkId, lane: Lane, incarnation: Option<Incarnation> },
+    /// A short-lived connection to or from any node. See [`crate::exchange`].
+    Exchange,
     /// Being closed. Further input is dropped.
     Closing,
 }
@@ -133,8 +135,13 @@ impl<S: Copy> Connections<S> {
         self.iter().fold((0, 0), |(clients, peers), (_, connection)| match connection.stage {
             Stage::Client { .. } => (clients + 1, peers),
             Stage::Peer { .. } | Stage::Link { .. } => (clients, peers + 1),
-            Stage::Handshake { .. } | Stage::Closing => (clients, peers),
+            Stage::Handshake { .. } | Stage::Exchange | Stage::Closing => (clients, peers),
         })
+    }
+
+    pub(crate) fn clients_of(&self, cell: CellId) -> Vec<ConnectionId> {
+        let is_client = |stage: &Stage| matches!(stage, Stage::Client { cell: own, .. } if *own == cell);
+        self.iter().filter(|(_, connection)| is_client(&connection.stage)).map(|(id, _)| id).collect()
     }
 
     /// The peer connections that completed the handshake.
@@ -144,7 +151,11 @@ impl<S: Copy> Connections<S> {
             | Stage::Link { link: LinkId { node, .. }, incarnation: Some(incarnation), .. } => {
                 Some((id, node, incarnation))
             }
-            Stage::Link { .. } | Stage::Client { .. } | Stage::Handshake { .. } | Stage::Closing => None,
+            Stage::Link { .. }
+            | Stage::Client { .. }
+            | Stage::Handshake { .. }
+            | Stage::Exchange
+            | Stage::Closing => None,
         })
     }
 

@@ -12,6 +12,7 @@ use lockstep_wire::frame::Header;
 use lockstep_wire::hello::LEADER_WAIT_MS_MAX;
 use lockstep_wire::{CellId, Status, Term};
 
+use crate::host::Host;
 use crate::shard::Shard;
 
 /// Beyond this many delayed replies per shard, a Hello is answered immediately.
@@ -42,23 +43,23 @@ impl<S: Copy + Debug> Shard<S> {
     }
 
     /// Sends the connection's delayed reply, if it has one.
-    pub(crate) fn release_hello(&mut self, id: ConnectionId) {
+    pub(crate) fn release_hello(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         if let Some(head) = self.delayed_hellos.headers.remove(&id)
             && self.connections.get(id).is_some_and(|connection| !connection.is_closing())
         {
-            self.reply_to_hello(id, head, Status::Ok, "");
+            self.reply_to_hello(id, head, (Status::Ok, ""), host);
         }
     }
 
     /// Sends one iteration's share of the replies that are due.
-    pub(crate) fn release_due_hellos(&mut self) {
+    pub(crate) fn release_due_hellos(&mut self, host: &mut impl Host<Socket = S>) {
         let mut budget = REPLIES_PER_ITERATION;
         let mut queues = std::mem::take(&mut self.delayed_hellos.queues);
         queues.retain(|cell, queue| {
             let due =
                 queue.partition_point(|(arrived_at, _)| self.reply_time(*cell, *arrived_at) <= self.now);
             for (_, id) in queue.drain(..due.min(budget)) {
-                self.release_hello(id);
+                self.release_hello(id, host);
                 budget -= 1;
             }
             !queue.is_empty()

@@ -7,9 +7,9 @@ use std::fmt::Debug;
 
 use lockstep_core::limits::CLIENT_UNSENT_BYTES_MAX;
 use lockstep_core::{Effect, Halt, Input, Lane, RecordKind, Report};
-use lockstep_wire::CellId;
 use lockstep_wire::mutant;
 use lockstep_wire::peer::encode_heartbeats;
+use lockstep_wire::{CellId, CellSet};
 
 use crate::host::{Host, LogEvent};
 use crate::link::LinkId;
@@ -89,7 +89,7 @@ impl<S: Copy + Debug> Shard<S> {
                     self.overflowed.push(*connection);
                 }
             }
-            Effect::Relay { cell, step } => host.relay(*cell, &bytes[step.clone()]),
+            Effect::Relay { cell: to, step } => self.relay_step(cell, *to, &bytes[step.clone()], host),
             Effect::AwaitWritable { connection } => self.awaiting_writable.push((cell, *connection)),
             Effect::ReadLog { first, last, bytes_max } => {
                 self.log.read(ReadRequest::Entries {
@@ -112,13 +112,7 @@ impl<S: Copy + Debug> Shard<S> {
             Effect::Drain(drain) => self.drains.requested.push((cell, *drain)),
             Effect::DrainSkipped { connection } => self.drains.await_skipped(cell, *connection),
             Effect::PeersChanged => self.are_links_stale = true,
-            Effect::Removed => {
-                host.log(LogEvent::Removed { cell });
-                // Exit once every cell has removed this node.
-                if host.count_removal() >= self.config.identity.placement.cells.count() {
-                    return Err(ShardExit::Removed);
-                }
-            }
+            Effect::Removed => self.removed = self.removed.union(CellSet::of(cell)),
             Effect::Report(report) => {
                 if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
                     metrics.on_report(report, || host.wall_clock_ms());
@@ -130,7 +124,7 @@ impl<S: Copy + Debug> Shard<S> {
                 };
                 host.log(LogEvent::Report { cell, report, requested_by });
             }
-            Effect::Stopped => self.stopped += 1,
+            Effect::Stopped => self.stopped = self.stopped.union(CellSet::of(cell)),
             Effect::Halt(Halt { reason }) => return Err(ShardExit::Halted(reason.clone())),
         }
         Ok(())

@@ -4,9 +4,10 @@
 //! policy decisions.
 
 use std::fmt::Debug;
+use std::ops::DerefMut;
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report};
+use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report};
 use lockstep_wal::disk::DiskOp;
 use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
@@ -39,8 +40,14 @@ pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
     /// Unix time in milliseconds, for display only.
     fn wall_clock_ms(&mut self) -> u64;
 
-    /// Records that a cell removed this node. Returns the total across all shards.
-    fn count_removal(&mut self) -> u16;
+    /// The directory, which the node's shards share. Release it before calling the host again.
+    fn directory(&mut self) -> impl DerefMut<Target = Directory>;
+
+    /// Stores the directory in the background, for the next start. The write may be lost.
+    fn save_directory(&mut self);
+
+    /// Frees a retired replica, which may take too long for the event loop.
+    fn discard(&mut self, _replica: Cell) {}
 
     /// The sum of [`crate::Shard::connections_len`] over the node's other shards. It may lag by an iteration.
     fn other_connections(&self) -> usize;
@@ -249,7 +256,7 @@ pub enum LogEvent<'a, S> {
         /// The read error.
         error: &'a str,
     },
-    /// This node was removed from a cell.
+    /// This node was removed from a cell, and has retired its replica.
     Removed {
         /// The cell.
         cell: CellId,

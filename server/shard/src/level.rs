@@ -53,6 +53,7 @@ pub fn find_unsupported_level(
                 found.entry(record.cell).or_insert((record.index, level));
             }
         })?;
+        found.retain(|cell, _| !log.retired.contains(*cell));
         for (cell, snapshots) in log.snapshots {
             for snapshot in snapshots {
                 let mut level = None;

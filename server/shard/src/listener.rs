@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 
-use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept};
+use lockstep_core::hello::{self, Accepted, HelloRejection, Hosting, Identity, Port, accept};
 use lockstep_core::{ConnectionId, Input, Span, Time};
 use lockstep_flow::Flow;
 use lockstep_wire::frame::{Assembler, Header};
@@ -138,13 +138,12 @@ impl<S: Copy + Debug> Shard<S> {
             Ok(accepted) => accepted,
             Err(HelloRejection { status, detail }) => {
                 host.log(LogEvent::HelloRejected { from: socket, detail: &detail });
-                self.reply_to_hello(id, head, status, &detail);
+                self.reply_to_hello(id, head, (status, &detail), host);
                 return self.close_connection(id, true, host);
             }
         };
-        if !self.cell_set.contains(head.cell) {
-            host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
-            return self.close_connection(id, false, host);
+        if accepted != Accepted::Exchange && !self.cell_set.contains(head.cell) {
+            return self.on_hello_for_other_cell((id, socket), head, host);
         }
         let mut flow = Flow::Unknown;
         if let Accepted::Client(cell) = accepted {
@@ -164,13 +163,13 @@ impl<S: Copy + Debug> Shard<S> {
                 Err(rejection) => {
                     self.metrics.authentication_failures += 1;
                     host.log(LogEvent::Unauthenticated { from: socket, detail: &rejection.detail });
-                    self.reply_to_hello(id, head, rejection.status, &rejection.detail);
+                    self.reply_to_hello(id, head, (rejection.status, &rejection.detail), host);
                     return self.close_connection(id, true, host);
                 }
             }
         }
         if !hello.awaits_leader.is_some_and(|term| self.delay_hello(id, head, term)) {
-            self.reply_to_hello(id, head, Status::Ok, "");
+            self.reply_to_hello(id, head, (Status::Ok, ""), host);
         }
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         connection.stage = match accepted {
@@ -179,6 +178,10 @@ impl<S: Copy + Debug> Shard<S> {
                 Stage::Client { cell, flow }
             }
             Accepted::Peer { node, incarnation } => Stage::Peer { node, incarnation },
+            Accepted::Exchange => {
+                self.exchanges.on_accepted(id, self.now);
+                Stage::Exchange
+            }
         };
         if let Role::PeerControl(peer) = hello.role {
             let (connected_at, last_contact) = (self.now, self.now);
@@ -196,12 +199,47 @@ impl<S: Copy + Debug> Shard<S> {
         self.on_bytes(id, rest, host)
     }
 
-    pub(crate) fn reply_to_hello(&mut self, id: ConnectionId, head: Header, status: Status, detail: &str) {
-        let cell = self.cells.get(&head.cell).or_else(|| self.cells.values().next());
-        // A rejected connection learns nothing about the members.
-        let cell = cell.filter(|_| status == Status::Ok);
+    /// Points the connection to the last known members of its cell. That needs no credentials, because only the
+    /// cell could check them.
+    fn on_hello_for_other_cell(
+        &mut self,
+        (id, socket): (ConnectionId, S),
+        head: Header,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let Identity { node, placement, .. } = self.config.identity;
+        if placement.shard_of(head.cell).is_some_and(|shard| shard != self.config.shard) {
+            host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
+            return self.close_connection(id, false, host);
+        }
+        let mut members = host.directory().members(head.cell).to_vec();
+        members.retain(|member| member.node != node);
+        let hosting = Hosting { hosted: host.directory().hosted(), replica: None, members: &members };
+        let detail = format!("node {node} does not host cell {}", head.cell);
         self.scratch.clear();
-        hello::encode_reply(&self.config.identity, cell, head, (status, detail), &mut self.scratch);
+        hello::encode_reply(
+            &self.config.identity,
+            hosting,
+            head,
+            (Status::NotHosted, &detail),
+            &mut self.scratch,
+        );
+        self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
+        self.close_connection(id, true, host)
+    }
+
+    pub(crate) fn reply_to_hello(
+        &mut self,
+        id: ConnectionId,
+        head: Header,
+        (status, detail): (Status, &str),
+        host: &mut impl Host<Socket = S>,
+    ) {
+        // A rejected connection learns nothing about the members.
+        let replica = self.cells.get(&head.cell).filter(|_| status == Status::Ok);
+        let hosting = Hosting { hosted: host.directory().hosted(), replica, members: &[] };
+        self.scratch.clear();
+        hello::encode_reply(&self.config.identity, hosting, head, (status, detail), &mut self.scratch);
         self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
     }
 

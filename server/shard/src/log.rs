@@ -8,7 +8,9 @@ use std::mem;
 use lockstep_core::{AppendId, RecordHead, Span, Time};
 use lockstep_wal::disk::{Action, DiskDone, DiskOp, Lane, OpId};
 use lockstep_wal::layout::{SNAPSHOT_STRIDE_BYTES, scale_uncovered_max};
-use lockstep_wal::{Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull, SnapshotDone};
+use lockstep_wal::{
+    AppendError, Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull, SnapshotDone,
+};
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
@@ -135,10 +137,14 @@ impl ShardLog {
         payload: &[u8],
     ) -> Result<Lsn, ShardExit> {
         let appended = self.log.append(cell, head.kind, head.term, head.index, payload);
-        let lsn =
-            appended.map_err(|error| ShardExit::Failed(format!("the log rejected a record: {error}")))?;
+        let lsn = appended.map_err(rejected)?;
         self.appended.push_back((lsn, cell, append));
         Ok(lsn)
+    }
+
+    /// See [`Log::retire`].
+    pub(crate) fn retire(&mut self, cell: CellId) -> Result<(), ShardExit> {
+        self.log.retire(cell).map(drop).map_err(rejected)
     }
 
     /// Returns the next cell with newly durable appends, and the last of those appends.
@@ -311,6 +317,10 @@ impl ShardLog {
         let due = self.deferred.iter().map(|(due, _)| *due).chain(freeing).min();
         due.unwrap_or(Time::NEVER).min(self.space_check_due)
     }
+}
+
+fn rejected(error: AppendError) -> ShardExit {
+    ShardExit::Failed(format!("the log rejected a record: {error}"))
 }
 
 #[cfg(test)]

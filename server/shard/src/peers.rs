@@ -1,6 +1,7 @@
 //! Maintains the shard's peer links.
 //!
-//! There are links to exactly those nodes that are a peer of some cell or have an incoming connection.
+//! There are links to exactly those nodes that are a peer of some cell or have an incoming connection, and to the
+//! directory's members of a cell without a leader. Those notify a replica that was removed while it was down.
 //! Dialing tries the advertised address and then those known to the cells, until one has the expected node id
 //! and incarnation.
 
@@ -8,11 +9,11 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use lockstep_core::hello::{self, election_timeout, incarnation_conflict, timing_difference, validate_reply};
-use lockstep_core::{ConnectionId, Input, Lane, Span};
+use lockstep_core::{ConnectionId, Input, Lane, Member, Span};
 use lockstep_wire::frame::Frame;
-use lockstep_wire::hello::HelloReply;
+use lockstep_wire::hello::{HelloReply, Role};
 use lockstep_wire::request::kind;
-use lockstep_wire::{CellSet, Incarnation, NodeId, Placement};
+use lockstep_wire::{CellSet, Incarnation, NodeId, Status};
 
 use crate::connections::Stage;
 use crate::host::{DialTarget, Host, LogEvent};
@@ -37,8 +38,15 @@ impl<S: Copy + Debug> Shard<S> {
             return Ok(());
         }
         self.close_impostors(host)?;
+        self.publish_locations(host);
         let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-        for (node, address) in self.cells.values().flat_map(|cell| cell.peers()) {
+        let leaderless = self.exchanges.leaderless.intersection(self.cell_set);
+        let located: Vec<Member> =
+            leaderless.iter().flat_map(|cell| host.directory().members(cell).to_vec()).collect();
+        let located = located.iter().filter(|member| member.node != self.config.identity.node);
+        let peers = self.cells.values().flat_map(|cell| cell.peers());
+        for (node, address) in peers.chain(located.map(|member| (member.node, member.peer_address.as_str())))
+        {
             let addresses = wanted.entry(node).or_default();
             if !address.is_empty() && addresses.iter().all(|other| other != address) {
                 addresses.push(address.to_owned());
@@ -52,6 +60,28 @@ impl<S: Copy + Debug> Shard<S> {
         }
         for (node, addresses) in wanted {
             self.peers.entry(node).or_insert_with(|| Peer::new(self.cell_set, self.now)).known = addresses;
+        }
+        Ok(())
+    }
+
+    /// Closes all connections with the peers whose links served only cells that have since retired. Each side would
+    /// otherwise keep its links for the sake of the other's.
+    pub(crate) fn disconnect_unrelated_peers(
+        &mut self,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let is_related =
+            |peer: &Peer| peer.links.iter().any(|link| !link.cells.intersection(self.cell_set).is_empty());
+        let unrelated: Vec<NodeId> =
+            self.peers.iter().filter(|(_, peer)| !is_related(peer)).map(|(node, _)| *node).collect();
+        let connections: Vec<_> =
+            self.connections.peers().filter(|(_, node, _)| unrelated.contains(node)).collect();
+        for (id, ..) in connections {
+            self.close_connection(id, false, host)?;
+        }
+        for node in unrelated {
+            self.break_links(node, host)?;
+            self.peers.remove(&node);
         }
         Ok(())
     }
@@ -164,18 +194,17 @@ impl<S: Copy + Debug> Shard<S> {
     /// Sends the Hello on a new outgoing connection.
     pub(crate) fn on_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         let Some(connection) = self.connections.get(id) else { return };
-        let Stage::Link { link, lane, .. } = connection.stage else { return };
+        let Stage::Link { link, lane, .. } = connection.stage else {
+            return self.on_exchange_connected(id, host);
+        };
         let config = &self.config;
+        let identity = config.identity.to_peer(config.shard, link.node);
+        let role = match lane {
+            Lane::Control => Role::PeerControl(identity),
+            Lane::Bulk => Role::PeerBulk(identity),
+        };
         self.scratch.clear();
-        hello::encode_peer_hello(
-            &config.identity,
-            &config.peer_address,
-            config.shard,
-            link.node,
-            link.cell,
-            lane,
-            &mut self.scratch,
-        );
+        hello::encode_peer_hello(&config.identity, &config.peer_address, role, link.cell, &mut self.scratch);
         self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
         self.resume_reading(id, host);
     }
@@ -188,7 +217,9 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
-        let Stage::Link { link: link_id, .. } = connection.stage else { return Ok(()) };
+        let Stage::Link { link: link_id, .. } = connection.stage else {
+            return self.close_connection(id, false, host);
+        };
         if let Some(link) = self.link(link_id) {
             link.last_error = format!("{}: {error}", link.last_error);
         }
@@ -207,20 +238,27 @@ impl<S: Copy + Debug> Shard<S> {
             kind if kind == (kind::HELLO | kind::REPLY) => HelloReply::decode(frame.body).ok(),
             _ => None,
         };
-        let LinkId { node, cell } = link_id;
+        let node = link_id.node;
         let validated = match reply {
-            Some(reply) => validate_reply(self.cells.values(), node, cell, &reply).map(|()| reply),
+            Some(reply) => validate_reply(self.cells.values(), node, &reply).map(|()| reply),
             None => Err("the remote side is not a Lockstep node".to_owned()),
         };
-        let HelloReply { incarnation, timing, placement, .. } = match validated {
+        let HelloReply { status, detail, incarnation, timing, placement, hosted, .. } = match validated {
             Ok(reply) => reply,
             Err(detail) => {
                 host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
                 return self.break_link(link_id, false, host);
             }
         };
-        if self.regroup_links(link_id, placement, host)? {
+        let groups = placement.partition(self.cell_set.intersection(hosted));
+        if !groups.is_empty() && self.regroup_links(link_id, &groups, host)? {
             return Ok(());
+        }
+        if groups.is_empty() || status != Status::Ok {
+            if let Some(link) = self.link(link_id) {
+                detail.clone_into(&mut link.last_error);
+            }
+            return self.break_link(link_id, false, host);
         }
         if let Some(connection) = self.connections.get(id) {
             connection.stage = Stage::Link { link: link_id, lane, incarnation: Some(incarnation) };
@@ -243,15 +281,14 @@ impl<S: Copy + Debug> Shard<S> {
             .try_for_each(|cell| self.step(cell, Input::LinkUp { peer: node, election_timeout }, host))
     }
 
-    /// Replaces a peer's links if they do not match the `placement` that `link` has received. Returns whether
+    /// Replaces a peer's links unless they serve `groups`, which `link` has learned. Returns whether
     /// it did.
     fn regroup_links(
         &mut self,
         link: LinkId,
-        placement: Placement,
+        groups: &[CellSet],
         host: &mut impl Host<Socket = S>,
     ) -> Result<bool, ShardExit> {
-        let groups: Vec<CellSet> = placement.partition(self.cell_set);
         let Some(peer) = self.peers.get_mut(&link.node) else { return Ok(false) };
         if peer.links.len() == groups.len() && peer.links.iter().all(|link| groups.contains(&link.cells)) {
             return Ok(false);
@@ -259,7 +296,7 @@ impl<S: Copy + Debug> Shard<S> {
         let failures = peer.link(link.cell).map_or(0, |link| link.failures);
         self.break_links(link.node, host)?;
         if let Some(peer) = self.peers.get_mut(&link.node) {
-            peer.regroup(&groups, failures, self.now);
+            peer.regroup(groups, failures, self.now);
         }
         Ok(true)
     }

@@ -22,6 +22,7 @@ use crate::shard::{Shard, ShardExit};
 enum Sender {
     Client(CellId),
     Peer(NodeId),
+    Exchange,
     /// An outgoing link. Only a Hello reply is expected.
     Link {
         link: LinkId,
@@ -34,7 +35,7 @@ impl Sender {
     fn frame_bytes_max(self) -> usize {
         match self {
             Sender::Client(_) => CLIENT_FRAME_BYTES_MAX,
-            Sender::Peer(_) | Sender::Link { .. } => PEER_FRAME_BYTES_MAX,
+            Sender::Peer(_) | Sender::Exchange | Sender::Link { .. } => PEER_FRAME_BYTES_MAX,
         }
     }
 }
@@ -44,7 +45,7 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(connection) = self.connections.get(id) else { return };
         let mode = match connection.stage {
             Stage::Client { .. } => ReadMode::Client,
-            Stage::Peer { .. } | Stage::Link { .. } => ReadMode::Peer,
+            Stage::Peer { .. } | Stage::Link { .. } | Stage::Exchange => ReadMode::Peer,
             Stage::Handshake { .. } | Stage::Closing => return,
         };
         host.read(id, connection.socket, mode);
@@ -68,6 +69,7 @@ impl<S: Copy + Debug> Shard<S> {
         let sender = match connection.stage {
             Stage::Client { cell, .. } => Sender::Client(cell),
             Stage::Peer { node, .. } => Sender::Peer(node),
+            Stage::Exchange => Sender::Exchange,
             Stage::Link { link, lane, incarnation } => {
                 Sender::Link { link, lane, is_established: incarnation.is_some() }
             }
@@ -132,6 +134,7 @@ impl<S: Copy + Debug> Shard<S> {
                 self.step(cell, input, host).map(Ok)
             }
             Sender::Peer(from) => self.on_peer_frame(from, frame, host),
+            Sender::Exchange => self.on_exchange_frame(id, frame, host),
             Sender::Link { is_established: true, .. } => {
                 Ok(Err("unexpected frame on a send-only link".to_owned()))
             }
@@ -173,10 +176,11 @@ impl<S: Copy + Debug> Shard<S> {
             Stage::Client { cell, .. } => (Some(cell), None, None),
             Stage::Link { link, .. } => (None, Some(link), None),
             Stage::Peer { node, .. } => (None, None, Some(node)),
-            Stage::Handshake { .. } | Stage::Closing => (None, None, None),
+            Stage::Handshake { .. } | Stage::Exchange | Stage::Closing => (None, None, None),
         };
         self.connections.close(host, id, after_send);
         self.deferred.discard(id);
+        self.exchanges.on_closed(id);
         if let Some(node) = peer {
             self.on_peer_disconnected(node);
         }

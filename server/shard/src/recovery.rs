@@ -44,12 +44,10 @@ pub struct UnusableSnapshot {
 pub enum ShardRecoveryError {
     /// The WAL or data directory could not be recovered.
     Wal(RecoveryError),
-    /// The log holds records of a cell that the cluster does not have.
+    /// The log holds records of a cell that the shard was not formatted with.
     UnknownCell {
         /// The unknown cell.
         cell: CellId,
-        /// Number of cells in the cluster.
-        cells: u16,
     },
 }
 
@@ -63,11 +61,9 @@ impl fmt::Display for ShardRecoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ShardRecoveryError::Wal(error) => error.fmt(f),
-            ShardRecoveryError::UnknownCell { cell, cells } => write!(
-                f,
-                "the log holds records of cell {cell}, but the cluster has only {cells} cells, \
-                 numbered from 0"
-            ),
+            ShardRecoveryError::UnknownCell { cell } => {
+                write!(f, "the log holds records of cell {cell}, which it was not formatted for")
+            }
         }
     }
 }
@@ -138,13 +134,13 @@ impl Recovery {
         let mut unknown_cell = None;
         let opened = Log::open(storage, superblock, shard, salt, &mut |_, record| {
             visit(&record);
-            if !self.restores.contains_key(&record.cell) {
+            if !self.limits.contains_key(&record.cell) {
                 unknown_cell.get_or_insert(record.cell);
             }
             replay_record(&mut self.restores, &record);
         })?;
         match unknown_cell {
-            Some(cell) => Err(ShardRecoveryError::UnknownCell { cell, cells: superblock.cells }),
+            Some(cell) => Err(ShardRecoveryError::UnknownCell { cell }),
             None => Ok(opened),
         }
     }
@@ -162,8 +158,7 @@ impl Recovery {
         mut loaded: BTreeMap<CellId, LoadedSnapshot>,
     ) -> Result<(BTreeMap<CellId, Restore>, Vec<UnusableSnapshot>), ShardRecoveryError> {
         let is_wrong = |candidate: &&SnapshotCandidate| {
-            let restore =
-                self.restores.get_mut(&candidate.cell).expect("every candidate belongs to a local cell");
+            let Some(restore) = self.restores.get_mut(&candidate.cell) else { return false };
             let newest = log.snapshots(candidate.cell).next();
             !loaded.remove(&candidate.cell).is_some_and(|loaded| restore.resume_from(loaded, newest))
         };
@@ -209,8 +204,11 @@ pub fn load_candidate(
         .ok()
 }
 
-/// Replays a record if its cell is in `restores`.
+/// Replays a record if its cell is in `restores`, or removes the cell if it has retired.
 fn replay_record(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) {
+    if record.kind == RecordKind::Retired {
+        restores.remove(&record.cell);
+    }
     let Some(restore) = restores.get_mut(&record.cell) else { return };
     let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
     mutant!(HardStateForgotten, {
@@ -222,8 +220,11 @@ fn replay_record(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) 
                     &[0, 0],
                 );
             }
-            RecordKind::Truncate | RecordKind::Snapshot | RecordKind::Manifest | RecordKind::Bootstrapped => {
-            }
+            RecordKind::Truncate
+            | RecordKind::Snapshot
+            | RecordKind::Manifest
+            | RecordKind::Bootstrapped
+            | RecordKind::Retired => {}
         }
     });
     restore.on_record(head, record.payload);

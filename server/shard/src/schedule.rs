@@ -47,6 +47,11 @@ impl Schedule {
         }
     }
 
+    pub(crate) fn remove(&mut self, cell: CellId) {
+        self.activate(cell);
+        self.deactivate(cell, Time::NEVER);
+    }
+
     fn deactivate(&mut self, cell: CellId, deadline: Time) {
         self.active &= !(1 << cell.0);
         self.deadlines[usize::from(cell.0)] = deadline;

@@ -9,7 +9,8 @@ use std::fmt;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::{
-    CacheBytes, Cell, ConnectionId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time, WriteBacklog,
+    CacheBytes, Cell, ConnectionId, Directory, Effects, Input, LogRead, Member, Restore, SnapshotRead, Span,
+    Time, WriteBacklog,
 };
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
@@ -21,6 +22,7 @@ use crate::caches::CACHE_BUDGET;
 use crate::connections::{Connection, Connections};
 use crate::delayed_hello::DelayedHellos;
 use crate::drain::Drains;
+use crate::exchange::Exchanges;
 use crate::host::{Host, LogEvent};
 use crate::link::Peer;
 use crate::listener::Listener;
@@ -61,8 +63,6 @@ pub enum ShardExit {
     Halted(String),
     /// The disk has failed.
     Failed(String),
-    /// Every cell has removed the node.
-    Removed,
 }
 
 /// A network event from the host. `S` is the host's socket type.
@@ -129,6 +129,11 @@ pub struct Shard<S> {
     pub(crate) cells: BTreeMap<CellId, Cell>,
     /// The keys of `cells`.
     pub(crate) cell_set: CellSet,
+    /// The cells that have removed this node in this iteration.
+    pub(crate) removed: CellSet,
+    /// The nodes in the configuration.
+    pub(crate) contacts: Vec<Member>,
+    pub(crate) exchanges: Exchanges,
     pub(crate) schedule: Schedule,
     pub(crate) cache_budget: CacheBytes,
     write_backlog: WriteBacklog,
@@ -152,7 +157,7 @@ pub struct Shard<S> {
     /// Connections to check for writability on behalf of a cell.
     pub(crate) awaiting_writable: Vec<(CellId, ConnectionId)>,
     pub(crate) drains: Drains,
-    pub(crate) stopped: usize,
+    pub(crate) stopped: CellSet,
     stop_deadline: Option<Time>,
     wall_clock_due: Time,
     /// Set once the cells have stopped. Final replies are flushed until this time.
@@ -168,23 +173,36 @@ impl<S> fmt::Debug for Shard<S> {
 }
 
 impl<S: Copy + fmt::Debug> Shard<S> {
-    /// Creates a shard from its recovered log and cell state.
+    /// Creates a shard from its recovered log and cell state. Retired cells are omitted, also from the directory.
     pub fn new(
         config: ShardConfig,
         (log, mut restores): (Log, BTreeMap<CellId, Restore>),
-        cells: Vec<lockstep_core::CellConfig>,
+        mut cells: Vec<lockstep_core::CellConfig>,
+        directory: &mut Directory,
         now: Time,
     ) -> Shard<S> {
+        let contacts = cells.first().map(|cell| cell.members.clone()).unwrap_or_default();
+        let retired = log.retired_cells();
+        directory.on_retired(retired);
+        cells.retain(|cell| !retired.contains(cell.cell));
+        // Other groups may be serving the missing cells, so only a node with all of them may create a cluster.
+        let is_partial = config.identity.placement.cells != CellSet::all(config.identity.cells);
         let cell_metrics = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
         let cell_set = cells.iter().map(|cell| cell.cell).collect();
         let schedule = Schedule::new(cells.iter().map(|cell| cell.cell));
-        let cells = cells.into_iter().map(|cell| {
-            let restore = restores.remove(&cell.cell).unwrap_or_default();
-            (cell.cell, Cell::new(cell, restore, now))
+        let cells = cells.into_iter().map(|mut config| {
+            config.is_joining |= is_partial;
+            let id = config.cell;
+            let mut cell = Cell::new(config, restores.remove(&id).unwrap_or_default(), now);
+            cell.set_shard_cells(cell_set);
+            (id, cell)
         });
         Shard {
             cells: cells.collect(),
             cell_set,
+            removed: CellSet::default(),
+            contacts,
+            exchanges: Exchanges::new(directory.epoch()),
             schedule,
             cache_budget: CACHE_BUDGET,
             write_backlog: WriteBacklog::default(),
@@ -204,7 +222,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             overflowed: Vec::new(),
             awaiting_writable: Vec::new(),
             drains: Drains::default(),
-            stopped: 0,
+            stopped: CellSet::default(),
             stop_deadline: None,
             wall_clock_due: now,
             linger_until: None,
@@ -271,6 +289,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         let others = [
             self.listener.deadline(),
             self.hello_deadline(),
+            self.exchanges.deadline(),
             self.log.deadline(host),
             self.stop_deadline.unwrap_or(Time::NEVER),
         ];
@@ -378,13 +397,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.run_timers(host)?;
         self.deliver_snapshots(host)?;
         self.flush_cells(host)?;
+        self.retire_removed(host)?;
+        self.run_exchanges(host);
         self.flush_heartbeats();
-        self.release_due_hellos();
+        self.release_due_hellos(host);
         self.close_overflowed(host)?;
         self.enforce_buffer_budget(host)?;
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
-        let has_stopped = |deadline| self.stopped >= self.cells.len() || self.now >= deadline;
+        let has_stopped = |deadline| self.cell_set.without(self.stopped).is_empty() || self.now >= deadline;
         if self.stop_deadline.is_some_and(has_stopped) {
             self.linger_until = Some(self.now + LINGER);
             host.stop_accepting();
@@ -410,8 +431,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     ///
     /// # Errors
     ///
-    /// Fails if a replica halted, the log failed, or every cell has removed this node. The shard must not be
-    /// used afterwards.
+    /// Fails if a replica halted or the log failed. The shard must not be used afterwards.
     pub fn step(
         &mut self,
         id: CellId,
@@ -423,6 +443,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         let before = cell.applied();
         self.fx.clear();
         cell.step_in_shard(&mut self.write_backlog, self.now, input, &mut self.fx);
+        self.exchanges.check_epoch(id, cell)?;
         self.execute_effects(id, host)?;
         if let (Some(cell), Some(metrics)) = (self.cells.get_mut(&id), self.metrics.cells.get_mut(&id)) {
             let raft = cell.raft();

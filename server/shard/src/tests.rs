@@ -3,13 +3,15 @@
 mod budget;
 mod cells;
 mod delayed_hello;
+mod groups;
 mod peers;
 mod tenants;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;
 use lockstep_core::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, ConnectionId, Member, SNAPSHOT_SLICE_BYTES, Span, Time,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, ConnectionId, Directory, Member, SNAPSHOT_SLICE_BYTES,
+    Span, Time,
 };
 use lockstep_wal::disk::{DiskOp, ShardId};
 use lockstep_wal::layout::SEGMENT_BYTES_MIN;
@@ -22,7 +24,7 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{
-    BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, Levels, NodeId, Status,
+    BootstrapId, CellId, CellSet, ClusterId, Correlation, Epoch, Incarnation, Levels, NodeId, Status,
 };
 
 use crate::{
@@ -49,6 +51,7 @@ pub(crate) struct MockHost {
     logged: Vec<String>,
     is_accepting: bool,
     other_connections: usize,
+    directory: Directory,
 }
 
 impl Network for MockHost {
@@ -127,9 +130,11 @@ impl Host for MockHost {
         self.other_connections
     }
 
-    fn count_removal(&mut self) -> u16 {
-        1
+    fn directory(&mut self) -> impl std::ops::DerefMut<Target = Directory> {
+        &mut self.directory
     }
+
+    fn save_directory(&mut self) {}
 }
 
 impl Observer<usize> for MockHost {
@@ -157,6 +162,7 @@ pub(crate) fn superblock() -> Superblock {
         incarnation: Incarnation([2; 16]),
         shards: 1,
         cells: 1,
+        hosted: CellSet::all(1),
         segment_bytes: SEGMENT_BYTES_MIN,
     }
 }
@@ -173,12 +179,22 @@ impl Harness {
     }
 
     fn unstarted(cells: u16) -> Harness {
-        let superblock = Superblock { cells, ..superblock() };
-        let (shard, mut host) = (ShardId(0), MockHost::default());
+        Harness::hosting(cells, CellSet::all(cells))
+    }
+
+    fn hosting(cells: u16, hosted: CellSet) -> Harness {
+        let mut disk = MemoryDisk::default();
+        format(&mut disk, &Superblock { cells, hosted, ..superblock() }).unwrap();
+        Harness::recover(disk)
+    }
+
+    fn recover(disk: MemoryDisk) -> Harness {
+        let (shard, mut host) = (ShardId(0), MockHost { disk, ..MockHost::default() });
         let disk = &mut host.disk;
-        format(disk, &superblock).unwrap();
+        let superblock @ Superblock { cells, hosted, .. } = Superblock::load(disk).unwrap();
+        host.directory = Directory::new(hosted);
         let cell_config = |cell| CellConfig {
-            cell: CellId(cell),
+            cell,
             cells,
             shard: superblock.placement().shard(0),
             node: NodeId(1),
@@ -207,7 +223,7 @@ impl Harness {
             snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
             seed: 1,
         };
-        let cells: Vec<_> = (0..cells).map(cell_config).collect();
+        let cells: Vec<_> = hosted.iter().map(cell_config).collect();
         let mut recovery = Recovery::new(&cells, disk).unwrap();
         let (mut log, _) = recovery.read_log(disk, &superblock, (shard, 7), &mut |_| {}).unwrap();
         let (restores, _) =
@@ -228,7 +244,7 @@ impl Harness {
             uncovered_entries_max: 1_000,
         };
         let now = Time(1_000_000_000);
-        let shard = Shard::new(config, (log, restores), cells, now);
+        let shard = Shard::new(config, (log, restores), cells, &mut host.directory, now);
         shard.start_accepting(&mut host);
         Harness { shard, host, now, accepted: 0 }
     }

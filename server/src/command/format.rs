@@ -95,7 +95,13 @@ fn format_initial_member(arguments: &FormatArgs, node: u16) -> Result<()> {
     let cells = arguments.cells.unwrap_or(DEFAULT_CELLS);
     prepare(
         &arguments.data,
-        &FormatOptions { cluster, node: NodeId(node), cells, sizing: arguments.sizing() },
+        &FormatOptions {
+            cluster,
+            node: NodeId(node),
+            cells,
+            hosted: lockstep_wire::CellSet::all(cells),
+            sizing: arguments.sizing(),
+        },
     )?;
     if arguments.cluster.is_none() {
         let cells = if cells == DEFAULT_CELLS { String::new() } else { format!(" --cells {cells}") };

@@ -253,7 +253,13 @@ fn format_options(
         segment_bytes: args.segment_mib.map(|mib| mib << 20).or(configured.segment_bytes),
         cpus: settings.node.shard_cpus.clone(),
     };
-    Ok(FormatOptions { cluster: header.cluster, node: settings.node.node, cells: header.cells(), sizing })
+    Ok(FormatOptions {
+        cluster: header.cluster,
+        node: settings.node.node,
+        cells: header.cells(),
+        hosted: lockstep_wire::CellSet::all(header.cells()),
+        sizing,
+    })
 }
 
 /// Returns the requested epoch if it is above every epoch on record.

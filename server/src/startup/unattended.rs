@@ -22,7 +22,7 @@ use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::FileName;
 use lockstep_wire::provision::WAITING;
-use lockstep_wire::{ClusterId, NodeId};
+use lockstep_wire::{CellSet, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
@@ -50,6 +50,7 @@ struct JoinFile {
 struct Order {
     cluster: ClusterId,
     node: NodeId,
+    hosted: CellSet,
     /// Empty for an initial member.
     contacts: Vec<NodeTable>,
 }
@@ -180,10 +181,13 @@ async fn restored(data: &Path) {
 }
 
 fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeError> {
-    let (Unattended { name, cells, sizing, .. }, Order { cluster, node, contacts }) = (settings, order);
+    let (Unattended { name, cells, mut sizing, .. }, Order { cluster, node, hosted, contacts }) =
+        (settings, order);
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
-    let options = FormatOptions { cluster, node, cells, sizing };
+    // The configuration is shared with nodes that may have more cells.
+    sizing.shards = sizing.shards.map(|shards| shards.min(hosted.count()));
+    let options = FormatOptions { cluster, node, cells, hosted, sizing };
     let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
     let formatted = lockstep_node::format::format_with(data, &options, &files)?;

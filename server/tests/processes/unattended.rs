@@ -238,6 +238,7 @@ fn interrupted_init_resumes_with_the_same_id() {
         cluster,
         node: empty.node,
         contacts: Rows::Slice(&[]),
+        hosted: lockstep_wire::CellSet::all(2),
         ignores_backups: false,
     };
     send(Some(Assignment { nonce: !empty.nonce, ..assignment })).unwrap_err();

@@ -168,7 +168,11 @@ fn read_log(data: &Path, applied: LogIndex) -> ReplicaLog {
             entries.insert(record.index, (record.term, record.payload.to_vec()));
         }
         RecordKind::Truncate => drop(entries.split_off(&record.index)),
-        RecordKind::HardState | RecordKind::Manifest | RecordKind::Bootstrapped | RecordKind::Snapshot => {}
+        RecordKind::HardState
+        | RecordKind::Manifest
+        | RecordKind::Bootstrapped
+        | RecordKind::Retired
+        | RecordKind::Snapshot => {}
     });
     inspected.unwrap_or_else(|error| panic!("{}: {error}", data.display()));
     let log: ReplicaLog = entries.range(..=applied).map(|(_, entry)| entry.clone()).collect();

@@ -17,6 +17,7 @@ fn superblock() -> Superblock {
         incarnation: Incarnation([2; 16]),
         shards: 1,
         cells: 2,
+        hosted: lockstep_wire::CellSet::all(2),
         segment_bytes: SEGMENT_BYTES_MIN,
     }
 }

@@ -46,6 +46,7 @@ pub(crate) fn superblock() -> Superblock {
         incarnation: Incarnation([3; 16]),
         shards: 1,
         cells: 2,
+        hosted: lockstep_wire::CellSet::all(2),
         segment_bytes: SEGMENT_BYTES_MIN,
     }
 }

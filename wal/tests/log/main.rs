@@ -10,6 +10,7 @@ mod model;
 mod property;
 mod restore;
 mod retention;
+mod retirement;
 mod rotation;
 mod snapshot;
 mod snapshot_files;

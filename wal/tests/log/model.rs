@@ -29,7 +29,8 @@ pub(crate) fn fold<'a>(records: impl Iterator<Item = &'a OwnedRecord>) -> BTreeM
             RecordKind::HardState
             | RecordKind::Snapshot
             | RecordKind::Manifest
-            | RecordKind::Bootstrapped => {
+            | RecordKind::Bootstrapped
+            | RecordKind::Retired => {
                 cell.carried.insert(record.kind, record.clone());
             }
         }

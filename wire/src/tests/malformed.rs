@@ -226,6 +226,7 @@ fn detail_is_truncated_at_char_boundary() {
         leader_address: "",
         cells: 1,
         placement: crate::Placement::new(1, 1),
+        hosted: crate::CellSet::all(1),
         lineage: crate::Lineage::default(),
         term: crate::Term(0),
         timing: Timing::default(),

@@ -1,5 +1,6 @@
 //! A test-only enum over all protocol messages.
 
+use crate::directory::ExchangeMessage;
 use crate::field::Variants;
 use crate::frame::{self, Assembler, Frame, Header};
 use crate::hello::{Hello, HelloReply};
@@ -15,7 +16,10 @@ const HELLO_REPLY: u16 = request::kind::HELLO | request::kind::REPLY;
 pub(super) fn all_kinds() -> Vec<u16> {
     let mut kinds = vec![request::kind::HELLO, HELLO_REPLY, request::kind::EVENT, peer::kind::HEARTBEATS];
     kinds.extend(Kind::all().flat_map(|kind| [kind.code(), kind.code() | request::kind::REPLY]));
-    kinds.extend((0..request::kind::REPLY).filter(|kind| PeerMessage::name_of(*kind).is_some()));
+    kinds.extend(
+        (0..request::kind::REPLY)
+            .filter(|kind| PeerMessage::name_of(*kind).or(ExchangeMessage::name_of(*kind)).is_some()),
+    );
     kinds
 }
 
@@ -28,6 +32,7 @@ pub(super) enum Message<'a> {
     Reply(u16, Reply<'a>),
     Event(Event<'a>),
     Peer(PeerMessage<'a>),
+    Exchange(ExchangeMessage<'a>),
     Heartbeats(Rows<'a, Heartbeat>),
 }
 
@@ -43,6 +48,9 @@ impl<'a> Message<'a> {
                 Message::Reply(kind & !request::kind::REPLY, Reply::decode(frame)?)
             }
             kind if Kind::from_code(kind).is_ok() => Message::Request(Request::decode(frame)?),
+            kind if ExchangeMessage::name_of(kind).is_some() => {
+                Message::Exchange(ExchangeMessage::decode(frame)?)
+            }
             _ => Message::Peer(PeerMessage::decode(frame)?),
         })
     }
@@ -62,6 +70,7 @@ impl<'a> Message<'a> {
             Message::Reply(request_kind, reply) => reply.encode(*request_kind, CELL, CORRELATION, &mut out),
             Message::Event(event) => event.encode(CELL, &mut out),
             Message::Peer(message) => message.encode(CELL, &mut out),
+            Message::Exchange(message) => message.encode(CELL, &mut out),
             Message::Heartbeats(heartbeats) => {
                 peer::encode_heartbeats(&heartbeats.iter().collect::<Vec<_>>(), &mut out)
             }

@@ -120,8 +120,11 @@ pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> R
             nodes.iter().enumerate().filter_map(|(index, node)| Some(describe(index, node.as_ref().err()?)));
         let mut errors: Vec<String> = errors.collect();
         for index in targets {
-            let Ok(Observed { node, nonce, .. }) = nodes[index] else { continue };
+            let Ok(Observed { node, nonce, layout: Layout { cells, .. }, .. }) = nodes[index] else {
+                continue;
+            };
             let assignment = Assignment {
+                hosted: lockstep_wire::CellSet::all(cells),
                 nonce,
                 cluster: id,
                 node,

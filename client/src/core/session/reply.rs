@@ -118,7 +118,8 @@ impl ClientCore {
             self.link.on_progress();
         }
         if let Body::Query(query) = &body
-            && let Some(outcome) = query.outcome((self.link.cluster(), self.config.cell), reply)
+            && let Some(outcome) =
+                query.outcome((self.link.cluster(), self.link.hosted), self.config.cell, reply)
         {
             return self.finish(call, outcome);
         }

@@ -3,7 +3,7 @@
 use lockstep_wire::policy::{Policy, PolicyId};
 use lockstep_wire::reply;
 use lockstep_wire::{
-    BackupChunk, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
+    BackupChunk, CellSet, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
     SnapshotId, Term,
 };
 
@@ -107,6 +107,28 @@ pub struct MemberDetailInfo {
     pub levels: Option<Levels>,
 }
 
+/// What any node says about itself, whichever cells it hosts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeInfo {
+    /// The node's cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// Number of cells in the cluster.
+    pub cells: u16,
+    /// The cells that the node hosts. Empty if it has retired them all.
+    pub hosted: CellSet,
+    /// Client addresses of the last known members of the cell that was asked for.
+    pub members: Vec<String>,
+}
+
+impl From<MembersInfo> for NodeInfo {
+    fn from(MembersInfo { cluster, node, cells, hosted, members, .. }: MembersInfo) -> NodeInfo {
+        let members = members.into_iter().map(|member| member.client_address).filter(|it| !it.is_empty());
+        NodeInfo { cluster, node, cells, hosted, members: members.collect() }
+    }
+}
+
 /// A cell's membership, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembersInfo {
@@ -122,6 +144,8 @@ pub struct MembersInfo {
     pub client_address: String,
     /// Number of cells in the cluster.
     pub cells: u16,
+    /// The cells that the responding node hosts.
+    pub hosted: CellSet,
     /// The known leader, or 0.
     pub leader: NodeId,
     /// The leader's client address; empty if unknown.
@@ -223,8 +247,13 @@ impl From<reply::MemberProgress<'_>> for MemberDetailInfo {
 }
 
 impl MembersInfo {
-    pub(in crate::core) fn from_wire(cluster: ClusterId, view: reply::MembersView<'_>) -> MembersInfo {
+    pub(in crate::core) fn from_wire(
+        cluster: ClusterId,
+        hosted: CellSet,
+        view: reply::MembersView<'_>,
+    ) -> MembersInfo {
         MembersInfo {
+            hosted,
             cluster,
             node: view.node,
             incarnation: view.incarnation,

@@ -9,14 +9,16 @@ use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Kind, Need, kind};
-use lockstep_wire::{FeatureLevel, Incarnation, MemberChange, NodeId, Status};
+use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MemberChange, NodeId, Status};
 
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
 use super::access::authorization::OUT_OF_DATE;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;
+use crate::directory::Location;
 use crate::effect::{AuditEvent, AuditOutcome, Effect, Effects, Report};
+use crate::members::Member;
 use crate::raft::rejection_message;
 use crate::time::Time;
 
@@ -32,6 +34,17 @@ impl Cell {
     pub fn client_addresses(&self) -> impl Iterator<Item = &str> {
         let members = self.raft.membership().members().iter();
         members.map(|member| self.members().client_address(member.node)).filter(|address| !address.is_empty())
+    }
+
+    /// The cell's committed members and their epoch, unless this replica has no state.
+    pub fn location(&self) -> Option<(Epoch, Location)> {
+        let (index, membership) = self.raft.committed_membership();
+        let members = membership.members().iter().map(|member| Member {
+            node: member.node,
+            client_address: self.members().client_address(member.node).to_owned(),
+            peer_address: self.members().peer_address(member.node).to_owned(),
+        });
+        Some((self.epoch()?, Location { index, members: members.collect() }))
     }
 
     /// This replica's peers and their peer addresses. An unknown address is empty.

@@ -27,10 +27,8 @@ fn learner(id: u16) -> MemberChange<'static> {
 }
 
 #[test]
-fn ids_have_bounded_gaps_and_are_never_reused() {
+fn ids_may_have_gaps_and_are_never_reused() {
     let list = bootstrap(&[1, 2, 6]);
-    let error = MembershipError::IdTooFar { node: NodeId(24), next: 7 };
-    assert_eq!(list.after(&learner(24)), Err(error));
     let far = list.after(&learner(23)).unwrap();
     let error = MembershipError::IdTaken { node: NodeId(7), next: 24 };
     assert_eq!(far.after(&learner(7)), Err(error), "the id was skipped");

@@ -124,10 +124,6 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
                  node, give it an unused id, set `join = true` and run `lockstep members add`"
             )
         }
-        PeerRejection::Removed => format!(
-            "cell {cell}: node {node} was permanently removed from the cell; stop it and delete its \
-             data directory. To reuse the machine, format it with a new node id and add it"
-        ),
         PeerRejection::InitialStateMismatch => format!(
             "cell {cell} is not bootstrapped: node {node} has a different initial state. Either all \
              members or none must be restored, from the same backup and with the same epoch and grace \
@@ -156,9 +152,9 @@ impl Raft {
     }
 
     pub(super) fn send_hello(&mut self, peer_index: usize, now: Time, fx: &mut Effects) {
-        if self.peers[peer_index].rejection == Some(PeerRejection::Removed) {
-            // The peer was rejected before the link was up. Notify it now.
-            return self.reject(self.peers[peer_index].node, PeerRejection::Removed, fx);
+        if let Some(incarnation) = self.peers[peer_index].removed {
+            // The peer's hello arrived before the link was up. Notify it now.
+            return self.notify_removed(peer_index, incarnation, fx);
         }
         let stored = self.bootstrap.manifest.as_ref().filter(|_| self.bootstrap.is_manifest_durable);
         let hello = CellHello {
@@ -190,6 +186,11 @@ impl Raft {
         if hello.bootstrap_id.is_none() && previous.is_some_and(|previous| previous.bootstrap_id.is_some()) {
             // A reordered hello that predates the manifest.
             return;
+        }
+        if self.is_removal_committed(from)
+            && hello.bootstrap_id.is_some_and(|id| Some(id) == self.bootstrap.id())
+        {
+            return self.notify_removed(peer_index, hello.incarnation, fx);
         }
         if let Some(reason) = self.check_hello(from, hello) {
             self.peers[peer_index].hello = None;
@@ -237,10 +238,8 @@ impl Raft {
             return Some(PeerRejection::BootstrapMismatch);
         }
         if self.is_removal_committed(from) {
-            // `Removed` is final, so send it only to the former member, not to a fresh node that reuses its
-            // id.
-            let was_member = hello.bootstrap_id.is_some();
-            return Some(if was_member { PeerRejection::Removed } else { PeerRejection::NotMember });
+            // A fresh node reuses the id of a former member.
+            return Some(PeerRejection::NotMember);
         }
         let is_unsupported = !hello.levels.contains(self.level);
         self.incarnation_conflict(from, hello.incarnation)
@@ -299,13 +298,10 @@ impl Raft {
         fx.push(Effect::Report(Report::Rejected { peer, reason }));
     }
 
-    pub(super) fn on_rejected(&mut self, from: NodeId, reason: PeerRejection, now: Time, fx: &mut Effects) {
+    pub(super) fn on_rejected(&mut self, from: NodeId, reason: PeerRejection, fx: &mut Effects) {
         let Some(peer_index) = self.find_peer(from) else { return };
         // A joining node retries, because the cell may not be bootstrapped yet.
         self.peers[peer_index].has_rejected_us = !self.is_waiting_to_join();
-        if reason == PeerRejection::Removed && self.bootstrap.has_manifest() {
-            self.on_removed(now);
-        }
         let message = rejection_message(self.config.cell, self.config.node, reason);
         let reason = format!("rejected by node {from}: {message}");
         fx.push(Effect::Report(Report::Rejected { peer: from, reason }));
@@ -611,7 +607,7 @@ impl Raft {
         let is_incomplete = peer.hello.is_none() || !self.bootstrap.is_bootstrapped;
         // A hello with an old range may have been a delayed one from before the peer's upgrade.
         let may_retry = peer.rejection.is_none_or(|reason| reason == PeerRejection::UnsupportedLevel);
-        peer.is_linked && may_retry && !peer.has_rejected_us && is_incomplete
+        peer.is_linked && may_retry && peer.removed.is_none() && !peer.has_rejected_us && is_incomplete
     }
 
     fn report_not_bootstrapped(&mut self, fx: &mut Effects) {

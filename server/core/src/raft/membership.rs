@@ -8,12 +8,12 @@
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::mutant;
-use lockstep_wire::peer::PeerRejection;
-use lockstep_wire::{Incarnation, LogIndex, MemberChange, Members, NodeId};
+use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::{BootstrapId, Incarnation, LogIndex, MemberChange, Members, NodeId};
 
 use super::{Peer, Raft, RaftEvent, Role};
 use crate::members::{Member, MemberInfo, Membership, MembershipError};
-use crate::{Effects, Time};
+use crate::{Effects, Lane, Time};
 
 /// Maximum lag, in entries, for promoting a learner or choosing a successor. A busy leader appends this many
 /// in a moment.
@@ -25,6 +25,11 @@ impl Raft {
     /// The effective membership: the latest one in the log.
     pub fn membership(&self) -> &Membership {
         self.memberships.current()
+    }
+
+    /// The latest membership that is known to be committed, and an index at which it was in effect.
+    pub fn committed_membership(&self) -> (LogIndex, &Membership) {
+        (self.memberships.committed_index(), self.memberships.committed())
     }
 
     /// Whether the effective membership is not known to be committed.
@@ -249,11 +254,26 @@ impl Raft {
         }
         for peer_index in 0..self.peers.len() {
             let node = self.peers[peer_index].node;
-            if self.is_removal_committed(node) && self.peers[peer_index].hello.take().is_some() {
-                self.peers[peer_index].rejection = Some(PeerRejection::Removed);
-                self.reject(node, PeerRejection::Removed, fx);
+            if self.is_removal_committed(node)
+                && let Some(hello) = self.peers[peer_index].hello
+            {
+                self.notify_removed(peer_index, hello.incarnation, fx);
             }
         }
+    }
+
+    /// Stops accepting a removed peer, and tells it to retire.
+    pub(super) fn notify_removed(&mut self, peer_index: usize, incarnation: Incarnation, fx: &mut Effects) {
+        let bootstrap_id = self.bootstrap.id().expect("a cell with a removed member has a manifest");
+        let peer = &mut self.peers[peer_index];
+        peer.hello = None;
+        peer.removed = Some(incarnation);
+        fx.send(
+            peer.node,
+            Lane::Control,
+            self.config.cell,
+            &PeerMessage::Removed { bootstrap_id, incarnation },
+        );
     }
 
     pub(super) fn is_removal_committed(&self, node: NodeId) -> bool {
@@ -265,9 +285,11 @@ impl Raft {
         self.memberships.committed().has_removed(node) && self.member_info(node).is_none()
     }
 
-    /// Handles a peer's notice that this node was removed, which is final.
-    pub(super) fn on_removed(&mut self, now: Time) {
-        if !self.is_removed {
+    /// Handles a peer's notice that a replica was removed, which is final. Node ids can repeat after a restore or a
+    /// mistaken format, so the notice must name this replica exactly.
+    pub(super) fn on_removed(&mut self, bootstrap_id: BootstrapId, incarnation: Incarnation, now: Time) {
+        let is_ours = self.bootstrap.id() == Some(bootstrap_id) && incarnation == self.config.incarnation;
+        if is_ours && !self.is_removed {
             self.step_down("this node was removed from the cell", now);
             self.is_removed = true;
             // Do not redirect clients to a leader that may since have left.

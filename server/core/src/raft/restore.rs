@@ -90,6 +90,7 @@ impl Restored {
             }
             // The manifest may follow: the WAL carries each record forward when its own segment is recycled.
             RecordKind::Bootstrapped => self.is_bootstrapped = true,
+            RecordKind::Retired => panic!("a retired replica is never recovered"),
         }
     }
 

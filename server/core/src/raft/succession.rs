@@ -29,6 +29,14 @@ impl Raft {
             && self.membership().voters().filter(is_connected).count() >= self.majority()
     }
 
+    /// Whether this node has been without a leader for longer than an election should take. Its cell may then have
+    /// moved to nodes that it does not know.
+    pub fn is_leaderless(&self, now: Time) -> bool {
+        self.role != Role::Leader
+            && (self.is_bootstrapped() || self.config.is_joining)
+            && now.since(self.last_leader_contact) > self.config.election_max
+    }
+
     /// The other node that is about to lead: the transfer target, or the candidate that this node voted for.
     pub fn expected_leader(&self) -> Option<NodeId> {
         match self.role {

@@ -2,12 +2,13 @@
 
 use std::io;
 use std::net::Shutdown;
+use std::ops::DerefMut;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lockstep_core::ConnectionId;
 use lockstep_core::hello::Port;
+use lockstep_core::{Cell, ConnectionId, Directory};
 use lockstep_ring::net::{SocketOptions, outgoing};
 use lockstep_ring::storage::LogDisk;
 use lockstep_ring::{Completion, Driver, GroupId, Socket, Token};
@@ -22,6 +23,7 @@ use super::handoff::Handoff;
 use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
 use crate::acceptor::{Acceptor, Ingress};
+use crate::locations::Locations;
 use crate::report::Reporter;
 use crate::resolver::Resolver;
 
@@ -62,7 +64,7 @@ pub(super) struct SystemHost<'d> {
     pub(super) streams: Streams,
     disk: LogDisk,
     resolver: Resolver,
-    removed: Arc<AtomicU16>,
+    locations: Locations,
     shard: u16,
     ingress: Arc<Ingress>,
     pub(super) reporter: Reporter,
@@ -91,7 +93,7 @@ impl<'d> SystemHost<'d> {
             streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
             resolver: plan.resolver.clone(),
-            removed: Arc::clone(&plan.removed),
+            locations: plan.locations.clone(),
             reporter: Reporter::new(plan.identity.node),
         })
     }
@@ -246,8 +248,17 @@ impl Host for SystemHost<'_> {
         u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn count_removal(&mut self) -> u16 {
-        self.removed.fetch_add(1, Ordering::AcqRel) + 1
+    fn directory(&mut self) -> impl DerefMut<Target = Directory> {
+        self.locations.lock()
+    }
+
+    fn save_directory(&mut self) {
+        self.locations.save();
+    }
+
+    fn discard(&mut self, replica: Cell) {
+        // If no thread can be started, the replica is freed here.
+        drop(std::thread::Builder::new().name("discard".to_owned()).spawn(move || drop(replica)));
     }
 
     fn other_connections(&self) -> usize {

@@ -57,7 +57,7 @@ pub(super) fn recover(plan: &ShardPlan) -> Result<(Log, BTreeMap<CellId, Restore
         let loaded: BTreeMap<_, _> = loading.join().unwrap_or_else(|panic| resume_unwind(panic));
         let (log, found) = opened?;
         tracing::debug!(shard = plan.shard, records = %found.last_lsn, torn = found.is_torn, "WAL recovered");
-        Ok((log, loaded))
+        Ok::<_, ShardError>((log, loaded))
     })?;
     let (restores, warnings) = recovery
         .finish(&mut directory, &plan.superblock, (shard, &mut log), loaded)
@@ -172,6 +172,7 @@ mod tests {
             incarnation: Incarnation([2; 16]),
             shards: 1,
             cells: 2,
+            hosted: lockstep_wire::CellSet::all(2),
             segment_bytes: SEGMENT_BYTES_MIN,
         };
         format(&mut disk, &superblock).unwrap();

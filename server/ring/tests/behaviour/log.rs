@@ -36,6 +36,7 @@ fn format_directory(path: &Path) {
         incarnation: Incarnation([2; 16]),
         shards: 1,
         cells: 2,
+        hosted: lockstep_wire::CellSet::all(2),
         segment_bytes: SEGMENT_BYTES_MIN,
     };
     format(&mut DataDirectory::create(path).expect("a directory"), &superblock).expect("formatted");

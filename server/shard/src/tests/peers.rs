@@ -2,30 +2,36 @@
 
 use std::ops::Range;
 
-use lockstep_core::Lane;
-use lockstep_core::hello::{encode_peer_hello, encode_reply};
+use lockstep_core::hello::{Hosting, encode_peer_hello, encode_reply};
 use lockstep_wire::Placement;
 
 use super::*;
 
-const PEER: NodeId = NodeId(2);
+pub(super) const PEER: NodeId = NodeId(2);
 
-fn remote(harness: &Harness, shards: u16) -> Identity {
+pub(super) fn remote(harness: &Harness, shards: u16) -> Identity {
     let local = harness.shard.config.identity.clone();
     Identity { node: PEER, placement: Placement::new(local.cells, shards), ..local }
 }
 
 /// Opens a control connection from a shard of the peer, which makes the local shard dial back.
-fn connect(harness: &mut Harness, shard: u16) -> usize {
+pub(super) fn connect(harness: &mut Harness, shard: u16) -> usize {
     harness.accepted = harness.host.ids.len();
     let (socket, mut bytes) = (harness.connect(Port::Peer), Vec::new());
-    encode_peer_hello(&remote(harness, 2), "b:2", shard, NodeId(1), CellId(0), Lane::Control, &mut bytes);
+    let remote = remote(harness, 2);
+    encode_peer_hello(
+        &remote,
+        "b:2",
+        Role::PeerControl(remote.to_peer(shard, NodeId(1))),
+        CellId(0),
+        &mut bytes,
+    );
     harness.send(socket, &bytes);
     socket
 }
 
 /// Answers the dialed sockets as a peer with this many shards. Returns the cells that their Hellos named.
-fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
+pub(super) fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
     assert_eq!(harness.host.ids.len(), sockets.end, "the number of dialed connections");
     let mut heads = Vec::new();
     for socket in sockets.clone() {
@@ -35,7 +41,8 @@ fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16>
     }
     for (socket, head) in sockets.zip(&heads) {
         let mut bytes = Vec::new();
-        encode_reply(&remote(harness, shards), None, *head, (Status::Ok, ""), &mut bytes);
+        let hosting = Hosting { hosted: CellSet::ALL, ..Hosting::default() };
+        encode_reply(&remote(harness, shards), hosting, *head, (Status::Ok, ""), &mut bytes);
         harness.send(socket, &bytes);
     }
     heads.iter().map(|head| head.cell.0).collect()

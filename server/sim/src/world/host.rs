@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report, Time};
+use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report, Time};
 use lockstep_shard::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode};
 use lockstep_wal::disk::{Action, DiskOp, Storage as _};
 use lockstep_wal::{Log, Lsn, Record};
@@ -34,6 +34,7 @@ use crate::oracle::majority::HardState;
 pub(super) struct HostState {
     /// Frames for the connections of `tenants`.
     pub(super) tenant_replies: Vec<(ConnectionId, Vec<u8>)>,
+    pub(super) directory: Directory,
     pub(super) index: usize,
     pub(super) incarnation: u64,
     pub(super) node: NodeId,
@@ -72,6 +73,7 @@ impl HostState {
     pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, cells: CellSet) -> HostState {
         HostState {
             tenant_replies: Vec::new(),
+            directory: Directory::new(cells),
             index,
             incarnation,
             node: Plan::node_id(index),
@@ -111,6 +113,9 @@ impl HostState {
                 self.hard_states.insert(record.cell, decode_hard_state(head, record.payload));
             }
             RecordKind::Entry | RecordKind::Truncate | RecordKind::Snapshot | RecordKind::Bootstrapped => {}
+            RecordKind::Retired => {
+                self.removed.insert(record.cell);
+            }
         }
     }
 
@@ -244,9 +249,11 @@ impl Host for SimulatedHost<'_, '_> {
         0
     }
 
-    fn count_removal(&mut self) -> u16 {
-        u16::try_from(self.host_state.removed.len()).expect("cell count fits in u16")
+    fn directory(&mut self) -> impl std::ops::DerefMut<Target = Directory> {
+        &mut self.host_state.directory
     }
+
+    fn save_directory(&mut self) {}
 }
 
 impl Observer<WireId> for SimulatedHost<'_, '_> {
@@ -400,7 +407,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 host_state.manifests.insert(id, payload.to_vec());
                 self.io.pending_manifests.push_back((lsn, id));
             }
-            RecordKind::Bootstrapped => {}
+            RecordKind::Bootstrapped | RecordKind::Retired => {}
         }
         update_mirror(mirror, (id, head, payload), checkers);
     }
@@ -533,6 +540,6 @@ fn update_mirror(mirror: &mut Mirror, record: (CellId, RecordHead, &[u8]), check
             mirror.truncate(usize::try_from(head.index.prev().0).expect("index fits in usize"));
         }
         RecordKind::Snapshot => cover(head.index),
-        RecordKind::HardState | RecordKind::Manifest | RecordKind::Bootstrapped => {}
+        RecordKind::HardState | RecordKind::Manifest | RecordKind::Bootstrapped | RecordKind::Retired => {}
     }
 }

@@ -258,6 +258,7 @@ fn formatted(
         incarnation,
         shards: 1 + draw_below(plan.shards_max.min(plan.cells), sharding),
         cells: plan.cells,
+        hosted: lockstep_wire::CellSet::all(plan.cells),
         segment_bytes: plan.segment_bytes,
     };
     format(&mut disk, &superblock).expect("formatting an empty disk succeeds");

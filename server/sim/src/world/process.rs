@@ -150,6 +150,7 @@ impl Process {
                     shard_config(plan, index, &superblock, number),
                     (log, restores),
                     configs,
+                    &mut process.host_state.directory,
                     now,
                 ),
                 io: ShardIo { number, ..ShardIo::default() },

@@ -117,7 +117,13 @@ fn plan(cells: &[MembersInfo], requested: Requested, sizing: Sizing) -> Result<F
     if node < next {
         return Err(format!("--node {node}: id already used, the next free id is {next}; omit this option"));
     }
-    Ok(FormatOptions { cluster: first.cluster, node: NodeId(node), cells: first.cells, sizing })
+    Ok(FormatOptions {
+        cluster: first.cluster,
+        node: NodeId(node),
+        cells: first.cells,
+        hosted: lockstep_wire::CellSet::all(first.cells),
+        sizing,
+    })
 }
 
 /// Returns the peers to list in the configuration. A member whose address the new node reuses is assumed
@@ -192,6 +198,7 @@ mod tests {
 
     fn cell() -> MembersInfo {
         MembersInfo {
+            hosted: lockstep_wire::CellSet::all(2),
             level: FeatureLevel::FIRST,
             levels: Levels::RELEASED,
             cluster: ClusterId([1; 16]),
@@ -222,6 +229,7 @@ mod tests {
             node: NodeId(6),
             cells: 2,
             sizing: Sizing::default(),
+            hosted: lockstep_wire::CellSet::all(2),
         };
         assert_eq!(plan_for(Requested::default()), Ok(expected.clone()), "above the ids of every cell");
         let cluster = Some(expected.cluster);

@@ -83,6 +83,9 @@ fn describe_cell(id: CellId, cell: &CellSummary) -> String {
     if let Some((index, term)) = cell.snapshot {
         text += &format!("    snapshot  at index {index} (term {term})\n");
     }
+    if cell.is_retired {
+        text.push_str("    retired: the node was removed from this cell, and ignores its other records\n");
+    }
     match &cell.manifest {
         Some(manifest) => {
             let state = if cell.is_bootstrapped { "complete" } else { "unconfirmed" };
@@ -192,6 +195,7 @@ fn cell_json(id: CellId, cell: &CellSummary) -> Value {
         "unreadable": cell.unreadable.as_ref().map(|(index, reason)| json!({ "index": index.to_string(), "error": reason })),
         "snapshot": cell.snapshot.map(|(index, term)| json!({ "index": index.to_string(), "term": term.to_string() })),
         "bootstrapped": cell.is_bootstrapped,
+        "retired": cell.is_retired,
         "bootstrap_id": cell.manifest.as_ref().map(|manifest| manifest.bootstrap_id.clone()),
         "members": cell.manifest.as_ref().map(|manifest| {
             let members = manifest.members.iter();

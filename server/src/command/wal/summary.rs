@@ -24,6 +24,7 @@ pub(super) struct CellSummary {
     pub(super) snapshot: Option<(LogIndex, Term)>,
     pub(super) manifest: Option<ManifestSummary>,
     pub(super) is_bootstrapped: bool,
+    pub(super) is_retired: bool,
     /// Record counts by kind.
     pub(super) records: BTreeMap<&'static str, u64>,
     first: LogIndex,
@@ -145,6 +146,7 @@ pub(super) fn on_record(
             });
         }
         RecordKind::Bootstrapped => cell.is_bootstrapped = true,
+        RecordKind::Retired => cell.is_retired = true,
     }
 }
 
@@ -156,6 +158,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Snapshot => "snapshot",
         RecordKind::Manifest => "manifest",
         RecordKind::Bootstrapped => "bootstrapped",
+        RecordKind::Retired => "retired",
     }
 }
 

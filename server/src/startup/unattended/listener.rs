@@ -92,7 +92,7 @@ impl Waiting {
             timing,
         };
         let mut output = Vec::new();
-        encode_reply(&nobody, None, first.header, (Status::NoQuorum, WAITING), &mut output);
+        encode_reply(&nobody, Default::default(), first.header, (Status::NoQuorum, WAITING), &mut output);
         send(socket, &mut channel, output).await?;
         // An ordinary client may have sent its requests already.
         if port == Port::Peer || !rest.is_empty() {
@@ -143,7 +143,8 @@ impl Waiting {
         if !contacts.is_empty() {
             check_nodes(&contacts).map_err(|_| MALFORMED)?;
         }
-        let order = Order { cluster: assignment.cluster, node: assignment.node, contacts };
+        let order =
+            Order { cluster: assignment.cluster, node: assignment.node, hosted: assignment.hosted, contacts };
         let sender = self.order.lock().unwrap_or_else(PoisonError::into_inner).take();
         sender
             .and_then(|sender| sender.send(order).ok())

@@ -1,6 +1,9 @@
 //! Samples of the messages between peers.
 
 use super::*;
+use crate::directory::{DirectoryView, ExchangeMessage, LocationRow};
+use crate::provision::Contact;
+use crate::route::MoveStep;
 
 pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
     let term = Term(4);
@@ -48,6 +51,7 @@ pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
         ("peer.manifest", PeerMessage::Manifest(manifest)),
         ("peer.manifest-stored", PeerMessage::ManifestStored { bootstrap_id: BOOTSTRAP_ID }),
         ("peer.bootstrapped", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
+        ("peer.removed", PeerMessage::Removed { bootstrap_id: BOOTSTRAP_ID, incarnation: INCARNATION }),
         (
             "peer.vote",
             PeerMessage::Vote { vote_kind: VoteKind::PreVote, term: Term(5), last_index, last_term },
@@ -72,7 +76,22 @@ pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
         ("peer.digest-mismatch", PeerMessage::DigestMismatch { index: LogIndex(4096), digest: 0xbeef }),
     ]
     .map(|(name, message)| (name, Message::Peer(message)))
-    .to_vec()
+    .into_iter()
+    .chain(exchange_messages().map(|(name, message)| (name, Message::Exchange(message))))
+    .collect()
+}
+
+fn exchange_messages() -> [(&'static str, ExchangeMessage<'static>); 2] {
+    const MEMBERS: &[Contact<'_>] =
+        &[Contact { node: NodeId(6), peer_address: "127.0.0.1:7500", client_address: ADDRESS }];
+    const ROWS: &[LocationRow<'_>] =
+        &[LocationRow { cell: CellId(4), index: LogIndex(90), members: Rows::Slice(MEMBERS) }];
+    let (epoch, step) = (Epoch(1), MoveStep::drain("demo", CellId(1), CellId(3), 5_000));
+    let directory = DirectoryView { epoch, hosted: CellSet(0x0f), locations: Rows::Slice(ROWS) };
+    [
+        ("exchange.directory", ExchangeMessage::Directory(directory)),
+        ("exchange.step", ExchangeMessage::Step { epoch, step }),
+    ]
 }
 
 pub(super) const HEARTBEATS: &[Heartbeat] = &[

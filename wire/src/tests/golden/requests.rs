@@ -32,6 +32,7 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
         leader_address: ADDRESS,
         cells: 8,
         placement: crate::Placement::new(8, 2),
+        hosted: CellSet(0x0f),
         timing,
         lineage: LINEAGE,
         term: Term(7),
@@ -44,6 +45,7 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
         ("hello.proxy-awaiting-leader", hello(Role::Proxy, Some(Term(7)))),
         ("hello.peer-control", hello(Role::PeerControl(identity), None)),
         ("hello.peer-bulk", hello(Role::PeerBulk(identity), None)),
+        ("hello.peer-exchange", hello(Role::PeerExchange(identity), None)),
         ("hello-reply.accepted", Message::HelloReply(accepted)),
         (
             "hello-reply.wrong-cell",

@@ -47,6 +47,7 @@ pub(super) async fn format(
                     nonce: empty.nonce,
                     cluster: cluster.id,
                     node,
+                    hosted: lockstep_wire::CellSet::all(cluster.cells),
                     contacts: Rows::Slice(&contacts),
                 };
                 let result = provision(address, Some(assignment), timeout, &cluster.credentials).await;

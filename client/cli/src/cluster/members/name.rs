@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use lockstep_client::Error;
-use lockstep_client::admin::cluster_at;
+use lockstep_client::admin::members_of;
 use lockstep_client::core::MemberDetailInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_wire::{CellId, NodeId};
@@ -53,7 +53,13 @@ impl NodeArg {
 
     /// Like [`NodeArg::query`], but asks the first endpoint that responds, so that it needs no route to a leader.
     pub(crate) async fn query_any_member(&self, cluster: &Cluster) -> Result<NodeId, Error> {
-        let info = cluster_at(&cluster.endpoints, cluster.timeout, &cluster.credentials).await?;
+        let info = members_of(
+            &cluster.endpoints[0],
+            (cluster.id, lockstep_wire::CellId(0)),
+            cluster.timeout,
+            &cluster.credentials,
+        )
+        .await?;
         self.find(info.members.iter())
     }
 

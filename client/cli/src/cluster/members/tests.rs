@@ -23,6 +23,7 @@ pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64
 
 pub(super) fn cell() -> MembersInfo {
     MembersInfo {
+        hosted: lockstep_wire::CellSet::all(2),
         cluster: ClusterId([1; 16]),
         node: NodeId(1),
         incarnation: Incarnation([7; 16]),
@@ -116,8 +117,7 @@ fn addition_cannot_skip_live_or_unused_ids() {
     let removed = [view(0, 4, &[1, 2, 3]), view(1, 3, &[1, 2, 3])];
     assert_eq!(id_gap_error(&removed, |_| true, &add(5)), None, "node 4 was removed");
     assert_eq!(id_gap_error(&removed, |cell| cell == CellId(1), &add(5)), None, "5 is the cluster's next id");
-    let error = MembershipError::IdTooFar { node: NodeId(6), next: 5 };
-    assert_eq!(id_gap_error(&removed, |_| true, &add(6)), Some(error.to_string()));
+    assert_eq!(id_gap_error(&removed, |_| true, &add(60)), None, "other groups may have the ids between");
 }
 
 #[test]
@@ -190,6 +190,7 @@ fn leader_removal_is_validated_before_transfer() {
 #[test]
 fn members_are_shown_with_lag() {
     let members = MembersInfo {
+        hosted: lockstep_wire::CellSet::all(2),
         level: FeatureLevel::FIRST,
         levels: Levels::RELEASED,
         cluster: ClusterId::default(),

@@ -69,17 +69,13 @@ pub(super) fn to_membership(members: &MembersInfo) -> Membership {
 }
 
 /// Checks an addition across cells, which no single leader can do. A cell can never use an id that it has
-/// skipped, so the addition must not skip an unused id or the id of another cell's member.
+/// skipped, so the addition must not skip the id of another cell's member.
 pub(super) fn id_gap_error(
     cells: &[CellView],
     is_selected: impl Fn(CellId) -> bool,
     request: &MembershipChange,
 ) -> Option<String> {
     let MembershipChange::AddLearner { node, .. } = request else { return None };
-    let next = cells.iter().map(|view| u32::from(view.members.node_max.0) + 1).max()?;
-    if u32::from(node.0) > next {
-        return Some(MembershipError::IdTooFar { node: *node, next }.to_string());
-    }
     for view in cells.iter().filter(|view| is_selected(view.cell)) {
         let is_skipped =
             |member: &&MemberDetailInfo| view.members.node_max < member.node && member.node < *node;

@@ -30,6 +30,7 @@ fn reply(node: u16, leader: u16, term: u64) -> HelloReply<'static> {
         leader_address: usize::from(leader).checked_sub(1).map_or("", |index| MEMBERS[index]),
         cells: 1,
         placement: lockstep_wire::Placement::default(),
+        hosted: lockstep_wire::CellSet::default(),
         timing: Timing { election_ms_min: ELECTION_MS, ..Timing::default() },
         members: Rows::Slice(&ENDPOINTS),
         lineage: Lineage { epoch: Epoch(1), bootstrap_id: BootstrapId([1; 16]) },

@@ -55,12 +55,13 @@ fn outbound(harness: &Harness, node: u16, incarnation: [u8; 16], status: Status)
         leader_address: "",
         cells: 1,
         placement: Placement::new(1, 1),
+        hosted: lockstep_wire::CellSet::all(1),
         lineage: lockstep_wire::Lineage::default(),
         term: lockstep_wire::Term(0),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };
-    validate_reply([harness.cell(1)], NodeId(2), CELL, &reply)
+    validate_reply([harness.cell(1)], NodeId(2), &reply)
 }
 
 #[test]

@@ -411,7 +411,8 @@ impl Harness {
                 RecordKind::HardState
                 | RecordKind::Snapshot
                 | RecordKind::Manifest
-                | RecordKind::Bootstrapped => {}
+                | RecordKind::Bootstrapped
+                | RecordKind::Retired => {}
             }
         }
         log

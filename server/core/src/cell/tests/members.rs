@@ -38,9 +38,6 @@ fn clients_are_notified_of_address_changes() {
 fn invalid_change_is_rejected_with_advice() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
-    let too_far =
-        "node id 44 would skip too many ids, making them unusable; format the node with the next id, 4";
-    assert_eq!(harness.call(a, add(44, "node44:4600")), [format!("INVALID ({too_far})")]);
     // The initial members use their configured addresses.
     let taken =
         "node 2 already uses one of the addresses of node 4; correct the address or move node 2 first";

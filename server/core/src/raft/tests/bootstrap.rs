@@ -308,7 +308,7 @@ fn guests_do_not_evict_configured_peers() {
 fn rejection_messages_fit_in_hello_reply() {
     use PeerRejection::{
         BootstrapMismatch, IncarnationMismatch, InitialStateMismatch, MembersMismatch, NotBootstrapped,
-        NotMember, Removed,
+        NotMember,
     };
     for reason in [
         IncarnationMismatch,
@@ -316,7 +316,6 @@ fn rejection_messages_fit_in_hello_reply() {
         BootstrapMismatch,
         NotBootstrapped,
         NotMember,
-        Removed,
         InitialStateMismatch,
     ] {
         let message = rejection_message(CellId(u16::MAX), NodeId(u16::MAX), reason);

@@ -61,7 +61,8 @@ impl Member {
                 RecordKind::HardState
                 | RecordKind::Snapshot
                 | RecordKind::Manifest
-                | RecordKind::Bootstrapped => {}
+                | RecordKind::Bootstrapped
+                | RecordKind::Retired => {}
             }
             self.records_durable += 1;
         }

@@ -16,6 +16,7 @@ pub(super) fn describe_record(head: &RecordHead, payload: &[u8]) -> String {
         RecordKind::Snapshot => "snapshot record".to_string(),
         RecordKind::Manifest => "manifest".to_string(),
         RecordKind::Bootstrapped => "bootstrapped".to_string(),
+        RecordKind::Retired => unreachable!("only the shard retires a replica"),
     }
 }
 
@@ -36,6 +37,7 @@ pub(super) fn describe(message: &PeerMessage<'_>) -> String {
             (Some(_), true) => "hello bootstrapped".to_string(),
         },
         PeerMessage::Rejected { reason } => format!("rejected {reason:?}"),
+        PeerMessage::Removed { .. } => "removal notice".to_string(),
         PeerMessage::Manifest(manifest) => format!("manifest of {}", manifest.members.len()),
         PeerMessage::ManifestStored { .. } => "manifest stored".to_string(),
         PeerMessage::Bootstrapped { .. } => "bootstrapped".to_string(),

@@ -1,0 +1,131 @@
+//! Retirement, redirects and exchanges.
+
+use lockstep_core::Location;
+use lockstep_core::hello::encode_peer_hello;
+use lockstep_wire::directory::ExchangeMessage;
+use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::route::{MoveAction, MoveStep};
+use lockstep_wire::{FencingToken, LogIndex};
+
+use super::peers::{PEER, answer, connect, remote};
+use super::*;
+use crate::ShardExit;
+
+fn located(epoch: u16, cell: u16) -> Directory {
+    let member = Member { node: PEER, client_address: "b:1".to_owned(), peer_address: "b:2".to_owned() };
+    let mut directory = Directory::default();
+    directory.publish(CellId(cell), Epoch(epoch), Location { index: LogIndex(9), members: vec![member] });
+    directory
+}
+
+fn accept(harness: &mut Harness, port: Port) -> usize {
+    harness.shard.config.connections_max = 100;
+    harness.accepted = harness.host.ids.len();
+    harness.connect(port)
+}
+
+/// Opens an exchange for cell 0 as the peer.
+fn open_exchange(harness: &mut Harness) -> usize {
+    let (socket, remote, mut bytes) = (accept(harness, Port::Peer), remote(harness, 1), Vec::new());
+    encode_peer_hello(
+        &remote,
+        "b:2",
+        Role::PeerExchange(remote.to_peer(0, NodeId(1))),
+        CellId(0),
+        &mut bytes,
+    );
+    harness.send(socket, &bytes);
+    socket
+}
+
+fn send_directory(harness: &mut Harness, directory: &Directory) -> Result<bool, ShardExit> {
+    let (socket, mut bytes) = (open_exchange(harness), Vec::new());
+    directory.encode(&mut bytes);
+    let event = Event::Received { id: harness.host.ids[socket], bytes: &bytes, is_still_reading: true };
+    harness.now = harness.now + Span::from_ms(100);
+    harness.shard.begin_iteration(harness.now);
+    harness.shard.on_event(event, &mut harness.host)?;
+    harness.shard.end_iteration(&mut harness.host)
+}
+
+/// Returns the status and members of the reply to a client's Hello for cell 0.
+fn redirect(harness: &mut Harness) -> (Status, Vec<String>) {
+    let socket = accept(harness, Port::Client);
+    harness.send(socket, &hello(ClusterId::default()));
+    let (sent, mut assembler) = (harness.take_sent(socket), Assembler::default());
+    let frame = assembler.next(&mut &sent[..], CLIENT_FRAME_BYTES_MAX).unwrap().unwrap();
+    let reply = HelloReply::decode(frame.body).unwrap();
+    (reply.status, reply.members.iter().map(|member| member.0.to_owned()).collect())
+}
+
+fn notify(harness: &mut Harness, socket: usize, cell: u16, bootstrap_id: u8, incarnation: u8) {
+    let (bootstrap_id, incarnation) = (BootstrapId([bootstrap_id; 16]), Incarnation([incarnation; 16]));
+    let mut bytes = Vec::new();
+    PeerMessage::Removed { bootstrap_id, incarnation }.encode(CellId(cell), &mut bytes);
+    harness.send(socket, &bytes);
+}
+
+#[test]
+fn only_a_notice_for_this_replica_retires_it_for_good() {
+    let mut harness = Harness::with_cells(2);
+    let client = harness.client();
+    harness.shard.config.connections_max = 100;
+    let peer = connect(&mut harness, 0);
+    answer(&mut harness, 2..4, 1);
+    notify(&mut harness, peer, 0, 9, 2);
+    notify(&mut harness, peer, 0, 3, 9);
+    assert_eq!(harness.shard.cells().len(), 2);
+
+    notify(&mut harness, peer, 0, 3, 2);
+    assert_eq!(harness.host.closed, [client], "the peer still shares a cell");
+    assert_eq!(redirect(&mut harness), (Status::NotHosted, Vec::new()));
+    notify(&mut harness, peer, 1, 3, 2);
+    assert!(harness.shard.peers.is_empty() && harness.host.closed.contains(&peer));
+
+    harness.advance(100);
+    let mut harness = Harness::recover(harness.host.disk);
+    harness.advance(3_000);
+    assert!(harness.shard.cells().is_empty() && harness.host.directory.hosted().is_empty());
+}
+
+#[test]
+fn node_with_some_cells_never_bootstraps_and_redirects_for_the_others() {
+    let mut harness = Harness::hosting(2, CellSet::of(CellId(1)));
+    harness.advance(3_000);
+    assert!(!harness.shard.cells()[&CellId(1)].raft().is_bootstrapped());
+    send_directory(&mut harness, &located(0, 0)).unwrap();
+    assert_eq!(redirect(&mut harness), (Status::NotHosted, vec!["b:1".to_owned()]));
+
+    let dialed = harness.host.ids.len();
+    harness.advance(1_000);
+    assert_eq!(harness.host.ids.len(), dialed + 1, "it refreshes from the node that it has learned of");
+    harness.advance(2_000);
+    assert!(harness.host.closed.contains(&dialed), "an exchange times out");
+}
+
+#[test]
+fn step_of_another_epoch_is_ignored() {
+    let mut harness = Harness::with_cells(2);
+    let action = MoveAction::Adopt { floor: FencingToken(5) };
+    let drain = MoveStep::drain("moved", CellId(1), CellId(0), 1_000);
+    let to = lockstep_wire::route::Route { generation: drain.to.generation.next(), ..drain.to };
+    for (epoch, is_adopted) in [(1, false), (0, true)] {
+        let (socket, mut bytes) = (open_exchange(&mut harness), Vec::new());
+        let step = MoveStep { action, to, ..drain };
+        ExchangeMessage::Step { epoch: Epoch(epoch), step }.encode(CellId(0), &mut bytes);
+        harness.send(socket, &bytes);
+        harness.advance(100);
+        assert_eq!(harness.shard.cells()[&CellId(0)].table().route("moved").is_some(), is_adopted);
+    }
+}
+
+#[test]
+fn replica_halts_when_it_learns_of_a_restore() {
+    let mut harness = Harness::new();
+    assert_eq!(send_directory(&mut harness, &located(0, 0)), Ok(false));
+    let exit = send_directory(&mut harness, &located(1, 0));
+    assert!(
+        matches!(&exit, Err(ShardExit::Halted(reason)) if reason.contains("restored with epoch 1")),
+        "{exit:?}"
+    );
+}
