@@ -1,0 +1,134 @@
+// Package lockstep is a client for the Lockstep lock service: locks, semaphores, leases and leader election. It uses
+// the HTTP API of one or more proxies.
+//
+// [Client.Do] runs a function under a lock. The client renews the lock in the background, and cancels the function's
+// context if the lock is lost.
+//
+// A process can pause, lose its lock, and resume in the middle of a write. Every grant therefore has a fence, a number
+// that increases from one holder to the next. Send [Lock.Fence] with each write, and have the resource reject any
+// fence below the highest that it has seen.
+//
+// Lock names have the form /ls/NAMESPACE/PATH. All methods are safe for concurrent use.
+package lockstep
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+)
+
+// closeTimeout limits how long Close waits for the cluster.
+const closeTimeout = 3 * time.Second
+
+// A Client acquires locks. Create one per process, and share it between goroutines.
+type Client struct {
+	transport *transport
+	ttl       time.Duration
+	id        string
+	logger    *slog.Logger
+
+	// open ends when Close is called. cleanup ends when Close returns, so that releases can still be sent.
+	open, cleanup       context.Context
+	endOpen, endCleanup context.CancelCauseFunc
+
+	mu         sync.Mutex
+	namespaces map[string]*namespace
+	// tasks counts the acquires, sessions and releases that Close waits for. Only enter may raise it from zero.
+	tasks sync.WaitGroup
+}
+
+// New returns a client, which connects on first use. It fails with [ErrInvalid] if a setting or file is unusable.
+func New(config Config) (*Client, error) {
+	config = config.withDefaults()
+	transport, err := newTransport(config)
+	if err != nil {
+		return nil, fmt.Errorf("lockstep: %w", invalid(err))
+	}
+	c := &Client{
+		transport:  transport,
+		ttl:        config.TTL,
+		id:         config.ClientID,
+		logger:     config.Logger,
+		namespaces: map[string]*namespace{},
+	}
+	c.open, c.endOpen = context.WithCancelCause(context.Background())
+	c.cleanup, c.endCleanup = context.WithCancelCause(context.Background())
+	return c, nil
+}
+
+// Do is [Client.Do] on a temporary client that is configured by the environment. A program that takes many locks
+// should share one [Client] instead.
+func Do(ctx context.Context, name string, work func(context.Context, *Lock) error, options ...Option) error {
+	client, err := New(Config{})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	return client.Do(ctx, name, work, options...)
+}
+
+// Close releases all locks except leases, and ends pending calls with [ErrClosed]. It does not wait for work that
+// runs under a lock, so stop that first.
+//
+// It returns [ErrUnavailable] if the cluster does not confirm within 3 s. The locks then expire after their TTL.
+func (c *Client) Close() error {
+	c.mu.Lock()
+	c.endOpen(ErrClosed)
+	c.mu.Unlock()
+
+	timeout := time.AfterFunc(closeTimeout, func() { c.endCleanup(ErrClosed) })
+	c.tasks.Wait()
+	isConfirmed := timeout.Stop()
+	c.endCleanup(ErrClosed)
+	c.transport.close()
+	if !isConfirmed {
+		return fmt.Errorf("lockstep: close: %w; the locks will expire instead", ErrUnavailable)
+	}
+	return nil
+}
+
+// enter adds a task, unless the client is closed. The caller must call c.tasks.Done.
+func (c *Client) enter() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.open.Err() != nil {
+		return ErrClosed
+	}
+	c.tasks.Add(1)
+	return nil
+}
+
+// spawn starts a task from within another one.
+func (c *Client) spawn(task func()) {
+	c.tasks.Add(1)
+	go func() {
+		defer c.tasks.Done()
+		task()
+	}()
+}
+
+// join returns a copy of ctx that also ends when other does, with its cause.
+func join(ctx, other context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	propagate := func() { cancel(context.Cause(other)) }
+	if other.Err() != nil {
+		propagate()
+	}
+	stop := context.AfterFunc(other, propagate)
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
+}
+
+// sleep reports whether the duration elapsed before ctx ended.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-time.After(duration):
+		return ctx.Err() == nil
+	case <-ctx.Done():
+		return false
+	}
+}

@@ -1,0 +1,170 @@
+// The client's settings, and their defaults from the environment.
+
+package lockstep
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/url"
+	"os"
+	"strings"
+	"time"
+)
+
+// Config has the settings of a [Client]. An empty field takes its value from the environment variable that it names.
+type Config struct {
+	// Proxies lists addresses as host:port or as URLs. The client uses one at a time, and moves to the next if it
+	// fails. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
+	Proxies []string
+	// TTL is how long locks last after the client has crashed or lost contact, from 1 s to 60 s. The default is 10 s.
+	TTL time.Duration
+	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST:PID.
+	ClientID string
+	// Logger receives warnings about retries and lost locks. The default is [slog.Default].
+	Logger *slog.Logger
+
+	// CAFile has the trusted CAs in PEM format, and enables TLS. The default is LOCKSTEP_TLS_CA.
+	CAFile string
+	// CertFile and KeyFile have the client certificate in PEM format, and are read for each new connection. The
+	// defaults are LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY.
+	CertFile, KeyFile string
+	// TLS enables TLS with custom settings, instead of the three files.
+	TLS *tls.Config
+
+	// Token is a bearer token. It needs TLS, except on loopback. The default is LOCKSTEP_AUTH_TOKEN.
+	Token string
+	// TokenFile has the token instead, and is read for each request. The default is LOCKSTEP_TOKEN_FILE.
+	TokenFile string
+
+	// IgnoreEnvironment disables all of these environment variables.
+	IgnoreEnvironment bool
+}
+
+func (c Config) withDefaults() Config {
+	getenv := os.Getenv
+	if c.IgnoreEnvironment {
+		getenv = func(string) string { return "" }
+	}
+	if len(c.Proxies) == 0 {
+		c.Proxies = strings.Split(cmp.Or(getenv("LOCKSTEP_PROXY"), "127.0.0.1:7410"), ",")
+	}
+	if c.TLS == nil {
+		c.CAFile = cmp.Or(c.CAFile, getenv("LOCKSTEP_TLS_CA"))
+		c.CertFile = cmp.Or(c.CertFile, getenv("LOCKSTEP_TLS_CERT"))
+		c.KeyFile = cmp.Or(c.KeyFile, getenv("LOCKSTEP_TLS_KEY"))
+	}
+	if c.Token == "" && c.TokenFile == "" {
+		c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
+		c.TokenFile = getenv("LOCKSTEP_TOKEN_FILE")
+	}
+	host, _ := os.Hostname()
+	c.ClientID = cmp.Or(c.ClientID, fmt.Sprintf("%.100s:%d", host, os.Getpid()))
+	c.TTL = cmp.Or(c.TTL, 10*time.Second)
+	c.Logger = cmp.Or(c.Logger, slog.Default())
+	return c
+}
+
+func (c Config) validate() error {
+	switch {
+	case len(c.ClientID) > 128:
+		return fmt.Errorf("ClientID must have at most 128 bytes, got %d", len(c.ClientID))
+	case c.TLS != nil && c.hasTLSFiles():
+		return errors.New("set either TLS, or CAFile, CertFile and KeyFile")
+	case (c.CertFile == "") != (c.KeyFile == ""):
+		return errors.New("set both the client certificate and its key, or neither")
+	case c.Token != "" && c.TokenFile != "":
+		return errors.New("set either a token or a token file")
+	}
+	_, err := c.token()
+	return cmp.Or(err, checkRange("TTL", c.TTL, time.Second, time.Minute))
+}
+
+func (c Config) hasTLSFiles() bool {
+	return c.CAFile != "" || c.CertFile != ""
+}
+
+// token returns the current bearer token, or "" if none is configured.
+func (c Config) token() (string, error) {
+	token := c.Token
+	if c.TokenFile != "" {
+		content, err := os.ReadFile(c.TokenFile)
+		if err != nil {
+			return "", fmt.Errorf("cannot read the token: %w", err)
+		}
+		if token = strings.TrimSpace(string(content)); token == "" {
+			return "", fmt.Errorf("the token file %s is empty", c.TokenFile)
+		}
+	}
+	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return "", errors.New("the token must be one word of printable ASCII")
+	}
+	return token, nil
+}
+
+// tlsConfig returns the settings for https addresses.
+func (c Config) tlsConfig() (*tls.Config, error) {
+	if c.TLS != nil {
+		config := c.TLS.Clone()
+		config.NextProtos = nil // The transport speaks only HTTP/1.1.
+		return config, nil
+	}
+	config := &tls.Config{}
+	if c.CAFile != "" {
+		content, err := os.ReadFile(c.CAFile)
+		if err != nil {
+			return nil, fmt.Errorf("cannot read the CA: %w", err)
+		}
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(content) {
+			return nil, fmt.Errorf("%s has no PEM certificate", c.CAFile)
+		}
+	}
+	if c.CertFile != "" {
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			certificate, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+			return &certificate, err
+		}
+		if _, err := config.GetClientCertificate(nil); err != nil {
+			return nil, fmt.Errorf("cannot load the client certificate: %w", err)
+		}
+	}
+	return config, nil
+}
+
+// proxyURL returns the base URL for an entry of Proxies.
+func (c Config) proxyURL(address string) (string, error) {
+	hasTLS := c.TLS != nil || c.hasTLSFiles()
+	text := strings.TrimSpace(address)
+	isURL := strings.Contains(text, "://")
+	if !isURL && hasTLS {
+		text = "https://" + text
+	} else if !isURL {
+		text = "http://" + text
+	}
+	u, err := url.Parse(text)
+	if err != nil || u.Hostname() == "" || (!isURL && u.Port() == "") || (u.Scheme != "http" && u.Scheme != "https") {
+		return "", fmt.Errorf("a proxy must be HOST:PORT, http://HOST:PORT or https://HOST:PORT, got %q", address)
+	}
+	if u.Scheme == "http" {
+		if hasTLS {
+			return "", fmt.Errorf("TLS is configured, but the proxy %s is plaintext; use https://", address)
+		}
+		isLoopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
+		if !isLoopback && (c.Token != "" || c.TokenFile != "") {
+			return "", fmt.Errorf("cannot send a token to %s in plaintext; set a CA, or use https://", address)
+		}
+	}
+	return u.Scheme + "://" + u.Host + strings.TrimSuffix(u.EscapedPath(), "/"), nil
+}
+
+func checkRange[T cmp.Ordered](what string, value, lowest, highest T) error {
+	if value < lowest || value > highest {
+		return fmt.Errorf("%s must be between %v and %v, got %v", what, lowest, highest, value)
+	}
+	return nil
+}

@@ -1,0 +1,185 @@
+// Examples for the API reference. They run against the server that TestMain starts.
+
+package lockstep_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"lockstep"
+)
+
+// write stands for a resource that rejects a fence below the highest that it has seen.
+func write(_ context.Context, fence uint64) error {
+	fmt.Println("wrote with a fence:", fence > 0)
+	return nil
+}
+
+// runDueJobs stands for a leader's work. It then shuts this process down, as a deploy would.
+func runDueJobs(ctx context.Context, _ uint64) error {
+	fmt.Println("leading")
+	if err := syscall.Kill(os.Getpid(), syscall.SIGTERM); err != nil {
+		return err
+	}
+	<-ctx.Done()
+	return nil
+}
+
+func Example() {
+	ctx := context.Background()
+	err := lockstep.Do(ctx, "/ls/shop/import", func(ctx context.Context, lock *lockstep.Lock) error {
+		fence, err := lock.Fence() // Fails once the lock is lost.
+		if err != nil {
+			return err
+		}
+		return write(ctx, fence)
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Output: wrote with a fence: true
+}
+
+func ExampleNew() {
+	client, err := lockstep.New(lockstep.Config{
+		Proxies:  []string{"locks1.example.com:7410", "locks2.example.com:7410"},
+		CAFile:   "certs/ca.crt",
+		CertFile: "certs/shop.crt", // Or TokenFile: "shop.token".
+		KeyFile:  "certs/shop.key",
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+}
+
+func ExampleTry() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{ClientID: "web-1"})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	lock, err := client.Acquire(ctx, "/ls/shop/report")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer lock.Release(ctx)
+
+	_, err = client.Acquire(ctx, "/ls/shop/report", lockstep.Try())
+	var busy *lockstep.BusyError
+	if errors.As(err, &busy) {
+		for _, holder := range busy.Holders {
+			fmt.Println("held by", holder.ClientID)
+		}
+	}
+	// Output: held by web-1
+}
+
+func ExampleSemaphore() {
+	err := lockstep.Do(context.Background(), "/ls/shop/encoders", func(_ context.Context, lock *lockstep.Lock) error {
+		fmt.Println("using encoder", lock.Slot())
+		return nil
+	}, lockstep.Semaphore(4), lockstep.Wait(time.Minute))
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Output: using encoder 0
+}
+
+func ExampleClient_Lead() {
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
+	defer stop()
+	err = client.Lead(ctx, "/ls/shop/scheduler", "10.0.0.1:80", func(ctx context.Context, lock *lockstep.Lock) error {
+		for {
+			fence, err := lock.Fence()
+			if err != nil {
+				return err
+			}
+			if err := runDueJobs(ctx, fence); err != nil {
+				return err
+			}
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-time.After(time.Second):
+			}
+		}
+	})
+	fmt.Println("stopped, with error", err)
+	// Output:
+	// leading
+	// stopped, with error <nil>
+}
+
+func ExampleClient_Observe() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	if _, err := client.Acquire(ctx, "/ls/shop/scheduler", lockstep.Value("10.0.0.1:80")); err != nil {
+		log.Fatal(err)
+	}
+
+	for leader, err := range client.Observe(ctx, "/ls/shop/scheduler") {
+		if err != nil {
+			log.Fatal(err)
+		}
+		if leader != nil { // It is nil while there is no leader.
+			fmt.Println("the leader is", leader.Value)
+			break
+		}
+	}
+	// Output: the leader is 10.0.0.1:80
+}
+
+func ExampleClient_AcquireLease() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	lease, err := client.AcquireLease(ctx, "/ls/ci/deploy", 30*time.Minute, lockstep.Wait(10*time.Minute))
+	if err != nil {
+		log.Fatal(err)
+	}
+	key := lease.Key() // A secret.
+
+	// Later, in any process:
+	lease, err = client.ResumeLease(ctx, "/ls/ci/deploy", key)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer lease.Release(ctx)
+
+	if err := lease.Renew(ctx, time.Hour); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(lease.Remaining().Round(time.Minute))
+	// Output: 1h0m0s
+}
+
+func ExampleEscapeSegment() {
+	fmt.Println("/ls/shop/users/" + lockstep.EscapeSegment("a/b é"))
+	fmt.Println("/ls/shop/users/" + lockstep.EscapeSegment(""))
+	// Output:
+	// /ls/shop/users/a%2Fb%20%C3%A9
+	// /ls/shop/users/%
+}

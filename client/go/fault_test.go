@@ -1,0 +1,129 @@
+// Tests with outages, and with delayed or dropped messages between the client and a real server.
+
+package lockstep_test
+
+import (
+	"context"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"path"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"lockstep"
+	"lockstep/locksteptest"
+)
+
+// relay returns the address of a relay to the server, which calls onResponse before it forwards each response.
+func relay(t *testing.T, onResponse func(ctx context.Context, method string) error) string {
+	proxy := httputil.NewSingleHostReverseProxy(must(url.Parse(server.Proxy)))
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
+	proxy.ModifyResponse = func(response *http.Response) error {
+		return onResponse(response.Request.Context(), path.Base(response.Request.URL.Path))
+	}
+	listener := httptest.NewServer(proxy)
+	t.Cleanup(listener.Close)
+	return listener.URL
+}
+
+func connect(t *testing.T, proxies ...string) *lockstep.Client {
+	config := server.Config()
+	config.Proxies = proxies
+	client := must(lockstep.New(config))
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
+func TestOutageBoundsEveryTimedCall(t *testing.T) {
+	t.Parallel()
+	const name = "/ls/test/outage"
+	server := locksteptest.New(t)
+	client := server.Client(t)
+	lock := must(client.Acquire(background, name))
+	resume := server.Freeze(t)
+	ctx, cancel := context.WithTimeout(background, time.Second)
+	defer cancel()
+	standby := start(func() error { return errorOf(client.Acquire(background, name)) })
+	try := start(func() error { return errorOf(client.Acquire(background, name, lockstep.Try())) })
+	wait := start(func() error { return errorOf(client.Acquire(background, name, lockstep.Wait(time.Second))) })
+	expect(t, errorOf(client.Acquire(ctx, name, lockstep.Try())), context.DeadlineExceeded)
+	expect(t, receive(t, wait), lockstep.ErrUnavailable)
+	expect(t, receive(t, try), lockstep.ErrUnavailable)
+	receive(t, lock.Context().Done())
+
+	resume()
+	expect(t, receive(t, standby), nil)
+	expect(t, lock.Release(background), lockstep.ErrLost)
+}
+
+func TestRevokeThatOvertakesTheGrantIsNoticed(t *testing.T) {
+	_, name := setUp(t)
+	revoked := make(chan struct{})
+	var keepAlives atomic.Int32
+	client := connect(t, relay(t, func(ctx context.Context, method string) error {
+		switch method {
+		case "keep-alive":
+			keepAlives.Add(1)
+		case "acquire":
+			select {
+			case <-revoked:
+			case <-ctx.Done():
+			}
+		}
+		return nil
+	}))
+	result := start(func() error {
+		return client.Do(background, name, func(ctx context.Context, _ *lockstep.Lock) error {
+			<-ctx.Done()
+			return nil
+		})
+	})
+	server.WaitFor(t, name, 1, 0)
+	server.Revoke(t, name)
+	// The client has seen the session's new change counter once a later keep-alive arrives.
+	for want, deadline := keepAlives.Load()+3, time.Now().Add(10*time.Second); keepAlives.Load() < want; {
+		if time.Sleep(10 * time.Millisecond); time.Now().After(deadline) {
+			t.Fatal("no keep-alives")
+		}
+	}
+	close(revoked)
+	expect(t, receive(t, result), lockstep.ErrLost)
+}
+
+func TestDelayedReplyDoesNotProlongALease(t *testing.T) {
+	_, name := setUp(t)
+	client := connect(t, relay(t, func(_ context.Context, method string) error {
+		if method == "acquire-lease" {
+			time.Sleep(time.Second)
+		}
+		return nil
+	}))
+	if remaining := must(client.AcquireLease(background, name, 10*time.Second)).Remaining(); remaining > 9*time.Second {
+		t.Fatalf("%v remain of 10 s, after a delay of 1 s", remaining)
+	}
+}
+
+func TestLongPollLeavesAFrozenProxy(t *testing.T) {
+	holder, name := setUp(t)
+	lock := must(holder.Acquire(background, name))
+	var isFrozen atomic.Bool
+	client := connect(t, relay(t, func(ctx context.Context, _ string) error {
+		if isFrozen.Load() {
+			<-ctx.Done()
+		}
+		return ctx.Err()
+	}), server.Proxy)
+	// A lease has no keep-alives that could reveal the failure.
+	ctx, cancel := context.WithTimeout(background, 8*time.Second)
+	defer cancel()
+	result := start(func() error { return errorOf(client.AcquireLease(ctx, name, time.Minute)) })
+	server.WaitFor(t, name, 1, 1)
+	isFrozen.Store(true)
+	expect(t, lock.Release(background), nil)
+	expect(t, receive(t, result), nil)
+}

@@ -1,0 +1,150 @@
+// Leases: locks that last for a fixed time, without a running process.
+
+package lockstep
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// leaseWaitMax is how long the cluster keeps a lease's wait without a request.
+const leaseWaitMax = 30 * time.Second
+
+var errLeaseExpired = errors.New("its lease expired")
+
+// A Lease is a lock that lasts for its own TTL. Nothing renews it automatically, and it outlives its [Client] and its
+// process. Its holder learns of a forced revoke only from [Lease.Renew] or [Lock.Release].
+type Lease struct {
+	*Lock
+	// key is behind a pointer, so that printing a Lease does not reveal it.
+	key *string
+}
+
+// AcquireLease waits for a lock like [Client.Acquire], and holds it for ttl, from 1 s to 24 h.
+func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duration, options ...Option) (*Lease, error) {
+	if err := checkLeaseTTL(ttl); err != nil {
+		return nil, annotate("acquire", name, err)
+	}
+	var lease *Lease
+	_, err := c.acquire(ctx, name, options, func(ctx context.Context, _ string, body fields) (_ *Lock, err error) {
+		if lease, err = c.acquireLease(ctx, name, ttl, body); err != nil {
+			return nil, err
+		}
+		return lease.Lock, nil
+	})
+	return lease, annotate("acquire", name, err)
+}
+
+// acquireLease makes one acquire with a new key, and ends that key unless it returns the lease.
+func (c *Client) acquireLease(ctx context.Context, name string, ttl time.Duration, body fields) (*Lease, error) {
+	var secret [16]byte
+	if _, err := rand.Read(secret[:]); err != nil {
+		return nil, err
+	}
+	key := hex.EncodeToString(secret[:])
+	body["key"] = key
+	body["ttl_ms"] = toMillis(ttl)
+	body["owner"] = c.id
+
+	var lease *Lease
+	grant, err := poll(ctx, c.transport.call, request{method: "acquire-lease", name: name, body: body})
+	if err == nil {
+		lease, err = c.newLease(name, key, grant)
+	}
+	if err != nil && !errors.Is(err, ErrBusy) {
+		c.spawn(func() { _ = c.releaseLease(name, key, ttl) })
+	}
+	return lease, err
+}
+
+// ResumeLease returns the lease with this [Lease.Key], which another process may have acquired. It does not extend
+// the lease. It fails with [ErrLost] if the lease has ended or the key is wrong.
+func (c *Client) ResumeLease(ctx context.Context, name, key string) (*Lease, error) {
+	if _, err := namespaceOf(name); err != nil {
+		return nil, annotate("resume", name, err)
+	}
+	grant, err := c.renewLease(ctx, name, key, 0)
+	if err != nil {
+		return nil, annotate("resume", name, err)
+	}
+	return c.newLease(name, key, grant)
+}
+
+func (c *Client) newLease(name, key string, g *grant) (*Lease, error) {
+	if g.ValidMS == nil {
+		return nil, errNotProxy
+	}
+	lock := newLock(c, name, g, nil, errLeaseExpired)
+	lock.sendRelease = func() error { return c.releaseLease(name, key, lock.life.remaining()) }
+	if err := lock.Err(); err != nil {
+		return nil, err
+	}
+	return &Lease{Lock: lock, key: &key}, nil
+}
+
+// Key returns the secret that proves ownership, for [Client.ResumeLease]. Keep it out of logs.
+func (l *Lease) Key() string { return *l.key }
+
+// Remaining returns the time until the lease expires, or 0 once it has ended.
+func (l *Lease) Remaining() time.Duration {
+	if l.Err() != nil {
+		return 0
+	}
+	return l.life.remaining()
+}
+
+// Renew makes the lease last for at least ttl from now, from 1 s to 24 h. It retries until ctx or the lease ends.
+// After [ErrLost], stop the work. After another error, the lease lasts as long as before.
+func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
+	if err := cmp.Or(l.Err(), annotate("renew", l.name, checkLeaseTTL(ttl))); err != nil {
+		return err
+	}
+	ctx, cancel := join(ctx, l.Context())
+	defer cancel()
+	grant, err := l.client.renewLease(ctx, l.name, *l.key, ttl)
+	// The caller's context can have the loss of another lock as its cause, so only a response counts.
+	if response, isResponse := err.(*ServerError); isResponse && errors.Is(response, ErrLost) {
+		l.lose(response)
+	} else if err == nil {
+		l.update(grant)
+	}
+	return cmp.Or(l.Err(), annotate("renew", l.name, err))
+}
+
+func (c *Client) renewLease(ctx context.Context, name, key string, ttl time.Duration) (*grant, error) {
+	ctx, cancel := join(ctx, c.open)
+	defer cancel()
+	var reply struct {
+		Grant grant `json:"grant"`
+	}
+	body := fields{"name": name, "key": key, "ttl_ms": toMillis(ttl)}
+	sentAt, err := c.transport.call(ctx, request{method: "renew-lease", name: name, body: body}, &reply)
+	reply.Grant.sentAt = sentAt
+	return &reply.Grant, err
+}
+
+// releaseLease ends a key. It retries for as long as the key could otherwise wait for or hold the lock.
+func (c *Client) releaseLease(name, key string, ttl time.Duration) error {
+	ctx, cancel := context.WithTimeoutCause(c.cleanup, leaseWaitMax+ttl, ErrUnavailable)
+	defer cancel()
+	var reply struct {
+		Released bool `json:"released"`
+	}
+	r := request{method: "release-lease", name: name, body: fields{"name": name, "key": key}}
+	if _, err := c.transport.call(ctx, r, &reply); err != nil {
+		return err
+	}
+	if !reply.Released {
+		return fmt.Errorf("%w: its lease had expired or was revoked", ErrLost)
+	}
+	return nil
+}
+
+func checkLeaseTTL(ttl time.Duration) error {
+	return invalid(checkRange("a lease's TTL", ttl, time.Second, day))
+}
