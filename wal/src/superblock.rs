@@ -221,10 +221,11 @@ mod tests {
     fn superblock_encoding_is_stable() {
         let bytes = superblock().encode();
         expect![[r#"
-            4c4b535450535550010000004c894708
+            4c4b535450535550010000008d526e93
             11111111111111111111111111111111
             44444444444444444444444444444444
             33225500180000000000080000000000
+            f0000000000000000000000000000000
         "#]]
         .assert_eq(&lines(&bytes[..80]));
         assert!(bytes[80..BLOCK_BYTES].iter().all(|byte| *byte == 0), "padding is zeroed");

@@ -90,7 +90,7 @@ fn error_names_the_invalid_field() {
     // Sample label, body offset, byte to write, expected invalid field.
     for (name, offset, value, field) in [
         ("hello.client", 2, 0, "protocol_max"),
-        ("hello.client", 20, 6, "role"),
+        ("hello.client", 20, 7, "role"),
         ("hello-reply.accepted", 0, 255, "status"),
         ("open-session", 2, 0xff, "client_id"),
         ("get-lock", 2, 0xff, "name"),

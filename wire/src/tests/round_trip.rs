@@ -14,7 +14,16 @@ use crate::{ClusterId, Field, Rows};
 
 fn hello(rng: &mut Rng) -> Hello<'static> {
     let identity = PeerIdentity::arbitrary(rng);
-    let role = pick(rng, &[Role::Client, Role::Proxy, Role::PeerControl(identity), Role::PeerBulk(identity)]);
+    let role = pick(
+        rng,
+        &[
+            Role::Client,
+            Role::Proxy,
+            Role::PeerControl(identity),
+            Role::PeerBulk(identity),
+            Role::PeerExchange(identity),
+        ],
+    );
     let is_peer = !matches!(role, Role::Client | Role::Proxy);
     let protocol_min = u16::arbitrary(rng);
     Hello {
@@ -52,7 +61,8 @@ pub(super) fn message(rng: &mut Rng) -> Message<'static> {
             let heartbeats = (0..=arbitrary_count(rng, 30)).map(|_| Heartbeat::arbitrary(rng));
             Message::Heartbeats(Rows::Slice(Vec::leak(heartbeats.collect())))
         }
-        4..=6 => Message::Peer(Field::arbitrary(rng)),
+        4 => Message::Exchange(Field::arbitrary(rng)),
+        5..=6 => Message::Peer(Field::arbitrary(rng)),
         7..=11 => Message::Request(Field::arbitrary(rng)),
         _ => reply(rng),
     }

@@ -94,13 +94,11 @@ fn node_with_some_cells_never_bootstraps_and_redirects_for_the_others() {
     harness.advance(3_000);
     assert!(!harness.shard.cells()[&CellId(1)].raft().is_bootstrapped());
     send_directory(&mut harness, &located(0, 0)).unwrap();
-    assert_eq!(redirect(&mut harness), (Status::NotHosted, vec!["b:1".to_owned()]));
-
-    let dialed = harness.host.ids.len();
     harness.advance(1_000);
-    assert_eq!(harness.host.ids.len(), dialed + 1, "it refreshes from the node that it has learned of");
+    assert_eq!(harness.host.ids.len(), 2, "it refreshes from the node that it has learned of");
+    assert_eq!(redirect(&mut harness), (Status::NotHosted, vec!["b:1".to_owned()]));
     harness.advance(2_000);
-    assert!(harness.host.closed.contains(&dialed), "an exchange times out");
+    assert!(harness.host.closed.contains(&1), "an exchange times out");
 }
 
 #[test]
