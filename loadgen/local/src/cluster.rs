@@ -199,10 +199,20 @@ impl Cluster {
         self.nodes.iter().map(|node| node.client).collect()
     }
 
-    /// Returns a node's view of a cell, or `None` if the node is unreachable.
+    /// Returns a node's view of a cell, or `None` if the node is unreachable or does not host it.
     pub fn node_status(&self, index: usize, cell: CellId) -> Option<NodeStatus> {
         self.processes[index].as_ref()?;
         Connection::open_with(self.nodes[index].client, cell, self.tls.as_ref()).ok()?.status().ok()
+    }
+
+    /// Returns the indexes of a cell's members, running or not, as the member at `index` knows them. Empty if that
+    /// node is unreachable or does not host the cell.
+    pub fn members(&self, index: usize, cell: CellId) -> Vec<usize> {
+        let connection = Connection::open_with(self.nodes[index].client, cell, self.tls.as_ref());
+        let members = connection.map(|connection| connection.members).unwrap_or_default();
+        (0..self.nodes.len())
+            .filter(|index| members.contains(&self.nodes[*index].client.to_string()))
+            .collect()
     }
 
     /// Returns the leader with the highest term among `nodes`.

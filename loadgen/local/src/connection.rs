@@ -2,6 +2,8 @@
 //!
 //! It verifies frame checksums but, unlike the client library, never retries or follows leader hints.
 
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
@@ -14,7 +16,7 @@ use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status, namespace_in_cell};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, NodeId, Status, namespace_in_cell};
 
 use crate::wait_until;
 
@@ -29,6 +31,10 @@ pub struct Connection {
     cell: CellId,
     /// Number of cells in the cluster.
     pub cells: u16,
+    /// The cells that the node hosts.
+    pub hosted: CellSet,
+    /// Client addresses of the cell's members, as far as the node knows.
+    pub members: Vec<String>,
     correlation: u64,
     /// The node at the other end.
     pub node: NodeId,
@@ -37,6 +43,29 @@ pub struct Connection {
     /// That leader's client address, if known.
     pub leader_address: Option<SocketAddr>,
 }
+
+/// The cause of a failed handshake with a node that does not host the cell.
+#[derive(Debug)]
+pub struct NotHosted {
+    /// Client addresses of the cell's last known members.
+    pub members: Vec<String>,
+    detail: String,
+}
+
+impl NotHosted {
+    /// Returns the redirect in an error of [`Connection::open`], or `None` if it has another cause.
+    pub fn of(error: &io::Error) -> Option<&NotHosted> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for NotHosted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", Status::NotHosted.name(), self.detail)
+    }
+}
+
+impl std::error::Error for NotHosted {}
 
 /// A received frame.
 #[derive(Clone, Debug)]
@@ -82,7 +111,7 @@ impl Connection {
     /// Connects to a cell and performs the client handshake.
     ///
     /// # Errors
-    /// Fails on an I/O error or if the node rejects the handshake.
+    /// Fails on an I/O error or if the node rejects the handshake, for example with [`NotHosted`].
     pub fn open(address: SocketAddr, cell: CellId) -> io::Result<Connection> {
         Connection::open_with(address, cell, None)
     }
@@ -124,12 +153,54 @@ impl Connection {
         send(&mut stream, &mut tls, &hello_with(cell, ClusterId::default(), Role::Client, token))?;
         let response = receive(&mut stream, &mut tls)?;
         let reply = HelloReply::decode(&response.body).map_err(io::Error::other)?;
+        let members = reply.members.iter().map(|member| member.0.to_owned()).collect();
+        if reply.status == Status::NotHosted {
+            return Err(io::Error::other(NotHosted { members, detail: reply.detail.to_owned() }));
+        }
         if reply.status != Status::Ok {
             return Err(io::Error::other(format!("{}: {}", reply.status.name(), reply.detail)));
         }
-        let (node, leader) = (reply.node, reply.leader);
+        let HelloReply { node, leader, cells, hosted, .. } = reply;
         let leader_address = reply.leader_address.parse().ok();
-        Ok(Connection { stream, tls, cell, cells: reply.cells, correlation: 0, node, leader, leader_address })
+        Ok(Connection {
+            stream,
+            tls,
+            cell,
+            cells,
+            hosted,
+            members,
+            correlation: 0,
+            node,
+            leader,
+            leader_address,
+        })
+    }
+
+    /// Connects in turn to each reachable node that hosts `cell`, among `endpoints` and the members that they
+    /// redirect to.
+    pub fn open_each<E: ToString>(
+        endpoints: &[E],
+        cell: CellId,
+        tls: Option<ClientTls>,
+        token: Option<BearerToken>,
+    ) -> impl Iterator<Item = Connection> + use<E> {
+        let mut pending: VecDeque<String> = endpoints.iter().map(ToString::to_string).collect();
+        let mut tried = BTreeSet::new();
+        std::iter::from_fn(move || {
+            while let Some(endpoint) = pending.pop_front() {
+                if !tried.insert(endpoint.clone()) {
+                    continue;
+                }
+                match Connection::open_as(endpoint, cell, tls.as_ref(), token.as_ref()) {
+                    Ok(connection) => return Some(connection),
+                    Err(error) => {
+                        let members = NotHosted::of(&error).into_iter().flat_map(|it| &it.members);
+                        members.for_each(|member| pending.push_front(member.clone()));
+                    }
+                }
+            }
+            None
+        })
     }
 
     /// Sends a request without waiting for the response.
@@ -262,17 +333,19 @@ pub fn read_frame(stream: &mut impl Read) -> io::Result<Response> {
     }
 }
 
-/// Waits for a leader that serves a linearizable read, and returns the connection to it.
+/// Waits for a leader that serves a linearizable read, and returns the connection to it. The endpoints need not
+/// host the cell.
 #[track_caller]
 pub fn leader(endpoints: &[SocketAddr], cell: CellId, timeout: Duration) -> Connection {
     wait_until("a leader serves the cell", timeout, || {
-        endpoints.iter().find_map(|endpoint| try_leader(*endpoint, cell).ok().flatten())
+        Connection::open_each(endpoints, cell, None, None)
+            .find_map(|member| try_leader(member).ok().flatten())
     })
 }
 
-/// Connects to the leader if `endpoint` is the leader or knows its address.
-fn try_leader(endpoint: SocketAddr, cell: CellId) -> io::Result<Option<Connection>> {
-    let mut connection = Connection::open(endpoint, cell)?;
+/// Connects to the leader if the connected member is the leader or knows its address.
+fn try_leader(mut connection: Connection) -> io::Result<Option<Connection>> {
+    let cell = connection.cell;
     if connection.leader != connection.node {
         let Some(address) = connection.leader_address else { return Ok(None) };
         connection = Connection::open(address, cell)?;
