@@ -1,5 +1,6 @@
 //! Commands that inspect and change a cluster.
 
+pub(crate) mod cells;
 pub(crate) mod health;
 pub(crate) mod init;
 pub(crate) mod members;

@@ -22,8 +22,9 @@ mod security;
 use clap::Subcommand;
 use lockstep_client::Error;
 
+pub use self::cluster::members::survey::{Survey, contacts};
 pub use self::cluster::members::view::all_memberships;
-use self::cluster::{health, init, members, namespace, status, transfer_leader, upgrade};
+use self::cluster::{cells, health, init, members, namespace, status, transfer_leader, upgrade};
 pub use self::connection::{ClusterArgs, CredentialArgs, parse_address, parse_endpoint};
 use self::exit::exit_code;
 #[cfg(target_os = "linux")]
@@ -56,6 +57,7 @@ pub enum Command {
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
+    Cells(cells::CellsArgs),
     Namespace(namespace::NamespaceArgs),
     Upgrade(upgrade::UpgradeArgs),
     Policy(policy::PolicyArgs),
@@ -85,6 +87,7 @@ impl Command {
             Command::Cert(args) => cert::run(args),
             Command::Init(args) => block_on(init::run(args)),
             Command::Members(args) => block_on(members::run(args)),
+            Command::Cells(args) => block_on(cells::run(args)),
             Command::Namespace(args) => block_on(namespace::run(args)),
             Command::Upgrade(args) => block_on(upgrade::run(args)),
             Command::Policy(args) => block_on(policy::run(args)),

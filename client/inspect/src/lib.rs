@@ -3,6 +3,7 @@
 //! The command line and the dashboard both show these reports. This crate parses no arguments and prints nothing.
 
 pub mod cluster;
+pub mod groups;
 pub mod health;
 pub mod history;
 pub mod json;

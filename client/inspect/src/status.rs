@@ -173,7 +173,7 @@ fn is_leader_confirmed(members: &StatusReplies) -> bool {
 }
 
 /// Concurrently queries the endpoints and every member they list, until all queries finish or `is_enough`
-/// returns true.
+/// returns true. An endpoint that does not host the cell lists its last known members.
 async fn query_until(
     cluster: &Cluster,
     cell: CellId,
@@ -193,13 +193,29 @@ async fn query_until(
     cluster.endpoints.iter().for_each(|endpoint| query(endpoint, &mut in_flight));
     while let Some(reply) = in_flight.join_next().await {
         let (address, reply) = reply.expect("query task panicked or was cancelled");
-        if let Ok(status) = &reply {
-            status.members.iter().for_each(|member| query(&member.address, &mut in_flight));
-        }
+        listed_members(&reply).into_iter().for_each(|member| query(member, &mut in_flight));
         replies.insert(address, reply);
         if is_enough(&replies) {
             break;
         }
+    }
+    without_other_groups(replies)
+}
+
+fn listed_members(reply: &Result<StatusInfo, Error>) -> Vec<&String> {
+    match reply {
+        Ok(status) => status.members.iter().map(|member| &member.address).collect(),
+        Err(Error::NotHosted { node, .. }) => node.members.iter().collect(),
+        Err(_) => Vec::new(),
+    }
+}
+
+/// If the endpoints span several groups, removes those that redirected, and the failed ones that no node lists.
+fn without_other_groups(mut replies: StatusReplies) -> StatusReplies {
+    let is_redirect = |reply: &Result<StatusInfo, Error>| matches!(reply, Err(Error::NotHosted { .. }));
+    let listed: BTreeSet<String> = replies.values().flat_map(listed_members).cloned().collect();
+    if !listed.is_empty() && replies.values().any(is_redirect) {
+        replies.retain(|address, reply| reply.is_ok() || (listed.contains(address) && !is_redirect(reply)));
     }
     replies
 }

@@ -13,7 +13,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Use locks and elections", &["lock", "elect", "lease", "check", "watch", "observe"]),
     ("Inspect and manage locks", &["get", "list", "blocked", "history", "sessions", "revoke", "clear-delay"]),
     ("Run a node", &["check-host", "cert", "format", "serve", "init", "proxy"]),
-    ("Operate a cluster", &["status", "health", "members", "transfer-leader", "namespace", "upgrade"]),
+    (
+        "Operate a cluster",
+        &["status", "health", "members", "cells", "transfer-leader", "namespace", "upgrade"],
+    ),
     ("Control access", &["token", "policy", "whoami"]),
     ("Back up and recover", &["snapshot", "restore", "end-grace", "wal"]),
 ];

@@ -10,7 +10,7 @@ use clap::Args;
 use lockstep_cli::{CredentialArgs, block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_node::NodeError;
 use lockstep_node::format::{DEFAULT_CELLS, FormatOptions, Sizing, format, random_cluster};
-use lockstep_wire::{ClusterId, NodeId};
+use lockstep_wire::{CellSet, ClusterId, NodeId};
 
 use super::report_server_exit;
 
@@ -54,6 +54,10 @@ pub(crate) struct FormatArgs {
         requires_all = ["client", "peer", "config"]
     )]
     join: Vec<String>,
+    /// Cells to host, such as `3` or `0,4-7`: those of the group to join, or those that will move to this node
+    /// (with --join; default: all, if the cluster has one group)
+    #[arg(long, value_name = "CELLS", requires = "join")]
+    host_cells: Option<CellSet>,
     /// Client address to advertise (with --join)
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address, requires = "join")]
     client: Option<String>,
@@ -99,7 +103,7 @@ fn format_initial_member(arguments: &FormatArgs, node: u16) -> Result<()> {
             cluster,
             node: NodeId(node),
             cells,
-            hosted: lockstep_wire::CellSet::all(cells),
+            hosted: CellSet::all(cells),
             sizing: arguments.sizing(),
         },
     )?;

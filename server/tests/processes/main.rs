@@ -14,6 +14,7 @@ mod examples;
 mod failover;
 mod flood;
 mod golden;
+mod groups;
 mod health;
 mod hostile;
 mod identity;

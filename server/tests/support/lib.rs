@@ -5,6 +5,8 @@
 pub(crate) mod cli;
 pub(crate) mod dev;
 pub(crate) mod filler;
+#[allow(dead_code, reason = "each test target uses a part")]
+pub(crate) mod groups;
 pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod log;

@@ -12,7 +12,7 @@ use lockstep_core::provision::{InitStep, MemberState, init_step};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status;
 use lockstep_wire::provision::Assignment;
-use lockstep_wire::{CellId, ClusterId, Epoch, NodeId, Rows, Status};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, Rows, Status};
 use tokio::task::JoinSet;
 
 use crate::connection::ClusterArgs;
@@ -116,15 +116,18 @@ pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> R
         }
         let describe =
             |index: usize, error: &Error| format!("{}: {}", addresses[index], status::error_cause(error));
-        let errors =
-            nodes.iter().enumerate().filter_map(|(index, node)| Some(describe(index, node.as_ref().err()?)));
+        let is_formatting =
+            |error: &&Error| matches!(error, Error::Rejected { status: Status::Conflict, .. });
+        let errors = nodes.iter().enumerate().filter_map(|(index, node)| {
+            Some(describe(index, node.as_ref().err().filter(|error| !is_formatting(error))?))
+        });
         let mut errors: Vec<String> = errors.collect();
         for index in targets {
             let Ok(Observed { node, nonce, layout: Layout { cells, .. }, .. }) = nodes[index] else {
                 continue;
             };
             let assignment = Assignment {
-                hosted: lockstep_wire::CellSet::all(cells),
+                hosted: CellSet::all(cells),
                 nonce,
                 cluster: id,
                 node,
@@ -207,7 +210,18 @@ async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<O
 
 async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed, Error> {
     let credentials = &cluster.credentials;
-    let info = members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
+    let info =
+        match members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await {
+            // Only a bootstrapped cluster has nodes that lack a cell.
+            Err(Error::NotHosted { node: info, .. }) => {
+                let (state, layout) = (
+                    MemberState::Bootstrapped(info.cluster),
+                    Layout { members: info.members, cells: info.cells },
+                );
+                return Ok(Observed { state, node: info.node, nonce: 0, layout });
+            }
+            result => result?,
+        };
     let status = status_of(address, (info.cluster, CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
     let state = match status.role.as_str() {
         "bootstrapping" if status.lineage.epoch > Epoch(0) => MemberState::Restored,

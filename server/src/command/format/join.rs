@@ -1,22 +1,20 @@
 //! `lockstep format --join`: formats a new node with the settings of a running cluster.
 //!
 //! Nothing is written until the cluster has replied and its settings match the flags. The node is added
-//! later, with `lockstep members`.
+//! later, with `lockstep members` or `lockstep cells move`.
 
-use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use lockstep_cli::{all_memberships, exit, print, print_stderr};
+use lockstep_cli::{Survey, contacts, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_node::NodeAddress;
 use lockstep_node::format::{FormatOptions, Sizing};
-use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::{ClusterId, NodeId};
+use lockstep_wire::{CellSet, ClusterId, NodeId};
 
 use super::{FormatArgs, prepare, security};
 
@@ -72,11 +70,17 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
             Err(error) => return fail(&format!("{error:#}")),
         };
     let mut cluster = Cluster::new(arguments.join.clone(), TIMEOUT, arguments.credentials.clone());
-    cluster.discover_unique(None).await?;
-    let cells = all_memberships(&cluster).await?;
+    cluster
+        .discover_unique(arguments.host_cells.and_then(|cells| cells.iter().last()).map(|cell| cell.0))
+        .await?;
+    let mut survey = Survey::take(&cluster).await;
+    let Some(hosted) = arguments.host_cells.or_else(|| survey.only_group()) else {
+        return fail("the cluster has several groups; pass --host-cells with cells from `lockstep cells`");
+    };
+    let cells = survey.memberships(&cluster, hosted).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, .. } = arguments;
     let requested = Requested { cluster: *id, node: *node, cells: *cell_count };
-    let plan = match plan(&cells, requested, arguments.sizing()) {
+    let plan = match plan(&cells[0], survey.node_max(), hosted, requested, arguments.sizing()) {
         Ok(plan) => plan,
         Err(reason) => return fail(&reason),
     };
@@ -95,17 +99,21 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     }
     print(&format!(
         "wrote {file}; copy `admins`, tls.deny_list and any other settings from an existing node\n{}",
-        next_steps(&arguments.join, new_node)
+        next_steps(&arguments.join, new_node, &plan)
     ));
     Ok(0)
 }
 
-/// Derives the format parameters from the cluster, or describes the conflicting flag.
-fn plan(cells: &[MembersInfo], requested: Requested, sizing: Sizing) -> Result<FormatOptions, String> {
-    let first = cells.first().ok_or("the cluster has no cells")?;
+/// Derives the format parameters from one cell and the `highest` node id of all, or describes the conflicting flag.
+fn plan(
+    first: &MembersInfo,
+    highest: NodeId,
+    hosted: CellSet,
+    requested: Requested,
+    sizing: Sizing,
+) -> Result<FormatOptions, String> {
     // Node ids are never reused within a cluster.
-    let highest = cells.iter().map(|cell| cell.node_max.0).max().unwrap_or(0);
-    let next = highest.checked_add(1).ok_or("the cluster has run out of node ids")?;
+    let next = highest.0.checked_add(1).ok_or("the cluster has run out of node ids")?;
     if let Some(cluster) = requested.cluster.filter(|cluster| *cluster != first.cluster) {
         return Err(format!("--cluster {cluster}: the cluster id is {}; omit this option", first.cluster));
     }
@@ -117,33 +125,19 @@ fn plan(cells: &[MembersInfo], requested: Requested, sizing: Sizing) -> Result<F
     if node < next {
         return Err(format!("--node {node}: id already used, the next free id is {next}; omit this option"));
     }
-    Ok(FormatOptions {
-        cluster: first.cluster,
-        node: NodeId(node),
-        cells: first.cells,
-        hosted: lockstep_wire::CellSet::all(first.cells),
-        sizing,
-    })
+    Ok(FormatOptions { cluster: first.cluster, node: NodeId(node), cells: first.cells, hosted, sizing })
 }
 
 /// Returns the peers to list in the configuration. A member whose address the new node reuses is assumed
 /// dead.
 fn others(cells: &[MembersInfo], new_node: &NewNode<'_>) -> Vec<NodeAddress> {
-    let own = [new_node.client.to_owned(), new_node.peer.to_owned()];
-    let mut others = BTreeMap::new();
-    for member in cells.iter().flat_map(|cell| &cell.members) {
-        let addresses = [&member.client_address, &member.peer_address];
-        if !addresses.iter().any(|address| address.is_empty() || own.contains(address)) {
-            let other = NodeAddress {
-                node: member.node,
-                client: member.client_address.clone(),
-                peer: member.peer_address.clone(),
-            };
-            others.insert(member.node, other);
-        }
-    }
-    // Leave one entry for the new node.
-    others.into_values().take(MEMBERS_MAX - 1).collect()
+    let members = contacts(cells.iter(), |address| address == new_node.client || address == new_node.peer);
+    let addresses = members.into_iter().map(|member| NodeAddress {
+        node: member.node,
+        client: member.client_address.clone(),
+        peer: member.peer_address.clone(),
+    });
+    addresses.collect()
 }
 
 /// Renders the new node's configuration file.
@@ -163,13 +157,17 @@ fn configuration(
     text
 }
 
-fn next_steps(endpoints: &[String], new_node: &NewNode<'_>) -> String {
+fn next_steps(endpoints: &[String], new_node: &NewNode<'_>, plan: &FormatOptions) -> String {
     let (config, client, endpoints) = (new_node.config.display(), new_node.client, endpoints.join(","));
     format!(
         "Start the node:\n  lockstep serve --config {config}\n\
          Then replace node OLD_ID with it:\n  lockstep members --endpoints {endpoints} replace OLD_ID \
          {client}\n\
-         Or add it as an additional member:\n  lockstep members --endpoints {endpoints} add {client}"
+         Or add it as an additional member:\n  lockstep members --endpoints {endpoints} add {client}\n\
+         Or format more nodes, from --node {} upwards, and move the cells to them:\n  lockstep cells \
+         --endpoints {endpoints} move {} --to {client},OTHER_NODES",
+        u32::from(plan.node.0) + 1,
+        plan.hosted
     )
 }
 
@@ -177,6 +175,7 @@ fn next_steps(endpoints: &[String], new_node: &NewNode<'_>) -> String {
 mod tests {
     use crate::config;
     use lockstep_client::core::MemberDetailInfo;
+    use lockstep_wire::limit::MEMBERS_MAX;
     use lockstep_wire::{FeatureLevel, Levels};
     use lockstep_wire::{Incarnation, LogIndex};
 
@@ -198,7 +197,7 @@ mod tests {
 
     fn cell() -> MembersInfo {
         MembersInfo {
-            hosted: lockstep_wire::CellSet::all(2),
+            hosted: CellSet::all(2),
             level: FeatureLevel::FIRST,
             levels: Levels::RELEASED,
             cluster: ClusterId([1; 16]),
@@ -222,14 +221,13 @@ mod tests {
 
     #[test]
     fn new_node_inherits_cluster_settings() {
-        let cells = [cell(), MembersInfo { node_max: NodeId(5), ..cell() }];
-        let plan_for = |requested| plan(&cells, requested, Sizing::default());
+        let plan_for = |requested| plan(&cell(), NodeId(5), CellSet::all(2), requested, Sizing::default());
         let expected = FormatOptions {
             cluster: ClusterId([1; 16]),
             node: NodeId(6),
             cells: 2,
             sizing: Sizing::default(),
-            hosted: lockstep_wire::CellSet::all(2),
+            hosted: CellSet::all(2),
         };
         assert_eq!(plan_for(Requested::default()), Ok(expected.clone()), "above the ids of every cell");
         let cluster = Some(expected.cluster);
@@ -244,8 +242,10 @@ mod tests {
         }
         let skipping = plan_for(Requested { node: Some(7), ..Requested::default() });
         assert_eq!(skipping.map(|plan| plan.node), Ok(NodeId(7)), "node 6 may be joining concurrently");
-        let full = [MembersInfo { node_max: NodeId(u16::MAX), ..cell() }];
-        assert!(plan(&full, Requested::default(), Sizing::default()).is_err());
+        assert!(
+            plan(&cell(), NodeId(u16::MAX), CellSet::all(2), Requested::default(), Sizing::default())
+                .is_err()
+        );
     }
 
     #[test]

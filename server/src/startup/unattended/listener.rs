@@ -28,6 +28,8 @@ use crate::config::{NodeTable, Unattended, check_nodes};
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
+const FORMATTING: Rejection<'static> = (Status::Conflict, "the node is still formatting its data directory");
+
 /// The state that the connections share.
 #[derive(Debug)]
 pub(super) struct Waiting {
@@ -108,9 +110,9 @@ impl Waiting {
             members: Rows::Slice(&members),
         };
         let backups = self.backups.borrow().clone();
-        let reply = match access
-            .and_then(|()| if body.is_empty() { Ok(()) } else { self.assign(&node, &backups, &body) })
-        {
+        let reply = match access.and_then(|()| {
+            if body.is_empty() { self.check_empty() } else { self.assign(&node, &backups, &body) }
+        }) {
             Ok(()) => ProvisionReply::Accepted(node),
             Err((status, detail)) => ProvisionReply::Rejected(status, detail),
         };
@@ -123,6 +125,11 @@ impl Waiting {
             reply.put(out)
         });
         send(socket, &mut channel, output).await
+    }
+
+    /// A node that has been assigned an id must not look empty, or a second command could give that id to another.
+    fn check_empty(&self) -> Result<(), Rejection<'static>> {
+        self.order.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(drop).ok_or(FORMATTING)
     }
 
     fn assign<'a>(
@@ -146,9 +153,7 @@ impl Waiting {
         let order =
             Order { cluster: assignment.cluster, node: assignment.node, hosted: assignment.hosted, contacts };
         let sender = self.order.lock().unwrap_or_else(PoisonError::into_inner).take();
-        sender
-            .and_then(|sender| sender.send(order).ok())
-            .ok_or((Status::Conflict, "the node is still formatting its data directory"))
+        sender.and_then(|sender| sender.send(order).ok()).ok_or(FORMATTING)
     }
 }
 

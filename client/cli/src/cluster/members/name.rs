@@ -1,20 +1,20 @@
 //! Node names. A member's name is the first label of its client address, as `db-2` in `db-2.example.com:7400`.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
 use lockstep_client::Error;
-use lockstep_client::admin::members_of;
 use lockstep_client::core::MemberDetailInfo;
 use lockstep_inspect::cluster::Cluster;
-use lockstep_wire::{CellId, NodeId};
+use lockstep_inspect::status::SETTLE_TIME;
+use lockstep_wire::{CellSet, NodeId};
 
-use super::view::{CellView, query_leader};
+use super::survey::Survey;
+use super::view::CellView;
 use crate::output::print_stderr;
 
 /// Returns `None` for a member that advertises an IP address.
-pub(super) fn name_of(member: &MemberDetailInfo) -> Option<&str> {
+pub(crate) fn name_of(member: &MemberDetailInfo) -> Option<&str> {
     let address = &member.client_address;
     address.split(['.', ':']).next().filter(|name| !name.is_empty() && address.parse::<SocketAddr>().is_err())
 }
@@ -25,6 +25,13 @@ pub(crate) enum NodeArg {
     Id(NodeId),
     /// A name, a host or a client address.
     Name(String),
+}
+
+/// A node and the cells that list it. There are none if it was removed or has not been added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Listed {
+    pub(crate) node: NodeId,
+    pub(crate) cells: CellSet,
 }
 
 impl FromStr for NodeArg {
@@ -40,57 +47,74 @@ impl FromStr for NodeArg {
 }
 
 impl NodeArg {
-    /// Returns the node's id. A name is looked up in `cells`.
-    pub(crate) async fn query(&self, cluster: &Cluster, cells: &[CellId]) -> Result<NodeId, Error> {
-        let mut views = Vec::new();
-        if let NodeArg::Name(_) = self {
-            for cell in cells {
-                views.push(query_leader(cluster, *cell, true).await?);
-            }
-        }
-        self.resolve(&views)
-    }
-
-    /// Like [`NodeArg::query`], but asks the first endpoint that responds, so that it needs no route to a leader.
+    /// Returns the node's id. Any member of its cells can resolve a name, so this needs no route to a leader.
     pub(crate) async fn query_any_member(&self, cluster: &Cluster) -> Result<NodeId, Error> {
-        let info = members_of(
-            &cluster.endpoints[0],
-            (cluster.id, lockstep_wire::CellId(0)),
-            cluster.timeout,
-            &cluster.credentials,
-        )
-        .await?;
-        self.find(info.members.iter())
+        if let NodeArg::Id(node) = self {
+            return Ok(*node);
+        }
+        let survey = Survey::take(&cluster.with_timeout(cluster.timeout.min(SETTLE_TIME))).await;
+        Ok(self.find(&survey, CellSet::ALL)?.node)
     }
 
-    /// Returns the node's id in `cells`.
-    pub(super) fn resolve(&self, cells: &[CellView]) -> Result<NodeId, Error> {
-        self.find(cells.iter().flat_map(|view| &view.members.members))
+    /// Looks up the node. If several match, one in the `preferred` cells wins, because two groups can have the
+    /// same id. Prints the id of a name: a rerun may find the name gone or reused.
+    pub(crate) fn find(&self, survey: &Survey, preferred: CellSet) -> Result<Listed, Error> {
+        let candidates = survey.views().flat_map(|view| {
+            // Only a leader's list is current.
+            let rank = (view.is_from_leader(), preferred.contains(view.cell));
+            view.members
+                .members
+                .iter()
+                .filter(|member| self.matches(member))
+                .map(move |member| (rank, member))
+        });
+        let best = candidates.clone().map(|(rank, _)| rank).max();
+        let mut members = candidates.filter(|(rank, _)| Some(*rank) == best).map(|(_, member)| member);
+        let Some(member) = members.next() else {
+            return match self {
+                NodeArg::Id(node) => Ok(Listed { node: *node, cells: CellSet::default() }),
+                NodeArg::Name(_) => {
+                    Err(self.error("no member has that name; pass an id from `lockstep members`"))
+                }
+            };
+        };
+        let node = member.node;
+        let is_same =
+            |other: &MemberDetailInfo| other.node == node && other.incarnation == member.incarnation;
+        if let Some(other) = members.find(|other| !is_same(other)) {
+            return Err(self.error(&if other.node == node {
+                let (first, second) = (&member.client_address, &other.client_address);
+                format!("{first} and {second} both have the id {node}; pass one of these addresses")
+            } else {
+                format!("nodes {node} and {} both have that name; pass an id", other.node)
+            }));
+        }
+        if let NodeArg::Name(name) = self {
+            print_stderr(&format!("{name} is node {node}"));
+        }
+        let cells_where = |predicate: &dyn Fn(&CellView) -> bool| -> CellSet {
+            survey.views().filter(|view| predicate(view)).map(|view| view.cell).collect()
+        };
+        let listing = cells_where(&|view| view.members.members.iter().any(is_same));
+        let leaderless =
+            survey.cells_at(&member.client_address).without(cells_where(&CellView::is_from_leader));
+        Ok(Listed { node, cells: listing.union(leaderless) })
     }
 
-    /// Returns the node's id, and prints it for a name: a rerun may find the name gone or reused.
-    fn find<'a>(&self, members: impl Iterator<Item = &'a MemberDetailInfo>) -> Result<NodeId, Error> {
-        let name = match self {
-            NodeArg::Id(node) => return Ok(*node),
-            NodeArg::Name(name) => name,
+    fn matches(&self, member: &MemberDetailInfo) -> bool {
+        let address = &*member.client_address;
+        let host = address.rsplit_once(':').map(|(host, _)| host);
+        match self {
+            NodeArg::Id(node) => member.node == *node,
+            NodeArg::Name(name) => [name_of(member), host, Some(address)].contains(&Some(name)),
+        }
+    }
+
+    fn error(&self, detail: &str) -> Error {
+        let operation = match self {
+            NodeArg::Id(node) => format!("looking up node {node}"),
+            NodeArg::Name(name) => format!("looking up node {name:?}"),
         };
-        let has_name = |member: &&MemberDetailInfo| {
-            let address = &*member.client_address;
-            let host = address.rsplit_once(':').map(|(host, _)| host);
-            [name_of(member), host, Some(address)].contains(&Some(name))
-        };
-        let nodes: BTreeSet<NodeId> = members.filter(has_name).map(|member| member.node).collect();
-        let problem = match Vec::from_iter(nodes)[..] {
-            [node] => {
-                print_stderr(&format!("{name} is node {node}"));
-                return Ok(node);
-            }
-            [] => "no member has that name".to_owned(),
-            [first, second, ..] => format!("nodes {first} and {second} both have that name"),
-        };
-        Err(Error::Invalid {
-            operation: format!("looking up node {name:?}"),
-            detail: format!("{problem}; pass an id from `lockstep members`"),
-        })
+        Error::Invalid { operation, detail: detail.to_owned() }
     }
 }

@@ -1,4 +1,4 @@
-//! `lockstep members replace`: replaces a member with a new node in every cell.
+//! `lockstep members replace`: replaces a member with a new node in each of its cells.
 //!
 //! All steps are validated before the first change, and each leaves a reachable quorum. Steps are idempotent,
 //! so a second run resumes an interrupted one.
@@ -9,20 +9,21 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::core::MembershipChange;
 use lockstep_core::MembershipError;
-use lockstep_inspect::cluster::select_cells;
+use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::text::format_cells;
-use lockstep_wire::{CellId, NodeId};
+use lockstep_wire::{CellId, CellSet, NodeId};
 use serde_json::json;
 
-use super::validate::{id_gap_error, to_membership};
-use super::view::CellView;
+use super::survey::Survey;
+use super::target::{Target, assign_ids, format_empty};
+use super::validate::{check_skipped_ids, to_membership};
+use super::view::{CellView, query_leaders};
 use super::wait::{self, Goal};
-use super::{Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty};
+use super::{Failure, MembersArgs, NodeArg, apply_change, wrong_cells};
 use crate::connection::parse_endpoint;
-use crate::exit;
 use crate::output::{print, print_stderr};
 
-/// Replace a member with a new node in all cells.
+/// Replace a member with a new node in all its cells.
 ///
 /// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted
 /// once it catches up. The old node then transfers any leadership and is permanently removed. If interrupted,
@@ -68,39 +69,23 @@ const SAME_ADDRESS_ORDER: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
 
 pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<u8, Error> {
     if args.cell.or(options.cell).is_some() {
-        let detail = "replace applies to all cells; omit --cell".to_owned();
+        let detail = "replace applies to all cells of the node; omit --cell".to_owned();
         return Err(Error::Invalid { operation: "replacing a node".to_owned(), detail });
     }
     args.cluster.discover_unique(None).await?;
-    let add = Change::Add { node: options.new.clone() };
-    let cells = affected_cells(&args, &add).await?;
-    let old = options.old.resolve(&cells)?;
-    let validate = |request: &MembershipChange| {
-        id_gap_error(&cells, |_| true, request)
-            .or_else(|| validation_error(&cells, old, request, &order(&cells, old, request)))
+    let replacement = match prepare(&args.cluster, options).await {
+        Ok(replacement) => replacement,
+        Err(failure) => return Ok(failure.report_unchanged()),
     };
-    if let Err(reason) = empty::format(&args.cluster, &options.new, &cells, validate).await? {
-        return Ok(abort(&reason));
-    }
-    let request = match build_request(&add, &args, &cells).await? {
-        Ok(request) => request,
-        Err(reason) => return Ok(abort(&reason)),
-    };
-    if let Some(reason) = validate(&request) {
-        return Ok(abort(&reason));
-    }
-    let (new, steps) = (node_of(&request), order(&cells, old, &request));
-    let all = select_cells(args.cluster.cells, None)?;
-    let result = run_steps(&args, options, steps, Replacement { old, new }, &cells).await;
-    if !matches!(result, Ok(Ok(()))) {
+    let Replacement { old, steps, ref cells, .. } = replacement;
+    let (new, all) = (replacement.new.node, replacement.cell_ids());
+    if let Err(failure) = run_steps(&args.cluster, &replacement, Instant::now() + options.wait).await {
+        let code = failure.report();
         print_stderr(&format!(
             "replacement incomplete; to resume, run `lockstep members replace {old} {}`",
             options.new
         ));
-    }
-    if let Err(reason) = result? {
-        print_stderr(&reason);
-        return Ok(exit::FAILED);
+        return Ok(code);
     }
     let is_changed = cells.iter().any(|view| steps.iter().any(|step| step.is_needed(view, old, new)));
     if args.json {
@@ -113,59 +98,88 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     } else {
         // A new node at the same address may also use the same directory.
         let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
-        let advice =
-            if is_elsewhere { format!("; delete the data directory of node {old}") } else { String::new() };
+        let advice = if is_elsewhere {
+            format!("; stop node {old} and delete its data directory")
+        } else {
+            String::new()
+        };
         print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
     }
     Ok(0)
 }
 
-#[derive(Clone, Copy)]
+/// A replacement that has passed all checks.
 struct Replacement {
     old: NodeId,
-    new: NodeId,
+    new: Target,
+    steps: [Step; 3],
+    /// The affected cells, as they were at the start.
+    cells: Vec<CellView>,
 }
 
-/// Runs the steps and reports progress. The inner error explains why a step could not run.
-async fn run_steps(
-    args: &MembersArgs,
-    options: &ReplaceArgs,
-    steps: [Step; 3],
-    Replacement { old, new }: Replacement,
-    cells: &[CellView],
-) -> Result<Result<(), String>, Error> {
-    let all: Vec<CellId> = cells.iter().map(|view| view.cell).collect();
-    let deadline = Instant::now() + options.wait;
-    for step in steps {
-        let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
-        let (change, progress) = match step {
-            Step::Add => {
-                (Change::Add { node: options.new.clone() }, format!("node {new} added; catching up"))
-            }
+impl Replacement {
+    fn cell_ids(&self) -> Vec<CellId> {
+        self.cells.iter().map(|view| view.cell).collect()
+    }
+}
+
+/// Selects the cells, checks all steps, and formats the new node if it is empty.
+async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement, Failure> {
+    let mut targets = [Target::query(cluster, &options.new, Instant::now() + cluster.timeout).await?];
+    let hosted = targets[0].hosted();
+    let mut survey = Survey::take(cluster).await;
+    let old = options.old.find(&survey, hosted.unwrap_or(CellSet::ALL))?;
+    // An earlier run may have removed the old node from some or all of its cells.
+    let (needed, group) = if old.cells.is_empty() {
+        let group = survey.default_group(hosted)?;
+        (group, group)
+    } else {
+        (old.cells, survey.group_of(old.cells))
+    };
+    let selected = hosted.unwrap_or(needed);
+    if !old.cells.without(selected).is_empty() || !selected.without(group).is_empty() {
+        return Err(wrong_cells(&options.new, selected, needed).into());
+    }
+    let cells = survey.leaders(cluster, selected).await?;
+    assign_ids(&mut targets, &survey)?;
+    targets[0].check(cluster, &cells).await?;
+    check_skipped_ids(cluster, &survey, survey.views(), &cells, targets[0].node).await?;
+    let add = targets[0].addition();
+    let steps = order(&cells, old.node, &add);
+    if let Some(reason) = validation_error(&cells, old.node, &add, &steps) {
+        return Err(reason.into());
+    }
+    format_empty(cluster, &mut targets, &cells, Instant::now() + options.wait).await?;
+    let [new] = targets;
+    Ok(Replacement { old: old.node, new, steps, cells })
+}
+
+/// Runs the steps and reports progress.
+async fn run_steps(cluster: &Cluster, replacement: &Replacement, deadline: Instant) -> Result<(), Failure> {
+    let (old, new, all) = (replacement.old, replacement.new.node, replacement.cell_ids());
+    for step in replacement.steps {
+        let (request, progress) = match step {
+            Step::Add => (replacement.new.addition(), format!("node {new} added; catching up")),
             Step::Promote => (
-                Change::Promote { node: NodeArg::Id(new), wait, replaces: old },
+                MembershipChange::Promote { node: new, replaces: old },
                 format!("node {new} promoted to voter"),
             ),
-            Step::Remove => (Change::Remove { node: NodeArg::Id(old) }, format!("node {old} removed")),
+            Step::Remove => (MembershipChange::Remove { node: old }, format!("node {old} removed")),
         };
+        let left = deadline.saturating_duration_since(Instant::now()).max(cluster.timeout);
+        let wait = if step == Step::Promote { left } else { Duration::ZERO };
         // Apply even a step that looks complete: it may not be committed yet.
-        let before = match apply_change(args, &change).await? {
-            Ok(applied) => applied.done,
-            Err(reason) => return Ok(Err(reason)),
-        };
+        let before = apply_change(cluster, query_leaders(cluster, &all).await?, &request, wait).await?.done;
         let changed = before.iter().filter(|view| step.is_needed(view, old, new));
         let changed: Vec<CellId> = changed.map(|view| view.cell).collect();
         if !changed.is_empty() {
             print_stderr(&format!("{}: {progress}", format_cells(&changed)));
         }
-        if step == Step::Add
-            && let Err(reason) =
-                wait::until_caught_up(&args.cluster, &all, (new, Goal::Member), deadline).await
-        {
-            return Ok(Err(reason));
+        if step == Step::Add {
+            wait::until_caught_up(cluster, &all, (new, Goal::Member), deadline).await?;
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 fn node_of(request: &MembershipChange) -> NodeId {
@@ -252,7 +266,13 @@ mod tests {
     const THREE: NodeId = NodeId(3);
 
     fn views(members: MembersInfo) -> [CellView; 1] {
-        [CellView { cell: CellId(0), members, role: "leader".to_owned(), stalled: Vec::new() }]
+        [CellView {
+            cell: CellId(0),
+            members,
+            role: "leader".to_owned(),
+            stalled: Vec::new(),
+            access_checksum: 0,
+        }]
     }
 
     fn add(node: u16, at: u16) -> MembershipChange {
@@ -302,6 +322,7 @@ mod tests {
                 members: members.clone(),
                 role: "leader".to_owned(),
                 stalled: Vec::new(),
+                access_checksum: 0,
             })
             .collect()
     }

@@ -1,34 +1,37 @@
 //! Output of `lockstep members`: membership and replication lag. Cells with identical membership are grouped.
 
-use lockstep_client::Error;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::query_cells;
-use lockstep_inspect::table;
-use lockstep_inspect::text::format_cells;
+use lockstep_inspect::text::{format_cells, group_by_message};
+use lockstep_inspect::{status, table};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
 use super::MembersArgs;
 use super::name::name_of;
-use super::view::{CellView, query_cell};
+use super::view::{CellView, locate};
 use crate::exit;
 use crate::output::print;
 
 /// Prints the selected cells. Returns `exit::NO_CLUSTER` if any has no leader.
-pub(super) async fn show(args: &MembersArgs, selected: &[CellId]) -> Result<u8, Error> {
-    let query = |cell| {
-        let cluster = args.cluster.clone();
-        async move { query_cell(&cluster, cell).await }
-    };
-    let cells = query_cells(selected, query).await.into_iter().collect::<Result<Vec<CellView>, Error>>()?;
+pub(super) async fn show(args: &MembersArgs, selected: &[CellId]) -> u8 {
+    let cells = query_cells(selected, |cell| locate(args.cluster.clone(), cell)).await;
+    let views: Vec<CellView> = cells.iter().flat_map(|located| located.view.clone()).collect();
+    let failure = |error| format!("no member responded: {}", status::error_cause(error));
     if args.json {
-        let cells: Vec<Value> = cells.iter().map(as_json).collect();
-        print(&json!({ "cells": cells }).to_string());
+        let cells = cells.iter().map(|located| match &located.view {
+            Ok(view) => as_json(view),
+            Err(error) => {
+                json!({ "cell": located.cell.0, "leader": null, "members": [], "error": failure(error) })
+            }
+        });
+        print(&json!({ "cells": cells.collect::<Vec<Value>>() }).to_string());
     } else {
-        print(&describe_all(&cells));
+        let failures = cells.iter().filter_map(|it| Some((it.cell, failure(it.view.as_ref().err()?))));
+        print(format!("{}\n{}", describe_all(&views), group_by_message(failures).join("\n")).trim_start());
     }
-    let has_leader = cells.iter().all(|view| view.members.leader != NodeId(0));
-    Ok(if has_leader { 0 } else { exit::NO_CLUSTER })
+    let has_leaders = views.len() == cells.len() && views.iter().all(|view| view.members.leader != NodeId(0));
+    if has_leaders { 0 } else { exit::NO_CLUSTER }
 }
 
 /// Returns a member's lag in entries, which is known only if the reply came from the leader.

@@ -1,10 +1,11 @@
 //! Tests for the local validation and output of `lockstep members`.
 
-use lockstep_client::core::MemberDetailInfo;
-use lockstep_core::MembershipError;
+use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, LogIndex};
 
 use super::show::{as_json, describe, describe_all};
+use super::target::first_cell;
+use super::validate::join_error;
 use super::*;
 
 pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64) -> MemberDetailInfo {
@@ -52,17 +53,26 @@ fn joining_node(node: u16) -> MembersInfo {
 }
 
 /// A cell as reported by its leader.
-fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
+pub(crate) fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
     CellView {
         cell: CellId(cell),
         role: "leader".to_owned(),
         stalled: Vec::new(),
+        access_checksum: 0,
         members: MembersInfo {
             node_max: NodeId(node_max),
             members: nodes.iter().map(|node| member(*node, true, true, 90)).collect(),
             ..self::cell()
         },
     }
+}
+
+pub(crate) fn survey(cells: impl IntoIterator<Item = CellView>) -> Survey {
+    Survey { cells: cells.into_iter().map(CellView::into).collect() }
+}
+
+fn find(survey: &Survey, text: &str, preferred: CellSet) -> Result<name::Listed, String> {
+    text.parse::<NodeArg>().unwrap().find(survey, preferred).map_err(|error| error.to_string())
 }
 
 fn add(node: u16) -> MembershipChange {
@@ -102,27 +112,12 @@ fn invalid_removal_means_never_a_member() {
 }
 
 #[test]
-fn addition_cannot_skip_live_or_unused_ids() {
-    let cells = [view(0, 4, &[1, 2, 3, 4]), view(1, 3, &[1, 2, 3])];
-    let gap_error = |node, cell: Option<u16>| {
-        id_gap_error(&cells, |it| cell.is_none_or(|cell| cell == it.0), &add(node)).unwrap_or_default()
-    };
-    assert_eq!(gap_error(4, None), "", "a partial addition can be completed");
-    assert_eq!(gap_error(4, Some(1)), "");
-    let expected = "node 4 is a member of cell 0 but not of cell 1, and could not join it after node 5; add node 4 to \
-     all cells or remove it first";
-    assert_eq!(gap_error(5, None), expected);
-    assert_eq!(gap_error(5, Some(1)), expected);
-    assert_eq!(gap_error(5, Some(0)), "", "nothing is skipped there");
-    let removed = [view(0, 4, &[1, 2, 3]), view(1, 3, &[1, 2, 3])];
-    assert_eq!(id_gap_error(&removed, |_| true, &add(5)), None, "node 4 was removed");
-    assert_eq!(id_gap_error(&removed, |cell| cell == CellId(1), &add(5)), None, "5 is the cluster's next id");
-    assert_eq!(id_gap_error(&removed, |_| true, &add(60)), None, "other groups may have the ids between");
-}
-
-#[test]
 fn incompatible_node_is_rejected() {
-    let error_for = |new: &MembersInfo, role| join_error(&cell(), new, role).unwrap_or_default();
+    let cluster = Cluster { id: cell().cluster, cells: 2, ..Cluster::default() };
+    let error_for = |new: &MembersInfo, role| {
+        let error = first_cell(&cluster, "db:7400", &new.clone().into()).err();
+        error.or_else(|| join_error(&cell(), new, role)).unwrap_or_default()
+    };
     assert_eq!(error_for(&joining_node(4), "joining"), "");
     assert_eq!(error_for(&joining_node(2), "follower"), "", "adding is idempotent");
     for (new, role, expected) in [
@@ -132,6 +127,7 @@ fn incompatible_node_is_rejected() {
             "joining",
             "formatted with 1 cell, but the cluster has 2 cells",
         ),
+        (MembersInfo { hosted: CellSet(0), ..joining_node(4) }, "joining", "removed from all its cells"),
         (joining_node(4), "bootstrapping", "set `join = true`"),
         (
             MembersInfo { peer_address: String::new(), ..joining_node(4) },
@@ -212,7 +208,13 @@ fn members_are_shown_with_lag() {
   node 6  learner  10.0.0.6:7400  peer 10.0.0.6:7500  40 entries behind
   membership change in progress
 ";
-    let mut view = CellView { cell: CellId(3), members, role: "leader".to_owned(), stalled: Vec::new() };
+    let mut view = CellView {
+        cell: CellId(3),
+        members,
+        role: "leader".to_owned(),
+        stalled: Vec::new(),
+        access_checksum: 0,
+    };
     assert_eq!(describe(&view), expected);
     assert_eq!(as_json(&view)["members"][2]["lag"], "40");
     view.members.members[2].matched = LogIndex(89);
@@ -228,8 +230,13 @@ fn members_are_shown_with_lag() {
 #[test]
 fn not_bootstrapped_cell_is_reported() {
     let members = MembersInfo { leader: NodeId(0), members: Vec::new(), ..cell() };
-    let not_bootstrapped =
-        CellView { cell: CellId(0), members, role: "bootstrapping".to_owned(), stalled: Vec::new() };
+    let not_bootstrapped = CellView {
+        cell: CellId(0),
+        members,
+        role: "bootstrapping".to_owned(),
+        stalled: Vec::new(),
+        access_checksum: 0,
+    };
     assert_eq!(
         describe(&not_bootstrapped),
         "cell 0: not bootstrapped according to node 1; run `lockstep status` to query all members\n"
@@ -253,12 +260,11 @@ fn add_reports_only_committed_roles() {
 #[test]
 fn removal_is_reported_per_cell() {
     let before = [view(0, 4, &[1, 2, 3, 4]), view(2, 4, &[1, 2, 3])];
-    let expected = "cell 0: node 4 permanently removed; delete its data directory
+    let expected = "cell 0: node 4 permanently removed; stop it and delete its data directory
 cell 1: node 4 was never a member; skipped
-cell 2: node 4 is not a member and its id is retired; nothing to do
-node 4 is still waiting to join the skipped cells and will not exit on its own; stop it";
-    assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)]), expected);
-    let alone = describe_results(&remove(4), &before[..1], &[]);
+cell 2: node 4 is not a member and its id is retired; nothing to do";
+    assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)], false), expected);
+    let alone = describe_results(&remove(4), &before[..1], &[], true);
     assert_eq!(
         alone,
         "cell 0: node 4 permanently removed from this cell; keep it running until it has left all cells"
@@ -306,7 +312,8 @@ fn node_names_are_shown_and_accepted() {
     }
     assert!(describe(&cells[0]).contains("  node 2 (db-1)  voter"), "{}", describe(&cells[0]));
     assert_eq!(as_json(&cells[0])["members"][1]["name"], "db-1");
-    let resolve = |text: &str| text.parse::<NodeArg>().unwrap().resolve(&cells).map_err(|it| it.to_string());
+    let survey = survey(cells);
+    let resolve = |text: &str| find(&survey, text, CellSet::ALL).map(|listed| listed.node);
     for (text, node) in [("db-1", 2), ("db-1.example.com", 2), ("10.0.0.1:7400", 1), ("10", 10)] {
         assert_eq!(resolve(text), Ok(NodeId(node)));
     }

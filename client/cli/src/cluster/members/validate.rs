@@ -1,30 +1,19 @@
 //! Checks a membership change before any cell is changed.
 
+use lockstep_client::admin::cluster_at;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
 use lockstep_client::is_endpoint;
 use lockstep_core::{MemberInfo, Membership, MembershipError};
-use lockstep_inspect::text::pluralize;
-use lockstep_wire::CellId;
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status::SETTLE_TIME;
+use lockstep_wire::{CellSet, NodeId};
 
+use super::survey::Survey;
 use super::view::CellView;
 
 /// Returns why a node cannot join, if there is a reason. Adding an existing member again is allowed.
 pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<String> {
     let node = new.node;
-    if new.cluster != members.cluster {
-        return Some(format!(
-            "node {node} is part of cluster {}, not {}; reformat it with the correct --cluster",
-            new.cluster, members.cluster
-        ));
-    }
-    if new.cells != members.cells {
-        return Some(format!(
-            "node {node} was formatted with {}, but the cluster has {}; reformat it with --cells {}",
-            pluralize(new.cells, "cell"),
-            pluralize(members.cells, "cell"),
-            members.cells
-        ));
-    }
     if !new.levels.contains(members.level) {
         return Some(
             MembershipError::UnsupportedLevel { node, levels: new.levels, level: members.level }.to_string(),
@@ -56,7 +45,7 @@ pub(super) fn validate_change(view: &CellView, request: &MembershipChange) -> Re
     Ok(())
 }
 
-pub(super) fn to_membership(members: &MembersInfo) -> Membership {
+pub(crate) fn to_membership(members: &MembersInfo) -> Membership {
     let listed = |member: &MemberDetailInfo| MemberInfo {
         node: member.node,
         incarnation: member.incarnation,
@@ -68,28 +57,38 @@ pub(super) fn to_membership(members: &MembersInfo) -> Membership {
     Membership::new(members.node_max, members.members.iter().map(listed).collect())
 }
 
-/// Checks an addition across cells, which no single leader can do. A cell can never use an id that it has
-/// skipped, so the addition must not skip the id of another cell's member.
-pub(super) fn id_gap_error(
+/// Checks the addition of `node` to `cells` against `others`, which no single leader can do. A cell can never use
+/// an id that it has skipped, so the addition must not skip a node that hosts the cell and that another cell lists.
+pub(crate) async fn check_skipped_ids<'a>(
+    cluster: &Cluster,
+    survey: &Survey,
+    others: impl Iterator<Item = &'a CellView>,
     cells: &[CellView],
-    is_selected: impl Fn(CellId) -> bool,
-    request: &MembershipChange,
-) -> Option<String> {
-    let MembershipChange::AddLearner { node, .. } = request else { return None };
-    for view in cells.iter().filter(|view| is_selected(view.cell)) {
-        let is_skipped =
-            |member: &&MemberDetailInfo| view.members.node_max < member.node && member.node < *node;
-        for other in cells {
-            if let Some(MemberDetailInfo { node: skipped, .. }) =
-                other.members.members.iter().find(is_skipped)
-            {
-                return Some(format!(
-                    "node {skipped} is a member of cell {} but not of cell {}, and could not join it \
-                     after node {node}; add node {skipped} to all cells or remove it first",
-                    other.cell, view.cell
-                ));
-            }
+    node: NodeId,
+) -> Result<(), String> {
+    let mut checked = Vec::new();
+    for (other, member) in
+        others.flat_map(|view| view.members.members.iter().map(|member| (view.cell, member)))
+    {
+        let skipping = cells.iter().filter(|view| view.members.node_max < member.node && member.node < node);
+        let skipping: CellSet = skipping.map(|view| view.cell).collect();
+        if skipping.is_empty() || checked.contains(&member.incarnation) {
+            continue;
+        }
+        checked.push(member.incarnation);
+        let address = std::slice::from_ref(&member.client_address);
+        let hosted = match cluster_at(address, SETTLE_TIME, &cluster.credentials).await {
+            Ok(info) if info.node == member.node => info.hosted,
+            // A node that does not respond presumably hosts the cells of its group.
+            Ok(_) | Err(_) => survey.group_of(CellSet::of(other)),
+        };
+        if let Some(cell) = skipping.intersection(hosted).iter().next() {
+            let skipped = member.node;
+            return Err(format!(
+                "node {skipped} is a member of cell {other} but not of cell {cell}, and could not join it after \
+                 node {node}; finish adding node {skipped} or remove it first"
+            ));
         }
     }
-    None
+    Ok(())
 }

@@ -1,39 +1,82 @@
 //! Reads each cell's membership from its leader.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
 use lockstep_client::admin::members_of;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::{Cluster, select_cells};
+use lockstep_inspect::groups::known_members;
 use lockstep_inspect::status;
 use lockstep_wire::{CellId, NodeId};
+
+use super::validate::to_membership;
 
 /// Timeout for a query to a member that was just seen as leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cell's membership according to its leader. For display only, it may come from another member.
-pub(super) struct CellView {
-    pub(super) cell: CellId,
-    pub(super) members: MembersInfo,
+#[derive(Clone, Debug)]
+pub(crate) struct CellView {
+    pub(crate) cell: CellId,
+    pub(crate) members: MembersInfo,
     /// Role of the responding node.
-    pub(super) role: String,
+    pub(crate) role: String,
     /// Members that store no entries, according to the leader.
-    pub(super) stalled: Vec<NodeId>,
+    pub(crate) stalled: Vec<NodeId>,
+    /// Checksum of the responding node's `admins` and deny-list.
+    pub(crate) access_checksum: u64,
+}
+
+/// What is known of a cell that may be down.
+#[derive(Debug)]
+pub(crate) struct Located {
+    pub(crate) cell: CellId,
+    /// The client addresses of its last known members. Empty if no node knows them.
+    pub(crate) addresses: BTreeSet<String>,
+    /// An error if no member responded.
+    pub(crate) view: Result<CellView, Error>,
+}
+
+impl From<CellView> for Located {
+    fn from(view: CellView) -> Located {
+        let addresses = view.members.members.iter().map(|member| member.client_address.clone());
+        Located {
+            cell: view.cell,
+            addresses: addresses.filter(|it| !it.is_empty()).collect(),
+            view: Ok(view),
+        }
+    }
 }
 
 impl CellView {
-    pub(super) fn member(&self, node: NodeId) -> Option<&MemberDetailInfo> {
+    pub(crate) fn member(&self, node: NodeId) -> Option<&MemberDetailInfo> {
         self.members.members.iter().find(|member| member.node == node)
     }
 
-    pub(super) fn is_voter(&self, node: NodeId) -> bool {
+    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| member.is_voter)
     }
 
-    pub(super) fn is_healthy(&self, node: NodeId) -> bool {
+    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| member.is_reachable) && !self.stalled.contains(&node)
+    }
+
+    pub(crate) fn is_from_leader(&self) -> bool {
+        self.members.leader == self.members.node
+    }
+
+    /// Whether the members are committed and a majority of the voters is healthy.
+    pub(crate) fn is_settled(&self) -> bool {
+        let has_quorum = to_membership(&self.members).check_quorum(|node| self.is_healthy(node)).is_ok();
+        self.is_from_leader() && !self.members.is_changing && has_quorum
+    }
+
+    /// Whether a move or a replacement is in progress: there is a learner, or a replaced voter is still listed.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.members.members.iter().any(|member| !member.is_voter || self.member(member.replaces).is_some())
     }
 }
 
@@ -43,7 +86,8 @@ impl CellView {
 ///
 /// Fails if a cell has no reachable leader within the timeout.
 pub async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
-    Ok(all_cells(cluster).await?.into_iter().map(|view| view.members).collect())
+    let cells = query_leaders(cluster, &select_cells(cluster.cells, None)?).await?;
+    Ok(cells.into_iter().map(|view| view.members).collect())
 }
 
 /// Like [`all_memberships`], for one cell.
@@ -51,20 +95,37 @@ pub(crate) async fn leader_membership(cluster: &Cluster, cell: CellId) -> Result
     Ok(query_leader(cluster, cell, true).await?.members)
 }
 
-/// Queries every cell's leader, failing on the first error.
-pub(super) async fn all_cells(cluster: &Cluster) -> Result<Vec<CellView>, Error> {
-    let mut cells = Vec::new();
-    for cell in select_cells(cluster.cells, None)? {
-        cells.push(query_leader(cluster, cell, true).await?);
+/// Queries the leaders of `cells`, failing on the first error.
+pub(crate) async fn query_leaders(cluster: &Cluster, cells: &[CellId]) -> Result<Vec<CellView>, Error> {
+    let mut views = Vec::new();
+    for cell in cells {
+        views.push(query_leader(cluster, *cell, true).await?);
     }
-    Ok(cells)
+    Ok(views)
 }
 
-/// Queries a cell's leader, falling back to the most up-to-date member.
-pub(super) async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> {
+/// Queries a cell's leader, and waits until the cell [is settled](CellView::is_settled).
+pub(crate) async fn query_settled(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> {
+    let deadline = Instant::now() + cluster.timeout;
+    let last_error = loop {
+        match query_leader(cluster, cell, false).await {
+            Ok(view) if view.is_settled() => return Ok(view),
+            _ if Instant::now() < deadline => tokio::time::sleep(status::RETRY_INTERVAL).await,
+            Ok(_) => {
+                break "a majority of its voters does not store entries; run `lockstep health`".to_owned();
+            }
+            Err(error) => break status::error_cause(&error),
+        }
+    };
+    Err(Error::Unavailable { operation: format!("cell {cell} has no healthy quorum"), last_error })
+}
+
+/// Queries a cell's leader, falling back to the most up-to-date member, and then to other nodes' directories.
+pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
+    let cluster = &cluster;
     let without_leader = match query_leader(cluster, cell, false).await {
-        Err(error) if !matches!(error, Error::Invalid { .. }) => error,
-        outcome => return outcome,
+        Ok(view) => return view.into(),
+        Err(error) => error,
     };
     let timeout = LEADER_TIMEOUT.min(cluster.timeout);
     // Query concurrently so that timeouts do not add up during an outage.
@@ -74,15 +135,16 @@ pub(super) async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellVi
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
     for (address, status) in replies {
         if let Ok(members) = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await {
-            return Ok(CellView { cell, members, role: status.role.clone(), stalled: Vec::new() });
+            let (role, access_checksum) = (status.role.clone(), status.access_checksum);
+            return CellView { cell, members, role, stalled: Vec::new(), access_checksum }.into();
         }
     }
-    Err(without_leader)
+    Located { cell, addresses: known_members(&statuses), view: Err(without_leader) }
 }
 
 /// Queries a cell's leader. With `is_change`, waits for one to be elected, since only a leader knows which
 /// changes are committed.
-pub(super) async fn query_leader(
+pub(crate) async fn query_leader(
     cluster: &Cluster,
     cell: CellId,
     is_change: bool,
@@ -98,7 +160,8 @@ pub(super) async fn query_leader(
                         let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
                         let stalled =
                             followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
-                        return Ok(CellView { cell, members, role: leader.role, stalled });
+                        let (role, access_checksum) = (leader.role, leader.access_checksum);
+                        return Ok(CellView { cell, members, role, stalled, access_checksum });
                     }
                     Ok(_) => {
                         let operation = format!("looking for the leader of cell {cell}");

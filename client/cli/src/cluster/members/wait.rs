@@ -1,4 +1,4 @@
-//! `lockstep members wait`: waits for a member to catch up in every cell.
+//! `lockstep members wait`: waits for a member to catch up in each of its cells.
 //!
 //! The leader reports membership and the match index, and the member reports its applied index. The target is
 //! the leader's last index at the first query, because a busy cell always has newer entries.
@@ -8,17 +8,18 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::admin::status_of;
+use lockstep_client::admin::{cluster_at, status_of};
 use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT, query_cells};
 use lockstep_inspect::status;
 use lockstep_inspect::text::{format_cells, group_by_message};
-use lockstep_wire::{CellId, LogIndex, NodeId};
+use lockstep_wire::{CellId, CellSet, LogIndex, NodeId};
 use serde_json::json;
 
+use super::name::Listed;
+use super::survey::Survey;
 use super::view::{CellView, query_leader};
-use super::{MembersArgs, NodeArg};
-use crate::exit;
+use super::{Failure, MembersArgs, NodeArg};
 use crate::output::{print, print_stderr};
 
 /// Wait up to --timeout for a node to be a voter and catch up.
@@ -33,7 +34,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(crate) enum Goal {
     /// The node has persisted the log. It may still be a learner.
     Member,
     /// The node is a voter and has applied the log, so it could become leader.
@@ -54,25 +55,62 @@ enum Progress {
 
 pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instant) -> Result<u8, Error> {
     let deadline = start + args.cluster.timeout;
-    let cells = args.cluster.discover_unique(args.cell).await?;
-    let node = options.node.query(&args.cluster, &cells).await?;
-    match until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
-        Err(reason) => {
-            print_stderr(&reason);
-            Ok(exit::FAILED)
+    args.cluster.discover_unique(args.cell).await?;
+    let only = args.cell.map(|cell| CellSet::of(CellId(cell)));
+    let Listed { node, cells } = match until_listed(&args.cluster, &options.node, only, deadline).await {
+        Ok(listed) => listed,
+        Err(failure) => return Ok(failure.report()),
+    };
+    let cells: Vec<CellId> = cells.iter().collect();
+    if let Err(reason) = until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
+        return Ok(Failure::Refused(reason).report());
+    }
+    let message = format!("{}: node {node} is a voter and has caught up", format_cells(&cells));
+    let json = json!({ "node": node.0, "cells": cells.iter().map(|cell| cell.0).collect::<Vec<_>>() });
+    print(&if args.json { json.to_string() } else { message });
+    Ok(0)
+}
+
+/// Waits until a cell lists the node. Returns the node with all the cells that it has joined or will join.
+async fn until_listed(
+    cluster: &Cluster,
+    node: &NodeArg,
+    only: Option<CellSet>,
+    deadline: Instant,
+) -> Result<Listed, Failure> {
+    let mut is_reported = false;
+    loop {
+        let survey = Survey::take(cluster).await;
+        let Listed { node, cells } = node.find(&survey, only.unwrap_or(CellSet::ALL))?;
+        if let Some(cells) = only {
+            return Ok(Listed { node, cells });
         }
-        Ok(()) => {
-            let message = format!("{}: node {node} is a voter and has caught up", format_cells(&cells));
-            let json =
-                json!({ "node": node.0, "cells": cells.iter().map(|cell| cell.0).collect::<Vec<_>>() });
-            print(&if args.json { json.to_string() } else { message });
-            Ok(0)
+        if let Some(member) =
+            survey.views().filter(|it| cells.contains(it.cell)).find_map(|it| it.member(node))
+        {
+            let address = std::slice::from_ref(&member.client_address);
+            let info = cluster_at(address, status::SETTLE_TIME, &cluster.credentials).await;
+            let hosted = info.ok().filter(|info| info.node == node).map(|info| info.hosted);
+            return Ok(Listed { node, cells: cells.union(hosted.unwrap_or_default()) });
         }
+        let is_known = survey.views().filter(|view| view.is_settled()).count() == survey.cells.len();
+        if is_known && node <= survey.node_max() {
+            return Err(format!("node {node} is not a member and its id is retired").into());
+        }
+        let state =
+            if is_known { "is not a member yet" } else { "is not a member of any cell that responded" };
+        if Instant::now() >= deadline {
+            return Err(format!("timed out waiting for node {node} to catch up; node {node} {state}").into());
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            print_stderr(&format!("waiting for node {node}; node {node} {state}"));
+        }
+        tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
 }
 
 /// Waits for the node to catch up in all `cells`, printing progress. Returns the reason on failure.
-pub(super) async fn until_caught_up(
+pub(crate) async fn until_caught_up(
     cluster: &Cluster,
     cells: &[CellId],
     (node, goal): (NodeId, Goal),

@@ -1,0 +1,327 @@
+//! `lockstep cells move`: moves cells to a new group of nodes.
+//!
+//! The command keeps no state. Before each step it reads the cell's committed members and plans again, so a rerun
+//! resumes. Every target is a learner of every cell, and has caught up, before the first one is promoted.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::core::{MemberDetailInfo, MembershipChange};
+use lockstep_inspect::cluster::{Cluster, select_cells};
+use lockstep_inspect::text::{group_by_message, pluralize};
+use lockstep_wire::{CellId, CellSet, NodeId};
+use serde_json::json;
+
+use super::validate::{explain, validate};
+use super::{format_nodes, plan};
+use crate::cluster::members::apply::apply_to_cell;
+use crate::cluster::members::survey::Survey;
+use crate::cluster::members::target::{Target, assign_ids, format_empty};
+use crate::cluster::members::validate::check_skipped_ids;
+use crate::cluster::members::view::{CellView, query_settled};
+use crate::cluster::members::wait::{Goal, until_caught_up};
+use crate::cluster::members::{Failure, describe_cells};
+use crate::connection::parse_endpoint;
+use crate::output::{print, print_stderr};
+
+/// Move cells to a new group of nodes, without interrupting their sessions.
+///
+/// Each target must be running with an empty data directory, or have been formatted with `format --join
+/// --host-cells CELLS`. The targets are added as learners. Each is then promoted, and one old voter is permanently
+/// removed. The first target replaces the voter with the lowest id, and so on.
+///
+/// If interrupted, rerun the command to resume. If a target has died, list an empty node in its place.
+#[derive(Args, Debug)]
+pub(super) struct MoveArgs {
+    /// The cells to move, such as `3` or `0,4-7`.
+    cells: CellSet,
+    /// Comma-separated client addresses of the targets, which become the only members of these cells.
+    #[arg(long, required = true, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = parse_endpoint)]
+    to: Vec<String>,
+    /// Check the move and print its steps, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Undo an interrupted move by removing its targets. Possible only before the first promotion.
+    #[arg(long, conflicts_with = "dry_run")]
+    abort: bool,
+    /// Maximum time to wait for the targets to start and catch up.
+    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    wait: Duration,
+}
+
+/// A move that has passed all checks.
+struct Move {
+    survey: Survey,
+    /// The moved cells, as they were at the start.
+    cells: Vec<CellView>,
+    targets: Vec<Target>,
+}
+
+pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool) -> Result<u8, Error> {
+    let MoveArgs { cells, to, .. } = options;
+    if let Some((_, twice)) = to.iter().enumerate().find(|(index, target)| to[..*index].contains(target)) {
+        let detail = format!("{twice} is listed twice in --to");
+        return Err(Error::Invalid { operation: "moving cells".to_owned(), detail });
+    }
+    cluster.discover_unique(None).await?;
+    select_cells(cluster.cells, cells.iter().last().map(|cell| cell.0))?;
+    if options.abort {
+        return Ok(abort(cluster, options, is_json).await);
+    }
+    let mut checked = match Move::check(cluster, options).await {
+        Ok(checked) => checked,
+        Err(failure) => return Ok(failure.report_unchanged()),
+    };
+    checked.warn();
+    if options.dry_run {
+        print(&checked.describe_plan(is_json));
+        return Ok(0);
+    }
+    if let Err(failure) = checked.execute(cluster, Instant::now() + options.wait).await {
+        let code = failure.report();
+        print_stderr(&format!(
+            "move incomplete; to resume, run `lockstep cells move {cells} --to {}`. If a target is lost, list \
+             an empty node in its place",
+            to.join(",")
+        ));
+        return Ok(code);
+    }
+    print(&checked.describe_result(is_json));
+    Ok(0)
+}
+
+impl Move {
+    async fn check(cluster: &Cluster, options: &MoveArgs) -> Result<Move, Failure> {
+        let (mut targets, deadline) = (Vec::new(), Instant::now() + cluster.timeout);
+        for endpoint in &options.to {
+            targets.push(Target::query(cluster, endpoint, deadline).await?);
+        }
+        let mut survey = Survey::take(cluster).await;
+        let cells = settle(cluster, &mut survey, options.cells).await?;
+        assign_ids(&mut targets, &survey)?;
+        validate(&survey, &cells, &targets)?;
+        for target in &targets {
+            target.check(cluster, &cells).await?;
+        }
+        // A member of only the moved cells is either a target or about to be removed.
+        let staying = survey.views().filter(|view| !options.cells.contains(view.cell));
+        let highest = targets.iter().map(|target| target.node).max().unwrap_or_default();
+        check_skipped_ids(cluster, &survey, staying, &cells, highest).await?;
+        Ok(Move { survey, cells, targets })
+    }
+
+    fn warn(&self) {
+        let count = self.targets.len();
+        let shrinking =
+            self.cells.iter().filter(|view| !view.is_unfinished() && view.members.members.len() > count);
+        let shrinking: CellSet = shrinking.map(|view| view.cell).collect();
+        if !shrinking.is_empty() {
+            let voters = pluralize(count as u64, "voter");
+            print_stderr(&format!("warning: {} will have only {voters}", describe_cells(shrinking)));
+        }
+        let silent: CellSet =
+            self.survey.cells.iter().filter(|it| it.view.is_err()).map(|it| it.cell).collect();
+        if !silent.is_empty() && self.targets.iter().any(|target| target.hosted().is_none()) {
+            print_stderr(&format!(
+                "warning: no member of {} responded, so a target may get the id of one; run `lockstep health` \
+                 once they are back",
+                describe_cells(silent)
+            ));
+        }
+    }
+
+    async fn execute(&mut self, cluster: &mut Cluster, deadline: Instant) -> Result<(), Failure> {
+        format_empty(cluster, &mut self.targets, &self.cells, deadline).await?;
+        // The endpoints may be stopped as soon as they have left the cells.
+        cluster.endpoints.extend(self.targets.iter().map(|target| target.endpoint.clone()));
+        let cells: Vec<CellId> = self.cells.iter().map(|view| view.cell).collect();
+        let is_addition = |step: &MembershipChange| matches!(step, MembershipChange::AddLearner { .. });
+        for cell in &cells {
+            self.advance(cluster, *cell, deadline, |steps| steps.iter().any(is_addition)).await?;
+        }
+        for target in &self.targets {
+            until_caught_up(cluster, &cells, (target.node, Goal::Member), deadline).await?;
+        }
+        for cell in &cells {
+            self.advance(cluster, *cell, deadline, |steps| !steps.is_empty()).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes a cell's next step for as long as its remaining steps satisfy `should_continue`.
+    async fn advance(
+        &self,
+        cluster: &Cluster,
+        cell: CellId,
+        deadline: Instant,
+        should_continue: impl Fn(&[MembershipChange]) -> bool,
+    ) -> Result<(), Failure> {
+        loop {
+            let view = query_settled(cluster, cell).await?;
+            let steps =
+                plan::steps(&view, &self.targets).map_err(|error| explain(&view, &self.targets, error))?;
+            if !should_continue(&steps) {
+                return Ok(());
+            }
+            apply_step(cluster, &view, &steps[0], deadline).await?;
+        }
+    }
+
+    fn moved(&self) -> CellSet {
+        self.cells.iter().map(|view| view.cell).collect()
+    }
+
+    fn targets_json(&self) -> Vec<serde_json::Value> {
+        let as_json = |target: &Target| json!({ "node": target.node.0, "client": target.client_address });
+        self.targets.iter().map(as_json).collect()
+    }
+
+    fn describe_plan(&self, is_json: bool) -> String {
+        let plans = self.cells.iter().map(|view| {
+            let steps = plan::steps(view, &self.targets).expect("the move was checked");
+            (view.cell, steps.iter().map(plan::describe).collect::<Vec<String>>())
+        });
+        if is_json {
+            let plans: Vec<_> =
+                plans.map(|(cell, steps)| json!({ "cell": cell.0, "steps": steps })).collect();
+            return json!({ "targets": self.targets_json(), "plans": plans }).to_string();
+        }
+        let empty = self.targets.iter().filter(|target| target.hosted().is_none());
+        let mut lines: Vec<String> =
+            empty.map(|it| format!("format {} as node {}", it.endpoint, it.node)).collect();
+        lines.extend(group_by_message(plans.map(|(cell, steps)| {
+            let list: String = steps.iter().map(|step| format!("\n  {step}")).collect();
+            (cell, format!("{}{list}", pluralize(steps.len() as u64, "step")))
+        })));
+        lines.push("dry run; nothing was changed".to_owned());
+        lines.join("\n")
+    }
+
+    /// Returns the former members that no cell lists any more. One that an earlier run removed is known only by id.
+    fn idle_nodes(&self) -> BTreeMap<NodeId, Option<&str>> {
+        let mut former = BTreeMap::new();
+        for member in self.cells.iter().flat_map(|view| &view.members.members) {
+            if !plan::is_target(&self.targets, member.node) {
+                former.insert(member.node, Some(member.client_address.as_str()));
+            } else if member.replaces != NodeId(0) {
+                former.entry(member.replaces).or_default();
+            }
+        }
+        let moved = self.moved();
+        former.retain(|node, address| match address {
+            Some(address) => {
+                let is_reused = self.targets.iter().any(|target| target.has_address(address));
+                !is_reused && self.survey.cells_at(address).without(moved).is_empty()
+            }
+            None => self
+                .survey
+                .cells
+                .iter()
+                .all(|located| located.view.as_ref().is_ok_and(|view| view.member(*node).is_none())),
+        });
+        former
+    }
+
+    fn describe_result(&self, is_json: bool) -> String {
+        let (moved, idle) = (self.moved(), self.idle_nodes());
+        let is_changed = self.cells.iter().any(|view| {
+            view.members.members.len() != self.targets.len()
+                || self.targets.iter().any(|it| !view.is_voter(it.node))
+        });
+        if is_json {
+            let cells: Vec<u16> = moved.iter().map(|cell| cell.0).collect();
+            let idle: Vec<_> =
+                idle.iter().map(|(node, client)| json!({ "node": node.0, "client": client })).collect();
+            return json!({ "cells": cells, "targets": self.targets_json(), "idle": idle, "changed": is_changed })
+                .to_string();
+        }
+        let nodes = format_nodes(self.targets.iter().map(|target| target.node));
+        let outcome = if is_changed { format!("moved to {nodes}") } else { format!("already on {nodes}") };
+        let addresses: Vec<&str> = self.targets.iter().map(|target| &*target.client_address).collect();
+        let mut text = format!(
+            "{}: {outcome}\nadd the new nodes to your clients' endpoints: {}\n",
+            describe_cells(moved),
+            addresses.join(",")
+        );
+        if idle.is_empty() {
+            return text + "keep the other nodes running: they still host cells";
+        }
+        text += "these nodes host no cell; once no client lists them, stop them and delete their data directories:";
+        for (node, address) in idle {
+            text += format!("\n  node {node}  {}", address.unwrap_or_default()).trim_end();
+        }
+        text
+    }
+}
+
+/// Returns the committed members of `cells`, each of which must have a healthy quorum.
+async fn settle(cluster: &Cluster, survey: &mut Survey, cells: CellSet) -> Result<Vec<CellView>, Error> {
+    for located in survey.cells.iter_mut().filter(|located| cells.contains(located.cell)) {
+        if !located.view.as_ref().is_ok_and(CellView::is_settled) {
+            *located = query_settled(cluster, located.cell).await?.into();
+        }
+    }
+    survey.leaders(cluster, cells).await
+}
+
+async fn apply_step(
+    cluster: &Cluster,
+    view: &CellView,
+    step: &MembershipChange,
+    deadline: Instant,
+) -> Result<(), Error> {
+    print_stderr(&format!("cell {}: {}", view.cell, plan::describe(step)));
+    apply_to_cell(cluster, view, step, deadline).await
+}
+
+/// Removes the targets, which need not be running, unless one of them is a voter.
+async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
+    let removals = match plan_abort(cluster, options).await {
+        Ok(removals) => removals,
+        Err(failure) => return failure.report_unchanged(),
+    };
+    for (view, node) in &removals {
+        let (step, deadline) = (MembershipChange::Remove { node: *node }, Instant::now() + cluster.timeout);
+        if let Err(error) = apply_step(cluster, view, &step, deadline).await {
+            let code = Failure::Error(error).report();
+            print_stderr("abort incomplete; rerun the command to resume");
+            return code;
+        }
+    }
+    if is_json {
+        let cells: Vec<u16> = options.cells.iter().map(|cell| cell.0).collect();
+        print(&json!({ "cells": cells, "changed": !removals.is_empty() }).to_string());
+    } else {
+        let outcome = if removals.is_empty() { "no target is a member" } else { "move aborted" };
+        print(&format!(
+            "{}: {outcome}\nbefore you reuse a target, stop it and delete its data directory",
+            describe_cells(options.cells)
+        ));
+    }
+    0
+}
+
+async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellView, NodeId)>, Failure> {
+    let mut addresses = options.to.clone();
+    for endpoint in &options.to {
+        // A target may advertise another address than the one on the command line.
+        addresses.extend(Target::query(cluster, endpoint, Instant::now()).await.map(|it| it.client_address));
+    }
+    let mut removals = Vec::new();
+    for cell in options.cells.iter() {
+        let view = query_settled(cluster, cell).await?;
+        let is_target = |member: &&MemberDetailInfo| addresses.contains(&member.client_address);
+        for MemberDetailInfo { node, is_voter, .. } in view.members.members.iter().filter(is_target) {
+            if *is_voter {
+                return Err(Failure::Refused(format!(
+                    "node {node} is already a voter of cell {cell}, so the move can only be finished: rerun it \
+                     without --abort. If a target is lost, list an empty node in its place"
+                )));
+            }
+            removals.push((view.clone(), *node));
+        }
+    }
+    Ok(removals)
+}

@@ -1,0 +1,134 @@
+//! Checks a move before any node is formatted or any cell is changed.
+
+use lockstep_client::core::MemberDetailInfo;
+use lockstep_core::MembershipError;
+use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_wire::{CellSet, NodeId};
+
+use super::plan;
+use crate::cluster::members::describe_cells;
+use crate::cluster::members::survey::Survey;
+use crate::cluster::members::target::Target;
+use crate::cluster::members::view::CellView;
+
+const WIPE: &str = "delete its data directory and start it again";
+
+/// Checks that `cells` can move to `targets`, whose ids must have been assigned.
+pub(super) fn validate(survey: &Survey, cells: &[CellView], targets: &[Target]) -> Result<(), String> {
+    let moved: CellSet = cells.iter().map(|view| view.cell).collect();
+    for (index, target) in targets.iter().enumerate() {
+        validate_unused(survey, moved, target)?;
+        targets[..index].iter().try_for_each(|earlier| validate_distinct(earlier, target))?;
+    }
+    validate_source_ids(cells)?;
+    let mut is_finished = true;
+    for view in cells {
+        let steps = plan::steps(view, targets).map_err(|error| explain(view, targets, error))?;
+        is_finished &= steps.is_empty();
+    }
+    if is_finished { Ok(()) } else { validate_voters(cells, targets) }
+}
+
+fn validate_distinct(first: &Target, second: &Target) -> Result<(), String> {
+    let both = format!("{} and {}", first.endpoint, second.endpoint);
+    if first.has_address(&second.client_address) || first.has_address(&second.peer_address) {
+        return Err(format!("a target is listed twice: {both} advertise the same address"));
+    }
+    if first.node == second.node {
+        return Err(format!(
+            "{both} were both formatted as node {}; format one of them again with another --node",
+            first.node
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that a target has nothing to do with the cells that stay.
+fn validate_unused(survey: &Survey, moved: CellSet, target: &Target) -> Result<(), String> {
+    let Target { endpoint, node, .. } = target;
+    let is_own = |member: &MemberDetailInfo| member.node == *node && member.incarnation == target.incarnation;
+    let is_member = survey.views().any(|view| view.members.members.iter().any(is_own));
+    if let Some(hosted) = target.hosted().filter(|hosted| *hosted != moved) {
+        let hosted = describe_cells(hosted);
+        return Err(if is_member {
+            format!(
+                "{endpoint} is in use: it is node {node} and hosts {hosted}. Pass empty nodes, or resume a move \
+                 with the cells that it was started with"
+            )
+        } else {
+            format!("{endpoint} was formatted for {hosted}, not {}; {WIPE}", describe_cells(moved))
+        });
+    }
+    for located in survey.cells.iter().filter(|located| !moved.contains(located.cell)) {
+        let cell = located.cell;
+        if located.addresses.contains(&target.client_address) {
+            return Err(format!(
+                "{endpoint} is in use: a member of cell {cell} has that address. If its data is lost, run \
+                 `lockstep members replace`"
+            ));
+        }
+        if let Some(other) = located.view.iter().find_map(|view| view.member(*node)).filter(|_| !is_member) {
+            let other = &other.client_address;
+            return Err(format!(
+                "{endpoint} was formatted as node {node}, which is the id of {other}; {WIPE}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// A target has one link per node id, so it could not tell two sources with the same id apart.
+fn validate_source_ids(cells: &[CellView]) -> Result<(), String> {
+    let members = cells.iter().flat_map(|view| &view.members.members);
+    for member in members.clone() {
+        let is_twin =
+            |other: &&MemberDetailInfo| other.node == member.node && other.incarnation != member.incarnation;
+        if let Some(twin) = members.clone().find(is_twin) {
+            let (first, second) = (&member.client_address, &twin.client_address);
+            return Err(format!(
+                "{first} and {second} both have the id {}, so their cells cannot share a group; first run \
+                 `lockstep members replace {second} NEW_NODE`",
+                member.node
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Accepts a voter as a target only if this resumes a move.
+fn validate_voters(cells: &[CellView], targets: &[Target]) -> Result<(), String> {
+    if cells.iter().any(CellView::is_unfinished) {
+        return Ok(());
+    }
+    // A run may have stopped between removing a dead learner and adding its successor.
+    let has_successor = targets.iter().any(|it| it.hosted().is_some() && cells[0].member(it.node).is_none());
+    for Target { endpoint, node, .. } in targets {
+        let mut voters = cells.iter().filter_map(|view| view.member(*node));
+        if voters.any(|voter| !has_successor || voter.replaces == NodeId(0)) {
+            return Err(format!(
+                "{endpoint} is in use: it is node {node}, a voter of these cells. Pass empty nodes, or change \
+                 single members with `lockstep members`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Explains why a cell has no plan.
+pub(super) fn explain(view: &CellView, targets: &[Target], error: MembershipError) -> String {
+    let cell = view.cell;
+    let unusable = |node| targets.iter().find(|target| target.node == node).map_or("", |it| &it.endpoint);
+    match error {
+        MembershipError::IdTaken { node, .. } => {
+            format!(
+                "{} is node {node}, an id that cell {cell} has already used or skipped; {WIPE}",
+                unusable(node)
+            )
+        }
+        MembershipError::Full => format!(
+            "cell {cell} would have more than {MEMBERS_MAX} members, counting its voters and all targets; list \
+             fewer targets, and add the others later with `lockstep members add`"
+        ),
+        error => format!("cell {cell}: {error}"),
+    }
+}

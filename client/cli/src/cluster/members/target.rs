@@ -1,0 +1,216 @@
+//! A node that is about to be added to cells. It is either formatted to join them, or waits with an empty data
+//! directory and is formatted here.
+
+use std::time::Instant;
+
+use lockstep_client::Error;
+use lockstep_client::admin::{members_of, provision, status_of};
+use lockstep_client::core::{MembersInfo, MembershipChange, NodeInfo};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status;
+use lockstep_inspect::text::pluralize;
+use lockstep_wire::provision::{Assignment, Contact};
+use lockstep_wire::{CellId, CellSet, ClusterId, Incarnation, NodeId, Rows, Status};
+
+use super::Failure;
+use super::survey::{Survey, contacts};
+use super::validate::join_error;
+use super::view::CellView;
+use crate::cluster::init::ATTEMPT_TIMEOUT;
+use crate::output::print_stderr;
+
+/// What a node said about itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    /// The address on the command line.
+    pub(crate) endpoint: String,
+    /// For an empty node, 0 until [`assign_ids`] has chosen it.
+    pub(crate) node: NodeId,
+    /// Zero for an empty node.
+    pub(crate) incarnation: Incarnation,
+    pub(crate) peer_address: String,
+    pub(crate) client_address: String,
+    pub(crate) state: State,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum State {
+    Empty { nonce: u64 },
+    Formatted(Box<MembersInfo>),
+}
+
+impl Target {
+    /// Queries a node, and waits until `deadline` if it is formatting or starting.
+    ///
+    /// Fails if it is unreachable, does not fit the cluster, or has retired all its cells.
+    pub(crate) async fn query(
+        cluster: &Cluster,
+        endpoint: &str,
+        deadline: Instant,
+    ) -> Result<Target, Failure> {
+        loop {
+            match Target::query_once(cluster, endpoint).await {
+                Err(Failure::Error(
+                    Error::Unavailable { .. } | Error::Rejected { status: Status::Conflict, .. },
+                )) if Instant::now() < deadline => tokio::time::sleep(status::RETRY_INTERVAL).await,
+                Err(Failure::Error(Error::Unavailable { last_error, .. })) => {
+                    let operation = format!("the new node {endpoint} is unreachable");
+                    return Err(Error::Unavailable { operation, last_error }.into());
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn query_once(cluster: &Cluster, endpoint: &str) -> Result<Target, Failure> {
+        let (timeout, credentials) = (ATTEMPT_TIMEOUT.min(cluster.timeout), &cluster.credentials);
+        if let Some(empty) = provision(endpoint, None, timeout, credentials).await? {
+            if empty.cells != cluster.cells {
+                return Err(Failure::Refused(format!(
+                    "{endpoint} is configured for another cell count; set `cells = {}` in its `[unattended]` \
+                     table and restart it",
+                    cluster.cells
+                )));
+            }
+            return Ok(Target {
+                endpoint: endpoint.to_owned(),
+                node: NodeId(0),
+                incarnation: Incarnation([0; 16]),
+                peer_address: empty.peer_address,
+                client_address: empty.client_address,
+                state: State::Empty { nonce: empty.nonce },
+            });
+        }
+        // Accept any cluster id, in order to explain a mismatch.
+        let query = |cell| members_of(endpoint, (ClusterId::default(), cell), timeout, credentials);
+        let info = match query(CellId(0)).await {
+            Err(Error::NotHosted { node, .. }) => query(first_cell(cluster, endpoint, &node)?).await?,
+            result => result?,
+        };
+        first_cell(cluster, endpoint, &info.clone().into())?;
+        Ok(Target {
+            endpoint: endpoint.to_owned(),
+            node: info.node,
+            incarnation: info.incarnation,
+            peer_address: info.peer_address.clone(),
+            client_address: info.client_address.clone(),
+            state: State::Formatted(Box::new(info)),
+        })
+    }
+
+    /// Returns the node's cells, or `None` if it is empty.
+    pub(crate) fn hosted(&self) -> Option<CellSet> {
+        match &self.state {
+            State::Empty { .. } => None,
+            State::Formatted(info) => Some(info.hosted),
+        }
+    }
+
+    pub(crate) fn has_address(&self, address: &str) -> bool {
+        address == self.peer_address || address == self.client_address
+    }
+
+    /// Returns the request that adds the node to a cell.
+    pub(crate) fn addition(&self) -> MembershipChange {
+        MembershipChange::AddLearner {
+            node: self.node,
+            incarnation: self.incarnation,
+            peer_address: self.peer_address.clone(),
+            client_address: self.client_address.clone(),
+        }
+    }
+
+    /// Checks that a formatted node is ready to join `cells`, which it must host.
+    pub(crate) async fn check(&self, cluster: &Cluster, cells: &[CellView]) -> Result<(), Failure> {
+        let State::Formatted(info) = &self.state else { return Ok(()) };
+        for view in cells {
+            let own =
+                status_of(&self.endpoint, (cluster.id, view.cell), cluster.timeout, &cluster.credentials)
+                    .await?;
+            if let Some(reason) = join_error(&view.members, info, &own.role) {
+                return Err(Failure::Refused(reason));
+            }
+            if own.access_checksum != view.access_checksum {
+                return Err(Failure::Refused(format!(
+                    "node {} has other `admins` or another deny-list than node {}; copy `admins` and \
+                     `tls.deny_list` into its configuration, and restart it",
+                    self.node, view.members.node
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a cell that a formatted node hosts, or why the node cannot join the cluster.
+pub(super) fn first_cell(cluster: &Cluster, endpoint: &str, info: &NodeInfo) -> Result<CellId, String> {
+    let node = format!("node {} at {endpoint}", info.node);
+    if info.cluster != cluster.id {
+        return Err(format!(
+            "{node} is part of cluster {}, not {}; check the address, or reformat the node if that cluster \
+             does not need it",
+            info.cluster, cluster.id
+        ));
+    }
+    if info.cells != cluster.cells {
+        return Err(format!(
+            "{node} was formatted with {}, but the cluster has {}; reformat it with --cells {}",
+            pluralize(info.cells, "cell"),
+            pluralize(cluster.cells, "cell"),
+            cluster.cells
+        ));
+    }
+    let retired = || format!("{node} was removed from all its cells; to reuse it, delete its data directory");
+    info.hosted.iter().next().ok_or_else(retired)
+}
+
+/// Gives the empty nodes ids above those of all reachable cells and all other targets, in the given order.
+pub(crate) fn assign_ids(targets: &mut [Target], survey: &Survey) -> Result<(), String> {
+    let mut highest = targets.iter().map(|target| target.node).fold(survey.node_max(), NodeId::max);
+    for target in targets.iter_mut().filter(|target| target.hosted().is_none()) {
+        highest = NodeId(highest.0.checked_add(1).ok_or("the cluster has run out of node ids")?);
+        target.node = highest;
+    }
+    Ok(())
+}
+
+/// Formats the empty nodes to host `cells`, waits until `deadline` for them to start, and checks them.
+pub(crate) async fn format_empty(
+    cluster: &Cluster,
+    targets: &mut [Target],
+    cells: &[CellView],
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let hosted: CellSet = cells.iter().map(|view| view.cell).collect();
+    let is_taken = |address: &str| targets.iter().any(|target| target.has_address(address));
+    let contacts = contacts(cells.iter().map(|view| &view.members), is_taken);
+    let contacts = contacts.iter().map(|member| Contact {
+        node: member.node,
+        peer_address: &member.peer_address,
+        client_address: &member.client_address,
+    });
+    let contacts: Vec<Contact<'_>> = contacts.collect();
+    for Target { endpoint, node, state, .. } in &*targets {
+        let State::Empty { nonce } = *state else { continue };
+        let assignment = Assignment {
+            nonce,
+            cluster: cluster.id,
+            node: *node,
+            hosted,
+            contacts: Rows::Slice(&contacts),
+            ignores_backups: false,
+        };
+        provision(endpoint, Some(assignment), cluster.timeout, &cluster.credentials).await?;
+        print_stderr(&format!("formatting {endpoint} as node {node}"));
+    }
+    for target in targets.iter_mut().filter(|target| target.hosted().is_none()) {
+        let started = Target::query(cluster, &target.endpoint, deadline).await?;
+        if started.node != target.node || started.hosted() != Some(hosted) {
+            let Target { endpoint, node, .. } = target;
+            return Err(Failure::Refused(format!("{endpoint} did not start as node {node}; check its log")));
+        }
+        started.check(cluster, cells).await?;
+        *target = started;
+    }
+    Ok(())
+}
