@@ -39,7 +39,7 @@ EVENT = 0x0180
 ACQUIRE_LEASE, RENEW_LEASE, RELEASE_LEASE = 0x0116, 0x0117, 0x0118
 
 OK, QUEUED, TIMED_OUT, LOST, SESSION_EXPIRED, SESSION_UNKNOWN = 0, 1, 2, 4, 8, 9
-NOT_ATTACHED, NOT_LEADER, SHUTTING_DOWN, UNAUTHENTICATED = 10, 11, 21, 24
+NOT_ATTACHED, NOT_LEADER, SHUTTING_DOWN, UNAUTHENTICATED, NOT_HOSTED = 10, 11, 21, 24, 27
 DONE = {0, 1, 2, 4, 5, 6, 20}  # the request was processed (5)
 PERMANENT = {3, 7, 8, 9, 12, 16, 17, 18, 22, 24}  # never retry; all remaining statuses are retryable
 REASONS = dict(enumerate("released cancelled expired closed revoked max-hold restored".split()))
@@ -145,7 +145,7 @@ def start_tls(plain, host):
 class Connection:
     """A connection to one member for one cell. The constructor performs the handshake."""
 
-    def __init__(self, address, cell, cluster, timeout, awaits_leader=False):
+    def __init__(self, address, cell, cluster, timeout, awaits_leader=False, was_accepted=False):
         host, port = address.rsplit(":", 1)
         self.cell, self.correlation, self.received, self.poll = cell, 0, b"", select.poll()
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
@@ -158,8 +158,9 @@ class Connection:
             hello = pack("u16 u16 id16", PROTOCOL, PROTOCOL, cluster) + role + pack("bytes", bearer_token(self.socket))
             status, reply = self.request(HELLO, hello, timeout)
             detail, _, self.node, self.cluster = reply.read("text u16 u16 id16")
-            if status != OK:
-                is_final = status == UNAUTHENTICATED and not any(cluster)  # later, held locks outlast it
+            self.is_hosted = status == OK  # otherwise, the node only names the cell's members
+            if status not in (OK, NOT_HOSTED):
+                is_final = status == UNAUTHENTICATED and not was_accepted  # later, held locks outlast it
                 raise (Rejected if is_final else ConnectionError)(f"{address} rejected the handshake: {detail}")
             reply.read("id16 u32 u32")  # incarnation, minimum and maximum TTL
             self.leader, self.leader_address, self.cells = reply.read("u16 text u16")
@@ -229,7 +230,7 @@ class Members:
         if parts[:2] != ["", "ls"] or len(parts) < 4:
             raise Rejected(f"{name!r} is not of the form /ls/<namespace>/<name>")
         self.namespace, self.cell, self.cluster = parts[2], None, bytes(16)
-        self.epoch, self.bootstrap = -1, None
+        self.epoch, self.bootstrap, self.was_accepted = -1, None, False
         self.seeds, self.known = endpoints.split(","), []
         self.hint, self.last = "", ""  # the reported leader, and the last address tried
         self.mark_healthy()
@@ -242,17 +243,21 @@ class Members:
         """Connects to the next member. After an OSError, call it again.
 
         The reported leader comes first. Each member is tried once per round, with exponential backoff between rounds,
-        so stale leader hints cannot cause a busy loop.
+        so stale leader hints cannot cause a busy loop. Once members are known, a round includes only one other seed,
+        because the seeds may belong to a node group that is down.
         """
-        candidates = dict.fromkeys([self.hint, *self.known, *self.seeds])
+        others = [seed for seed in self.seeds if seed not in self.known]
+        candidates = dict.fromkeys([self.hint, *self.known, *(others[:1] if self.known else others)])
         left = [address for address in candidates if address and address not in self.tried]
         if not left:
             time.sleep(self.backoff * random.uniform(0.5, 1))
             self.tried, self.backoff = set(), min(2 * self.backoff, 1.0)
+            self.seeds.sort(key=lambda seed: seed in others[:1])  # the next round tries another
             left = [address for address in candidates if address]
         address, self.last, self.hint = left[0], left[0], ""
         self.tried.add(address)
-        connection = Connection(address, self.cell or 0, self.cluster, timeout, to_leader and self.cell is not None)
+        awaits_leader = to_leader and self.cell is not None
+        connection = Connection(address, self.cell or 0, self.cluster, timeout, awaits_leader, self.was_accepted)
         if self.cell is None:  # routing needs the cell count from the first handshake
             self.cell = zlib.crc32(self.namespace.encode()) % connection.cells
             connection.close()
@@ -263,6 +268,10 @@ class Members:
                 raise ConnectionError(f"{address} was reformatted or restored with an old epoch, so its fences went back")
             self.epoch, self.bootstrap = max(self.epoch, connection.epoch), connection.bootstrap
         self.known, self.cluster = connection.members or self.known, connection.cluster
+        if not connection.is_hosted:
+            connection.close()
+            raise ConnectionError(f"{address} does not host cell {self.cell}")
+        self.was_accepted = True
         if to_leader and connection.leader != connection.node:
             connection.close()
             self.hint = connection.leader_address

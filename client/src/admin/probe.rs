@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
 use crate::api::client::call_timeout_ms;
-use crate::api::discovery::{discover, pinned_config, start_probes};
+use crate::api::discovery::{Prober, pinned_config};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
 use crate::core::{
@@ -81,7 +81,7 @@ pub async fn change_members(
 }
 
 /// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count, the node's
-/// own cells and the members of cell 0.
+/// own cells, and the members of a cell that has accepted the credentials.
 ///
 /// # Errors
 ///
@@ -92,9 +92,8 @@ pub async fn cluster_at(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
-    discover(endpoints, &start_probes(&system()?, endpoints, timeout, credentials)?)
-        .await
-        .map(|(_, node)| node)
+    let prober = Prober { host: &system()?, timeout, credentials };
+    prober.discover(endpoints, &prober.start(endpoints)?).await.map(|(_, node)| node)
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.

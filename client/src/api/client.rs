@@ -11,13 +11,14 @@ use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
 use tokio::sync::{Mutex, watch};
 
 use crate::api::claim::Owners;
-use crate::api::discovery::{discover, start_probes};
+use crate::api::discovery::Prober;
 use crate::api::driver::{Command, Handle, start};
 use crate::api::election::{Shutdown, unless};
 use crate::api::lock::{BACKOFF_MAX, Lock};
 use crate::api::route::{Router, SharedRoutes};
 use crate::api::session::{Session, unexpected_outcome};
 use crate::api::watch::{Observer, Watch};
+use crate::core::link::AddressBook;
 use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time, truncate_utf8};
 use crate::error::{Error, ErrorKind};
 use crate::runtime::credentials::Credentials;
@@ -232,17 +233,14 @@ impl Client {
             (None, _) => {}
         }
         let mut endpoints = self.0.config.endpoints.clone();
+        let Config { call_timeout, credentials, .. } = &self.0.config;
+        let prober = Prober { host: self.host(), timeout: *call_timeout, credentials };
         let mut probes = self.0.probes.borrow().clone();
         if probes.is_empty() {
-            probes = start_probes(
-                self.host(),
-                &endpoints,
-                self.0.config.call_timeout,
-                &self.0.config.credentials,
-            )?;
+            probes = prober.start(&endpoints)?;
             self.0.probes.send_replace(probes.clone());
         }
-        let found = discover(&endpoints, &probes).await;
+        let found = prober.discover(&endpoints, &probes).await;
         self.0.probes.send_replace(Vec::new());
         let (first, info) = found.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
         // Remember all members, in case this one fails before the first request.
@@ -258,7 +256,9 @@ impl Client {
     /// Starts one driver per cell.
     pub(crate) fn start(&self, discovery: Discovery, seed: u64) {
         let (Discovery { cluster, cells, endpoints, first }, config) = (discovery, &self.0.config);
+        let book = AddressBook::default();
         let configs = (0..cells).map(|cell| ClientConfig {
+            book: book.clone(),
             call_timeout_ms: call_timeout_ms(config.call_timeout),
             grace_ms: call_timeout_ms(config.grace),
             first_endpoint: Some(first),

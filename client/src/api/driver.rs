@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lockstep_wire::reply::EndReason;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
+use self::handle::HandleInner;
 pub(crate) use self::handle::{Command, Handle, ReplySender};
-use self::handle::{HandleInner, MemberList};
 use crate::api::hold::{Hold, HoldState, LossNotifier};
 use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
@@ -47,10 +47,9 @@ pub(crate) fn start(
     routes: Option<&SharedRoutes>,
     credentials: &Credentials,
 ) -> Vec<Handle> {
-    let member_list = watch::Sender::new(Vec::new());
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), member_list.clone());
+        let handle = Handle::new(Arc::clone(host), commands, routes.cloned());
         let config = ClientConfig { token: credentials.token.clone(), ..config };
         let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());
@@ -72,9 +71,6 @@ struct Driver {
     credentials: Credentials,
     core: ClientCore,
     cell: lockstep_wire::CellId,
-    /// Shared between drivers, so that a long-unused cell still knows the current members.
-    member_list: MemberList,
-    member_updates: watch::Receiver<Vec<String>>,
     inbox: mpsc::UnboundedReceiver<Command>,
     /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
     inner: Weak<HandleInner>,
@@ -102,8 +98,6 @@ impl Driver {
             host: Arc::clone(&inner.host),
             credentials,
             core: ClientCore::new(config, inner.host.now()),
-            member_updates: inner.member_list.subscribe(),
-            member_list: inner.member_list.clone(),
             inbox,
             inner: Arc::downgrade(inner),
             sockets: Sockets::default(),
@@ -149,7 +143,6 @@ impl Driver {
                     None => ends_at = Some(tokio::time::Instant::now() + LINGER),
                 },
                 (connection, event) = self.sockets.next(&mut self.buffer) => self.on_socket_event(connection, event),
-                Ok(()) = self.member_updates.changed() => self.learn_members(),
                 () = sleep.as_mut() => {
                     sleeps_until = Time(0);
                     self.core.on_tick(self.host.now());
@@ -177,14 +170,7 @@ impl Driver {
         }
     }
 
-    fn learn_members(&mut self) {
-        self.core.learn_members(&self.member_updates.borrow_and_update());
-    }
-
     fn on_command(&mut self, command: Command) {
-        if self.member_updates.has_changed().unwrap_or(false) {
-            self.learn_members();
-        }
         let now = self.host.now();
         match command {
             Command::Open { reply, .. } if self.is_closed => {
@@ -337,10 +323,6 @@ impl Driver {
                 }
             }
             Event::Confirmed { .. } => {}
-            Event::MembersLearned { members } => {
-                tracing::debug!(?members, "member list updated");
-                self.member_list.send_replace(members);
-            }
             Event::ReleaseRequested { acquire, .. } => {
                 if let Some(hold) = self.holds.get(&acquire) {
                     hold.request_release();

@@ -2,6 +2,7 @@
 
 use lockstep_wire::{CellId, ClusterId};
 
+use crate::core::link::AddressBook;
 use crate::core::token_source::TokenSource;
 
 /// Configuration of a [`ClientCore`](super::ClientCore).
@@ -13,6 +14,9 @@ pub struct ClientConfig {
     pub cluster: ClusterId,
     /// At least one member address as `host:port`. The rest are discovered.
     pub endpoints: Vec<String>,
+    /// The discovered addresses. The cores of one client should share it, so that an idle one can find a cell that
+    /// has moved.
+    pub book: AddressBook,
     /// Human-readable client name.
     pub client_id: String,
     /// Sent in every Hello. The driver must not use it on a plaintext connection, except over loopback.
@@ -28,7 +32,7 @@ pub struct ClientConfig {
     /// Stay with the connected member even if it is not the leader, and treat a rejected Hello as final. Used
     /// for `status` and `members`, which any member serves.
     pub is_pinned: bool,
-    /// Index of the endpoint to try first. Random if `None`.
+    /// Index of the endpoint to try first, until another has answered. Random if `None`.
     pub first_endpoint: Option<usize>,
     /// Size of a watch's unconsumed batches above which the watch is paused.
     pub watch_buffer_bytes: usize,
@@ -45,6 +49,7 @@ impl ClientConfig {
             cell,
             cluster: ClusterId::default(),
             endpoints,
+            book: AddressBook::default(),
             client_id: client_id.to_owned(),
             token: None,
             seed,

@@ -196,14 +196,12 @@ impl Leases {
         self.link.on_tick(now);
     }
 
-    /// Connects if needed and sends pending requests. Returns the member list if it changed.
-    pub fn flush(&mut self, now: Time) -> Option<Vec<String>> {
-        let mut learned = None;
+    /// Connects if needed and sends pending requests.
+    pub fn flush(&mut self, now: Time) {
         while let Some(event) = self.link.poll_event() {
             match event {
                 LinkEvent::Ready => {}
                 LinkEvent::Lost(calls) => calls.into_iter().for_each(|id| self.resend(id)),
-                LinkEvent::MembersLearned(members) => learned = Some(members),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
         }
@@ -217,7 +215,6 @@ impl Leases {
             pending.sent_at = now;
         }
         self.link.expect_replies(now);
-        learned
     }
 
     /// Returns when [`Leases::on_tick`] must be called next.
@@ -233,11 +230,6 @@ impl Leases {
     /// Returns the next [`Event::Queued`] or [`Event::Finished`].
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
-    }
-
-    /// Adds member addresses that another link has discovered.
-    pub fn learn_members(&mut self, members: &[String]) {
-        self.link.learn_members(members.iter().map(String::as_str));
     }
 
     /// Returns the leader's address, if the connection is ready.

@@ -6,6 +6,7 @@
 //! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
 //! connection and never causes a panic.
 
+mod address_book;
 mod endpoints;
 mod known_cell;
 mod probe;
@@ -21,6 +22,7 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Lineage, NodeId, Rows, Status, Term};
 
+pub use self::address_book::AddressBook;
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
 pub use self::known_cell::KnownCell;
@@ -64,8 +66,6 @@ pub enum LinkEvent<T> {
     Ready,
     /// The connection ended. The requests with these tags were in flight and may have executed.
     Lost(Vec<T>),
-    /// The members' client addresses changed.
-    MembersLearned(Vec<String>),
     /// Reconnecting will not help: the cluster was replaced, or a pinned member rejected the handshake.
     Failed(Failure),
 }
@@ -163,6 +163,7 @@ impl<T> Link<T> {
         let cell = if config.is_proxy { config.cell.0 } else { 0 };
         let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
         let mut rng = Rng::new(config.seed ^ id_base);
+        let book = if target == Target::Pinned { AddressBook::default() } else { config.book.clone() };
         Link {
             cell: config.cell,
             cluster: config.cluster,
@@ -179,7 +180,7 @@ impl<T> Link<T> {
             hosted: CellSet::default(),
             target,
             attempt_timeout_ms: config.attempt_timeout_ms.max(1),
-            endpoints: Endpoints::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
+            endpoints: Endpoints::new(config, book, &mut rng),
             rng,
             phase: Phase::Idle,
             connection: ConnectionId(id_base),
@@ -385,11 +386,6 @@ impl<T> Link<T> {
         self.endpoints.reset();
     }
 
-    /// Updates the member list and returns whether it changed.
-    pub fn learn_members<'m>(&mut self, members: impl Iterator<Item = &'m str>) -> bool {
-        self.target != Target::Pinned && self.endpoints.learn(members, &mut self.rng)
-    }
-
     /// Records an error of the current member without failing over.
     pub fn record_error(&mut self, reason: &str) {
         self.endpoints.record_error(reason);
@@ -414,7 +410,7 @@ impl<T> Link<T> {
         &self.endpoints.address
     }
 
-    /// Returns the number of cells, which is 0 until a member has accepted a Hello.
+    /// Returns the number of cells, which is 0 until a node has accepted or redirected a Hello.
     pub fn cells(&self) -> u16 {
         self.cells
     }
@@ -557,10 +553,8 @@ impl<T> Link<T> {
         if status != Status::Ok {
             return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);
         }
-        self.cluster = cluster;
-        self.cells = hello.cells;
         self.hosted = hello.hosted;
-        self.on_members(&hello.members);
+        self.on_located(hello);
         self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
         if hello.leader != NodeId(0) && hello.term != self.term {
             if self.term != Term(0) && hello.term > self.term {
@@ -579,6 +573,7 @@ impl<T> Link<T> {
             self.endpoints.on_leader(hello.leader_address);
         }
         self.member = hello.node;
+        self.probes.forget_unanswered();
         self.phase = Phase::Ready;
         self.events.push_back(LinkEvent::Ready);
     }
@@ -586,24 +581,28 @@ impl<T> Link<T> {
     /// Follows a node's directory to the cell's members.
     fn on_not_hosted(&mut self, hello: &HelloReply<'_>, now: Time) {
         let HelloReply { cluster, node, cells, hosted, detail, .. } = *hello;
-        let members: Vec<String> = hello.members.iter().map(|member| member.0.to_owned()).collect();
         self.endpoints.on_own_node();
         if self.target == Target::Pinned {
             self.fail_over(detail, "", now);
+            let members = hello.members.iter().map(|member| member.0.to_owned()).collect();
             let node = Box::new(NodeInfo { cluster, node, cells, hosted, members });
             return self.events.push_back(LinkEvent::Failed(Failure::NotHosted(node)));
         }
+        self.endpoints.end_pass_at_other_node();
+        self.on_located(hello);
+        self.fail_over(detail, "", now);
+    }
+
+    /// Learns from a node of the expected cluster, whether or not it hosts the cell.
+    fn on_located(&mut self, hello: &HelloReply<'_>) {
+        self.cluster = hello.cluster;
+        self.cells = hello.cells;
         self.on_members(&hello.members);
-        let hint = self.endpoints.select_other(now, &mut self.rng).filter(|_| !members.is_empty());
-        self.close();
-        let retry_at = self.endpoints.fail_over(now, detail, &hint.unwrap_or_default(), &mut self.rng);
-        self.phase = Phase::Backoff(retry_at);
     }
 
     fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {
-        let members = || members.iter().map(|member| member.0);
-        if self.learn_members(members()) {
-            self.events.push_back(LinkEvent::MembersLearned(members().map(str::to_owned).collect()));
+        if self.target != Target::Pinned {
+            self.endpoints.learn(members.iter().map(|member| member.0));
         }
     }
 }

@@ -80,11 +80,6 @@ pub enum Event {
         /// When the request was sent.
         sent_at: Time,
     },
-    /// The member list changed.
-    MembersLearned {
-        /// Client addresses as `host:port`.
-        members: Vec<String>,
-    },
     /// An operator asked the holder to release. Emitted at most once per hold, after its grant.
     ReleaseRequested {
         /// The session that holds the lock.

@@ -196,13 +196,6 @@ impl ClientCore {
         self.events.pop_front().or_else(|| self.leases.poll_event())
     }
 
-    /// Adds member addresses that another core has discovered.
-    pub fn learn_members(&mut self, members: &[String]) {
-        self.link.learn_members(members.iter().map(String::as_str));
-        self.watches.learn_members(members);
-        self.leases.learn_members(members);
-    }
-
     /// Returns whether the hold is valid at `now`.
     pub fn is_held(&self, acquire: CallId, now: Time) -> bool {
         self.safe_until(acquire).is_some_and(|until| now < until)
@@ -296,12 +289,8 @@ impl ClientCore {
     /// Runs after every input: connects if needed and sends pending requests.
     fn flush(&mut self) {
         self.handle_link_events();
-        if let Some(members) = self.watches.flush(self.now) {
-            self.on_members(members);
-        }
-        if let Some(members) = self.leases.flush(self.now) {
-            self.on_members(members);
-        }
+        self.watches.flush(self.now);
+        self.leases.flush(self.now);
         if let Some(name) = self.watches.poll_revision_read() {
             let call = self.new_call(None, Body::Query(Query::Lock { name }));
             self.revision_read = Some(call);
@@ -323,15 +312,9 @@ impl ClientCore {
                     }
                 }
                 LinkEvent::Lost(requests) => self.on_connection_lost(requests),
-                LinkEvent::MembersLearned(members) => self.on_members(members),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
         }
-    }
-
-    fn on_members(&mut self, members: Vec<String>) {
-        self.learn_members(&members);
-        self.events.push_back(Event::MembersLearned { members });
     }
 
     /// Closes the connection and moves on to another member.

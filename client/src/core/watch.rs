@@ -99,7 +99,6 @@ impl WatchLink {
 pub struct Watches {
     config: ClientConfig,
     known: KnownCell,
-    members: Vec<String>,
     entries: BTreeMap<WatchId, Entry>,
     links: Vec<WatchLink>,
     /// Watches that need a revision read. A read that began before a watch was added could be stale for it.
@@ -116,10 +115,8 @@ impl Watches {
     /// Creates an empty set, which has no connections.
     pub fn new(config: &ClientConfig, known: &KnownCell) -> Watches {
         Watches {
-            // Starting at a random member spreads clients over the cell.
-            config: ClientConfig { first_endpoint: None, ..config.clone() },
+            config: config.clone(),
             known: known.clone(),
-            members: Vec::new(),
             entries: BTreeMap::new(),
             links: Vec::new(),
             added: BTreeSet::new(),
@@ -241,14 +238,6 @@ impl Watches {
         }
     }
 
-    /// Updates the member list.
-    pub fn learn_members(&mut self, members: &[String]) {
-        self.members = members.to_vec();
-        for shared in &mut self.links {
-            shared.link.learn_members(members.iter().map(String::as_str));
-        }
-    }
-
     /// Handles an established connection.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
         self.links.iter_mut().for_each(|shared| shared.link.on_connected(connection, now));
@@ -292,16 +281,13 @@ impl Watches {
         deadlines.flatten().chain(self.retries.first()).min()
     }
 
-    /// Opens and closes connections as needed, and sends pending requests. Returns the member list if a
-    /// member reported a new one.
-    pub fn flush(&mut self, now: Time) -> Option<Vec<String>> {
-        let mut learned = None;
+    /// Opens and closes connections as needed, and sends pending requests.
+    pub fn flush(&mut self, now: Time) {
         for index in 0..self.links.len() {
             while let Some(event) = self.links[index].link.poll_event() {
                 match event {
                     LinkEvent::Ready => {}
                     LinkEvent::Lost(ids) => self.on_lost(index, ids),
-                    LinkEvent::MembersLearned(members) => learned = Some(members),
                     LinkEvent::Failed(failure) => self.fail_all(&failure),
                 }
             }
@@ -327,7 +313,6 @@ impl Watches {
                 shared.link.expect_input(shared.last_contact.plus_ms(SILENCE_MS_MAX / 2));
             }
         }
-        learned
     }
 
     /// Returns the next action for the driver.
@@ -345,10 +330,8 @@ impl Watches {
         let index = free.unwrap_or(self.links.len());
         if free.is_none() {
             let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of links");
-            let mut link = Link::new(&self.config, &self.known, Target::AnyMember, number);
-            link.learn_members(self.members.iter().map(String::as_str));
             self.links.push(WatchLink {
-                link,
+                link: Link::new(&self.config, &self.known, Target::AnyMember, number),
                 buffer: ReadBuffer::default(),
                 assigned: 0,
                 active: 0,

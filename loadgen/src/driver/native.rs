@@ -305,10 +305,7 @@ fn is_from_leader(event: &Event) -> bool {
         Event::Finished { outcome, .. } => {
             matches!(outcome, Outcome::Opened { .. } | Outcome::Granted(_) | Outcome::Released)
         }
-        Event::SessionChanged { .. }
-        | Event::HoldLost { .. }
-        | Event::MembersLearned { .. }
-        | Event::ReleaseRequested { .. } => false,
+        Event::SessionChanged { .. } | Event::HoldLost { .. } | Event::ReleaseRequested { .. } => false,
     }
 }
 

@@ -118,10 +118,7 @@ impl<C: Sessions> Workload<C> for IdleClients {
                 self.connection.recorder.on_scheduled_failure(Operation::Heartbeat, "JEOPARDY", detail, now);
             }
             Event::HoldLost { .. } => self.connection.recorder.on_error("HOLD_LOST", "", now),
-            Event::SessionChanged { .. }
-            | Event::Queued { .. }
-            | Event::MembersLearned { .. }
-            | Event::ReleaseRequested { .. } => {}
+            Event::SessionChanged { .. } | Event::Queued { .. } | Event::ReleaseRequested { .. } => {}
         }
     }
 

@@ -294,10 +294,7 @@ impl<C: Sessions> Workload<C> for Pairs {
             }
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
             Event::HoldLost { session, acquire, reason } => self.on_hold_lost(session, acquire, reason, now),
-            Event::SessionChanged { .. }
-            | Event::Confirmed { .. }
-            | Event::MembersLearned { .. }
-            | Event::ReleaseRequested { .. } => {}
+            Event::SessionChanged { .. } | Event::Confirmed { .. } | Event::ReleaseRequested { .. } => {}
         }
     }
 

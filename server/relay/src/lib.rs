@@ -18,7 +18,7 @@ mod watch;
 
 use std::collections::VecDeque;
 
-use lockstep_client::core::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client::core::link::{AddressBook, Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
 use lockstep_client::core::retry::{Attempts, Sender};
 use lockstep_client::core::{
     Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
@@ -135,7 +135,9 @@ struct CellLinks {
 #[derive(Debug)]
 pub struct Relay {
     config: RelayConfig,
-    /// Learns the cluster id and the cell count, and is idle afterwards.
+    /// Shared by the links to all cells.
+    book: AddressBook,
+    /// Learns the cluster id and the cell count from any node, and is idle afterwards.
     discovery: Link<()>,
     discovery_buffer: ReadBuffer,
     /// Empty until the cell count is known.
@@ -156,14 +158,16 @@ impl Relay {
     pub fn new(mut config: RelayConfig) -> Relay {
         config.poll_timeout_ms = config.poll_timeout_ms.min(POLL_MS_MAX);
         config.call_timeout_ms = config.call_timeout_ms.min(CALL_MS_MAX);
+        let book = AddressBook::default();
         Relay {
             discovery: Link::new(
-                &link_config(&config, CellId(0)),
+                &link_config(&config, &book, CellId(0)),
                 &KnownCell::default(),
                 Target::AnyMember,
                 u16::MAX,
             ),
             discovery_buffer: ReadBuffer::default(),
+            book,
             config,
             cells: Vec::new(),
             routes: Routes::new(1),
@@ -431,13 +435,8 @@ impl Relay {
         if !self.cells.is_empty() {
             return;
         }
-        let mut members = Vec::new();
         self.discovery.on_tick(now);
-        while let Some(event) = self.discovery.poll_event() {
-            if let LinkEvent::MembersLearned(learned) = event {
-                members = learned;
-            }
-        }
+        while self.discovery.poll_event().is_some() {}
         self.stats.cells = self.discovery.cells();
         self.discovery.connect_if(self.stats.cells == 0, now);
         if self.stats.cells == 0 {
@@ -451,7 +450,7 @@ impl Relay {
                 watch_buffer_bytes: WATCH_BYTES,
                 // The cells share one limit.
                 watches_bytes_max: usize::MAX,
-                ..link_config(&self.config, cell)
+                ..link_config(&self.config, &self.book, cell)
             };
             // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
             let timeout_ms = config.attempt_timeout_ms;
@@ -465,7 +464,6 @@ impl Relay {
                 next_batch_at: now,
                 watches: Watches::new(&config, &known),
             });
-            self.links(cell).learn_members(&members);
         }
         self.calls.sorted_keys().into_iter().for_each(|id| self.enqueue(id));
     }
@@ -489,7 +487,6 @@ impl Relay {
             while let Some(event) = self.links(cell).uplinks[uplink].link.poll_event() {
                 match event {
                     LinkEvent::Ready => self.links(cell).uplinks[uplink].was_ready = true,
-                    LinkEvent::MembersLearned(members) => self.links(cell).learn_members(&members),
                     // Tokens may decrease in another cluster or lineage, so following it takes a restart.
                     LinkEvent::Failed(_) => {}
                     LinkEvent::Lost(sent) => {
@@ -559,17 +556,9 @@ impl Call {
     }
 }
 
-impl CellLinks {
-    fn learn_members(&mut self, members: &[String]) {
-        for uplink in &mut self.uplinks {
-            uplink.link.learn_members(members.iter().map(String::as_str));
-        }
-        self.watches.learn_members(members);
-    }
-}
-
-fn link_config(config: &RelayConfig, cell: CellId) -> ClientConfig {
+fn link_config(config: &RelayConfig, book: &AddressBook, cell: CellId) -> ClientConfig {
     ClientConfig {
+        book: book.clone(),
         is_proxy: true,
         attempt_timeout_ms: config.attempt_timeout_ms,
         ..ClientConfig::new(cell, config.endpoints.clone(), "", config.seed)

@@ -14,9 +14,7 @@ impl Relay {
     pub(crate) fn flush_watches(&mut self, cell: CellId, now: Time) {
         let links = self.links(cell);
         links.watches.on_tick(now);
-        if let Some(members) = links.watches.flush(now) {
-            links.learn_members(&members);
-        }
+        links.watches.flush(now);
         while let Some(event) = self.links(cell).watches.poll_event() {
             match event {
                 WatchEvent::Batch(WatchId(id), batch) => {

@@ -74,6 +74,7 @@ pub(crate) fn reload(files: ServerTls) -> io::Result<TlsState> {
 /// Fails if a TLS file is unusable.
 pub(crate) fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
     let Some(table) = &settings.proxy else { return Ok(None) };
+    // These include the node itself, which knows the members of every cell even if it hosts none.
     let endpoints = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let tls = settings.tls.as_ref().map(|options| options.to_client().load()).transpose()?.flatten();
     let defaults = config(endpoints, tls, &settings.http_hosts, "listen.http_hosts", table.memory_mib);

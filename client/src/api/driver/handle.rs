@@ -6,7 +6,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use lockstep_wire::Nonce;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::api::hold::{Hold, HoldState};
 use crate::api::operation::Operation;
@@ -105,7 +105,6 @@ pub(crate) struct HandleInner {
     process: Process,
     /// `None` for handles that do not route by name.
     routes: Option<SharedRoutes>,
-    pub(super) member_list: MemberList,
 }
 
 impl Drop for HandleInner {
@@ -123,9 +122,8 @@ impl Handle {
         host: Arc<dyn Host>,
         commands: mpsc::UnboundedSender<Command>,
         routes: Option<SharedRoutes>,
-        member_list: MemberList,
     ) -> Handle {
-        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes, member_list }))
+        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes }))
     }
 
     pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
@@ -182,6 +180,3 @@ impl Handle {
         }
     }
 }
-
-/// The latest member addresses learned by any of a client's drivers.
-pub(crate) type MemberList = watch::Sender<Vec<String>>;

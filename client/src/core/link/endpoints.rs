@@ -2,36 +2,43 @@
 //!
 //! Backoff grows with each failover and resets only when a member serves a request. This avoids hammering a
 //! member that accepts connections but makes no progress.
+//!
+//! A *pass* tries the cell's members, and then other nodes, until one of those names the members or times out. A dead
+//! group among the other nodes therefore delays a pass by one timeout at most.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::{ClusterId, NodeId};
+use lockstep_wire::{CellId, ClusterId, NodeId};
 
-use super::{Rng, Time};
+use super::{AddressBook, ClientConfig, Rng, Time};
 
 /// Maximum consecutive leader hints to follow. Breaks redirect loops.
 const HOPS_MAX: u32 = 3;
 /// Initial backoff; doubles with each failover.
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 1_000;
-/// Addresses to remember in addition to the configured endpoints and current members.
-const FORMER_MEMBERS_MAX: usize = 32;
 /// Maximum length of the error description.
 const ERROR_BYTES_MAX: usize = 600;
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    /// In connection order: current members first, then other known addresses.
+    cell: CellId,
+    book: AddressBook,
+    /// Selects the first member. It is random, to spread the reconnects after a leader failure.
+    rotation: usize,
+    /// A copy of the book in connection order: current members first, then other known addresses.
     endpoints: Vec<String>,
     /// Number of current members at the front of `endpoints`.
     members: usize,
     /// The initial endpoints, which are never evicted.
     configured: Vec<String>,
-    /// Endpoints tried in the current pass. Each is tried once before any is repeated; otherwise two removed
-    /// members with different member lists could trap the client.
+    /// The members tried in this pass, and the other nodes tried in recent ones. Each has its turn before any is
+    /// repeated; otherwise two removed members with different member lists could trap the client.
     tried: Vec<String>,
     hint: Option<String>,
     hops: u32,
+    /// Nodes other than members that were abandoned since the last backoff.
+    skips: usize,
     /// A member that timed out, and until when to avoid it.
     unresponsive: Option<(String, Time)>,
     /// Failovers since the last confirmation.
@@ -49,17 +56,22 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Starts at the endpoint with index `first`, or at a random one.
-    pub(super) fn new(mut endpoints: Vec<String>, first: Option<usize>, rng: &mut Rng) -> Endpoints {
-        assert!(!endpoints.is_empty(), "a client needs at least one endpoint");
-        let random = usize::try_from(rng.below(endpoints.len() as u64));
-        let first = first.unwrap_or(random.expect("index fits in usize")) % endpoints.len();
-        endpoints.rotate_left(first);
+    /// Until the book knows better, starts at the configured first endpoint or at a random one.
+    pub(super) fn new(config: &ClientConfig, book: AddressBook, rng: &mut Rng) -> Endpoints {
+        let mut configured = config.endpoints.clone();
+        assert!(!configured.is_empty(), "a client needs at least one endpoint");
+        let rotation = usize::try_from(rng.below(1 << 31)).expect("31 bits fit in usize");
+        configured.rotate_left(config.first_endpoint.unwrap_or(rotation) % config.endpoints.len());
+        book.extend(&configured);
         Endpoints {
+            cell: config.cell,
+            book,
+            rotation,
             tried: Vec::new(),
-            configured: endpoints.clone(),
-            endpoints,
+            configured,
+            endpoints: Vec::new(),
             members: 0,
+            skips: 0,
             hint: None,
             hops: 0,
             unresponsive: None,
@@ -72,31 +84,32 @@ impl Endpoints {
         }
     }
 
-    /// Updates the member list and returns whether it changed. The list is rotated randomly to spread
-    /// reconnects after a leader failure.
-    pub(super) fn learn<'m>(&mut self, members: impl Iterator<Item = &'m str>, rng: &mut Rng) -> bool {
-        let mut members: Vec<String> = members.map(str::to_owned).collect();
-        members.sort_unstable();
-        members.dedup();
-        let known = &self.endpoints[..self.members];
-        if members.is_empty() || members.len() == known.len() && members.iter().all(|it| known.contains(it)) {
-            return false;
-        }
-        let first = usize::try_from(rng.below(members.len() as u64)).expect("index fits in usize");
-        members.rotate_left(first);
-        self.members = members.len();
-        for address in self.configured.iter().chain(&self.endpoints) {
-            let is_kept = members.len() < self.members + self.configured.len() + FORMER_MEMBERS_MAX;
-            if is_kept && !members.contains(address) {
-                members.push(address.clone());
+    /// Updates the cell's members, for all links that share the book.
+    pub(super) fn learn<'m>(&mut self, members: impl Iterator<Item = &'m str>) {
+        self.book.set_members(self.cell, members.map(str::to_owned).collect());
+        self.refresh();
+    }
+
+    /// Adopts what this and other links have learned.
+    fn refresh(&mut self) {
+        self.endpoints = self.book.members(self.cell);
+        self.members = self.endpoints.len();
+        self.endpoints.rotate_left(self.rotation.checked_rem(self.members).unwrap_or(0));
+        for address in self.book.addresses().iter().chain(&self.configured) {
+            if !self.endpoints.contains(address) {
+                self.endpoints.push(address.clone());
             }
         }
-        self.endpoints = members;
-        true
+    }
+
+    /// Records that a probe has found a node of the expected cluster.
+    pub(super) fn on_probe_answer(&self, address: &str) {
+        self.book.on_answer(address);
     }
 
     /// Records that the current endpoint belongs to the expected cluster.
     pub(super) fn on_own_node(&mut self) {
+        self.book.on_answer(&self.address);
         self.probed.clear();
         self.reached.retain(|address| self.endpoints.contains(address));
         self.reached.insert(self.address.clone());
@@ -157,6 +170,25 @@ impl Endpoints {
     /// the failure, and each attempt would cost a full timeout.
     pub(super) fn mark_unresponsive(&mut self, until: Time) {
         self.unresponsive = Some((self.address.clone(), until));
+        self.book.on_silence(&self.address);
+        self.end_pass_at_other_node();
+    }
+
+    /// Starts over with the members, unless the current endpoint is one of them.
+    pub(super) fn end_pass_at_other_node(&mut self) {
+        if self.is_at_other_node() {
+            let members = &self.endpoints[..self.members];
+            self.tried.retain(|address| !members.contains(address));
+        }
+    }
+
+    /// Whether members are known, and the current endpoint is not among them.
+    pub(super) fn is_at_other_node(&self) -> bool {
+        self.members > 0 && !self.is_member(&self.address)
+    }
+
+    fn is_member(&self, address: &str) -> bool {
+        self.endpoints[..self.members].iter().any(|member| member == address)
     }
 
     /// Stops avoiding a member that has won an election since.
@@ -170,7 +202,8 @@ impl Endpoints {
             .is_some_and(|(unresponsive, until)| unresponsive == address && now < *until)
     }
 
-    /// Abandons the current member and returns when to connect again: immediately if `hint` is usable.
+    /// Abandons the current endpoint and returns when to connect again: immediately if `hint` is usable, or if the
+    /// endpoint is no member.
     pub(super) fn fail_over(&mut self, now: Time, reason: &str, hint: &str, rng: &mut Rng) -> Time {
         self.record_error(reason);
         if !hint.is_empty() {
@@ -187,6 +220,11 @@ impl Endpoints {
         }
         self.hops = 0;
         self.hint = None;
+        if self.is_at_other_node() && self.skips < self.endpoints.len() {
+            self.skips += 1;
+            return now;
+        }
+        self.skips = 0;
         let retry_at = now.plus_ns(self.backoff_ns(rng));
         self.failures = self.failures.saturating_add(1);
         retry_at
@@ -202,6 +240,7 @@ impl Endpoints {
 
     /// Selects the hinted member or the next endpoint.
     pub(super) fn select(&mut self, now: Time) -> String {
+        self.refresh();
         self.address = self.hint.take().unwrap_or_else(|| self.next_endpoint(now));
         if !self.tried.contains(&self.address) {
             self.tried.push(self.address.clone());
@@ -215,11 +254,24 @@ impl Endpoints {
         address.clone_into(&mut self.leader);
     }
 
-    /// Picks a random member to ask about the current one, or a configured endpoint if no member is known.
-    pub(super) fn select_other(&self, now: Time, rng: &mut Rng) -> Option<String> {
-        let known = if self.members == 0 { &self.endpoints[..] } else { &self.endpoints[..self.members] };
+    /// Picks a node to ask about the current one: a random member, or any address if no member is known.
+    ///
+    /// `silent` did not answer the previous probe. If it is a member too, the cell may have moved, so the node that
+    /// is most likely to know is asked instead.
+    pub(super) fn select_other(&mut self, silent: Option<&str>, now: Time, rng: &mut Rng) -> Option<String> {
+        if let Some(silent) = silent {
+            self.book.on_silence(silent);
+        }
+        self.refresh();
         let is_other =
             |it: &&String| **it != self.address && **it != self.leader && !self.is_unresponsive(it, now);
+        let (members, others) = self.endpoints.split_at(self.members);
+        if silent.is_some_and(|silent| self.is_member(silent))
+            && let Some(other) = others.iter().find(is_other)
+        {
+            return Some(other.clone());
+        }
+        let known = if members.is_empty() { others } else { members };
         let others: Vec<&String> = known.iter().filter(is_other).collect();
         let index = usize::try_from(rng.below(others.len().max(1) as u64)).expect("index fits in usize");
         others.get(index).map(|address| (*address).clone())
@@ -243,6 +295,7 @@ impl Endpoints {
         self.failures = 0;
         self.tried.clear();
         self.hops = 0;
+        self.skips = 0;
     }
 }
 
@@ -256,10 +309,15 @@ pub(crate) fn truncate_utf8(text: &mut String, bytes_max: usize) {
 mod tests {
     use super::*;
 
+    fn endpoints_of(addresses: Vec<String>, first_endpoint: Option<usize>, rng: &mut Rng) -> Endpoints {
+        let config = ClientConfig { first_endpoint, ..ClientConfig::new(CellId(0), addresses, "", 0) };
+        Endpoints::new(&config, AddressBook::default(), rng)
+    }
+
     #[test]
     fn error_starts_with_the_failure_of_the_leader() {
         let mut rng = Rng::new(1);
-        let mut link = Endpoints::new(vec!["a:1".to_owned()], None, &mut rng);
+        let mut link = endpoints_of(vec!["a:1".to_owned()], None, &mut rng);
         for (reason, hint) in [("not the leader", "b:1"), ("unknown host", ""), ("not the leader", "b:1")] {
             link.select(Time(0));
             link.fail_over(Time(0), reason, hint, &mut rng);
@@ -285,8 +343,8 @@ mod tests {
             for seed in 0..20 {
                 let mut rng = Rng::new(seed);
                 let all = members.split_whitespace().chain(others.split_whitespace()).map(str::to_owned);
-                let mut link = Endpoints::new(all.collect(), None, &mut rng);
-                link.learn(members.split_whitespace(), &mut rng);
+                let mut link = endpoints_of(all.collect(), None, &mut rng);
+                link.learn(members.split_whitespace());
                 let is_replaced = (0..20).any(|_| {
                     match link.select(Time(0)).as_bytes() {
                         [b'o', _] => link.on_own_node(),
@@ -307,7 +365,7 @@ mod tests {
         let (now, until) = (Time(0), Time(2_000));
         for (seed, hint) in (0..20).flat_map(|seed| endpoints.iter().map(move |hint| (seed, hint))) {
             let mut rng = Rng::new(seed);
-            let mut link = Endpoints::new(endpoints.clone(), None, &mut rng);
+            let mut link = endpoints_of(endpoints.clone(), None, &mut rng);
             link.select(now);
             link.fail_over(now, "not the leader", hint, &mut rng);
             let unresponsive = link.select(now);
@@ -328,7 +386,7 @@ mod tests {
         let endpoints: Vec<String> = ["a:1", "b:1", "c:1"].map(str::to_owned).into();
         for seed in 0..20 {
             let mut rng = Rng::new(seed);
-            let mut link = Endpoints::new(endpoints.clone(), Some(2), &mut rng);
+            let mut link = endpoints_of(endpoints.clone(), Some(2), &mut rng);
             assert_eq!(link.select(Time(0)), "c:1");
             link.fail_over(Time(0), "not the leader", "", &mut rng);
             assert_eq!(link.select(Time(0)), "a:1");
@@ -341,13 +399,13 @@ mod tests {
         let endpoints: Vec<String> = ["a:1", "b:1", "c:1", "d:1"].map(str::to_owned).into();
         for seed in 0..20 {
             let mut rng = Rng::new(seed);
-            let mut link = Endpoints::new(endpoints.clone(), None, &mut rng);
+            let mut link = endpoints_of(endpoints.clone(), None, &mut rng);
             let mut tried = Vec::new();
             for _ in 0..6 {
                 let next = link.select(Time(0));
                 match next.as_str() {
-                    "a:1" => drop(link.learn(["a:1", "b:1", "x:1"].into_iter(), &mut rng)),
-                    "b:1" => drop(link.learn(["a:1", "b:1"].into_iter(), &mut rng)),
+                    "a:1" => link.learn(["a:1", "b:1", "x:1"].into_iter()),
+                    "b:1" => link.learn(["a:1", "b:1"].into_iter()),
                     _ => {}
                 }
                 tried.push(next);
@@ -360,7 +418,7 @@ mod tests {
     #[test]
     fn sole_member_is_retried_even_if_unresponsive() {
         let mut rng = Rng::new(1);
-        let mut link = Endpoints::new(vec!["a:1".to_owned()], None, &mut rng);
+        let mut link = endpoints_of(vec!["a:1".to_owned()], None, &mut rng);
         link.select(Time(0));
         link.mark_unresponsive(Time(2_000));
         link.fail_over(Time(0), "request timed out", "", &mut rng);

@@ -1,7 +1,8 @@
 //! Finds the next leader when the current member goes silent (`docs/design/client.md`).
 //!
 //! A link that awaits input and receives none sends a Hello to another member, on a second connection. It gives
-//! up its own connection only for a leader of a later term, so a slow leader loses no client.
+//! up its own connection only for a leader of a later term, so a slow leader loses no client. A link that is still
+//! connecting also gives up a node that has turned out to be no member.
 
 use lockstep_wire::frame::{Assembler, Frame};
 use lockstep_wire::hello::HelloReply;
@@ -37,6 +38,8 @@ pub(super) struct Probes {
     pause_ms: u64,
     not_before: Time,
     in_flight: Option<Probe>,
+    /// The address of the latest probe, until it answers.
+    unanswered: Option<String>,
 }
 
 #[derive(Debug)]
@@ -55,6 +58,7 @@ impl Probes {
             pause_ms: 0,
             not_before: Time(0),
             in_flight: None,
+            unanswered: None,
         }
     }
 
@@ -70,6 +74,11 @@ impl Probes {
     pub(super) fn reset_pause(&mut self) {
         self.pause_ms = 0;
         self.not_before = Time(0);
+    }
+
+    /// Forgets which node ignored a probe, because the link has found its cell.
+    pub(super) fn forget_unanswered(&mut self) {
+        self.unanswered = None;
     }
 
     /// When the probe in flight times out, or the next one starts.
@@ -127,7 +136,12 @@ impl<T> Link<T> {
         if now.ms_since(due) > LATENESS_MS_MAX {
             return;
         }
-        let Some(endpoint) = self.endpoints.select_other(now, &mut self.rng) else { return };
+        // A connected link would have been told if its cell had moved.
+        let silent = self.probes.unanswered.take().filter(|_| !self.is_ready());
+        let Some(endpoint) = self.endpoints.select_other(silent.as_deref(), now, &mut self.rng) else {
+            return;
+        };
+        self.probes.unanswered = Some(endpoint.clone());
         let connection = self.next_connection();
         let timeout_at = now.plus_ms(self.attempt_timeout_ms);
         self.probes.in_flight = Some(Probe { connection, timeout_at, assembler: Assembler::default() });
@@ -161,11 +175,22 @@ impl<T> Link<T> {
     }
 
     fn on_probe_reply(&mut self, frame: &Frame<'_>, now: Time) {
-        let Ok(reply) = HelloReply::decode(frame.body) else { return };
-        let is_own_cell = frame.header.kind == kind::HELLO | kind::REPLY
-            && reply.status == Status::Ok
-            && (self.cluster == reply.cluster || self.cluster == ClusterId::default())
-            && self.known.advance_lineage(reply.lineage).is_ok();
+        let (Some(address), Ok(reply)) = (self.probes.unanswered.take(), HelloReply::decode(frame.body))
+        else {
+            return;
+        };
+        let is_own_cluster = frame.header.kind == kind::HELLO | kind::REPLY
+            && (self.cluster == reply.cluster || self.cluster == ClusterId::default());
+        let is_redirect = is_own_cluster && reply.status == Status::NotHosted;
+        let is_own_cell =
+            is_own_cluster && reply.status == Status::Ok && self.known.advance_lineage(reply.lineage).is_ok();
+        if !self.is_ready() && (is_redirect || is_own_cell) {
+            self.endpoints.on_probe_answer(&address);
+            self.on_located(&reply);
+            if is_redirect && self.endpoints.is_at_other_node() {
+                return self.fail_over_unresponsive("no reply, and no longer listed as a member", now);
+            }
+        }
         mutant!(ProbeIgnoresTerm, { return self.leave_for(reply.leader_address, now) });
         if !is_own_cell || reply.leader == NodeId(0) || reply.term <= self.term {
             return;

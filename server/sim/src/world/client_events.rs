@@ -23,7 +23,7 @@ impl Client {
             let words = [30, self.index as u64, self.incarnation, hash_debug(&event)];
             env.fabric.trace.record(now, &words, || format!("client {}: {event:?}", self.index));
             match event {
-                Event::Queued { .. } | Event::Confirmed { .. } | Event::MembersLearned { .. } => {}
+                Event::Queued { .. } | Event::Confirmed { .. } => {}
                 Event::ReleaseRequested { acquire, .. } => {
                     env.checkers.hit(Mark::SessionAskedToRelease);
                     self.driver.asked_to_release.insert(acquire);

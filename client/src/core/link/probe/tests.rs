@@ -1,5 +1,7 @@
 //! A link whose member goes silent, with scripted Hello replies. Node `n` has the address `n:1`.
 
+mod groups;
+
 use lockstep_wire::frame::{self, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
 use lockstep_wire::reply::Reply;

@@ -155,8 +155,6 @@ fn membership_updates_keep_configured_endpoints() {
             .send_event(connection.0, &ServerEvent::MembersChanged { members: Rows::Slice(&members) });
         harness.settle();
     }
-    let learned = harness.events.iter().filter(|event| matches!(event, Event::MembersLearned { .. })).count();
-    assert_eq!(learned, 100);
     harness.is_refusing = true;
     let before = harness.tried.len();
     harness.disconnect();
