@@ -6,6 +6,7 @@ use lockstep_client::admin::{cluster_at, members_of};
 use lockstep_client::{Client, Config, Credentials, Error};
 use lockstep_wire::{CellId, ClusterId};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::text::pluralize;
 
@@ -65,17 +66,21 @@ impl Cluster {
             let credentials = self.credentials.clone();
             queries.spawn(async move {
                 let any = (ClusterId::default(), CellId(0));
-                (members_of(&endpoint, any, SHORT_TIMEOUT, &credentials).await, endpoint)
+                match members_of(&endpoint, any, SHORT_TIMEOUT, &credentials).await {
+                    Ok(members) => Some((members.cluster, endpoint)),
+                    Err(Error::NotHosted { node, .. }) => Some((node.cluster, endpoint)),
+                    Err(_) => None,
+                }
             });
         }
         while let Some(reply) = queries.join_next().await {
-            if let Ok((Ok(other), endpoint)) = reply
-                && other.cluster != self.id
+            if let Ok(Some((other, endpoint))) = reply
+                && other != self.id
             {
                 let operation = "the endpoints belong to more than one cluster".to_owned();
                 let detail = format!(
-                    "{endpoint} is in cluster {}, others are in {}; pass endpoints of a single cluster",
-                    other.cluster, self.id
+                    "{endpoint} is in cluster {other}, others are in {}; pass endpoints of a single cluster",
+                    self.id
                 );
                 return Err(Error::Invalid { operation, detail });
             }
@@ -121,6 +126,40 @@ where
     let mut replies: Vec<(CellId, T)> = replies.collect();
     replies.sort_unstable_by_key(|(cell, _)| *cell);
     replies.into_iter().map(|(_, reply)| reply).collect()
+}
+
+/// Returns the first of `cells` to answer a query that any cell can, such as a read of the policy. The first cell has a
+/// head start of [`SHORT_TIMEOUT`], so the others are asked only if it is slow or down.
+///
+/// # Errors
+///
+/// Fails if a cell rejects the query, or all are unavailable.
+///
+/// # Panics
+///
+/// Panics if `cells` is empty.
+pub async fn query_any_cell<T, F>(cells: &[CellId], query: impl Fn(CellId) -> F) -> Result<(CellId, T), Error>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, Error>> + Send + 'static,
+{
+    let mut in_flight = JoinSet::new();
+    for cell in cells.iter().copied() {
+        let (future, is_first) = (query(cell), in_flight.is_empty());
+        in_flight.spawn(async move {
+            if !is_first {
+                sleep(SHORT_TIMEOUT).await;
+            }
+            future.await.map(|reply| (cell, reply))
+        });
+    }
+    loop {
+        let reply = in_flight.join_next().await.expect("there is at least one cell");
+        match reply.expect("query task panicked or was cancelled") {
+            Err(Error::Unavailable { .. }) if !in_flight.is_empty() => {}
+            result => return result,
+        }
+    }
 }
 
 /// Returns the cell `only` if set, or else all cells.

@@ -192,7 +192,8 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         cell_findings.check_backups(members);
         cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
-        cell_findings.check_access_settings(members);
+        cell_findings.check_access_settings(cells);
+        cell_findings.check_node_ids(members, cells);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
             let text = format!("{own}, but other cells have {newest_policy}; rerun `lockstep policy apply`");
             cell_findings.degraded("policy differs", None, text);
@@ -232,6 +233,12 @@ impl CellFindings {
 
     /// Reports why the cell has no leader and which members are unreachable.
     fn check_leaderless(&mut self, members: &StatusReplies) {
+        if !members.is_empty()
+            && members.values().all(|reply| matches!(reply, Err(Error::Unavailable { .. })))
+        {
+            let addresses = Vec::from_iter(members.keys().map(String::as_str)).join(", ");
+            return self.unavailable("group down", format!("no member responded at {addresses}"));
+        }
         if !members.values().any(Result::is_ok) {
             return self.unavailable("no response", "no member responded in time");
         }
@@ -422,10 +429,10 @@ impl CellFindings {
         }
     }
 
-    /// Reports nodes that disagree about `admins` or the deny-list.
-    fn check_access_settings(&mut self, members: &StatusReplies) {
+    /// Reports nodes of any group that disagree about `admins` or the deny-list.
+    fn check_access_settings(&mut self, cells: &[(CellId, StatusReplies)]) {
         let mut groups: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
-        for status in members.values().flatten() {
+        for status in cells.iter().flat_map(|(_, members)| members.values().flatten()) {
             groups.entry(status.access_checksum).or_default().insert(status.node.0);
         }
         if groups.len() > 1 {
@@ -451,6 +458,24 @@ impl CellFindings {
         }
     }
 
+    /// Reports the members whose id belongs to another node in another cell.
+    fn check_node_ids(&mut self, members: &StatusReplies, cells: &[(CellId, StatusReplies)]) {
+        for MemberInfo { node, .. } in status::leader(members).iter().flat_map(|leader| &leader.members) {
+            let own = addresses_of(members, *node);
+            let mut all = cells.iter().map(|(_, members)| addresses_of(members, *node));
+            if let Some(other) = all.find(|other| !other.is_empty() && other.is_disjoint(&own))
+                && let (Some(own), Some(other)) = (own.first(), other.first())
+            {
+                let text = format!(
+                    "the nodes at {} and {} both have the id {node}, so their groups cannot merge; replace one of them",
+                    own.min(other),
+                    own.max(other)
+                );
+                self.degraded("node id reused", Some(*node), text);
+            }
+        }
+    }
+
     /// Reports running nodes that have not been added yet.
     fn check_joining(&mut self, members: &StatusReplies) {
         let joining = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
@@ -466,6 +491,12 @@ impl CellFindings {
 
 fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {
     reply.as_ref().is_err_and(|error| status::error_cause(error).contains(WAITING))
+}
+
+/// Returns a member's addresses. The other members' configurations may spell it differently.
+fn addresses_of(members: &StatusReplies, node: NodeId) -> BTreeSet<&str> {
+    let listed = members.values().flatten().flat_map(|status| &status.members);
+    listed.filter(|it| it.node == node && !it.address.is_empty()).map(|it| &*it.address).collect()
 }
 
 /// Finds a node's reply by id, regardless of the address queried.

@@ -125,6 +125,14 @@ pub async fn wait_for_leader_or_follower(
     wait_for_leader(&cluster.with_timeout(timeout), cell).await
 }
 
+/// Returns whether a member of the cell lists `node`. It needs no route to the leader.
+pub async fn has_member(cluster: &Cluster, cell: CellId, node: NodeId) -> bool {
+    let is_listed = |members: &StatusReplies| {
+        members.values().flatten().flat_map(|status| &status.members).any(|member| member.node == node)
+    };
+    is_listed(&query_until(cluster, cell, |members| is_listed(members) || is_leader_confirmed(members)).await)
+}
+
 fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
     if let Some((address, status)) = leader_at(members) {
         return Ok((address.to_owned(), status.clone()));

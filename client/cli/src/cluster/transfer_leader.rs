@@ -8,6 +8,7 @@ use std::time::Instant;
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::transfer_leader;
+use lockstep_inspect::cluster::{Cluster, query_cells};
 use lockstep_inspect::status;
 use lockstep_inspect::text::group_by_message;
 use lockstep_wire::{CellId, NodeId, Status, Term};
@@ -27,7 +28,7 @@ pub struct TransferLeaderArgs {
     /// Id or name of the target node (default: the most up-to-date member).
     #[arg(long, value_name = "NODE")]
     to: Option<NodeArg>,
-    /// Transfer only this cell (default: all cells).
+    /// Transfer only this cell (default: all cells, or those of the target's group).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
     /// Print JSON (64-bit integers as strings).
@@ -52,6 +53,10 @@ pub(crate) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     let to = match &args.to {
         Some(node) => Some(node.query_any_member(&args.cluster).await?),
         None => None,
+    };
+    let cells = match to {
+        Some(to) if cells.len() > 1 => cells_with_member(&args.cluster, cells, to).await,
+        _ => cells,
     };
     for cell in cells {
         // All cells share one timeout.
@@ -80,6 +85,16 @@ pub(crate) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
         code = if code == 0 { exit::FAILED } else { code };
     }
     Ok(code)
+}
+
+/// Returns the cells that list `node`. If none does, returns all, so that their leaders give the reason.
+async fn cells_with_member(cluster: &Cluster, cells: Vec<CellId>, node: NodeId) -> Vec<CellId> {
+    let query = |cell| {
+        let cluster = cluster.clone();
+        async move { status::has_member(&cluster, cell, node).await.then_some(cell) }
+    };
+    let listing: Vec<CellId> = query_cells(&cells, query).await.into_iter().flatten().collect();
+    if listing.is_empty() { cells } else { listing }
 }
 
 async fn transfer_cell(

@@ -11,7 +11,7 @@ use lockstep_client::core::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::text::group_by_message;
 use lockstep_inspect::{status, table};
-use lockstep_wire::{CellId, FeatureLevel, Levels, NodeId};
+use lockstep_wire::{CellId, FeatureLevel, Incarnation, Levels, NodeId};
 use serde_json::{Value, json};
 
 use crate::all_memberships;
@@ -39,7 +39,8 @@ pub struct UpgradeArgs {
 struct Survey {
     cells: BTreeMap<CellId, FeatureLevel>,
     /// Each member's client address, and its levels unless a leader cannot reach it.
-    members: BTreeMap<NodeId, (String, Option<Levels>)>,
+    /// Two groups can use the same node id.
+    members: BTreeMap<(NodeId, Incarnation), (String, Option<Levels>)>,
 }
 
 pub(crate) async fn run(mut args: UpgradeArgs) -> Result<u8, Error> {
@@ -89,7 +90,9 @@ impl Survey {
         for (level, member) in views.iter().flat_map(|view| view.members.iter().map(|it| (view.level, it))) {
             // A member that is rejected for its version is unreachable too, but its levels are the cause.
             let levels = member.levels.filter(|levels| member.is_reachable || !levels.contains(level));
-            let (_, known) = members.entry(member.node).or_insert((member.client_address.clone(), levels));
+            let (_, known) = members
+                .entry((member.node, member.incarnation))
+                .or_insert((member.client_address.clone(), levels));
             *known = known.and(levels);
         }
         Survey { cells, members }
@@ -107,7 +110,7 @@ impl Survey {
         if self.cells.values().all(|level| *level == target) {
             return None;
         }
-        self.members.iter().find_map(|(node, (_, levels))| match levels {
+        self.members.iter().find_map(|((node, _), (_, levels))| match levels {
             Some(levels) if levels.contains(target) => None,
             Some(levels) => Some(format!("node {node} supports only {levels}; upgrade it first")),
             None => Some(format!("node {node} is unreachable; start or remove it first")),
@@ -133,7 +136,7 @@ impl Survey {
     fn describe(&self) -> String {
         let cells =
             group_by_message(self.cells.iter().map(|(cell, level)| (*cell, format!("level {level}"))));
-        let members = table::indented(self.members.iter().map(|(node, (address, levels))| {
+        let members = table::indented(self.members.iter().map(|((node, _), (address, levels))| {
             let levels = levels.map_or("unreachable".to_owned(), |levels| format!("supports {levels}"));
             [format!("node {node}"), address.clone(), levels]
         }));
@@ -142,7 +145,7 @@ impl Survey {
 
     fn as_json(&self, raised: &[u16]) -> Value {
         let cells = self.cells.iter().map(|(cell, level)| json!({ "cell": cell.0, "level": level.0 }));
-        let members = self.members.iter().map(|(node, (address, levels))| {
+        let members = self.members.iter().map(|((node, _), (address, levels))| {
             let (min, max) = levels.map(|levels| (levels.min.0, levels.max.0)).unzip();
             json!({ "node": node.0, "client": address, "level_min": min, "level_max": max })
         });

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use lockstep_client::{Client, Error};
-use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::cluster::{query_any_cell, query_cells, select_cells};
 use lockstep_inspect::table;
 use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::CellId;
@@ -49,9 +49,9 @@ enum Action {
     },
     /// Print the policy in effect as TOML.
     Show {
-        /// Cell to read.
-        #[arg(long, value_name = "ID", default_value_t = 0)]
-        cell: u16,
+        /// Cell to read (default: the first that responds).
+        #[arg(long, value_name = "ID")]
+        cell: Option<u16>,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
@@ -60,9 +60,9 @@ enum Action {
 /// Show your principal, permissions and quotas.
 #[derive(Args, Debug)]
 pub struct WhoamiArgs {
-    /// Cell to ask.
-    #[arg(long, value_name = "ID", default_value_t = 0)]
-    cell: u16,
+    /// Cell to ask (default: the first that responds).
+    #[arg(long, value_name = "ID")]
+    cell: Option<u16>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -75,7 +75,12 @@ pub(crate) async fn run(args: PolicyArgs) -> Result<u8, Error> {
         Action::Check { file, principal } => print(&check(&load(&file)?, principal.as_deref())),
         Action::Apply { file, dry_run, cluster } => return apply(&file, dry_run, cluster).await,
         Action::Show { cell, cluster } => {
-            let info = cluster.connect().await?.policy(CellId(cell)).await?;
+            let client = cluster.connect().await?;
+            let read = |cell| {
+                let client = client.clone();
+                async move { client.policy(cell).await }
+            };
+            let (cell, info) = query_any_cell(&select_cells(client.cells().await?, cell)?, read).await?;
             print(&format!("# Cell {cell} has {}.\n{}", info.id, file::render(&info.policy)));
         }
     }
@@ -83,7 +88,12 @@ pub(crate) async fn run(args: PolicyArgs) -> Result<u8, Error> {
 }
 
 pub(crate) async fn whoami(args: WhoamiArgs) -> Result<u8, Error> {
-    let info = args.cluster.connect().await?.who_am_i(CellId(args.cell)).await?;
+    let client = args.cluster.connect().await?;
+    let read = |cell| {
+        let client = client.clone();
+        async move { client.who_am_i(cell).await }
+    };
+    let (_, info) = query_any_cell(&select_cells(client.cells().await?, args.cell)?, read).await?;
     for principal in info.policy.principals.values() {
         let grants = principal.grants.iter().map(|(namespace, it)| (namespace.clone(), json!(it.name())));
         let json = json!({

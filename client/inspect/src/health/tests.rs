@@ -300,3 +300,27 @@ fn slow_disks_are_named_when_they_prevent_an_election() {
     minority.extend([2, 3].map(|node| (format!("n{node}:1"), no_response())));
     assert!(report(minority, 2).contains("until a majority of members is online"));
 }
+
+#[test]
+fn group_that_is_down_is_named() {
+    let down = || (4..=6).map(|node| (format!("n{node}:1"), no_response())).collect();
+    let health = evaluate(&[(CellId(0), down()), (CellId(1), down()), (CellId(2), healthy())]);
+    let expected =
+        "unavailable: 2 of 3 cells; group down\ncells 0 and 1: no member responded at n4:1, n5:1, n6:1";
+    assert_eq!(health.describe(), expected);
+}
+
+#[test]
+fn groups_are_compared_with_each_other() {
+    let alone = |node: u16, address: &str, access_checksum| {
+        let members = vec![MemberInfo { address: address.to_owned(), ..member(node) }];
+        let reply = StatusInfo { members, access_checksum, ..status(node, "leader") };
+        let other = StatusReplies::from([(address.to_owned(), Ok(reply))]);
+        evaluate(&[(CellId(0), healthy()), (CellId(1), other)]).describe()
+    };
+    assert_eq!(alone(4, "other:1", 0), "healthy: all 2 cells available");
+    assert_eq!(alone(3, "n3:1", 0), "healthy: all 2 cells available");
+    let expected = "node id reused\ncells 0 and 1: the nodes at n3:1 and other:1 both have the id 3";
+    assert!(alone(3, "other:1", 0).contains(expected));
+    assert!(alone(4, "other:1", 7).contains("differs between nodes {1, 2, 3} and {4}"));
+}

@@ -48,7 +48,14 @@ async fn query<'a>(
     credentials: &Credentials,
 ) -> Option<(&'a str, Result<StatusInfo, Error>)> {
     let None = provision(address, None, QUERY_TIMEOUT, credentials).await.ok()? else { return None };
-    Some((address, status_of(address, (ClusterId::default(), CellId(0)), QUERY_TIMEOUT, credentials).await))
+    let status = |cell| status_of(address, (ClusterId::default(), cell), QUERY_TIMEOUT, credentials);
+    let mut reply = status(CellId(0)).await;
+    if let Err(Error::NotHosted { node, .. }) = &reply
+        && let Some(cell) = node.hosted.iter().next()
+    {
+        reply = status(cell).await;
+    }
+    Some((address, reply))
 }
 
 fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)], backups: &Backups) -> String {
