@@ -2,7 +2,7 @@
 //!
 //! - `/metrics`: Prometheus metrics.
 //! - `/livez`: every shard's event loop is responsive.
-//! - `/readyz`: in addition, every cell has a known leader and is committing entries to a working disk.
+//! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working disk.
 //! - `/version`: the version and node id.
 //! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!
@@ -180,7 +180,7 @@ async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Rout
 async fn metrics(handle: StatusHandle, scrapes: Arc<Turns>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
     scrapes.wait().await;
-    let text = exposition::write(handle.backend, handle.started, &statuses, &handle.ingress);
+    let text = exposition::write(&handle, &statuses);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 

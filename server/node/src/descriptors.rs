@@ -19,8 +19,8 @@ pub struct Descriptors {
     pub(crate) peer_handshakes: usize,
     /// Connections to the HTTP port.
     pub http: usize,
-    /// Number of dashboard users with connections to the cluster, one for each cell.
-    pub dashboard_viewers: usize,
+    /// Connections to the cluster for the dashboard's users. Each needs one for every cell of every group.
+    pub dashboard_connections: usize,
 }
 
 impl Descriptors {
@@ -31,7 +31,6 @@ impl Descriptors {
             PER_NODE + PER_SHARD * shards + PER_CELL * cells + peer_connections_max(placement.cells);
         // Half is for its users, and half for its health check.
         let dashboard = (open_files / 16).min(256);
-        let dashboard_viewers = (dashboard / 2 / cells).clamp(2, 16);
         let (left, clients_min) =
             (open_files.saturating_sub(internal + peer_handshakes + http + dashboard), open_files / 4);
         if left < clients_min {
@@ -41,6 +40,11 @@ impl Descriptors {
                 2 * internal
             );
         }
-        Descriptors { clients: left.max(clients_min), peer_handshakes, http, dashboard_viewers }
+        Descriptors {
+            clients: left.max(clients_min),
+            peer_handshakes,
+            http,
+            dashboard_connections: dashboard / 2,
+        }
     }
 }

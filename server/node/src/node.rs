@@ -10,7 +10,6 @@ use lockstep_core::hello::Identity;
 use lockstep_ring::Backend;
 use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
-use lockstep_wire::{ClusterId, NodeId};
 
 use crate::acceptor::Ingress;
 use crate::config::{NodeConfig, cell_configs};
@@ -48,10 +47,7 @@ impl StopHandle {
 /// A running node.
 #[derive(Debug)]
 pub struct Node {
-    backend: Backend,
-    cluster: ClusterId,
-    node: NodeId,
-    ingress: Arc<Ingress>,
+    status: StatusHandle,
     stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
     directory_writer: JoinHandle<()>,
@@ -130,10 +126,7 @@ impl Node {
         drop((exit_sender, ready, locations));
         let stop_handle = StopHandle { mailboxes, stop };
         let node = Node {
-            backend,
-            cluster: superblock.cluster,
-            node: config.node,
-            ingress,
+            status: StatusHandle::new(superblock.cluster, config.node, superblock.cells, backend, ingress),
             stop_handle,
             shards,
             directory_writer,
@@ -159,7 +152,7 @@ impl Node {
 
     /// Returns a handle for querying shard status.
     pub fn status_handle(&self) -> StatusHandle {
-        StatusHandle::new(self.cluster, self.node, self.backend, Arc::clone(&self.ingress))
+        self.status.clone()
     }
 
     /// Waits for all shards to exit. If one fails, the others are stopped.

@@ -23,6 +23,8 @@ pub struct StatusHandle {
     pub cluster: ClusterId,
     /// The node id.
     pub node: NodeId,
+    /// Number of cells in the cluster, including those of other groups.
+    pub cells: u16,
     /// The I/O backend.
     pub backend: Backend,
     /// When the node started.
@@ -44,12 +46,14 @@ impl StatusHandle {
     pub(crate) fn new(
         cluster: ClusterId,
         node: NodeId,
+        cells: u16,
         backend: Backend,
         ingress: Arc<Ingress>,
     ) -> StatusHandle {
         StatusHandle {
             cluster,
             node,
+            cells,
             backend,
             started: SystemTime::now(),
             ingress,
@@ -88,7 +92,7 @@ mod tests {
     async fn waiting_requests_share_a_status_query() {
         let ingress =
             Ingress::new(NodeId(1), Vec::new().into(), lockstep_wire::Placement::new(1, 1), None, 1_024);
-        let handle = StatusHandle::new(ClusterId::default(), NodeId(1), Backend::Epoll, ingress);
+        let handle = StatusHandle::new(ClusterId::default(), NodeId(1), 1, Backend::Epoll, ingress);
         let mut running = handle.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
             tokio::time::sleep(Duration::from_millis(1)).await;

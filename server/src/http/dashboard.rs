@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
 use lockstep_client::{Client, Error};
-use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::cluster::{Cluster, query_any_cell};
 use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
 use lockstep_inspect::{health, history};
 use lockstep_node::status::StatusHandle;
@@ -104,7 +104,8 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<
     if client.ip().is_unspecified() {
         client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
-    let viewers = Viewers::new(client, handle.ingress.descriptors.dashboard_viewers);
+    let viewers_max = handle.ingress.descriptors.dashboard_connections / usize::from(handle.cells);
+    let viewers = Viewers::new(client, viewers_max.clamp(2, 16));
     let mut routes = Router::new()
         .route("/api/overview", get(overview))
         .route("/api/lock", get(lock_page))
@@ -161,11 +162,16 @@ impl Dashboard {
 async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
     let (viewer, path) = dashboard.admit(request, "path").await?;
     let mut queries = JoinSet::new();
-    for cell in (0..viewer.client.cells().await?).map(CellId) {
+    let cells: Vec<CellId> = (0..dashboard.handle.cells).map(CellId).collect();
+    for cell in cells.iter().copied() {
         let (client, path) = (viewer.client.clone(), path.clone());
         queries.spawn(async move { (cell, read_cell(&client, cell, path).await) });
     }
-    let (identity, mut replies) = tokio::join!(viewer.client.who_am_i(CellId(0)), queries.join_all());
+    let who_am_i = |cell| {
+        let client = viewer.client.clone();
+        async move { client.who_am_i(cell).await }
+    };
+    let (identity, mut replies) = tokio::join!(query_any_cell(&cells, who_am_i), queries.join_all());
     replies.sort_unstable_by_key(|(cell, _)| *cell);
     let identity = match identity {
         // The policy no longer accepts these credentials.
@@ -173,7 +179,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
             dashboard.viewers.forget(&viewer);
             return Err(Problem(StatusCode::UNAUTHORIZED, detail));
         }
-        other => other.ok(),
+        other => other.ok().map(|(_, identity)| identity),
     };
     let mut cells = Vec::new();
     for (cell, reply) in replies {

@@ -6,17 +6,16 @@
 #![allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Quota, Span};
 use lockstep_node::StatusReport;
 use lockstep_node::acceptor::Ingress;
-use lockstep_ring::Backend;
-use lockstep_wire::Status;
+use lockstep_node::status::StatusHandle;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Kind;
+use lockstep_wire::{CellId, Status};
 use procfs::process::{LimitValue, Process};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet, text};
@@ -36,18 +35,12 @@ const REVISION: &str = match option_env!("LOCKSTEP_REVISION") {
 type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics.
-pub(super) fn write(
-    backend: Backend,
-    started: SystemTime,
-    statuses: &[Option<StatusReport>],
-    ingress: &Arc<Ingress>,
-) -> String {
-    let mut registry = process_registry(started);
-    let shards = statuses.iter().flatten().cloned().collect();
+pub(super) fn write(handle: &StatusHandle, statuses: &[Option<StatusReport>]) -> String {
+    let mut registry = process_registry(handle.started);
     registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector {
-        backend,
-        shards,
-        ingress: Arc::clone(ingress),
+        handle: handle.clone(),
+        responses: statuses.iter().map(Option::is_some).collect(),
+        shards: statuses.iter().flatten().cloned().collect(),
     }));
     let mut page = String::new();
     text::encode(&mut page, &registry).expect("writing to a String cannot fail");
@@ -64,9 +57,10 @@ pub(crate) fn process_registry(started: SystemTime) -> Registry {
 /// The metrics of the shards that responded.
 #[derive(Debug)]
 struct NodeCollector {
-    backend: Backend,
+    handle: StatusHandle,
+    /// Whether each of the node's shards responded.
+    responses: Vec<bool>,
     shards: Vec<StatusReport>,
-    ingress: Arc<Ingress>,
 }
 
 impl Collector for NodeCollector {
@@ -76,10 +70,16 @@ impl Collector for NodeCollector {
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("revision", REVISION.to_owned()),
             ("level", lockstep_wire::Levels::RELEASED.max.to_string()),
-            ("io", self.backend.to_string()),
+            ("io", self.handle.backend.to_string()),
         ];
         Series(vec![(build, ())])
             .encode(out, "build_info", "Build information. Always 1.", |()| gauge(true))?;
+        let responses = Series::of(()).split("shard", |()| self.responses.iter().copied().enumerate());
+        responses.encode(out, "shard_responsive", "Whether the shard responded to this scrape.", gauge)?;
+        let is_hosted =
+            |cell| self.shards.iter().flat_map(|it| &it.shard.cells).any(|it| it.cell == CellId(cell));
+        let cells = Series::of(()).split("cell", |()| (0..self.handle.cells).map(|it| (it, is_hosted(it))));
+        cells.encode(out, "cell_hosted", "Whether a responsive shard of this node runs the cell.", gauge)?;
         let node = Series::of(&self.shards);
         let kinds = node.split("kind", |shards| {
             let counts = shards.iter().map(|it| it.shard.connections);
@@ -88,8 +88,8 @@ impl Collector for NodeCollector {
             [("client", clients), ("proxy", proxies), ("member", counts.map(|it| it.1).sum())]
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
-        encode_ingress(out, &self.ingress)?;
-        encode_backups(out, &self.ingress)?;
+        encode_ingress(out, &self.handle.ingress)?;
+        encode_backups(out, &self.handle.ingress)?;
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
         encode_shards(out, &shards)?;
         encode_requests(out, &shards)?;

@@ -18,18 +18,32 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'up{job="lockstep",cluster="x",instance="a"}', values: 0+0x5}
-      - {series: 'up{job="lockstep",cluster="x",instance="b"}', values: 0+0x5}
-      - {series: 'up{job="lockstep",cluster="x",instance="c"}', values: 1+0x5}
-      - {series: 'up{job="lockstep",cluster="y",instance="a"}', values: 0+0x5}
-      - {series: 'up{job="lockstep",cluster="y",instance="b"}', values: 1+0x5}
+      # In x, the one node of cell 1 fails. In y, a retired node and one of three members fail.
+      - {series: 'up{job="lockstep",cluster="x",instance="a"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",cluster="x",instance="b"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",cluster="x",instance="c"}', values: 1 0+0x4}
+      - {series: 'lockstep_cell_hosted{cluster="x",instance="a",cell="0"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="x",instance="b",cell="0"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="x",instance="c",cell="1"}', values: 1 stale}
+      - {series: 'up{job="lockstep",cluster="y",instance="a"}', values: 1 0+0x4}
+      - {series: 'up{job="lockstep",cluster="y",instance="b"}', values: 1 0+0x4}
       - {series: 'up{job="lockstep",cluster="y",instance="c"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",cluster="y",instance="d"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="y",instance="a",cell="0"}', values: 0 stale}
+      - {series: 'lockstep_cell_hosted{cluster="y",instance="b",cell="0"}', values: 1 stale}
+      - {series: 'lockstep_cell_hosted{cluster="y",instance="c",cell="0"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="y",instance="d",cell="0"}', values: 1+0x5}
+      # Prometheus has never seen a node of v's cell 1, or any node of w.
+      - {series: 'up{job="lockstep",cluster="v",instance="a"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="v",instance="a",cell="0"}', values: 1+0x5}
+      - {series: 'lockstep_cell_hosted{cluster="v",instance="a",cell="1"}', values: 0+0x5}
+      - {series: 'up{job="lockstep",cluster="w",instance="a"}', values: 0+0x5}
     alert_rule_test:
       - {alertname: LockstepMajorityDown, eval_time: 0m, exp_alerts: []}
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMajorityDown",alertstate="firing"})'
-        eval_time: 1m
-        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+        eval_time: 2m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}, {labels: '{cluster="v"}', value: 1}, {labels: '{cluster="w"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -430,9 +444,11 @@ tests:
       - {series: 'up{job="lockstep",instance="b"}', values: 1+0x5}
       - {series: 'up{job="lockstep",instance="c"}', values: 1+0x5}
       - {series: 'up{job="lockstep",instance="d"}', values: 0+0x5}
+      - {series: 'lockstep_shard_responsive{shard="0",instance="a"}', values: 1+0x5}
+      - {series: 'lockstep_shard_responsive{shard="1",instance="a"}', values: 0+0x5}
+      # Node b has no cells.
+      - {series: 'lockstep_shard_responsive{shard="0",instance="b"}', values: 1+0x5}
       - {series: 'lockstep_raft_has_leader{cell="0",instance="a"}', values: 1+0x5}
-      - {series: 'lockstep_raft_has_leader{cell="0",instance="b"}', values: 1+0x5}
-      - {series: 'lockstep_raft_has_leader{cell="1",instance="b"}', values: 1+0x5}
     alert_rule_test:
       - {alertname: LockstepShardUnresponsive, eval_time: 1m, exp_alerts: []}
     promql_expr_test:

@@ -15,13 +15,19 @@ groups:
           summary: "Cell {{ $labels.cell }} has no leader and grants no locks."
           runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
-      # A leader without a majority steps down and stops reporting its members, so this rule uses scrapes.
+      # A leader without a majority steps down and stops reporting its members, so this rule uses scrapes. A node that is
+      # down counts for the cells that it last hosted. The other terms cover nodes that have not been seen for a day.
       - alert: LockstepMajorityDown
-        expr: avg by (cluster) (up{job="lockstep"}) <= 0.5
+        expr: |
+          count by (cluster) (
+              avg by (cluster, cell) ((last_over_time(lockstep_cell_hosted[1d]) == 1)
+                * on (cluster, instance) group_left () up{job="lockstep"}) <= 0.5
+              or max by (cluster, cell) (lockstep_cell_hosted) == 0)
+            or max by (cluster) (up{job="lockstep"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus cannot reach a majority of the nodes."
+          summary: "Prometheus cannot reach a majority of the nodes of a group."
           runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       - alert: LockstepNotScraped
@@ -61,12 +67,11 @@ groups:
           summary: "Prometheus cannot scrape node {{ $labels.instance }}."
           runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
-      # A scrape succeeds without the metrics of a shard that does not respond, or of a node that lost its volume.
+      # A scrape also succeeds on a node that lost its volume, which reports no shards.
       - alert: LockstepShardUnresponsive
         expr: |
-          count by (cluster, instance) (lockstep_raft_has_leader)
-              < on (cluster) group_left () max by (cluster) (count by (cluster, instance) (lockstep_raft_has_leader))
-            or count by (cluster, instance) (up{job="lockstep"} == 1 unless on (cluster, instance) lockstep_raft_has_leader)
+          min by (cluster, instance) (lockstep_shard_responsive) == 0
+            or count by (cluster, instance) (up{job="lockstep"} == 1 unless on (cluster, instance) lockstep_shard_responsive)
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -150,7 +150,6 @@ function lateSessions(overview) {
 }
 
 function replica(cell, node) {
-  if (cell.error) return h('span', { title: cell.error }, badge('bad', 'unknown'));
   const member = cell.members.find((member) => member.node === node);
   if (!member) return '–';
   if (node === cell.leader) return badge('accent', 'leader');
@@ -160,18 +159,39 @@ function replica(cell, node) {
   return badge('plain', member.voter ? 'follower' : 'learner');
 }
 
-function cells(overview) {
-  const addresses = new Map(gather(overview, 'members').map((member) => [member.node, member.address]));
+/** Groups the cells that share a member. While a cell moves, it is in both groups, which are then shown as one. */
+function groups(overview) {
+  const key = (member) => `${member.node} ${member.address}`;
+  const shareMember = (a, b) => a.members.some((member) => b.members.some((other) => key(member) === key(other)));
+  let groups = [];
+  for (const cell of available(overview)) {
+    const related = groups.filter((group) => group.some((other) => shareMember(cell, other)));
+    groups = [...groups.filter((group) => !related.includes(group)), [...related.flat(), cell]];
+  }
+  return groups.map((group) => group.sort((a, b) => a.cell - b.cell)).sort(([a], [b]) => a.cell - b.cell);
+}
+
+function groupTable(cells) {
+  const addresses = new Map(cells.flatMap((cell) => cell.members).map((member) => [member.node, member.address]));
   const nodes = [...addresses].sort(([a], [b]) => a - b).map(([node, address]) =>
     [[`Node ${node}`, h('span.id.address', address)], (cell) => replica(cell, node)]);
-  const number = (field) => (cell) => (cell.error ? '–' : count(cell[field]));
-  return card('cells', 'Cells and members', false, table(overview.cells, [
+  return table(cells, [
     ['Cell', (cell) => cell.cell],
     ...nodes,
-    ['Term', number('term'), '.number.wide'],
-    ['Sessions', number('sessions'), '.number.wide'],
-    ['Locks', number('locks'), '.number.wide'],
-  ]));
+    ['Term', (cell) => count(cell.term), '.number.wide'],
+    ['Sessions', (cell) => count(cell.sessions), '.number.wide'],
+    ['Locks', (cell) => count(cell.locks), '.number.wide'],
+  ]);
+}
+
+/** One table per node group, and one for the cells whose members are unknown. */
+function cells(overview) {
+  const [tables, failed] = [groups(overview).map(groupTable), overview.cells.filter((cell) => cell.error)];
+  return card('cells', 'Cells and members', tables.length > 1 && plural(tables.length, 'group'), tables,
+    failed.length > 0 && table(failed, [
+      ['Cell', (cell) => cell.cell],
+      ['Members', (cell) => h('span', { title: cell.error }, badge('bad', 'unknown'))],
+    ]));
 }
 
 function title(name, ...extras) {
