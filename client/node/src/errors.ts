@@ -1,0 +1,79 @@
+//! The errors of the public API, and the argument checks that throw them.
+
+import { inspect } from "node:util";
+import type { Holder } from "./holders.js";
+
+/** The base class of all errors, except the reason of an `AbortSignal` that you passed. */
+export class LockstepError extends Error {
+  /** The proxy's reason for rejecting a request, such as `LIMIT`, if it gave one. */
+  readonly code: string | undefined;
+
+  constructor(message: string, options: ErrorOptions & { code?: string } = {}) {
+    super(message, options);
+    this.code = options.code;
+  }
+
+  /** The name of the error's class. */
+  override get name(): string {
+    return this.constructor.name;
+  }
+}
+
+/** The lock was taken, and stayed taken for as long as the call could wait. */
+export class LockBusyError extends LockstepError {
+  /** The holders just after the call failed. Empty if the client could not read them. */
+  readonly holders: readonly Holder[];
+
+  constructor(lock: string, holders: readonly Holder[]) {
+    const labels = holders.slice(0, 3).map((holder) => holder.clientId);
+    const others = holders.length > labels.length ? " and others" : "";
+    super(`${lock} is ${labels.length > 0 ? `held by ${labels.join(", ")}${others}` : "busy"}`);
+    this.holders = holders;
+  }
+}
+
+/** The lock or lease has ended. Stop the work, because another process may hold it. */
+export class LockLostError extends LockstepError {}
+
+/** The cluster did not answer in time. The call is safe to repeat. */
+export class UnavailableError extends LockstepError {}
+
+/** A name, option or setting is invalid. Nothing was changed. */
+export class InvalidArgumentError extends LockstepError {}
+
+/** TLS verification failed, the credentials are invalid, or the policy does not permit the request. */
+export class PermissionDeniedError extends LockstepError {}
+
+/** The client is closed. */
+export class ClosedError extends LockstepError {}
+
+export function invalid(name: string, expected: string, value: unknown): InvalidArgumentError {
+  return new InvalidArgumentError(`${name} must be ${expected}; got ${inspect(value)}`);
+}
+
+export function checkRange(name: string, value: unknown, min: number, max: number): void {
+  if (typeof value !== "number" || !Number.isInteger(value) || value < min || value > max) {
+    throw invalid(name, `an integer from ${min} to ${max}`, value);
+  }
+}
+
+export function checkText(name: string, value: unknown, bytesMax: number): void {
+  if (typeof value !== "string" || Buffer.byteLength(value) > bytesMax) {
+    throw invalid(name, `a string of at most ${bytesMax} bytes`, value);
+  }
+}
+
+/** Rejects unknown options: a misspelled `timeoutMs` would otherwise wait forever. */
+export function checkKeys(options: object, valid: readonly string[]): void {
+  if (typeof options !== "object" || options === null) {
+    throw new InvalidArgumentError(`options must be an object with any of: ${valid.join(", ")}`);
+  }
+  const unknown = Object.keys(options).find((key) => !valid.includes(key));
+  if (unknown !== undefined) {
+    throw new InvalidArgumentError(`unknown option ${unknown}; valid options are: ${valid.join(", ")}`);
+  }
+}
+
+export function hasCode(error: unknown, codes: string[]): boolean {
+  return error instanceof LockstepError && codes.includes(error.code ?? "");
+}

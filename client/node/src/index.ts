@@ -1,0 +1,23 @@
+/**
+ * Distributed locks, semaphores, leases and leader election. Start with {@link Client}.
+ *
+ * @module lockstep-client
+ */
+
+/// <reference lib="esnext.disposable" preserve="true" />
+
+export { Client } from "./client.js";
+export {
+  ClosedError,
+  InvalidArgumentError,
+  LockBusyError,
+  LockLostError,
+  LockstepError,
+  PermissionDeniedError,
+  UnavailableError,
+} from "./errors.js";
+export type { Holder } from "./holders.js";
+export type { Lease } from "./lease.js";
+export type { Lock } from "./lock.js";
+export type { AbortOptions, LeaseOptions, LockOptions } from "./request.js";
+export type { ClientOptions, Logger, TlsOptions } from "./settings.js";

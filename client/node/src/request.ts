@@ -1,0 +1,137 @@
+//! An acquire's options, and the long poll that sessions and leases share.
+
+import { checkKeys, checkRange, checkText, invalid } from "./errors.js";
+import type { Replies } from "./protocol.js";
+import { CALL_TIMEOUT_MS, type Reply, type Transport } from "./transport.js";
+
+/** The options of a call that can be abandoned. */
+export interface AbortOptions {
+  /** Abandons the call. An abandoned acquire rejects with the signal's reason, and leaves no lock behind. */
+  signal?: AbortSignal;
+}
+
+/** How to acquire a lock. */
+export interface LockOptions extends AbortOptions {
+  /** Admits one holder (the default), any number of readers, or up to `permits` holders. */
+  mode?: "exclusive" | "shared" | "semaphore";
+  /** The size of a semaphore, from 1 to 65,535. */
+  permits?: number;
+  /** Whether to queue if the lock is taken. Default: `true`. */
+  wait?: boolean;
+  /**
+   * Limits the call, also in an outage, when it may take 1 s longer. 0 means `wait: false`.
+   * Default: no limit, or 10,000 with `wait: false`.
+   */
+  timeoutMs?: number;
+  /** Up to 1,024 bytes that observers see, such as a leader's address. */
+  value?: string;
+  /** Keeps the lock unavailable this long after its grant, even if it is released. At most 24 h. */
+  minHoldMs?: number;
+  /** Ends the lock this long after its grant, even if the process is alive. From 1 s to 30 days. */
+  maxHoldMs?: number;
+  /** Keeps the lock unavailable this long after it is lost, so that writes in flight can end. At most 60 s. */
+  lockDelayMs?: number;
+}
+
+/** How to acquire a lease. */
+export interface LeaseOptions extends LockOptions {
+  /** How long the lease lasts without a renewal, from 1 s to 24 h. */
+  ttlMs: number;
+}
+
+export const DAY_MS = 86_400_000;
+export const POLL_MS = 10_000;
+/** How long a timed acquire waits for the cluster's verdict, which tells a busy lock from an outage. */
+const VERDICT_WAIT_MS = 1_000;
+const MODES = ["exclusive", "shared", "semaphore"];
+export const LEAD_KEYS = ["signal", "mode", "permits", "value", "minHoldMs", "maxHoldMs", "lockDelayMs"];
+export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
+
+/** Checks a lock's name, and returns its namespace. */
+export function parseName(name: string): string {
+  checkText("a lock name", name, 512);
+  const namespace = /^\/ls\/([^/\p{Cc}]+)(\/[^/\p{Cc}]+)+$/u.exec(name)?.[1];
+  if (namespace === undefined)
+    throw invalid("a lock name", "/ls/NAMESPACE/PATH, such as /ls/shop/import", name);
+  return namespace;
+}
+
+export function checkSignal(signal: AbortSignal | undefined): void {
+  if (signal !== undefined && typeof signal?.aborted !== "boolean")
+    throw invalid("signal", "an AbortSignal", signal);
+}
+
+export class LockRequest {
+  readonly name: string;
+  readonly namespace: string;
+  readonly options: LockOptions;
+  /** When to give up on the cluster, in ms after the start. */
+  readonly limitMs: number;
+  readonly #isTry: boolean;
+  readonly #waitUntilMs: number;
+  readonly #fields: object;
+
+  constructor(name: string, options: LockOptions, validKeys = LOCK_KEYS) {
+    this.name = name;
+    this.namespace = parseName(name);
+    checkKeys(options, validKeys);
+    this.options = { ...options };
+    const { mode = "exclusive", permits, wait = true, timeoutMs, value = "" } = options;
+    const { minHoldMs = 0, maxHoldMs = 0, lockDelayMs = 0 } = options;
+    if (!MODES.includes(mode)) throw invalid("mode", `one of ${MODES.join(", ")}`, mode);
+    if (mode === "semaphore") checkRange("permits", permits, 1, 65_535);
+    else if (permits !== undefined) throw invalid("mode", "semaphore if permits is set", mode);
+    if (typeof wait !== "boolean") throw invalid("wait", "true or false", wait);
+    if (timeoutMs !== undefined && !(typeof timeoutMs === "number" && timeoutMs >= 0)) {
+      throw invalid("timeoutMs", "a number of at least 0", timeoutMs);
+    }
+    checkText("value", value, 1_024);
+    checkSignal(options.signal);
+    checkRange("minHoldMs", minHoldMs, 0, DAY_MS);
+    if (maxHoldMs !== 0) checkRange("maxHoldMs", maxHoldMs, 1_000, 30 * DAY_MS);
+    checkRange("lockDelayMs", lockDelayMs, 0, 60_000);
+
+    this.#isTry = !wait || timeoutMs === 0;
+    const waitMs = this.#isTry ? 0 : (timeoutMs ?? Infinity);
+    this.#waitUntilMs = performance.now() + waitMs;
+    this.limitMs = this.#isTry ? timeoutMs || CALL_TIMEOUT_MS : waitMs + VERDICT_WAIT_MS;
+    this.#fields = {
+      name,
+      mode: `MODE_${mode.toUpperCase()}`,
+      permits,
+      value: Buffer.from(value).toString("base64"),
+      options: { min_hold_ms: minHoldMs, max_hold_ms: maxHoldMs, lock_delay_ms: lockDelayMs },
+    };
+  }
+
+  get isWaitOver(): boolean {
+    return performance.now() >= this.#waitUntilMs;
+  }
+
+  /** Repeats an acquire, which keeps its place in the queue, until it has an outcome. */
+  async poll(
+    transport: Transport,
+    method: "acquire" | "acquire-lease",
+    identity: object,
+    signal: AbortSignal,
+  ): Promise<Reply<Replies["acquire"]>> {
+    const body = () => ({ ...this.#fields, ...identity, wait_ms: this.#waitMs() });
+    for (;;) {
+      const reply = await transport.call(method, body, { signal, pollMs: Math.min(this.#waitMs(), POLL_MS) });
+      signal.throwIfAborted();
+      if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
+    }
+  }
+
+  #waitMs(): number {
+    if (this.#isTry) return 0;
+    return Math.min(Math.max(Math.ceil(this.#waitUntilMs - performance.now()), 1), DAY_MS);
+  }
+}
+
+/** Why one attempt to acquire ended without the lock. After `interrupted`, the lock may well be free. */
+export type Miss = "busy" | "interrupted";
+
+export function missOf(outcome: string): Miss {
+  return outcome === "OUTCOME_TIMED_OUT" ? "busy" : "interrupted";
+}

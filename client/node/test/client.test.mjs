@@ -1,0 +1,252 @@
+//! The API against a real server. The conformance suite covers faults of proxies and nodes.
+
+import assert from "node:assert/strict";
+import { getEventListeners, once } from "node:events";
+import { createServer } from "node:net";
+import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
+import {
+  Client,
+  ClosedError,
+  InvalidArgumentError,
+  LockBusyError,
+  LockLostError,
+  UnavailableError,
+} from "lockstep-client";
+import { TestServer } from "lockstep-client/testing";
+
+let server;
+let names = 0;
+// A held lock does not keep the process alive, and some tests wait only for its signals.
+const timer = setInterval(() => {}, 1_000);
+before(async () => {
+  server = await TestServer.start();
+});
+after(async () => {
+  clearInterval(timer);
+  await server?.close();
+});
+
+function setUp(t, options = {}) {
+  const warnings = [];
+  const client = server.client({ logger: { warn: (line) => warnings.push(line) }, ...options });
+  t.after(() => client.close());
+  return { client, warnings, name: `/ls/test/lock${++names}` };
+}
+
+async function aborted(signal) {
+  if (!signal.aborted) await once(signal, "abort");
+}
+
+/** Returns the address of a server that accepts connections and never responds. */
+async function frozenProxy(t) {
+  const frozen = createServer((socket) => socket.resume().on("error", () => {}));
+  await once(frozen.listen(0, "127.0.0.1"), "listening");
+  t.after(() => frozen.close());
+  return `127.0.0.1:${frozen.address().port}`;
+}
+
+test("withLock returns the result or error of its work, and releases", async (t) => {
+  const { client, name } = setUp(t);
+  const lock = await client.withLock(name, (lock) => lock);
+  assert.throws(() => lock.fence, /was released/);
+  assert.equal(lock.signal.aborted, false);
+  assert.equal(await lock.release(), true);
+  await assert.rejects(
+    client.withLock(name, () => JSON.parse("{")),
+    SyntaxError,
+  );
+  assert.deepEqual(await client.holders(name), []);
+});
+
+test("concurrent callers take turns with increasing fences, and leave no listeners", async (t) => {
+  const { client, name } = setUp(t);
+  const { signal } = new AbortController();
+  let highest = 0n;
+  const work = async (lock) => {
+    assert.ok(lock.fence > highest);
+    highest = lock.fence;
+    await sleep(1);
+    assert.equal(highest, lock.fence);
+  };
+  await Promise.all(Array.from({ length: 150 }, () => client.withLock(name, work)));
+  await client.withLock(name, work, { signal });
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("a burst of tries gets every free lock", async (t) => {
+  const { client, name } = setUp(t);
+  const locks = await Promise.all(Array.from({ length: 300 }, (_, i) => client.tryAcquire(`${name}/${i}`)));
+  assert.ok(locks.every((lock) => lock.isHeld));
+});
+
+test("a busy lock names its holder", async (t) => {
+  const { client, name } = setUp(t, { clientId: "importer" });
+  const { fence } = await client.acquire(name, { value: "é" });
+  assert.equal(await client.tryAcquire(name), null);
+  const holders = [{ clientId: "importer", value: "é", fence, slot: 0 }];
+  for (const options of [{ wait: false }, { timeoutMs: 0 }, { timeoutMs: 50 }]) {
+    await assert.rejects(client.acquire(name, options), new LockBusyError(name, holders));
+  }
+});
+
+test("an aborted acquire rejects with the reason and leaves the queue", async (t) => {
+  const { client, name } = setUp(t);
+  const lock = await client.acquire(name);
+  await assert.rejects(client.acquire(name, { signal: AbortSignal.timeout(100) }), { name: "TimeoutError" });
+  await assert.rejects(client.acquire(name, { signal: AbortSignal.abort() }), { name: "AbortError" });
+  await lock.release();
+  assert.deepEqual(await client.holders(name), []);
+});
+
+test("withLock reports a loss, whether or not the work notices it", async (t) => {
+  const { client, name, warnings } = setUp(t, { ttlMs: 3_000 });
+  await assert.rejects(
+    client.withLock(name, () => server.revoke(name)),
+    LockLostError,
+  );
+  const work = ({ signal }) => Promise.all([sleep(60_000, null, { signal }), server.revoke(name)]);
+  await assert.rejects(client.withLock(name, work), LockLostError);
+  assert.ok(warnings.includes(`lockstep: lost ${name}: it was revoked`));
+});
+
+test("a blocked event loop gets no fence, and the lock stays lost", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 1_000 });
+  const lock = await client.acquire(name);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_000);
+  assert.throws(() => lock.fence, LockLostError);
+  assert.ok(lock.signal.reason instanceof LockLostError);
+  await client.acquire(name);
+  assert.equal(lock.remainingMs, 0);
+  assert.equal(await lock.release(), false);
+});
+
+test("time limits end a lock or keep it unavailable", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 2_000 });
+  await client.withLock(`${name}/min`, () => {}, { minHoldMs: 60_000 });
+  assert.equal(await client.tryAcquire(`${name}/min`), null);
+
+  const limited = await client.acquire(`${name}/max`, { maxHoldMs: 1_000 });
+  await aborted(limited.signal);
+  assert.match(limited.signal.reason.message, /maxHoldMs/);
+
+  const delayed = await client.acquire(name, { lockDelayMs: 60_000 });
+  await server.outage(() => aborted(delayed.signal));
+  await delayed.release();
+  await assert.rejects(client.acquire(name, { timeoutMs: 1_500 }), LockBusyError);
+});
+
+test("a timeout bounds a try in an outage, which leaves no lock", async (t) => {
+  const { client, name } = setUp(t);
+  await client.acquire(`${name}/other`);
+  await server.outage(() => assert.rejects(client.tryAcquire(name, { timeoutMs: 200 }), UnavailableError));
+  await client.acquire(name, { timeoutMs: 5_000 });
+});
+
+test("calls, long polls and watches leave a frozen proxy, and log it", async (t) => {
+  const proxy = [await frozenProxy(t), server.proxy];
+  const calls = [
+    (client, name) => client.acquire(name, { timeoutMs: 7_000 }),
+    (client, name) => client.acquireLease(name, { ttlMs: 5_000, timeoutMs: 7_000 }),
+    async (client, name) => {
+      const first = await client.observe(name, { signal: AbortSignal.timeout(7_000) }).next();
+      assert.deepEqual(first, { done: false, value: null });
+    },
+  ];
+  const check = async (call) => {
+    const { client, name, warnings } = setUp(t, { proxy });
+    await call(client, name);
+    assert.match(warnings[0], new RegExp(`retrying .* ${proxy[0]}: no response`));
+  };
+  await Promise.all(calls.map(check));
+});
+
+test("a lease outlives its client, and its key resumes it", async (t) => {
+  const { client, name } = setUp(t);
+  const first = await client.acquireLease(name, { ttlMs: 60_000 });
+  assert.ok(!`${inspect(first)}${JSON.stringify(first)}`.includes(first.key));
+  await client.close();
+
+  const other = setUp(t).client;
+  await assert.rejects(other.resumeLease(name, "a wrong key of enough bytes"), LockLostError);
+  const lease = await other.resumeLease(name, first.key);
+  assert.equal(lease.fence, first.fence);
+  await server.revoke(name, { force: false });
+  await lease.renew(120_000);
+  assert.ok(lease.remainingMs > 60_000 && lease.releaseRequested.aborted);
+  await server.revoke(name);
+  await assert.rejects(lease.renew(60_000), LockLostError);
+  assert.ok(lease.signal.aborted);
+  assert.equal(await lease.release(), false);
+});
+
+test("lead campaigns again after a loss or request, and resigns once its work has ended", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 3_000 });
+  const shutdown = new AbortController();
+  const endings = [
+    () => server.revoke(name),
+    () => server.revoke(name, { force: false }),
+    () => shutdown.abort(),
+  ];
+  const wasHeld = [];
+  const work = async (lock) => {
+    await endings.shift()();
+    await aborted(lock.signal);
+    wasHeld.push(lock.isHeld);
+    if (!lock.isHeld) throw new Error("the resource rejected a stale fence");
+    assert.equal((await client.holders(name))[0].fence, lock.fence);
+  };
+  await client.lead(name, work, { signal: shutdown.signal });
+  assert.deepEqual(wasHeld, [false, true, true]);
+  assert.deepEqual(await client.holders(name), []);
+
+  await client.lead(name, () => {});
+  await assert.rejects(
+    client.lead(name, () => JSON.parse("{")),
+    SyntaxError,
+  );
+  await client.acquire(name);
+  await client.lead(name, assert.fail, { signal: AbortSignal.timeout(50) });
+});
+
+test("close ends locks, waits and observers", async (t) => {
+  const { client, name } = setUp(t);
+  const lock = await client.acquire(name, { value: "a" });
+  const observer = client.observe(name);
+  assert.equal((await observer.next()).value.value, "a");
+  const next = observer.next();
+  const waits = [client.acquire(name), client.acquireLease(name, { ttlMs: 60_000 })];
+  const rejections = waits.map((wait) => assert.rejects(wait, ClosedError));
+  await sleep(100);
+  await Promise.all([client[Symbol.asyncDispose](), ...rejections]);
+  assert.ok(lock.signal.aborted && (await next).done);
+  await assert.rejects(client.acquire(name), ClosedError);
+  assert.deepEqual(await setUp(t).client.holders(name), []);
+});
+
+test("an invalid argument states the valid choices", async (t) => {
+  const { client, name } = setUp(t);
+  const cases = [
+    [() => client.acquire("job"), /\/ls\/NAMESPACE\/PATH/],
+    [() => client.acquire(name, { mode: "read" }), /exclusive, shared, semaphore/],
+    [() => client.acquire(name, { mode: "semaphore" }), /permits .* 1 to 65535/],
+    [() => client.acquire(name, { timeout: 5 }), /unknown option timeout; .*timeoutMs/],
+    [() => client.acquire(name, { timeoutMs: Number.NaN }), /at least 0/],
+    [() => client.acquireLease(name, { ttlMs: 30 }), /1000 to 86400000/],
+    [() => client.resumeLease(name, "short"), /16 to 128 bytes/],
+    [() => client.withLock(name, {}), /a function/],
+    [() => new Client({ env: { LOCKSTEP_PROXY: "edge1" } }), /host:port/],
+    [() => new Client({ env: {}, proxy: "127.0.0.1.example.com:7410", token: "secret" }), /plaintext/],
+    [() => new Client({ env: {}, proxy: "http://edge1:7410", tls: {} }), /https/],
+    [() => new Client({ env: {}, tls: { keyFile: "-----BEGIN\nsecret" } }), /a path, not as its contents$/],
+    [() => new Client({ env: {}, tokenFile: "/missing" }), /cannot read \/missing/],
+  ];
+  for (const [call, message] of cases) {
+    await assert.rejects(async () => call(), { name: InvalidArgumentError.name, message });
+  }
+});
+
+test("a missing binary is explained", async () => {
+  await assert.rejects(TestServer.start({ binary: "/missing" }), /LOCKSTEP_BINARY/);
+});

@@ -1,0 +1,138 @@
+//! Installs the tarball in an empty project, and runs the README's examples and other programs there.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { TestServer } from "lockstep-client/testing";
+
+const source = join(import.meta.dirname, "..");
+const project = mkdtempSync(join(tmpdir(), "lockstep-project-"));
+const readme = readFileSync(join(source, "README.md"), "utf8");
+const examples = new Map(
+  [...readme.matchAll(/test: (\S+) -->\n```.s\n(.*?)```/gs)].map(([, file, code]) => [file, code]),
+);
+const binary = process.env.LOCKSTEP_BINARY ?? "lockstep";
+const env = { PATH: process.env.PATH, HOME: process.env.HOME, TMPDIR: project, LOCKSTEP_BINARY: binary };
+let server;
+
+function run(program, ...args) {
+  return execFileSync(program, args, { cwd: project, env, encoding: "utf8", timeout: 60_000, stdio: "pipe" });
+}
+
+function start(t, program, ...args) {
+  const child = spawn(program, args, { cwd: project, env, stdio: ["ignore", "pipe", "ignore"] });
+  const lines = createInterface(child.stdout)[Symbol.asyncIterator]();
+  const exited = once(child, "exit").then(([code]) => code);
+  t.after(() => child.kill("SIGKILL") && exited);
+  return { child, exited, line: async () => (await lines.next()).value };
+}
+
+function write(file, text) {
+  writeFileSync(join(project, file), text);
+}
+
+async function freeAddress() {
+  const listener = createServer();
+  await once(listener.listen(0, "127.0.0.48"), "listening");
+  const { port } = listener.address();
+  await once(listener.close(), "close");
+  return `127.0.0.48:${port}`;
+}
+
+before(async () => {
+  server = await TestServer.start();
+  env.LOCKSTEP_PROXY = server.proxy;
+  write("package.json", "{}");
+  const tarball = run("npm", "pack", "--silent", source).trim();
+  run("npm", "install", "--offline", "--no-audit", `./${tarball}`);
+  for (const [file, code] of examples) write(file, code);
+});
+
+after(async () => {
+  await server?.close();
+  rmSync(project, { recursive: true });
+});
+
+test("the package has its licence, and one copy of its classes for require and import", () => {
+  const files = readdirSync(join(project, "node_modules/lockstep-client"));
+  assert.deepEqual(files, ["LICENSE", "README.md", "dist", "package.json"]);
+  const program = `import("lockstep-client").then((it) => console.log(it.Client === require("lockstep-client").Client))`;
+  assert.equal(run("node", "-e", program), "true\n");
+});
+
+test("every example type-checks, and the short ones run to their end", () => {
+  assert.equal(examples.size, readme.match(/```[jt]s/g).length);
+  const options =
+    "--strict --allowJs --checkJs --skipLibCheck --module node16 --target es2022 --outDir out".split(" ");
+  const types = ["--typeRoots", join(source, "node_modules/@types")];
+  run(join(source, "node_modules/.bin/tsc"), ...options, ...types, ...examples.keys());
+  assert.match(run("node", "lock.mjs"), /writing second with fence \d+/);
+  assert.match(run("node", "out/using.mjs"), /slot 0 .*\nonly this host/);
+  assert.match(run("node", "lease.mjs"), /deploying with fence \d+/);
+  assert.match(run("node", "import.test.mjs"), /pass 1/);
+});
+
+test("the election example hands over on SIGTERM, well before its TTL", async (t) => {
+  const observer = start(t, "node", "observer.mjs");
+  assert.equal(await observer.line(), "no leader");
+  const leader = start(t, "node", "leader.mjs");
+  assert.match(await leader.line(), /running/);
+  assert.equal(await observer.line(), "the leader is at 10.0.0.1:80");
+  const standby = start(t, "node", "leader.mjs");
+  const startMs = performance.now();
+  leader.child.kill("SIGTERM");
+  assert.equal(await leader.exited, 0);
+  assert.match(await standby.line(), /running/);
+  assert.ok(performance.now() - startMs < 5_000);
+});
+
+test("a pending acquire keeps the process alive, but a held lock does not", async (t) => {
+  const blocker = await server.client().acquire("/ls/test/exit");
+  const program = `
+    new (require("lockstep-client").Client)().acquire("/ls/test/exit").then(() => console.log("acquired"));
+    console.log("waiting");`;
+  const waiter = start(t, "node", "-e", program);
+  assert.equal(await waiter.line(), "waiting");
+  await sleep(500);
+  await blocker.release();
+  assert.equal(await waiter.line(), "acquired");
+  assert.equal(await Promise.race([waiter.exited, sleep(5_000, "running", { ref: false })]), 0);
+});
+
+test("the secured example works with the files of `lockstep cert`, and rejects another CA", async (t) => {
+  const lockstep = (args) => run(binary, ...args.split(" "));
+  const [client, peer, proxy, dead] = await Promise.all(Array.from({ length: 4 }, freeAddress));
+  for (const args of ["ca test", "ca other --dir other", "client shop", "node db --host 127.0.0.48"]) {
+    lockstep(`cert ${args}`);
+  }
+  lockstep(`format --data data --node 1 --cluster ${"1".repeat(32)} --cells 1 --shards 1 --segment-mib 4`);
+  write(
+    "node.toml",
+    `data = "data"
+    node = 1
+    admins = ["cert:shop"]
+    tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
+    nodes = [{ id = 1, client = "${client}", peer = "${peer}" }]
+    proxy.listen = "${proxy}"`,
+  );
+  write("policy.toml", `principals."cert:shop" = {}\nnamespaces.shop.lock = ["cert:shop"]`);
+  start(t, binary, "serve", "--config", "node.toml");
+  const tls = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key";
+  lockstep(`policy apply policy.toml --endpoints ${client} ${tls} --timeout 30s`);
+
+  const code = examples
+    .get("secured.mjs")
+    .replace("edge1.example.com:7410", dead)
+    .replace("edge2.example.com:7410", proxy);
+  write("secured.mjs", code);
+  assert.match(run("node", "secured.mjs"), /fence \d+/);
+  write("secured.mjs", code.replace(dead, proxy).replace("certs/ca.crt", "other/ca.crt"));
+  assert.throws(() => run("node", "secured.mjs"), /PermissionDeniedError: TLS failed/);
+});
