@@ -19,6 +19,10 @@ use crate::core::{
 };
 use crate::error::{Error, ErrorKind};
 
+/// How long after the end of its wait an acquire may still get its reply, which settles whether it was granted.
+const REPLY_GRACE: Duration = Duration::from_secs(2);
+const UNDO_ADVICE: &str = "any lease is being released, or expires with its TTL";
+
 impl LeaseKey {
     /// Generates a key with 128 random bits.
     ///
@@ -93,8 +97,8 @@ impl LeaseBuilder {
         self
     }
 
-    /// Acquires the lease, waiting up to [`Lock::wait`]. During an outage, this can take
-    /// [`Config::call_timeout`](crate::Config::call_timeout) longer.
+    /// Acquires the lease, waiting up to [`Lock::wait`]. During an outage, this can take 2 s longer, or
+    /// [`Config::call_timeout`](crate::Config::call_timeout) longer with your own [key](LeaseBuilder::key).
     ///
     /// If the call fails or its future is dropped, the client tries to release the key that it generated.
     ///
@@ -103,8 +107,9 @@ impl LeaseBuilder {
     pub async fn acquire(&self) -> Result<Lease, Error> {
         let host = self.lock.client.host();
         let (deadline, mut backoff) = (host.after(self.lock.wait), BACKOFF_MIN);
+        let cutoff = self.cutoff();
         loop {
-            let error = match self.attempt(deadline).await {
+            let error = match self.attempt_until(cutoff, deadline).await {
                 Ok(lease) => return Ok(lease),
                 Err(error) => error,
             };
@@ -127,10 +132,33 @@ impl LeaseBuilder {
     /// # Errors
     /// See [`LeaseBuilder::acquire`].
     pub async fn try_acquire(&self) -> Result<Option<Lease>, Error> {
-        match self.attempt(Time(0)).await {
+        match self.attempt_until(self.cutoff(), Time(0)).await {
             Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
             result => result.map(Some),
         }
+    }
+
+    /// When to abandon a call that starts now. The client releases only a key that it generated, so a call with
+    /// the caller's key waits for its outcome.
+    fn cutoff(&self) -> Time {
+        if self.key.is_some() || self.lock.wait.is_zero() {
+            return Time::NEVER;
+        }
+        self.lock.client.host().after(self.lock.wait.saturating_add(REPLY_GRACE))
+    }
+
+    /// Makes an attempt that queues until `deadline`, and abandons it at `cutoff`.
+    async fn attempt_until(&self, cutoff: Time, deadline: Time) -> Result<Lease, Error> {
+        if let Some(result) = self.lock.with_deadline(cutoff, self.attempt(deadline)).await {
+            return result;
+        }
+        let (name, _) = self.lock.single("a lease")?;
+        let cause = self.lock.client.last_error(name).await?;
+        Err(Error::OutcomeUnknown {
+            operation: format!("acquiring a lease on {name}"),
+            last_error: format!("no response within {:?}; {cause}", self.lock.wait),
+            advice: UNDO_ADVICE,
+        })
     }
 
     async fn attempt(&self, deadline: Time) -> Result<Lease, Error> {
@@ -336,9 +364,7 @@ impl Client {
         operation: LeaseOperation,
     ) -> Result<Outcome, Error> {
         let (verb, advice) = match operation {
-            LeaseOperation::Acquire(_) => {
-                ("acquiring", "any lease is being released, or expires with its TTL")
-            }
+            LeaseOperation::Acquire(_) => ("acquiring", UNDO_ADVICE),
             LeaseOperation::Resume(_) => ("acquiring", "retry with the same key, or release it"),
             LeaseOperation::Renew { ttl_ms: 0 } => ("checking", "safe to retry"),
             LeaseOperation::Renew { .. } => ("renewing", "the previous deadline stands; safe to retry"),

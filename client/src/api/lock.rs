@@ -332,7 +332,11 @@ impl Lock {
     }
 
     /// Awaits `future`, or returns `None` at `deadline`.
-    async fn with_deadline<T>(&self, deadline: Time, future: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn with_deadline<T>(
+        &self,
+        deadline: Time,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
         let host = self.client.host();
         tokio::select! {
             biased;

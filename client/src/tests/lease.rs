@@ -107,6 +107,24 @@ async fn dropped_wait_is_retried_only_with_a_generated_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn wait_bounds_an_acquire_during_an_outage() {
+    let cell = Cell::new();
+    let client = cell.client();
+    client.get(NAME).await.unwrap();
+    cell.partition(&client);
+    let builder = client.lock(NAME).wait(SECOND).lease(HOUR);
+    let start = Instant::now();
+    let (waited, tried) = tokio::join!(builder.acquire(), builder.try_acquire());
+    assert_eq!(start.elapsed().as_secs(), 3);
+    for error in [waited.unwrap_err(), tried.unwrap_err()] {
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+    }
+    cell.reconnect(&client);
+    sleep(5 * SECOND).await;
+    assert!(!cell.is_held(NAME));
+}
+
+#[tokio::test(start_paused = true)]
 async fn timed_out_or_dropped_acquire_leaves_nothing() {
     let cell = Cell::new();
     let (occupied, client, start) = (cell.occupy(NAME), cell.client(), Instant::now());
