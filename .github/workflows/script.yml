@@ -1,0 +1,54 @@
+# Runs scripts from .ci in the environment that they expect: Debian 12, as root. The other workflows call this one.
+name: Script
+
+on:
+  workflow_call:
+    inputs:
+      commands:
+        description: Shell commands, run in the repository's root.
+        type: string
+        required: true
+      timeout-minutes:
+        type: number
+        required: true
+      upload:
+        description: Paths to keep with a successful run.
+        type: string
+        default: ""
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ inputs.timeout-minutes }}
+    container:
+      image: rust:1.95-bookworm
+      # The tests need io_uring, network namespaces and loop devices, and an init process that reaps orphans.
+      options: --privileged --init --volume /dev:/dev --ulimit memlock=-1 --ulimit nofile=65536
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Install the tools that the scripts do not install
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup component add clippy rustfmt
+          apt-get update
+          apt-get install -y --no-install-recommends iproute2 jq podman python3-venv runc
+      - name: Run
+        env:
+          COMMANDS: ${{ inputs.commands }}
+        run: bash -euo pipefail -c "$COMMANDS"
+      - if: inputs.upload != ''
+        uses: actions/upload-artifact@v4
+        with:
+          path: ${{ inputs.upload }}
+          if-no-files-found: error
