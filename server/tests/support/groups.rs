@@ -25,6 +25,8 @@ pub(crate) struct Fleet {
     cells: u16,
     /// The credentials of client commands.
     pub(crate) flags: Vec<String>,
+    /// Whether nodes that start support the test feature level, as the next release would.
+    pub(crate) has_test_level: bool,
 }
 
 impl Fleet {
@@ -40,8 +42,15 @@ impl Fleet {
     pub(crate) fn configure(nodes: u8, cells: u16, settings: &str) -> Fleet {
         static NEXT: AtomicU8 = AtomicU8::new(1);
         let (subnet, ports) = (NEXT.fetch_add(1, Ordering::Relaxed), [(); 3].map(|()| free_port().port()));
-        let fleet =
-            Fleet { processes: Vec::new(), directory: directory(), subnet, ports, cells, flags: Vec::new() };
+        let fleet = Fleet {
+            processes: Vec::new(),
+            directory: directory(),
+            subnet,
+            ports,
+            cells,
+            flags: Vec::new(),
+            has_test_level: false,
+        };
         let names: Vec<String> = (1..=nodes).map(|node| fleet.name(node)).collect();
         let [client, peer, http] = ports;
         let text = format!(
@@ -64,7 +73,9 @@ impl Fleet {
     pub(crate) fn start_nodes(&mut self, nodes: &[u8]) {
         for node in nodes {
             self.kill(*node);
-            let process = self.offline().spawn(&format!("serve --config config --name {}", self.name(*node)));
+            let cli =
+                self.offline().with_env("LOCKSTEP_TEST_LEVEL", if self.has_test_level { "1" } else { "0" });
+            let process = cli.spawn(&format!("serve --config config --name {}", self.name(*node)));
             self.processes[usize::from(*node)] = Some(process);
         }
     }

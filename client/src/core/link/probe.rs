@@ -136,7 +136,7 @@ impl<T> Link<T> {
         if now.ms_since(due) > LATENESS_MS_MAX {
             return;
         }
-        // A connected link would have been told if its cell had moved.
+        // A connected link receives each change of the members, so its list is current.
         let silent = self.probes.unanswered.take().filter(|_| !self.is_ready());
         let Some(endpoint) = self.endpoints.select_other(silent.as_deref(), now, &mut self.rng) else {
             return;
