@@ -74,16 +74,20 @@ impl<S: Copy + Debug> Shard<S> {
             |peer: &Peer| peer.links.iter().any(|link| !link.cells.intersection(self.cell_set).is_empty());
         let unrelated: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| !is_related(peer)).map(|(node, _)| *node).collect();
-        let connections: Vec<_> =
-            self.connections.peers().filter(|(_, node, _)| unrelated.contains(node)).collect();
-        for (id, ..) in connections {
-            self.close_connection(id, false, host)?;
-        }
         for node in unrelated {
-            self.break_links(node, host)?;
+            self.disconnect(node, host)?;
             self.peers.remove(&node);
         }
         Ok(())
+    }
+
+    /// Closes the connections with a peer in both directions.
+    fn disconnect(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let connections: Vec<_> = self.connections.peers().filter(|(_, peer, _)| *peer == node).collect();
+        for (id, ..) in connections {
+            self.close_connection(id, false, host)?;
+        }
+        self.break_links(node, host)
     }
 
     /// Closes connections whose incarnation conflicts with a new membership. Their messages may have been
@@ -250,6 +254,10 @@ impl<S: Copy + Debug> Shard<S> {
                 return self.break_link(link_id, false, host);
             }
         };
+        // A cell would otherwise keep a guest that has retired, and the shard would redial it forever.
+        for cell in self.cell_set.without(hosted).iter() {
+            self.step(cell, Input::LinkDown { peer: node, is_refused: true }, host)?;
+        }
         let groups = placement.partition(self.cell_set.intersection(hosted));
         if !groups.is_empty() && self.regroup_links(link_id, &groups, host)? {
             return Ok(());
@@ -258,7 +266,12 @@ impl<S: Copy + Debug> Shard<S> {
             if let Some(link) = self.link(link_id) {
                 detail.clone_into(&mut link.last_error);
             }
-            return self.break_link(link_id, false, host);
+            // Without a common cell, the peer's connections can only be half open, and would keep the link wanted.
+            return if groups.is_empty() {
+                self.disconnect(node, host)
+            } else {
+                self.break_link(link_id, false, host)
+            };
         }
         if let Some(connection) = self.connections.get(id) {
             connection.stage = Stage::Link { link: link_id, lane, incarnation: Some(incarnation) };
