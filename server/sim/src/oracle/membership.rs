@@ -6,7 +6,7 @@
 //! - An acknowledged change is in the log of every later leader.
 //! - A leader uses the configuration in its log, has votes from a majority of it, and was not removed
 //!   earlier.
-//! - A node exits as removed only if it was removed.
+//! - A replica retires only if it was removed.
 //!
 //! The oracle decodes configurations from the log itself. `majority` uses them to count durable copies.
 
@@ -27,7 +27,7 @@ pub const ELECTED: &str = "a leader has the votes of a majority of its voters (g
 const KNOWN: &str = "a leader uses the membership in its log (guarantee 8)";
 const KEPT: &str = "an acknowledged membership change is not lost (guarantee 8)";
 const REMOVED_NEVER_LEADS: &str = "a removed node never leads again (guarantee 8)";
-const REMOVED: &str = "only a removed node exits as removed (guarantee 8)";
+const REMOVED: &str = "only a removed replica retires (guarantee 8)";
 
 /// One member of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -442,7 +442,7 @@ impl Memberships {
         Ok(())
     }
 
-    /// Checks a node that exits because it was removed or its id was skipped.
+    /// Checks a replica that retires because it was removed or its id was skipped.
     ///
     /// The configuration must be committed but need not be applied yet. Being on a majority of disks is not
     /// enough: an entry of an older term can still be overwritten (Raft figure 8).

@@ -118,11 +118,6 @@ impl HostState {
             }
         }
     }
-
-    /// Whether the node was removed from all cells.
-    pub(super) fn was_removed(&self) -> bool {
-        self.removed.len() == self.mirrors.len()
-    }
 }
 
 pub(super) struct SimulatedHost<'h, 'w> {

@@ -24,7 +24,6 @@ impl World {
         let state = &self.nodes[node];
         let failure = state.process.as_ref().and_then(Process::failure);
         let has_met_error = state.process.as_ref().is_some_and(|process| process.host_state.has_met_error);
-        let was_removed = state.process.as_ref().is_some_and(|process| process.host_state.was_removed());
         self.fabric.trace.record(now, &[21, node as u64, hash_debug(&failure)], || match failure {
             Some(failure) => format!("node {node} exits: {failure}"),
             None => format!("node {node} exits"),
@@ -39,9 +38,7 @@ impl World {
         self.nodes[node].kill();
         self.checkers.space.on_ended(Plan::node_id(node));
         self.fabric.close_all(Site::Node(node));
-        if !was_removed {
-            self.fabric.schedule.after(500 * MS, Event::Fault(Fault::Start(node)));
-        }
+        self.fabric.schedule.after(500 * MS, Event::Fault(Fault::Start(node)));
     }
 
     pub(super) fn on_nemesis(&mut self) {

@@ -83,7 +83,7 @@ impl Checkers {
         self.record(verdict);
     }
 
-    /// Checks a replica that exits because it was removed.
+    /// Checks a replica that retires because it was removed.
     pub(super) fn on_removed(&mut self, id: CellId, node: NodeId) {
         let verdict = self.cell(id).memberships.on_removed(node);
         self.record(verdict);

@@ -71,7 +71,7 @@ fn rolling_replacement_survives_load_and_crashes() {
             advance(&mut world, 1_500);
             must_remove(&mut world, node);
             assert_eq!(count(&world, Mark::DeadNodeReplaced), replaced + 1, "seed {seed}");
-            // The removed node restarts, learns of its removal and exits.
+            // The removed node restarts, learns of its removal and retires.
             world.inject(&Fault::Start(node));
             advance(&mut world, 2_000);
             assert!(!world.is_running(node), "seed {seed}: node {node} was removed");
