@@ -69,7 +69,12 @@ pub async fn query_with_retry(cluster: &Cluster, cell: CellId) -> StatusReplies 
 ///
 /// Fails if the cell has no reachable leader.
 pub async fn find_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
-    leader_of(cell, &query_until(cluster, cell, is_leader_confirmed).await)
+    leader_of(cell, &query_until_leader(cluster, cell).await)
+}
+
+/// Like [`query`], but returns as soon as a leader is confirmed.
+pub async fn query_until_leader(cluster: &Cluster, cell: CellId) -> StatusReplies {
+    query_until(cluster, cell, is_leader_confirmed).await
 }
 
 /// Like [`find_leader`], but retries until the timeout while an election is possible.
@@ -103,7 +108,7 @@ pub async fn wait_for_leader_or_follower(
     cell: CellId,
 ) -> Result<(String, StatusInfo), Error> {
     let deadline = Instant::now() + cluster.timeout;
-    let members = query_until(cluster, cell, is_leader_confirmed).await;
+    let members = query_until_leader(cluster, cell).await;
     if leader(&members).is_some() {
         return leader_of(cell, &members);
     }
@@ -133,7 +138,12 @@ pub async fn has_member(cluster: &Cluster, cell: CellId, node: NodeId) -> bool {
     is_listed(&query_until(cluster, cell, |members| is_listed(members) || is_leader_confirmed(members)).await)
 }
 
-fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
+/// Returns the address and status of the leader among the replies.
+///
+/// # Errors
+///
+/// Fails with each member's reply if there is none.
+pub fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
     if let Some((address, status)) = leader_at(members) {
         return Ok((address.to_owned(), status.clone()));
     }

@@ -1,6 +1,7 @@
 //! Node groups, following `docs/ops/groups.md`. [`Fleet`] starts a cluster and moves its cells.
 
 mod clients;
+mod moves;
 
 use crate::load::Load;
 use crate::support::groups::Fleet;

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 
 use crate::cli::Cli;
 use crate::cluster::{Cluster, free_port};
+use crate::directory;
+use crate::nodes::stop_removed;
 use crate::process::layout;
-use crate::{WAIT_TIMEOUT, directory};
 
 fn join(endpoint: SocketAddr, data: &str) -> String {
     let addresses = format!("--client {} --peer {}", free_port(), free_port());
@@ -29,8 +30,7 @@ fn printed_join_commands_replace_a_node() {
     };
     let _node = cli.spawn(&printed("serve --config"));
     cli.eventually(&printed("replace OLD_ID"), 0, "");
-    let (_, removed) = cluster.wait(2, WAIT_TIMEOUT);
-    assert!(removed.contains("was permanently removed from the cluster"), "{removed}");
+    stop_removed(&mut cluster, 2, 3);
     cli.fails(&join(endpoint, "more"), 70, "already exists");
 }
 

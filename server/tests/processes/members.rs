@@ -11,7 +11,7 @@ use lockstep_wire::{CellId, ClusterId, NodeId};
 use crate::cli::{Cli, expect_exit};
 use crate::cluster::{Cluster, free_port};
 use crate::load::Load;
-use crate::nodes::{configure, kill_all, reformat, start_cluster};
+use crate::nodes::{configure, kill_all, reformat, start_cluster, stop_removed};
 use crate::process::{SINGLE_CELL, Signal, layout};
 use crate::{WAIT_TIMEOUT, block_on, wait_until};
 
@@ -42,7 +42,6 @@ fn partial_add_blocks_further_adds_and_can_be_undone() {
     }
     let out = cli.prints("members remove 4", "cell 0: node 4 permanently removed");
     assert!(out.contains("cell 1: node 4 was never a member; skipped"), "{out}");
-    assert!(out.contains("will not exit on its own; stop it"), "{out}");
     cluster.kill(3);
     cli.eventually(&add_five, 0, "cells 0 and 1: node 5 added as a learner");
     // The id is now also retired in the cell that skipped it.
@@ -59,8 +58,7 @@ fn leaderless_cell_is_not_skipped_because_of_a_joining_node() {
     cluster.kill(cluster.leader(CellId(1)));
     let cli = cli.at(&[cluster.nodes[joining].client, cluster.nodes[3].client]);
     cli.prints("members remove 4", "cells 0 and 1: node 4 permanently removed");
-    let (status, stderr) = cluster.wait(3, WAIT_TIMEOUT);
-    assert_eq!(status.code(), Some(78), "{stderr}");
+    stop_removed(&mut cluster, 3, 2);
 }
 
 #[test]
@@ -232,8 +230,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     promote_as_replacement(&cluster, old_id);
     let replace = format!("members replace {old_id} {}", cluster.nodes[3].client);
     cli.prints(&replace, &format!("cells 0 and 1: node 4 replaced node {old_id}"));
-    let (_, stderr) = cluster.wait(old, WAIT_TIMEOUT);
-    assert!(stderr.contains("was permanently removed from the cluster"), "{stderr}");
+    stop_removed(&mut cluster, old, 2);
     for voters in [cli.voters(0), cli.voters(1)] {
         assert!(voters.len() == 3 && voters.contains(&4), "{voters:?}");
     }

@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::dev::kill_and_verify;
 use crate::load::{Load, client_config};
-use crate::nodes::{configure, connect, kill_all, reformat, start_cluster, stop};
+use crate::nodes::{configure, connect, kill_all, reformat, start_cluster, stop, stop_removed};
 use crate::process::layout;
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -102,8 +102,7 @@ fn one_shard_node_is_replaced_by_a_four_shard_node_and_back_under_load() {
         let index = cluster.add_node("");
         let (id, client) = (cluster.nodes[index].id, cluster.nodes[index].client);
         cli.eventually(&format!("members replace {old} {client}"), 0, "");
-        let (status, log) = cluster.wait(old - 1, WAIT_TIMEOUT);
-        assert_eq!(status.code(), Some(78), "{log}");
+        stop_removed(&mut cluster, old - 1, 4);
         cli.eventually(&format!("transfer-leader --to {id}"), 0, "");
         cli.eventually("status", 0, expected);
         for load in &loads {

@@ -4,6 +4,7 @@
 
 mod chaos;
 mod frozen_disks;
+mod groups;
 mod kills;
 mod leases;
 mod moves;

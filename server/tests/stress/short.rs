@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::log::recycle_wal;
 use crate::moves::move_under_load;
-use crate::nodes::stop;
+use crate::nodes::{stop, stop_removed};
 use crate::process::SINGLE_CELL;
 use crate::silence::Trial;
 use crate::support::reserve_files;
@@ -74,11 +74,7 @@ fn all_nodes_are_replaced_under_load_without_loss() {
         }
         cli.ok(&format!("members remove {}", cluster.nodes[old].id));
         if old > 0 {
-            let (status, log) = cluster.wait(old, WAIT_TIMEOUT);
-            assert!(
-                status.code() == Some(78) && log.contains("permanently removed from the cluster"),
-                "{log}"
-            );
+            stop_removed(&mut cluster, old, 1);
         }
         load.await_successes(50);
     }
@@ -93,8 +89,9 @@ fn all_nodes_are_replaced_under_load_without_loss() {
     load.finish();
     cluster.assert_converged(CELL);
 
-    // A removed node exits again when restarted.
-    cli.expect("serve --config node-2.toml", 78, "");
+    // A removed node only redirects after a restart.
+    cluster.start_node(1);
+    cli.at(&[cluster.nodes[1].client]).eventually("members", 0, "node 6");
     cli.fails("members promote 2", 70, "node 2 is not a member of this cell");
     let retired = "cell 0: node 2 is not a member and its id is retired; nothing to do\n";
     assert_eq!(cli.ok("members remove 2"), retired);

@@ -4,13 +4,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use lockstep_wire::Name;
+use lockstep_wire::{CellId, namespace_in_cell};
 use tempfile::TempDir;
 
 use super::cli::Cli;
 use super::cluster::free_port;
-use super::directory;
 use super::process::Process;
+use super::{WAIT_TIMEOUT, directory, wait_until};
 
 /// Nodes that are named after their loopback addresses, and use the same ports.
 ///
@@ -93,6 +93,30 @@ impl Fleet {
         format!("cells move {cells} --to {}", targets.join(","))
     }
 
+    /// Starts a command, and returns it once it has announced `steps` membership changes or has exited.
+    #[track_caller]
+    pub(crate) fn run_until_step(&self, via: u8, line: &str, steps: usize) -> Process {
+        let mut command = self.cli(via).spawn(line);
+        wait_until("the command reaches the step", 2 * WAIT_TIMEOUT, || {
+            (command.stderr().matches("lockstep: cell ").count() >= steps || !command.is_running())
+                .then_some(())
+        });
+        command
+    }
+
+    /// Checks that the members of a cell are exactly `nodes`, and that all of them vote.
+    #[track_caller]
+    pub(crate) fn assert_members(&self, cell: u16, nodes: &[u8]) {
+        let json = self.cli(nodes[0]).eventually(&format!("members --cell {cell} --json"), 0, "").json();
+        let members = json["cells"][0]["members"].as_array().expect("a list");
+        let is_voter = |node: &u8| {
+            members
+                .iter()
+                .any(|member| member["client"] == self.client(*node).to_string() && member["voter"] == true)
+        };
+        assert!(members.len() == nodes.len() && nodes.iter().all(is_voter), "{nodes:?}: {json}");
+    }
+
     /// Kills a node if it is running.
     pub(crate) fn kill(&mut self, node: u8) {
         let index = usize::from(node);
@@ -128,9 +152,7 @@ impl Fleet {
 
     /// Returns a namespace whose initial cell is `cell`.
     pub(crate) fn namespace(&self, cell: u16) -> String {
-        let is_in_cell =
-            |name: &String| Name::parse(&format!("/ls/{name}/a")).unwrap().cell(self.cells).0 == cell;
-        (0..10_000).map(|number| format!("n{number}")).find(is_in_cell).expect("the cell exists")
+        namespace_in_cell("n", CellId(cell), self.cells)
     }
 
     /// Runs commands that need no connection.

@@ -2,10 +2,10 @@
 
 use lockstep_wire::CellId;
 
-use super::WAIT_TIMEOUT;
 use super::cluster::{Cluster, SEGMENT_MIB, config};
 use super::connection::{Connection, leader};
-use super::process::{Layout, Signal, format};
+use super::process::{Layout, Process, Signal, format};
+use super::{WAIT_TIMEOUT, wait_until};
 
 /// Starts a cluster, and waits until every cell has a leader.
 #[track_caller]
@@ -44,6 +44,21 @@ pub(crate) fn stop(cluster: &mut Cluster, index: usize) -> String {
     let (status, log) = cluster.wait(index, WAIT_TIMEOUT);
     assert!(status.success(), "{status}: {log}");
     log
+}
+
+/// Waits until a removed node has retired `cells` replicas, and stops it.
+#[track_caller]
+pub(crate) fn stop_removed(cluster: &mut Cluster, index: usize, cells: usize) {
+    await_retired(cluster.process(index), cells);
+    stop(cluster, index);
+}
+
+/// Waits until a process has retired `cells` replicas.
+#[track_caller]
+pub(crate) fn await_retired(node: &Process, cells: usize) {
+    wait_until("the node retires its replicas", WAIT_TIMEOUT, || {
+        (node.stderr().matches("was permanently removed from the cell").count() >= cells).then_some(())
+    });
 }
 
 /// Kills every running node.

@@ -3,6 +3,8 @@
 mod mover;
 mod plan;
 mod show;
+#[cfg(test)]
+mod tests;
 mod validate;
 
 use clap::{Args, Subcommand};

@@ -25,6 +25,7 @@ use lockstep_wire::{CellId, CellSet, NodeId, Status};
 use serde_json::json;
 
 use self::apply::apply_to_cell;
+use self::name::Listed;
 use self::survey::Survey;
 use self::target::{Target, assign_ids, format_empty};
 use self::validate::{check_skipped_ids, validate_change};
@@ -196,32 +197,33 @@ struct Prepared {
 
 async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> Result<Prepared, Failure> {
     let mut survey = Survey::take(cluster).await;
-    let node = match change {
+    let find = |node: &NodeArg| node.find(&survey, only.unwrap_or(CellSet::ALL));
+    let (request, listed, affected) = match change {
         Change::Add { node, group } => {
             return prepare_addition(cluster, survey, node, group.as_ref(), only).await;
         }
-        Change::Promote { node, .. } | Change::Remove { node } | Change::Move { node, .. } => node,
-    };
-    let listed = node.find(&survey, only.unwrap_or(CellSet::ALL))?;
-    let node = listed.node;
-    let (request, affected) = match change {
-        Change::Move { peer, client, .. } if peer == client => {
-            return Err(format!("node {node} needs different peer and client addresses").into());
+        Change::Promote { node, .. } => {
+            let Listed { node, cells } = find(node)?;
+            (MembershipChange::Promote { node, replaces: NodeId(0) }, cells, cells)
         }
-        Change::Move { peer, client, .. } => {
+        Change::Remove { node } => {
+            let Listed { node, cells } = find(node)?;
+            // The group's other cells may have an uncommitted addition or removal of the node.
+            (MembershipChange::Remove { node }, cells, survey.group_of(cells))
+        }
+        Change::Move { node, peer, client } => {
+            let Listed { node, cells } = find(node)?;
+            if peer == client {
+                return Err(format!("node {node} needs different peer and client addresses").into());
+            }
             let (peer_address, client_address) = (peer.clone(), client.clone());
-            (MembershipChange::SetAddresses { node, peer_address, client_address }, listed.cells)
-        }
-        Change::Promote { .. } => (MembershipChange::Promote { node, replaces: NodeId(0) }, listed.cells),
-        // The group's other cells may have an uncommitted addition or removal of the node.
-        Change::Remove { .. } | Change::Add { .. } => {
-            (MembershipChange::Remove { node }, survey.group_of(listed.cells))
+            (MembershipChange::SetAddresses { node, peer_address, client_address }, cells, cells)
         }
     };
     // Only all leaders together can tell that a node is not a member.
     let selected = only.unwrap_or(if affected.is_empty() { CellSet::ALL } else { affected });
     let cells = survey.leaders(cluster, selected).await?;
-    Ok(Prepared { request, cells, is_partial: !listed.cells.without(selected).is_empty() })
+    Ok(Prepared { request, cells, is_partial: !listed.without(selected).is_empty() })
 }
 
 /// Selects the group that a node joins, and formats the node if it is empty.
@@ -247,6 +249,7 @@ async fn prepare_addition(
     }
     let cells = survey.leaders(cluster, own).await?;
     assign_ids(&mut targets, &survey)?;
+    targets[0].check_unused(&survey, own)?;
     if targets[0].hosted().is_none() {
         validate_addition(&cells, &targets[0].addition())?;
     }

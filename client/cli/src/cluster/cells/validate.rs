@@ -8,16 +8,15 @@ use lockstep_wire::{CellSet, NodeId};
 use super::plan;
 use crate::cluster::members::describe_cells;
 use crate::cluster::members::survey::Survey;
-use crate::cluster::members::target::Target;
+use crate::cluster::members::target::{Target, WIPE};
 use crate::cluster::members::view::CellView;
-
-const WIPE: &str = "delete its data directory and start it again";
 
 /// Checks that `cells` can move to `targets`, whose ids must have been assigned.
 pub(super) fn validate(survey: &Survey, cells: &[CellView], targets: &[Target]) -> Result<(), String> {
     let moved: CellSet = cells.iter().map(|view| view.cell).collect();
     for (index, target) in targets.iter().enumerate() {
-        validate_unused(survey, moved, target)?;
+        validate_hosted(survey, moved, target)?;
+        target.check_unused(survey, moved)?;
         targets[..index].iter().try_for_each(|earlier| validate_distinct(earlier, target))?;
     }
     validate_source_ids(cells)?;
@@ -43,38 +42,20 @@ fn validate_distinct(first: &Target, second: &Target) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a target has nothing to do with the cells that stay.
-fn validate_unused(survey: &Survey, moved: CellSet, target: &Target) -> Result<(), String> {
+/// Checks that a formatted target hosts exactly the moved cells.
+fn validate_hosted(survey: &Survey, moved: CellSet, target: &Target) -> Result<(), String> {
     let Target { endpoint, node, .. } = target;
-    let is_own = |member: &MemberDetailInfo| member.node == *node && member.incarnation == target.incarnation;
-    let is_member = survey.views().any(|view| view.members.members.iter().any(is_own));
-    if let Some(hosted) = target.hosted().filter(|hosted| *hosted != moved) {
-        let hosted = describe_cells(hosted);
-        return Err(if is_member {
-            format!(
-                "{endpoint} is in use: it is node {node} and hosts {hosted}. Pass empty nodes, or resume a move \
-                 with the cells that it was started with"
-            )
-        } else {
-            format!("{endpoint} was formatted for {hosted}, not {}; {WIPE}", describe_cells(moved))
-        });
-    }
-    for located in survey.cells.iter().filter(|located| !moved.contains(located.cell)) {
-        let cell = located.cell;
-        if located.addresses.contains(&target.client_address) {
-            return Err(format!(
-                "{endpoint} is in use: a member of cell {cell} has that address. If its data is lost, run \
-                 `lockstep members replace`"
-            ));
-        }
-        if let Some(other) = located.view.iter().find_map(|view| view.member(*node)).filter(|_| !is_member) {
-            let other = &other.client_address;
-            return Err(format!(
-                "{endpoint} was formatted as node {node}, which is the id of {other}; {WIPE}"
-            ));
-        }
-    }
-    Ok(())
+    let Some(hosted) = target.hosted().filter(|hosted| *hosted != moved).map(describe_cells) else {
+        return Ok(());
+    };
+    Err(if target.is_member(survey) {
+        format!(
+            "{endpoint} is in use: it is node {node} and hosts {hosted}. Pass empty nodes, or resume a move with \
+             the cells that it was started with"
+        )
+    } else {
+        format!("{endpoint} was formatted for {hosted}, not {}; {WIPE}", describe_cells(moved))
+    })
 }
 
 /// A target has one link per node id, so it could not tell two sources with the same id apart.

@@ -60,8 +60,9 @@ impl NodeArg {
     /// same id. Prints the id of a name: a rerun may find the name gone or reused.
     pub(crate) fn find(&self, survey: &Survey, preferred: CellSet) -> Result<Listed, Error> {
         let candidates = survey.views().flat_map(|view| {
-            // Only a leader's list is current.
-            let rank = (view.is_from_leader(), preferred.contains(view.cell));
+            // A name can pass to a new node, and only a leader's list is current.
+            let rank =
+                (preferred.contains(view.cell), view.is_from_leader() || matches!(self, NodeArg::Id(_)));
             view.members
                 .members
                 .iter()
@@ -79,8 +80,11 @@ impl NodeArg {
             };
         };
         let node = member.node;
-        let is_same =
-            |other: &MemberDetailInfo| other.node == node && other.incarnation == member.incarnation;
+        // A node that has not bootstrapped knows no incarnations.
+        let is_same = |other: &MemberDetailInfo| {
+            other.node == node
+                && (other.incarnation == member.incarnation || other.client_address == member.client_address)
+        };
         if let Some(other) = members.find(|other| !is_same(other)) {
             return Err(self.error(&if other.node == node {
                 let (first, second) = (&member.client_address, &other.client_address);

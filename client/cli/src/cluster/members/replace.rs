@@ -142,6 +142,7 @@ async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement
     }
     let cells = survey.leaders(cluster, selected).await?;
     assign_ids(&mut targets, &survey)?;
+    targets[0].check_unused(&survey, selected)?;
     targets[0].check(cluster, &cells).await?;
     check_skipped_ids(cluster, &survey, survey.views(), &cells, targets[0].node).await?;
     let add = targets[0].addition();

@@ -15,9 +15,12 @@ use lockstep_wire::{CellId, CellSet, ClusterId, Incarnation, NodeId, Rows, Statu
 use super::Failure;
 use super::survey::{Survey, contacts};
 use super::validate::join_error;
-use super::view::CellView;
+use super::view::{CellView, Located};
 use crate::cluster::init::ATTEMPT_TIMEOUT;
 use crate::output::print_stderr;
+
+/// The advice for a node that cannot join as it is formatted.
+pub(crate) const WIPE: &str = "delete its data directory and prepare it again";
 
 /// What a node said about itself.
 #[derive(Clone, Debug)]
@@ -120,6 +123,34 @@ impl Target {
         }
     }
 
+    /// Whether a cell lists this node.
+    pub(crate) fn is_member(&self, survey: &Survey) -> bool {
+        survey.views().filter_map(|view| view.member(self.node)).any(|it| it.incarnation == self.incarnation)
+    }
+
+    /// Checks that no member of a cell other than `own` has the node's address or id.
+    pub(crate) fn check_unused(&self, survey: &Survey, own: CellSet) -> Result<(), String> {
+        let Target { endpoint, node, .. } = self;
+        for Located { cell, addresses, view } in survey.cells.iter().filter(|it| !own.contains(it.cell)) {
+            if addresses.contains(&self.client_address) {
+                return Err(format!(
+                    "{endpoint} is in use: a member of cell {cell} has that address. If its data is lost, run \
+                     `lockstep members replace {} {endpoint}`",
+                    self.client_address
+                ));
+            }
+            if let Some(other) = view.iter().find_map(|view| view.member(*node))
+                && !self.is_member(survey)
+            {
+                return Err(format!(
+                    "{endpoint} was formatted as node {node}, which is the id of {}; {WIPE}",
+                    other.client_address
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a formatted node is ready to join `cells`, which it must host.
     pub(crate) async fn check(&self, cluster: &Cluster, cells: &[CellView]) -> Result<(), Failure> {
         let State::Formatted(info) = &self.state else { return Ok(()) };
@@ -160,7 +191,7 @@ pub(super) fn first_cell(cluster: &Cluster, endpoint: &str, info: &NodeInfo) -> 
             cluster.cells
         ));
     }
-    let retired = || format!("{node} was removed from all its cells; to reuse it, delete its data directory");
+    let retired = || format!("{node} was removed from all its cells; to reuse it, {WIPE}");
     info.hosted.iter().next().ok_or_else(retired)
 }
 

@@ -8,7 +8,7 @@ use super::target::first_cell;
 use super::validate::join_error;
 use super::*;
 
-pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64) -> MemberDetailInfo {
+pub(crate) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64) -> MemberDetailInfo {
     MemberDetailInfo {
         node: NodeId(node),
         incarnation: Incarnation([7; 16]),
@@ -71,7 +71,7 @@ pub(crate) fn survey(cells: impl IntoIterator<Item = CellView>) -> Survey {
     Survey { cells: cells.into_iter().map(CellView::into).collect() }
 }
 
-fn find(survey: &Survey, text: &str, preferred: CellSet) -> Result<name::Listed, String> {
+fn find(survey: &Survey, text: &str, preferred: CellSet) -> Result<Listed, String> {
     text.parse::<NodeArg>().unwrap().find(survey, preferred).map_err(|error| error.to_string())
 }
 
@@ -319,4 +319,34 @@ fn node_names_are_shown_and_accepted() {
     }
     assert!(resolve("db").unwrap_err().contains("no member has that name"));
     assert!(resolve("db-2").unwrap_err().contains("nodes 3 and 4 both have that name"));
+}
+
+/// Cell 0 is on nodes 1 and 4, and cell 1 on node 5 and another node 4.
+pub(crate) fn groups_with_one_id() -> [CellView; 2] {
+    let mut cells = [view(0, 4, &[1, 4]), view(1, 5, &[4, 5])];
+    cells[1].members.members[0] =
+        MemberDetailInfo { node: NodeId(4), incarnation: Incarnation([8; 16]), ..member(9, true, true, 90) };
+    cells
+}
+
+#[test]
+fn id_of_two_groups_needs_an_address_or_a_cell() {
+    let mut cells = groups_with_one_id();
+    cells[1].members.leader = NodeId(0);
+    let (survey, second) = (survey(cells), CellSet::of(CellId(1)));
+    assert!(find(&survey, "4", CellSet::ALL).unwrap_err().contains("both have the id 4"));
+    let expected = Ok(Listed { node: NodeId(4), cells: second });
+    assert_eq!(find(&survey, "10.0.0.9:7400", CellSet::ALL), expected);
+    assert_eq!(find(&survey, "4", second), expected);
+    assert_eq!((survey.group_of(second), survey.only_group()), (second, None));
+}
+
+#[test]
+fn contacts_include_every_group_and_then_the_lowest_ids() {
+    let groups = (0..8).map(|group| view(group, 40, &Vec::from_iter(group * 5 + 1..=group * 5 + 5)).members);
+    let mut groups: Vec<MembersInfo> = groups.collect();
+    groups[7].members[0].is_reachable = false;
+    let contacts = survey::contacts(groups.iter(), |address| address == "10.0.0.2:7500");
+    let nodes: Vec<u16> = contacts.iter().map(|member| member.node.0).collect();
+    assert_eq!(nodes, [1, 3, 4, 5, 6, 7, 8, 9, 11, 16, 21, 26, 31, 37]);
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
 use lockstep_client::admin::members_of;
-use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_client::core::{MemberDetailInfo, MembersInfo, StatusInfo};
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;
 use lockstep_inspect::status;
@@ -123,13 +123,19 @@ pub(crate) async fn query_settled(cluster: &Cluster, cell: CellId) -> Result<Cel
 /// Queries a cell's leader, falling back to the most up-to-date member, and then to other nodes' directories.
 pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
     let cluster = &cluster;
-    let without_leader = match query_leader(cluster, cell, false).await {
+    let statuses = status::query_until_leader(cluster, cell).await;
+    let view = match status::leader_of(cell, &statuses) {
+        Ok((address, leader)) => match leader_view(cluster, cell, &address, leader).await {
+            Ok(Some(view)) => Ok(view),
+            Ok(None) | Err(_) => query_leader(cluster, cell, false).await,
+        },
+        Err(error) => Err(error),
+    };
+    let without_leader = match view {
         Ok(view) => return view.into(),
         Err(error) => error,
     };
     let timeout = LEADER_TIMEOUT.min(cluster.timeout);
-    // Query concurrently so that timeouts do not add up during an outage.
-    let statuses = status::query(cluster, cell).await;
     let replies = statuses.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
     let mut replies: Vec<_> = replies.collect();
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
@@ -150,32 +156,17 @@ pub(crate) async fn query_leader(
     is_change: bool,
 ) -> Result<CellView, Error> {
     let deadline = Instant::now() + cluster.timeout;
-    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
     loop {
         let (error, should_retry) = match status::find_leader(cluster, cell).await {
-            // Use a short timeout: if this leader just failed, another is elected soon.
-            Ok((address, leader)) => {
-                match members_of(&address, (cluster.id, cell), timeout, &cluster.credentials).await {
-                    Ok(members) if members.leader == members.node => {
-                        let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
-                        let stalled =
-                            followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
-                        let (role, access_checksum) = (leader.role, leader.access_checksum);
-                        return Ok(CellView { cell, members, role, stalled, access_checksum });
-                    }
-                    Ok(_) => {
-                        let operation = format!("looking for the leader of cell {cell}");
-                        (
-                            Error::Unavailable {
-                                operation,
-                                last_error: format!("{address} is no longer the leader"),
-                            },
-                            true,
-                        )
-                    }
-                    Err(error) => (error, is_change),
+            Ok((address, leader)) => match leader_view(cluster, cell, &address, leader).await {
+                Ok(Some(view)) => return Ok(view),
+                Ok(None) => {
+                    let operation = format!("looking for the leader of cell {cell}");
+                    let last_error = format!("{address} is no longer the leader");
+                    (Error::Unavailable { operation, last_error }, true)
                 }
-            }
+                Err(error) => (error, is_change),
+            },
             Err(error @ Error::Invalid { .. }) => return Err(error),
             Err(error) => (error, is_change),
         };
@@ -184,4 +175,21 @@ pub(crate) async fn query_leader(
         }
         tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
+}
+
+/// Completes the status of the leader at `address` to a view. Returns `None` if it no longer leads.
+async fn leader_view(
+    cluster: &Cluster,
+    cell: CellId,
+    address: &str,
+    leader: StatusInfo,
+) -> Result<Option<CellView>, Error> {
+    // Use a short timeout: if this leader just failed, another is elected soon.
+    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
+    let members = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await?;
+    let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
+    let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
+    let view =
+        CellView { cell, members, role: leader.role, stalled, access_checksum: leader.access_checksum };
+    Ok(Some(view).filter(CellView::is_from_leader))
 }
