@@ -220,7 +220,12 @@ impl Log {
     /// Fails like [`Log::append`].
     pub fn retire(&mut self, cell: CellId) -> Result<Lsn, AppendError> {
         self.abandon_snapshot(cell);
-        self.append(cell, RecordKind::Retired, Term(0), LogIndex(0), &[])
+        let lsn = self.append(cell, RecordKind::Retired, Term(0), LogIndex(0), &[])?;
+        mutant!(ReleaseBeforeRetired, {
+            self.catalog.apply_durable(lsn);
+            self.snapshots.schedule_sweep();
+        });
+        Ok(lsn)
     }
 
     /// The retired cells. After [`Log::open`], their records are durable.

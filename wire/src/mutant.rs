@@ -290,6 +290,18 @@ mutants! {
     StartIgnoresLevel = "start-ignores-level",
     /// A namespace moves between cells at different levels (`docs/design/upgrades.md`).
     MoveIgnoresLevel = "move-ignores-level",
+    /// A restart creates an empty replica of a retired cell (`docs/design/groups.md`).
+    RetiredReplicaRecreated = "retired-replica-recreated",
+    /// Nodes that have only some cells bootstrap them again (`docs/design/groups.md`).
+    PartialNodeBootstraps = "partial-node-bootstraps",
+    /// A replica retires because the directory does not list it (`docs/design/groups.md`).
+    DirectoryRemovesReplica = "directory-removes-replica",
+    /// A replica's data is released before its `Retired` record is durable (guarantee 8).
+    ReleaseBeforeRetired = "release-before-retired",
+    /// A removal notice for another replica with the same node id is obeyed (guarantee 8).
+    RemovalNoticeUnchecked = "removal-notice-unchecked",
+    /// A cell accepts a move's step from a group that outlived a restore (`docs/design/groups.md`).
+    StepEpochIgnored = "step-epoch-ignored",
 }
 
 /// Returns whether the mutant is active. Always `false` in this build.

@@ -16,7 +16,7 @@ use lockstep_wire::hello::{HelloReply, Role};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
 use lockstep_wire::route::MoveStep;
-use lockstep_wire::{CellId, CellSet, Epoch, Field, NodeId, Status};
+use lockstep_wire::{CellId, CellSet, Epoch, Field, NodeId, Status, mutant};
 
 use crate::connections::Stage;
 use crate::host::{DialTarget, Host, LogEvent};
@@ -155,6 +155,11 @@ impl<S: Copy + Debug> Shard<S> {
         self.publish_locations(host);
         let leaderless = self.cells.iter().filter(|(_, cell)| cell.raft().is_leaderless(self.now));
         let leaderless: CellSet = leaderless.map(|(id, _)| *id).collect();
+        mutant!(DirectoryRemovesReplica, {
+            let (own, directory) = (self.config.identity.node, host.directory());
+            let omits = |members: &[Member]| !members.is_empty() && members.iter().all(|it| it.node != own);
+            self.removed = leaderless.iter().filter(|cell| omits(directory.members(*cell))).collect();
+        });
         let previous = std::mem::replace(&mut self.exchanges.leaderless, leaderless);
         self.are_links_stale |= !leaderless.is_empty() || !previous.is_empty();
         let has_remote_cells = host.directory().hosted() != CellSet::all(self.config.identity.cells);
@@ -246,6 +251,7 @@ impl<S: Copy + Debug> Shard<S> {
         let cell = step.recipient();
         // An `Adopt` from before a restore would give its namespace a second owner.
         let is_same_epoch = self.cells.get(&cell).and_then(Cell::epoch) == Some(epoch);
+        mutant!(StepEpochIgnored, is_same_epoch = true);
         if !is_same_epoch || step.source.max(step.to.cell) >= CellId(self.config.identity.cells) {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use lockstep_core::{
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, CellSet, NodeId, Term};
+use lockstep_wire::{CellId, CellSet, NodeId, Term, mutant};
 
 use crate::budget::{ClientBudget, DeferredInput};
 use crate::caches::CACHE_BUDGET;
@@ -183,10 +183,12 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     ) -> Shard<S> {
         let contacts = cells.first().map(|cell| cell.members.clone()).unwrap_or_default();
         let retired = log.retired_cells();
+        mutant!(RetiredReplicaRecreated, retired = CellSet::default());
         directory.on_retired(retired);
         cells.retain(|cell| !retired.contains(cell.cell));
         // Other groups may be serving the missing cells, so only a node with all of them may create a cluster.
         let is_partial = config.identity.placement.cells != CellSet::all(config.identity.cells);
+        mutant!(PartialNodeBootstraps, is_partial = false);
         let cell_metrics = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
         let cell_set = cells.iter().map(|cell| cell.cell).collect();
         let schedule = Schedule::new(cells.iter().map(|cell| cell.cell));
@@ -240,6 +242,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// The shard's cells.
     pub fn cells(&self) -> &BTreeMap<CellId, Cell> {
         &self.cells
+    }
+
+    /// The nodes that the shard has links to, or is dialing.
+    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.keys().copied()
     }
 
     /// The shard's WAL.

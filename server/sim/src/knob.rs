@@ -69,7 +69,7 @@ knobs! {
         "names" from 1 to 8: workload.names as usize,
         "movers" from 0 to 3: movers as usize,
         "nodes" from 1 to 7: nodes as usize,
-        "spares" from 0 to 4: spares as usize,
+        "spares" from 0 to 10: spares as usize,
         "early_spares" from 0 to 4: early_spares as usize,
         "slow_nodes" from 0 to 7: slow_nodes as usize,
         "drift_ppm" from 0 to 500: drift_ppm_max as u64,
@@ -108,6 +108,7 @@ knobs! {
         transfers,
         restores,
         upgrades,
+        cell_moves,
     }
 }
 

@@ -127,14 +127,14 @@ marks! {
     LearnerAdded => "a learner was added",
     /// Members: a node id was skipped.
     IdSkipped => "a node id was skipped",
-    /// Members: a node with a skipped id exited.
-    SkippedNodeExited => "a node with a skipped id exited",
+    /// Members: a replica with a skipped id retired.
+    SkippedReplicaRetired => "a replica with a skipped id retired",
     /// Members: a learner was promoted.
     LearnerPromoted => "a learner was promoted",
     /// Members: a voter was removed.
     VoterRemoved => "a voter was removed",
-    /// Members: a removed node exited.
-    RemovedNodeExited => "a removed node exited",
+    /// Members: a removed replica retired.
+    RemovedReplicaRetired => "a removed replica retired",
     /// Members: a dead node was replaced by a new one.
     DeadNodeReplaced => "a dead node was replaced by a new one",
     /// Members: an uncommitted membership change was truncated.
@@ -145,6 +145,22 @@ marks! {
     MembersNotified => "a client was notified of a membership change",
     /// Members: a membership change was rejected for lack of a majority.
     ChangeLacksMajority => "a membership change was rejected for lack of a majority",
+    /// Groups: cells moved to a new group.
+    CellsMoved => "cells moved to a new group",
+    /// Groups: a move of cells was aborted.
+    CellMoveAborted => "a move of cells was aborted",
+    /// Groups: a dead target was dropped from a move.
+    TargetReplaced => "a dead target was dropped from a move",
+    /// Groups: a crash interrupted a retirement.
+    RetirementInterrupted => "a crash interrupted a retirement",
+    /// Groups: a node started with a retired cell.
+    StartedWithRetiredCell => "a node started with a retired cell",
+    /// Groups: a client dialed a node without its cell.
+    NotHostedReturned => "a client dialed a node without its cell",
+    /// Groups: a namespace moved to another group.
+    AdoptedByOtherGroup => "a namespace moved to another group",
+    /// Groups: a node that outlived a restore halted.
+    SurvivorHalted => "a node that outlived a restore halted",
     /// Network: a connection was half open.
     HalfOpen => "a connection was half open",
     /// Liveness: a run finished with a minority down.

@@ -12,6 +12,7 @@ pub mod election;
 pub mod exclusion;
 pub mod expiry;
 pub mod history;
+pub mod hosting;
 pub mod keep_alive;
 pub mod lateness;
 pub mod leadership;

@@ -48,6 +48,8 @@ pub enum Purpose {
     Upgrades,
     /// Shard counts of data directories, and the shard that a disk fault hits.
     Shards,
+    /// Moves of cells, and the fate of stored directories.
+    Groups,
 }
 
 impl RngStream {

@@ -13,6 +13,7 @@ pub mod defect;
 mod dispatch;
 pub mod failover;
 pub mod fault;
+mod groups;
 mod host;
 mod injection;
 mod lease;
@@ -46,7 +47,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use lockstep_wal::disk::SegmentSequence;
-use lockstep_wire::{CellId, Epoch, LogIndex};
+use lockstep_wire::{CellId, CellSet, Epoch, LogIndex};
 
 use crate::mark::Marks;
 use crate::oracle::leadership::Serving;
@@ -57,6 +58,7 @@ use checker::Checkers;
 use client::Client;
 use clock::Clock;
 use fault::{Fault, Nemesis};
+use groups::Groups;
 use moves::Moves;
 use network::{Fabric, Network};
 use node::Node;
@@ -111,6 +113,7 @@ pub struct World {
     proxies: Proxies,
     nemesis: Nemesis,
     moves: Moves,
+    groups: Groups,
     upgrade_rng: RngStream,
     operator: Operator,
     faults_stopped: bool,
@@ -144,7 +147,7 @@ impl World {
         let nodes: Vec<Node> =
             (0..plan.nodes_total()).map(|index| Node::new(&plan, index, clock())).collect();
         let clients: Vec<Client> = (0..plan.workload.clients)
-            .map(|index| Client::new(&plan, (index, plan.cell_of(index)), 0, clock(), 0))
+            .map(|index| Client::new(&plan, (index, plan.cell_of(index)), plan.endpoints(), 0, clock(), 0))
             .chain((0..plan.cells).map(|cell| probe::inactive_client(&plan, CellId(cell))))
             .collect();
         let mut nemesis = Nemesis::new(&plan);
@@ -176,6 +179,7 @@ impl World {
         World {
             checkers: Checkers::new(&plan, Epoch(0)),
             moves: Moves::new(&plan),
+            groups: Groups::new(&plan),
             upgrade_rng: RngStream::new(plan.seed, Purpose::Upgrades, 0),
             epoch: Epoch(0),
             proxies: Proxies::new(&plan),
@@ -264,6 +268,11 @@ impl World {
     /// Whether the node's process is running.
     pub fn is_running(&self, node: usize) -> bool {
         self.nodes[node].process.is_some()
+    }
+
+    /// The cells that a node is running.
+    pub fn hosted(&self, node: usize) -> CellSet {
+        self.nodes[node].process.as_ref().map(Process::cell_set).unwrap_or_default()
     }
 
     /// Number of elections won in all cells.

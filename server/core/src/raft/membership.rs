@@ -289,6 +289,7 @@ impl Raft {
     /// mistaken format, so the notice must name this replica exactly.
     pub(super) fn on_removed(&mut self, bootstrap_id: BootstrapId, incarnation: Incarnation, now: Time) {
         let is_ours = self.bootstrap.id() == Some(bootstrap_id) && incarnation == self.config.incarnation;
+        mutant!(RemovalNoticeUnchecked, is_ours = true);
         if is_ours && !self.is_removed {
             self.step_down("this node was removed from the cell", now);
             self.is_removed = true;

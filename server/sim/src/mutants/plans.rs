@@ -211,6 +211,23 @@ pub fn moves_and_restores(seed: u64) -> Plan {
     plan
 }
 
+/// Cells move to new groups, while nodes crash and take snapshots.
+pub fn cell_moves(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.cells = 2;
+    plan.spares = 10;
+    plan.operator_gap_mean = 30 * MS;
+    plan.faults = FaultPlan { cell_moves: true, kills: true, snapshots: true, ..faults(300) };
+    plan
+}
+
+/// Cells and namespaces move, and some groups outlive a restore.
+pub fn cell_moves_and_restores(seed: u64) -> Plan {
+    let mut plan = Plan { spares: 10, operator_gap_mean: 10 * MS, ..moves_and_restores(seed) };
+    plan.faults.cell_moves = true;
+    plan
+}
+
 /// Like [`moves`], while nodes change versions and the cells are raised one at a time.
 pub fn upgrades(seed: u64) -> Plan {
     let mut plan = moves(seed);

@@ -5,7 +5,9 @@
 
 use lockstep_wire::mutant::Mutant;
 
-use crate::oracle::{cell_time, lease, level, once, orphan, ownership, queue, timer, value};
+use crate::oracle::{
+    cell_time, hosting, lease, level, membership, once, orphan, ownership, queue, timer, value,
+};
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
@@ -182,6 +184,26 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::MoveIgnoresLevel, ownership::STEPS, Trial::Plan(plans::upgrades), 60),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20)
         .with_first_seed(3),
+    without_model(Mutant::RetiredReplicaRecreated, hosting::SHRINKS, Trial::Plan(plans::cell_moves), 30),
+    without_model(Mutant::PartialNodeBootstraps, hosting::BOOTSTRAPS, Trial::Plan(plans::cell_moves), 30),
+    without_model(Mutant::DirectoryRemovesReplica, membership::REMOVED, Trial::Plan(plans::cell_moves), 30)
+        .with_first_seed(3),
+    without_model(Mutant::ReleaseBeforeRetired, hosting::RELEASES, Trial::Plan(plans::cell_moves), 30),
+    without_model(
+        Mutant::RemovalNoticeUnchecked,
+        membership::REMOVED,
+        Trial::Plan(plans::cell_moves_and_restores),
+        60,
+    )
+    .with_first_seed(2),
+    without_model(
+        Mutant::StepEpochIgnored,
+        ownership::EPOCH,
+        Trial::Plan(plans::cell_moves_and_restores),
+        200,
+    )
+    .with_first_seed(17),
+    driver(Defect::MoveSkipsId, Trial::Plan(plans::cell_moves), 30),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];
 

@@ -9,17 +9,19 @@ use super::{Verdict, violated};
 
 /// The rule that this oracle checks.
 pub const RULE: &str = "bootstrap requires all initial members to store the manifest (guarantee 8)";
+const ONCE: &str = "a cell is bootstrapped once per epoch (guarantee 8)";
 
 /// Tracks which nodes have stored which manifest.
 #[derive(Debug, Default)]
 pub struct BootstrapOracle {
     stored: Vec<(NodeId, BootstrapId)>,
+    completed: Option<BootstrapId>,
 }
 
 impl BootstrapOracle {
     /// Resets the oracle, because a restored cell bootstraps again.
     pub fn on_restored(&mut self) {
-        self.stored.clear();
+        *self = BootstrapOracle::default();
     }
 
     /// Records that `manifest` is durable on `node`.
@@ -34,8 +36,11 @@ impl BootstrapOracle {
     ///
     /// # Errors
     ///
-    /// Fails if a member listed in the manifest has not stored it.
-    pub fn on_bootstrapped(&self, node: NodeId, manifest: &Manifest<'_>) -> Verdict {
+    /// Fails if a member listed in the manifest has not stored it, or another bootstrap has completed.
+    pub fn on_bootstrapped(&mut self, node: NodeId, manifest: &Manifest<'_>) -> Verdict {
+        if *self.completed.get_or_insert(manifest.bootstrap_id) != manifest.bootstrap_id {
+            return violated(ONCE, format!("node {node} completed a second bootstrap"));
+        }
         let has_stored = |member: NodeId| self.stored.contains(&(member, manifest.bootstrap_id));
         match manifest.members.iter().map(|member| member.node).find(|member| !has_stored(*member)) {
             None => Ok(()),
@@ -69,6 +74,8 @@ mod tests {
         assert_eq!(verdict.map_err(|violation| violation.rule), Err(RULE));
         oracle.on_stored(NodeId(2), &manifest(1));
         assert_eq!(oracle.on_bootstrapped(NodeId(3), &manifest(1)), Ok(()));
+        let verdict = oracle.on_bootstrapped(NodeId(2), &manifest(2));
+        assert_eq!(verdict.map_err(|violation| violation.rule), Err(ONCE));
         oracle.on_restored();
         assert!(oracle.on_bootstrapped(NodeId(1), &manifest(1)).is_err());
     }

@@ -6,7 +6,7 @@
 //! - An acknowledged change is in the log of every later leader.
 //! - A leader uses the configuration in its log, has votes from a majority of it, and was not removed
 //!   earlier.
-//! - A replica retires only if it was removed.
+//! - A replica retires only after its removal has committed.
 //!
 //! The oracle decodes configurations from the log itself. `majority` uses them to count durable copies.
 
@@ -27,7 +27,8 @@ pub const ELECTED: &str = "a leader has the votes of a majority of its voters (g
 const KNOWN: &str = "a leader uses the membership in its log (guarantee 8)";
 const KEPT: &str = "an acknowledged membership change is not lost (guarantee 8)";
 const REMOVED_NEVER_LEADS: &str = "a removed node never leads again (guarantee 8)";
-const REMOVED: &str = "only a removed replica retires (guarantee 8)";
+/// A replica retires only after its removal has committed.
+pub const REMOVED: &str = "only a removed replica retires (guarantee 8)";
 
 /// One member of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -464,9 +465,9 @@ impl Memberships {
             );
         }
         if self.removed.contains_key(&node) {
-            self.marks.set(Mark::RemovedNodeExited);
+            self.marks.set(Mark::RemovedReplicaRetired);
         } else if !self.incarnations.contains_key(&node) {
-            self.marks.set(Mark::SkippedNodeExited);
+            self.marks.set(Mark::SkippedReplicaRetired);
         }
         Ok(())
     }

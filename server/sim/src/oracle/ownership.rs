@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_core::table::Table;
 use lockstep_wire::entry::Command;
 use lockstep_wire::policy::namespace_of;
-use lockstep_wire::route::{MoveAction, MoveStep, Route, RouteState};
-use lockstep_wire::{CellId, LogIndex, Revision, cell_of};
+use lockstep_wire::route::{Generation, MoveAction, MoveStep, Route, RouteState};
+use lockstep_wire::{CellId, Epoch, LogIndex, Revision, cell_of};
 
 use super::{Verdict, violated};
 
@@ -21,6 +21,8 @@ pub const TOKENS: &str = "tokens increase across a move (guarantee 1)";
 pub const STEPS: &str = "a move follows its steps (semantics.md, section 16)";
 /// Reads and watches see only the owner's state, and redirects name real routes.
 pub const READS: &str = "only the owner answers for a namespace (guarantees 4 and 7)";
+/// A cell logs no step of a move that began before a restore.
+pub const EPOCH: &str = "a cell ignores the steps of another epoch (docs/design/groups.md)";
 
 /// The revisions `from..until` at which one cell owned a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,6 +167,20 @@ impl Ownership {
         }
         violated(READS, format!("{name} was redirected to {route:?}, which no entry created"))
     }
+}
+
+/// Checks a step that `cell` has committed in `epoch`.
+///
+/// # Errors
+///
+/// Fails if the step's route belongs to an earlier epoch.
+pub fn check_epoch(cell: CellId, epoch: Epoch, step: &MoveStep<'_>) -> Verdict {
+    // A drain comes from a client, and has no generation yet.
+    let is_drain = matches!(step.action, MoveAction::Drain { .. });
+    if !is_drain && step.to.generation < Generation::new(epoch, 0) {
+        return violated(EPOCH, format!("cell {cell} committed {step:?} in epoch {epoch}"));
+    }
+    Ok(())
 }
 
 fn claims(namespace: &str, (cell, cells): (CellId, u16), table: &Table) -> bool {

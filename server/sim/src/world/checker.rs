@@ -12,6 +12,7 @@ use lockstep_core::{Cell, RecordHead};
 use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Request;
+use lockstep_wire::route::{MoveAction, MoveStep};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, Nonce, SessionId, Term};
 
 use crate::mark::{EntryCoverage, Mark, Marks};
@@ -21,6 +22,7 @@ use crate::oracle::committed_log::CommittedLog;
 use crate::oracle::durability::Acknowledgements;
 use crate::oracle::election::Elections;
 use crate::oracle::exclusion::Resources;
+use crate::oracle::hosting::Hosting;
 use crate::oracle::keep_alive::{KeepAliveOracle, ProcessId};
 use crate::oracle::lateness::Lateness;
 use crate::oracle::leadership::Leadership;
@@ -32,7 +34,7 @@ use crate::oracle::membership::Memberships;
 use crate::oracle::nonce::Nonces;
 use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
-use crate::oracle::ownership::Ownership;
+use crate::oracle::ownership::{self, Ownership};
 use crate::oracle::proxy::Renewals;
 use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
@@ -49,6 +51,7 @@ use crate::reference::differential::Differential;
 use crate::world::renewal::{acknowledged_in, attached_in, kept_alive_by};
 use crate::world::schedule::{MS, SimTime};
 
+use super::groups::Notice;
 use super::network::WireId;
 use super::operator::Change;
 use super::plan::Plan;
@@ -155,12 +158,16 @@ pub(super) struct Checkers {
     pub(super) resources: Resources,
     pub(super) tokens: Tokens,
     pub(super) ownership: Ownership,
+    pub(super) hosting: Hosting,
+    /// Whether to check the epoch of steps. Without groups, `moves` tests the table with steps of earlier epochs.
+    has_groups: bool,
     pub(super) versions: Versions,
     pub(super) space: Space,
     pub(super) tap: Tap,
-    /// Drained by the world after each event, like the next three fields.
+    /// Drained by the world after each event, like the next four fields.
     pub(super) session_ends: Vec<SessionEnd>,
     pub(super) removals: Vec<(CellId, NodeId)>,
+    pub(super) retirements: Vec<Notice>,
     /// Steps of moves that a node has passed to one of its cells.
     pub(super) relays: Vec<(usize, CellId, Vec<u8>)>,
     /// Acknowledged membership changes, with the number of committed configurations at request time.
@@ -217,6 +224,9 @@ impl Checkers {
             resources: Resources::default(),
             tokens: Tokens::default(),
             ownership: Ownership::new(plan.cells),
+            hosting: Hosting::new(plan.cells),
+            has_groups: plan.faults.cell_moves,
+            retirements: Vec::new(),
             versions: Versions::default(),
             relays: Vec::new(),
             space: Space::default(),
@@ -394,6 +404,9 @@ impl Checkers {
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
                 let command = Command::decode(payload).expect("the entry was just decoded");
                 self.ownership.on_entry(id, &command, self.cells[&id].tables.table())?;
+                if let Command::Move(step) = command {
+                    self.check_group_step(id, &step)?;
+                }
                 if let Command::Admin(AdminCommand::RaiseLevel(_)) = command {
                     self.versions.on_raised();
                     self.hit(Mark::LevelRaised);
@@ -414,6 +427,17 @@ impl Checkers {
             checkers.compare(node, id, cell)?;
         }
         Ok(())
+    }
+
+    fn check_group_step(&mut self, id: CellId, step: &MoveStep<'_>) -> Verdict {
+        if !self.has_groups {
+            return Ok(());
+        }
+        let voters = |cell| self.cells[&cell].memberships.newest().voters();
+        if matches!(step.action, MoveAction::Adopt { .. }) && voters(id).is_disjoint(voters(step.source)) {
+            self.hit(Mark::AdoptedByOtherGroup);
+        }
+        ownership::check_epoch(id, self.cells[&id].table().epoch(), step)
     }
 
     fn collect_session_ends(&mut self, cell: CellId, outcomes: &[Outcome]) {

@@ -54,13 +54,13 @@ impl Client {
     pub(super) fn new(
         plan: &Plan,
         (index, cell): (usize, CellId),
+        endpoints: Vec<String>,
         incarnation: u64,
         clock: Clock,
         now: SimTime,
     ) -> Client {
         let number = (index as u64) << 32 | incarnation | 1 << 62;
         let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
-        let endpoints = (0..plan.nodes_total()).map(Plan::address).collect();
         let mut config = ClientConfig::new(cell, endpoints, &format!("client-{index}"), identity.next_u64());
         config.attempt_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
         config.grace_ms = 15_000;

@@ -10,17 +10,20 @@ pub enum Defect {
     ClockBeforeArrivals,
     /// A client's clock stops during suspend, like `CLOCK_MONOTONIC`.
     ClientClockStops,
+    /// A move of cells adds its targets out of id order.
+    MoveSkipsId,
 }
 
 impl Defect {
     /// All defects.
-    pub const ALL: [Defect; 2] = [Defect::ClockBeforeArrivals, Defect::ClientClockStops];
+    pub const ALL: [Defect; 3] = [Defect::ClockBeforeArrivals, Defect::ClientClockStops, Defect::MoveSkipsId];
 
     /// The name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Defect::ClockBeforeArrivals => "driver-clock-before-arrivals",
             Defect::ClientClockStops => "driver-client-clock-stands",
+            Defect::MoveSkipsId => "driver-move-skips-id",
         }
     }
 }

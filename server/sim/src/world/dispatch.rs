@@ -5,7 +5,7 @@ use lockstep_wire::CellId;
 use lockstep_wire::reply::EndReason;
 
 use super::client::{ClientArrival, ClientEnv};
-use super::network::{End, Site, WireId};
+use super::network::{End, Listener, Site, WireId};
 use super::node::Node;
 use super::process::{Arrival, NodeEnv};
 use super::schedule::{Event, MS};
@@ -61,9 +61,11 @@ impl World {
                 }
             }
             Event::Nemesis => self.on_nemesis(),
+            Event::Operate if self.plan.faults.cell_moves => self.operate_groups(),
             Event::Operate => self.on_operate(),
             Event::Upgrade => self.on_upgrade(),
-            Event::Relay { node, cell, step } => self.on_relay(node, cell, &step),
+            Event::Relay { node, cell, step, epoch } => self.on_relay(node, cell, &step, epoch),
+            Event::Notice(notice) => self.on_notice(notice),
         }
     }
 
@@ -113,6 +115,7 @@ impl World {
         }
         self.check_membership_changes();
         self.schedule_relays();
+        self.disturb_retirements();
         if now / (1_000 * MS) != self.second {
             self.second = now / (1_000 * MS);
             let verdict = self.checkers.each_cell().try_for_each(|(_, checkers)| {
@@ -164,7 +167,7 @@ impl World {
         }
         let process = self.nodes[node].process.as_ref();
         let is_listening = process.is_some_and(|process| process.host_state.is_accepting);
-        if is_listening {
+        if is_listening && !(self.nodes[node].is_outdated && listener == Listener::Client) {
             self.fabric.complete_dial(wire, true);
             self.deliver_to_node(node, Arrival::Accepted { wire, listener });
         } else if !self.nodes[node].is_powered_off {

@@ -8,15 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report, Time};
 use lockstep_shard::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode};
-use lockstep_wal::disk::{Action, DiskOp, Storage as _};
+use lockstep_wal::disk::{Action, DiskOp, FileName, Storage as _};
 use lockstep_wal::{Log, Lsn, Record};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, CellSet, LogIndex, NodeId, RecordKind, Retry, Term};
+use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
 
 use super::checker::{Checkers, Mirror};
+use super::groups::Notice;
+use super::membership::decode_manifest;
 use super::network::{End, Listener, Site, WireId};
 use super::operator::{MEMBERSHIP_CONNECTION, PendingChanges};
 use super::plan::Plan;
@@ -28,6 +30,7 @@ use super::trace::hash_debug;
 use super::upgrades::UPGRADE_CONNECTION;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
+use crate::oracle::{hosting, violated};
 
 /// The state of a process outside its shards.
 #[derive(Debug)]
@@ -44,14 +47,16 @@ pub(super) struct HostState {
     /// The terms and votes found by recovery.
     pub(super) hard_states: BTreeMap<CellId, HardState>,
     pub(super) mirrors: BTreeMap<CellId, Mirror>,
+    /// The index in each cell's latest snapshot record.
+    snapshots: BTreeMap<CellId, LogIndex>,
     /// The stored bootstrap manifest of each cell.
     pub(super) manifests: BTreeMap<CellId, Vec<u8>>,
     /// Cells whose state was wiped. The node must not vote or append in them.
     pub(super) lost_cells: BTreeSet<CellId>,
     /// The node is not an initial member.
     pub(super) is_joining: bool,
-    /// Cells from which the node was removed.
-    pub(super) removed: BTreeSet<CellId>,
+    /// The node's data predates a restore, so the checkers must not observe it.
+    pub(super) is_outdated: bool,
     /// The shards that have no space for their next segment.
     low_on_space: BTreeSet<u16>,
     /// A disk operation has failed.
@@ -70,10 +75,11 @@ pub(super) struct HostState {
 }
 
 impl HostState {
-    pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, cells: CellSet) -> HostState {
+    pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, directory: Directory) -> HostState {
+        let cells = directory.hosted();
         HostState {
             tenant_replies: Vec::new(),
-            directory: Directory::new(cells),
+            directory,
             index,
             incarnation,
             node: Plan::node_id(index),
@@ -81,10 +87,11 @@ impl HostState {
             has_hard_state: false,
             hard_states: BTreeMap::new(),
             mirrors: cells.iter().map(|cell| (cell, Mirror::new())).collect(),
+            snapshots: BTreeMap::new(),
             manifests: BTreeMap::new(),
             lost_cells: BTreeSet::new(),
             is_joining: index >= plan.nodes,
-            removed: BTreeSet::new(),
+            is_outdated: false,
             low_on_space: BTreeSet::new(),
             has_met_error: false,
             has_lost_write: false,
@@ -112,10 +119,10 @@ impl HostState {
                 self.has_hard_state = true;
                 self.hard_states.insert(record.cell, decode_hard_state(head, record.payload));
             }
-            RecordKind::Entry | RecordKind::Truncate | RecordKind::Snapshot | RecordKind::Bootstrapped => {}
-            RecordKind::Retired => {
-                self.removed.insert(record.cell);
+            RecordKind::Snapshot => {
+                self.snapshots.insert(record.cell, record.index);
             }
+            RecordKind::Entry | RecordKind::Truncate | RecordKind::Bootstrapped | RecordKind::Retired => {}
         }
     }
 }
@@ -203,6 +210,7 @@ impl Network for SimulatedHost<'_, '_> {
 
 impl Disk for SimulatedHost<'_, '_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
+        self.check_release(&op, log.durable());
         let (host_state, machine) = (&mut *self.host_state, &mut *self.env.machine);
         self.io.disk_ops.insert(op.id, matches!(op.action, Action::Read { .. }));
         let delay = machine.disk_delay(self.env.fabric.now());
@@ -248,11 +256,16 @@ impl Host for SimulatedHost<'_, '_> {
         &mut self.host_state.directory
     }
 
-    fn save_directory(&mut self) {}
+    fn save_directory(&mut self) {
+        self.env.machine.directory_file.save(&self.host_state.directory);
+    }
 }
 
 impl Observer<WireId> for SimulatedHost<'_, '_> {
     fn log(&mut self, news: LogEvent<'_, WireId>) {
+        if self.host_state.is_outdated {
+            return;
+        }
         let node = self.host_state.node;
         match news {
             LogEvent::HelloRejected { detail, .. } | LogEvent::PeerHandshakeFailed { detail, .. } => {
@@ -274,11 +287,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 }
             }
             LogEvent::NoSpaceForSnapshot { .. } => self.env.checkers.hit(Mark::NoSpaceForSnapshot),
-            LogEvent::Removed { cell } => {
-                self.trace(&[25, u64::from(cell.0)], || format!("node {node} was removed from cell {cell}"));
-                self.env.checkers.on_removed(cell, node);
-                self.host_state.removed.insert(cell);
-            }
+            LogEvent::Removed { cell } => self.on_retiring(cell),
             LogEvent::Report { cell, report, .. } => self.on_report(cell, report),
             LogEvent::ProtocolError { reason, .. } => {
                 panic!("failed to decode bytes sent by the simulator: {reason}")
@@ -304,12 +313,15 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_request(&mut self, cell: &Cell, id: CellId, wire: WireId, request: &Request<'_>) {
-        if cell.raft().is_leader() {
+        if cell.raft().is_leader() && !self.host_state.is_outdated {
             self.env.checkers.on_leader_request(id, wire, request);
         }
     }
 
     fn on_effect(&mut self, cell: &Cell, id: CellId, effect: &Effect, bytes: &[u8]) {
+        if self.host_state.is_outdated {
+            return;
+        }
         match effect {
             Effect::Reply { connection: TRANSFER_CONNECTION, frame, .. } => {
                 self.on_transfer_reply(cell, id, &bytes[frame.clone()]);
@@ -360,6 +372,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_appended(&mut self, cell: &Cell, id: CellId, lsn: Lsn, head: RecordHead, payload: &[u8]) {
+        if self.host_state.is_outdated {
+            return;
+        }
         if head.kind == RecordKind::Entry {
             self.check_expiry(cell, id, payload);
         }
@@ -396,6 +411,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             RecordKind::Snapshot => {
                 push_pending(true);
+                host_state.snapshots.insert(id, index);
                 checkers.on_snapshot_record(id, mirror, index);
             }
             RecordKind::Manifest => {
@@ -408,6 +424,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_durable(&mut self, durable: Lsn) {
+        if self.host_state.is_outdated {
+            return;
+        }
         let (host_state, checkers) = (&mut *self.host_state, &mut *self.env.checkers);
         self.io.durable = durable;
         let node = host_state.node;
@@ -438,7 +457,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_stepped(&mut self, cell: &Cell, id: CellId, before: LogIndex) {
-        let Some(mirror) = self.host_state.mirrors.get(&id) else { return };
+        let Some(mirror) = self.host_state.mirrors.get(&id).filter(|_| !self.host_state.is_outdated) else {
+            return;
+        };
         let (node, incarnation) = (self.host_state.node, self.host_state.incarnation);
         self.env.checkers.on_stepped(id, node, before, cell, mirror);
         let term = cell.raft().term();
@@ -454,6 +475,29 @@ impl SimulatedHost<'_, '_> {
         let fabric = &mut *self.env.fabric;
         let words: Vec<u64> = words.iter().copied().chain([u64::from(self.host_state.node.0)]).collect();
         fabric.trace.record(fabric.schedule.now(), &words, line);
+    }
+
+    /// Checks that a retiring replica keeps its latest snapshot while a crash could bring it back.
+    fn check_release(&mut self, op: &DiskOp, durable: Lsn) {
+        if let Action::Remove { file: FileName::Snapshot { cell, index } } = op.action
+            && self.host_state.snapshots.get(&cell) == Some(&index)
+            && self.io.retiring.get(&cell).is_some_and(|before| durable <= *before)
+        {
+            let detail = format!("node {} removes snapshot {index} of cell {cell}", self.host_state.node);
+            self.env.checkers.record(violated(hosting::RELEASES, detail));
+        }
+    }
+
+    fn on_retiring(&mut self, cell: CellId) {
+        let HostState { node, index, .. } = *self.host_state;
+        self.trace(&[25, u64::from(cell.0)], || format!("node {node} retires cell {cell}"));
+        self.env.checkers.on_removed(cell, node);
+        self.io.on_retiring(cell);
+        if let Some(manifest) = self.host_state.manifests.get(&cell) {
+            let bootstrap_id = decode_manifest(manifest).bootstrap_id;
+            let incarnation = self.env.machine.incarnation();
+            self.env.checkers.retirements.push(Notice { node: index, cell, bootstrap_id, incarnation });
+        }
     }
 
     fn on_report(&mut self, cell: CellId, report: &Report) {

@@ -1,5 +1,6 @@
 //! Applies faults to machines, links and processes. `fault` decides which faults occur and when.
 
+use lockstep_shard::ShardExit;
 use lockstep_wal::Failure;
 use lockstep_wal::disk::SegmentSequence;
 use lockstep_wal::memory::Corruption;
@@ -24,6 +25,7 @@ impl World {
         let state = &self.nodes[node];
         let failure = state.process.as_ref().and_then(Process::failure);
         let has_met_error = state.process.as_ref().is_some_and(|process| process.host_state.has_met_error);
+        let exit = state.process.as_ref().and_then(|process| process.exit.clone());
         self.fabric.trace.record(now, &[21, node as u64, hash_debug(&failure)], || match failure {
             Some(failure) => format!("node {node} exits: {failure}"),
             None => format!("node {node} exits"),
@@ -38,7 +40,15 @@ impl World {
         self.nodes[node].kill();
         self.checkers.space.on_ended(Plan::node_id(node));
         self.fabric.close_all(Site::Node(node));
-        self.fabric.schedule.after(500 * MS, Event::Fault(Fault::Start(node)));
+        let restarts = match exit {
+            Some(ShardExit::Halted(reason)) if reason.contains("has been restored") => {
+                self.on_outdated_halt(node, &reason)
+            }
+            Some(ShardExit::Halted(_) | ShardExit::Failed(_)) | None => true,
+        };
+        if restarts {
+            self.fabric.schedule.after(500 * MS, Event::Fault(Fault::Start(node)));
+        }
     }
 
     pub(super) fn on_nemesis(&mut self) {
@@ -206,6 +216,7 @@ impl World {
         if state.process.is_some() || state.is_spare || self.is_discarded(node) || !self.check_version(node) {
             return false;
         }
+        self.maybe_delete_directory(node);
         let state = &mut self.nodes[node];
         match state.start(&self.plan, now, &self.checkers) {
             Ok(()) => {
@@ -247,7 +258,10 @@ impl World {
             .checkers
             .each_cell()
             .any(|(_, checkers)| checkers.memberships.newest().member(Plan::node_id(node)).is_some());
-        is_member && !self.nodes[node].machine.is_damaged() && self.can_lose(&[node].into())
+        is_member
+            && !self.nodes[node].machine.is_damaged()
+            && self.can_lose(&[node].into())
+            && self.can_group_lose(node)
     }
 
     fn corrupt_log(&mut self, node: usize) -> bool {
@@ -299,6 +313,7 @@ impl World {
         let state = &mut self.nodes[node];
         state.lost_cells = bootstrapped.collect();
         state.machine.wipe(&self.plan, node);
+        self.checkers.hosting.on_formatted(id, state.machine.hosted);
         self.checkers.on_disk_lost(Plan::node_id(node));
         true
     }
@@ -319,10 +334,27 @@ impl World {
         }
     }
 
+    fn check_cell_set(&mut self, node: usize) {
+        let (id, running) = (Plan::node_id(node), self.hosted(node));
+        if self.nodes[node].is_outdated {
+            return;
+        }
+        if self.checkers.hosting.was_interrupted(id, running) {
+            self.checkers.hit(Mark::RetirementInterrupted);
+        }
+        if running != self.nodes[node].machine.hosted {
+            self.checkers.hit(Mark::StartedWithRetiredCell);
+        }
+        let verdict = self.checkers.hosting.on_started(id, running);
+        self.checkers.record(verdict);
+    }
+
     fn check_recovery(&mut self, node: usize) {
-        let Some(process) = &self.nodes[node].process else { return };
+        self.check_cell_set(node);
+        let state = &self.nodes[node];
+        let Some(process) = state.process.as_ref().filter(|_| !state.is_outdated) else { return };
         let host_state = &process.host_state;
-        for (cell, mirror) in &host_state.mirrors {
+        for (cell, mirror) in host_state.mirrors.iter().filter(|(cell, _)| process.cell(**cell).is_some()) {
             let hard_state = host_state.hard_states.get(cell).copied().unwrap_or_default();
             self.checkers.on_recovered(*cell, Plan::node_id(node), mirror, hard_state);
             // The mirror includes the entries of a snapshot, even if it is corrupt.
@@ -423,7 +455,7 @@ impl World {
             return false;
         }
         let (incarnation, clock, cell) = (old.incarnation + 1, old.clock.clone(), old.cell);
-        let mut new = Client::new(&self.plan, (client, cell), incarnation, clock, now);
+        let mut new = Client::new(&self.plan, (client, cell), self.plan.endpoints(), incarnation, clock, now);
         new.driver.inherit_keys(&old.driver);
         self.clients[client] = new;
         if self.is_winding_down {

@@ -48,10 +48,11 @@ impl World {
         self.settle(World::unsettled)?;
         self.close_clients();
         self.settle(|world| world.unsettled().or_else(|| world.leftover_state().map(no_progress)))?;
+        self.settle(|world| world.stale_layout().map(no_progress))?;
         if self.has_unhealthy_member() {
             self.checkers.hit(Mark::ProgressWithoutMinority);
         }
-        if self.cells().any(|cell| self.cannot_bootstrap(cell)) {
+        if !self.can_bootstrap_all() {
             self.checkers.hit(Mark::BootstrapImpossible);
         }
         Ok(())
@@ -75,7 +76,8 @@ impl World {
             if self.cannot_bootstrap(cell) {
                 continue;
             }
-            let probe = probe::new_client(&self.plan, cell, now);
+            let endpoints = self.probe_endpoints();
+            let probe = probe::new_client(&self.plan, cell, endpoints, now);
             let client = probe.index;
             self.clients[client] = probe;
             self.fabric.schedule.at(now, Event::Wake { client });
@@ -146,9 +148,13 @@ impl World {
     /// at most a minority.
     fn choose_unhealed(&mut self) {
         let mut rng = RngStream::new(self.plan.seed, Purpose::Fault, 1);
-        let healthy = self.undamaged_voters();
         let count = self.plan.unhealed_max.min(self.tolerable_failures());
         while self.unhealed.len() < count {
+            let mut healthy = self.undamaged_voters();
+            healthy.retain(|node| self.can_group_lose(*node));
+            if healthy.is_empty() {
+                break;
+            }
             self.unhealed.insert(healthy[rng.index(healthy.len())]);
         }
         for node in self.unhealed.clone() {
@@ -224,16 +230,20 @@ impl World {
         (0..self.plan.cells).map(CellId)
     }
 
-    /// Whether a node is started, healed and undamaged.
+    /// Whether a node is started, healed, undamaged and of the current epoch.
     pub(super) fn is_healthy(&self, node: usize) -> bool {
         let state = &self.nodes[node];
-        state.machine.damage().is_none() && !self.unhealed.contains(&node) && !state.is_spare
+        state.machine.damage().is_none()
+            && !self.unhealed.contains(&node)
+            && !state.is_spare
+            && !state.is_outdated
     }
 
     /// Returns the reason why the world has not settled yet.
     fn unsettled(&self) -> Option<Violation> {
-        let can_move = !self.cells().any(|cell| self.cannot_bootstrap(cell));
+        let can_move = self.can_bootstrap_all();
         self.pending_work()
+            .or_else(|| self.is_moving_cells().then(|| "a move of cells has not ended".to_owned()))
             .or_else(|| self.unfinished_move().filter(|_| can_move))
             .map(no_progress)
             .or_else(|| self.orphaned_claim())
@@ -310,7 +320,7 @@ impl World {
             return Some(format!("cell {cell} is still in its post-restore grace period"));
         }
         if let Some(node) = self.lingering_removed_node(cell) {
-            return Some(format!("node {node} was removed from cell {cell} but has not exited"));
+            return Some(format!("node {node} was removed from cell {cell} but has not retired"));
         }
         if let Some(node) = self.stranded_joiner(cell) {
             return Some(format!("joining node {node} has not discovered bootstrapped cell {cell}"));
@@ -342,6 +352,10 @@ impl World {
         checkers.lateness.sessions().find(|session| !owned.contains(session))
     }
 
+    pub(super) fn can_bootstrap_all(&self) -> bool {
+        !self.cells().any(|cell| self.cannot_bootstrap(cell))
+    }
+
     /// Whether bootstrap can never complete, because an initial member is down for good or was reformatted.
     fn cannot_bootstrap(&self, cell: CellId) -> bool {
         let is_bootstrapped =
@@ -351,13 +365,14 @@ impl World {
         }
         let is_gone = |node: usize| self.nodes[node].process.is_none() && !self.is_healthy(node);
         (0..self.plan.nodes).any(|node| self.unhealed.contains(&node) || is_gone(node))
-            || self.is_member_replaced(cell)
+            || self.is_member_replaced()
     }
 
-    /// Whether a stored manifest lists an outdated incarnation.
-    fn is_member_replaced(&self, cell: CellId) -> bool {
-        let mut manifests =
-            self.nodes.iter().filter_map(|node| node.process.as_ref()?.host_state.manifests.get(&cell));
+    /// Whether a stored manifest lists an outdated incarnation. That blocks the links of the other cells too.
+    fn is_member_replaced(&self) -> bool {
+        let current = self.nodes.iter().filter(|node| !node.is_outdated);
+        let processes = current.filter_map(|node| node.process.as_ref());
+        let mut manifests = processes.flat_map(|process| process.host_state.manifests.values());
         manifests.any(|payload| {
             let manifest = Manifest::decode(payload).expect("stored manifest is valid");
             let incarnations = self.nodes.iter().take(self.plan.nodes).map(|node| node.machine.incarnation());

@@ -6,11 +6,12 @@
 //! Lost or misdirected synced writes are not modeled. Neither is corruption of the last WAL batches, which is
 //! indistinguishable from a torn write (guarantee 8).
 
+use lockstep_core::Directory;
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
 use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk};
 use lockstep_wal::{Failure, Inspection, RecoveryError, SnapshotFileError, Superblock, format};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, Incarnation};
+use lockstep_wire::{CellId, CellSet, Incarnation};
 
 use super::plan::Plan;
 use super::schedule::SimTime;
@@ -25,8 +26,50 @@ pub(super) enum Damage {
     Wiped,
 }
 
+/// The configuration of a move's target.
+#[derive(Debug)]
+pub(super) struct Contacts {
+    pub(super) nodes: Vec<usize>,
+    pub(super) is_joining: bool,
+}
+
+/// The file `directory`, which is replaced atomically in the background.
+#[derive(Debug)]
+pub(super) struct DirectoryFile {
+    rng: RngStream,
+    stored: Vec<u8>,
+    /// The last write, which a crash may lose.
+    pending: Option<Vec<u8>>,
+}
+
+impl DirectoryFile {
+    pub(super) fn save(&mut self, directory: &Directory) {
+        let mut bytes = Vec::new();
+        directory.encode(&mut bytes);
+        if let Some(previous) = self.pending.replace(bytes) {
+            self.stored = previous;
+        }
+    }
+
+    pub(super) fn load(&mut self, hosted: CellSet) -> Directory {
+        if let Some(last) = self.pending.take().filter(|_| self.rng.percent(60)) {
+            self.stored = last;
+        }
+        Directory::decode(hosted, &self.stored).unwrap_or_else(|| Directory::new(hosted))
+    }
+
+    pub(super) fn delete(&mut self) {
+        self.stored.clear();
+        self.pending = None;
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Machine {
+    /// The cells that the disk is formatted with.
+    pub(super) hosted: CellSet,
+    pub(super) contacts: Option<Contacts>,
+    pub(super) directory_file: DirectoryFile,
     pub(super) disk: MemoryDisk,
     /// Decides crash outcomes and disk faults.
     pub(super) fault_rng: Rng,
@@ -51,9 +94,14 @@ impl Machine {
         let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
         let incarnation = Incarnation(identity.bytes_16());
         let mut sharding = RngStream::new(plan.seed, Purpose::Shards, number);
-        let (disk, superblock) = formatted(plan, index, incarnation, &mut sharding);
+        let hosted = CellSet::all(plan.cells);
+        let (disk, superblock) = formatted(plan, index, hosted, incarnation, &mut sharding);
+        let rng = RngStream::new(plan.seed, Purpose::Groups, 1 + number);
         let mut crash = RngStream::new(plan.seed, Purpose::Crash, number);
         let mut machine = Machine {
+            hosted,
+            contacts: None,
+            directory_file: DirectoryFile { rng, stored: Vec::new(), pending: None },
             disk,
             fault_rng: Rng::new(crash.next_u64()),
             identity,
@@ -120,6 +168,20 @@ impl Machine {
         files.into_iter().filter_map(|(file, _)| sequence(file)).collect()
     }
 
+    pub(super) fn cells_with_snapshots(&self) -> CellSet {
+        let files = self.disk.clone().list().expect("listing a memory disk cannot fail");
+        let cell = |file| if let FileName::Snapshot { cell, .. } = file { Some(cell) } else { None };
+        files.into_iter().filter_map(|(file, _)| cell(file)).collect()
+    }
+
+    /// Formats the machine as the target of a move.
+    pub(super) fn provision(&mut self, plan: &Plan, index: usize, hosted: CellSet, contacts: Contacts) {
+        self.hosted = hosted;
+        self.contacts = Some(contacts);
+        self.replace_disk(plan, index);
+        self.set_error_rate(plan.disk_error_ppm);
+    }
+
     /// Replaces the disk and marks the machine as damaged.
     pub(super) fn wipe(&mut self, plan: &Plan, index: usize) {
         self.replace_disk(plan, index);
@@ -130,7 +192,8 @@ impl Machine {
     /// Installs a formatted disk with error injection disabled.
     pub(super) fn replace_disk(&mut self, plan: &Plan, index: usize) -> Superblock {
         self.incarnation = Incarnation(self.identity.bytes_16());
-        let (disk, superblock) = formatted(plan, index, self.incarnation, &mut self.sharding);
+        let (disk, superblock) = formatted(plan, index, self.hosted, self.incarnation, &mut self.sharding);
+        self.directory_file.delete();
         self.disk = disk;
         self.shards = superblock.shards;
         self.damage = None;
@@ -248,6 +311,7 @@ fn draw_below(bound: u16, rng: &mut RngStream) -> u16 {
 fn formatted(
     plan: &Plan,
     index: usize,
+    hosted: CellSet,
     incarnation: Incarnation,
     sharding: &mut RngStream,
 ) -> (MemoryDisk, Superblock) {
@@ -256,9 +320,9 @@ fn formatted(
         cluster: plan.cluster(),
         node: Plan::node_id(index),
         incarnation,
-        shards: 1 + draw_below(plan.shards_max.min(plan.cells), sharding),
+        shards: 1 + draw_below(plan.shards_max.min(hosted.count()), sharding),
         cells: plan.cells,
-        hosted: lockstep_wire::CellSet::all(plan.cells),
+        hosted,
         segment_bytes: plan.segment_bytes,
     };
     format(&mut disk, &superblock).expect("formatting an empty disk succeeds");

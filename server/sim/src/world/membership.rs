@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_core::{Cell, CellConfig, Member};
+use lockstep_core::{Cell, CellConfig};
 use lockstep_wire::peer::Manifest;
 use lockstep_wire::{CellId, LogIndex, NodeId, Term};
 
 use super::World;
 use super::checker::{CellCheckers, Checkers, Mirror};
-use super::machine::Damage;
+use super::machine::{Contacts, Damage};
 use super::plan::Plan;
 use crate::mark::Mark;
 use crate::oracle::Verdict;
@@ -37,13 +37,16 @@ impl CellCheckers {
     }
 }
 
-fn decode_manifest(manifest: &[u8]) -> Manifest<'_> {
+pub(super) fn decode_manifest(manifest: &[u8]) -> Manifest<'_> {
     Manifest::decode(manifest).expect("stored manifest is valid")
 }
 
 impl Checkers {
     pub(super) fn on_manifest_stored(&mut self, id: CellId, node: NodeId, manifest: &[u8]) {
-        self.cell(id).bootstrap.on_stored(node, &decode_manifest(manifest));
+        let manifest = decode_manifest(manifest);
+        self.cell(id).bootstrap.on_stored(node, &manifest);
+        let verdict = self.hosting.on_manifest(id, &manifest);
+        self.record(verdict);
     }
 
     pub(super) fn on_bootstrapped(&mut self, id: CellId, node: NodeId, manifest: &[u8]) {
@@ -83,30 +86,40 @@ impl Checkers {
         self.record(verdict);
     }
 
-    /// Checks a replica that retires because it was removed.
+    /// Checks a replica that retires.
     pub(super) fn on_removed(&mut self, id: CellId, node: NodeId) {
+        self.hosting.on_retiring(node, id);
         let verdict = self.cell(id).memberships.on_removed(node);
         self.record(verdict);
     }
 
-    /// Configures a spare to join through the current members. Does nothing for an initial member.
-    pub(super) fn configure_joiner(&self, plan: &Plan, index: usize, config: &mut CellConfig) {
+    /// Configures a spare to join through its `contacts`, or else the current members. Does nothing for an initial
+    /// member.
+    pub(super) fn configure_joiner(
+        &self,
+        plan: &Plan,
+        index: usize,
+        contacts: Option<&Contacts>,
+        config: &mut CellConfig,
+    ) {
         if index < plan.nodes {
+            return;
+        }
+        if let Some(Contacts { nodes, is_joining }) = contacts {
+            let nodes: BTreeSet<usize> = nodes.iter().copied().chain([index]).collect();
+            config.members = nodes.into_iter().map(Plan::member).collect();
+            config.is_joining = *is_joining;
             return;
         }
         let known = self.each_cell().find(|(id, _)| *id == config.cell);
         let known: BTreeSet<NodeId> =
             known.into_iter().flat_map(|(_, checkers)| checkers.memberships.newest().members()).collect();
-        let member = |index: usize| Member {
-            node: Plan::node_id(index),
-            client_address: Plan::address(index),
-            peer_address: Plan::address(index),
-        };
         let others = (0..plan.nodes_total()).filter(|other| *other != index);
         config.is_joining = true;
-        config.members = others.filter(|other| known.contains(&Plan::node_id(*other))).map(member).collect();
+        config.members =
+            others.filter(|other| known.contains(&Plan::node_id(*other))).map(Plan::member).collect();
         if config.members.is_empty() {
-            config.members = (0..plan.nodes).map(member).collect();
+            config.members = (0..plan.nodes).map(Plan::member).collect();
         }
     }
 }
@@ -183,7 +196,7 @@ impl World {
         let configs =
             self.checkers.each_cell().flat_map(|(_, checkers)| checkers.memberships.possible_configs());
         let is_expected = configs.into_iter().any(|config| config.member(id).is_some());
-        if is_expected {
+        if is_expected && !self.plan.faults.cell_moves {
             self.join(node);
         }
     }
@@ -198,25 +211,26 @@ impl World {
         })
     }
 
-    /// Finds a removed node that is still running although its log lists a healthy member that could notify
-    /// it.
+    /// Finds a removed replica that has not retired although it could get a notice. Its log must list a healthy
+    /// member, unless it was moved: the directory then leads it to one.
     pub(super) fn lingering_removed_node(&self, cell: CellId) -> Option<usize> {
         let (_, checkers) = self.checkers.each_cell().find(|(id, _)| *id == cell)?;
         let memberships = &checkers.memberships;
         (0..self.nodes.len()).find(|node| {
             let Some(process) = &self.nodes[*node].process else { return false };
             let is_removed = memberships.has_removed(Plan::node_id(*node));
-            let is_notified = process.host_state.removed.contains(&cell)
-                || !process.host_state.manifests.contains_key(&cell);
+            let is_notified =
+                process.cell(cell).is_none() || !process.host_state.manifests.contains_key(&cell);
             if !is_removed || is_notified || !self.is_healthy(*node) {
                 return false;
             }
             let known = process.host_state.mirrors.get(&cell).map_or(&[][..], Vec::as_slice);
             let newest = memberships.configs_in(known).next();
-            newest.into_iter().flat_map(Config::members).any(|member| {
-                let index = node_index(member);
-                index < self.nodes.len() && self.is_member(index, cell) && self.is_healthy(index)
-            })
+            self.plan.faults.cell_moves
+                || newest.into_iter().flat_map(Config::members).any(|member| {
+                    let index = node_index(member);
+                    index < self.nodes.len() && self.is_member(index, cell) && self.is_healthy(index)
+                })
         })
     }
 

@@ -82,7 +82,7 @@ impl Mover {
     pub(super) fn new(plan: &Plan, number: usize) -> Mover {
         let mut rng = RngStream::new(plan.seed, Purpose::Moves, 1 + number as u64);
         let new_core = |cell| {
-            let endpoints = (0..plan.nodes_total()).map(Plan::address).collect();
+            let endpoints = plan.endpoints();
             let mut config = ClientConfig::new(CellId(cell), endpoints, "mover", rng.next_u64());
             // Without a buffer, a watch pauses often, and resumes from an old cursor.
             config.watch_buffer_bytes = rng.one_of(&[0, config.watch_buffer_bytes]);

@@ -3,7 +3,7 @@
 //! Steps are lost, duplicated and delayed far beyond the move that sent them, and across restores.
 
 use lockstep_core::{Input, Time};
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, Epoch};
 
 use super::World;
 use super::client::{ClientArrival, ClientEnv};
@@ -12,7 +12,6 @@ use super::mover::Mover;
 use super::plan::Plan;
 use super::process::NodeEnv;
 use super::schedule::{Event, MS};
-use super::trace::hash_bytes;
 use crate::random::{Purpose, RngStream};
 
 #[derive(Debug)]
@@ -78,7 +77,8 @@ impl World {
                 delays.push(rng.exponential(mean));
             }
             for delay in delays {
-                self.fabric.schedule.after(delay, Event::Relay { node, cell, step: step.clone() });
+                let (step, epoch) = (step.clone(), self.epoch);
+                self.fabric.schedule.after(delay, Event::Relay { node, cell, step, epoch });
             }
             if is_faulty {
                 self.disturb_step(node, cell);
@@ -104,16 +104,23 @@ impl World {
         self.fabric.schedule.after(delay, Event::Fault(fault));
     }
 
-    pub(super) fn on_relay(&mut self, node: usize, cell: CellId, step: &[u8]) {
+    pub(super) fn on_relay(&mut self, node: usize, cell: CellId, step: &[u8], epoch: Epoch) {
+        // With groups, steps of earlier epochs come from surviving nodes, and must not reach the cell.
+        if epoch == self.epoch || !self.plan.faults.cell_moves {
+            self.step_cell(node, cell, Input::Relayed(step));
+        }
+    }
+
+    /// Delivers an input between iterations, unless the node is down or stalled.
+    pub(super) fn step_cell(&mut self, node: usize, cell: CellId, input: Input<'_>) {
         let World { nodes, fabric, checkers, .. } = self;
         let (state, now) = (&mut nodes[node], fabric.now());
         let is_stalled = state.is_stalled();
         let Some(process) = state.process.as_mut().filter(|_| !is_stalled) else { return };
-        let words = [60, node as u64, hash_bytes(step)];
-        fabric.trace.record(now, &words, || format!("node {} relays a step to cell {cell}", node + 1));
+        let words = [60, node as u64, u64::from(cell.0)];
+        fabric.trace.record(now, &words, || format!("node {} cell {cell} gets {input:?}", node + 1));
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
-        let input = Input::Relayed(step);
         process.with_shard(cell, Time(state.clock.read(now)), &mut env, |shard, host| {
             shard.step(cell, input, host)
         });

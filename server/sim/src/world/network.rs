@@ -300,6 +300,15 @@ impl Fabric {
         }
     }
 
+    /// Resets the connections to a node's client port.
+    pub fn reset_clients(&mut self, node: usize) {
+        for (wire, end) in self.network.wires_of(Site::Node(node)) {
+            if self.network.site(wire, end).is_some_and(|(_, listener)| listener == Listener::Client) {
+                self.reset(wire);
+            }
+        }
+    }
+
     /// Marks an end as closed once it has been notified.
     pub fn on_closed(&mut self, wire: WireId, end: End) {
         if let Some(state) = self.network.wires.get_mut(&wire) {

@@ -26,8 +26,10 @@ pub(super) struct Node {
     /// The installed version.
     pub(super) levels: Levels,
     pub(super) is_powered_off: bool,
-    /// A spare that has not been started yet.
+    /// A spare that has not been started yet, or that was decommissioned.
     pub(super) is_spare: bool,
+    /// The node's data predates a restore.
+    pub(super) is_outdated: bool,
     /// Cells that were already bootstrapped when the disk was wiped. The node cannot rejoin them.
     pub(super) lost_cells: BTreeSet<CellId>,
     incarnations: u64,
@@ -63,6 +65,7 @@ impl Node {
             levels: Levels::RELEASED,
             is_powered_off: false,
             is_spare: index >= plan.started(),
+            is_outdated: false,
             lost_cells: BTreeSet::new(),
             incarnations: 0,
             next_iteration: None,
@@ -70,8 +73,17 @@ impl Node {
         }
     }
 
+    /// The node's replica, if it belongs to the current epoch.
     pub(super) fn cell(&self, cell: CellId) -> Option<&Cell> {
-        self.process.as_ref()?.cell(cell)
+        self.process.as_ref().filter(|_| !self.is_outdated)?.cell(cell)
+    }
+
+    /// Hides the node from the oracles, which follow the restored cluster.
+    pub(super) fn outlive_restore(&mut self) {
+        self.is_outdated = true;
+        if let Some(process) = &mut self.process {
+            process.host_state.is_outdated = true;
+        }
     }
 
     /// Recovers from disk and starts the process.
@@ -91,6 +103,7 @@ impl Node {
             (&mut self.machine, checkers),
         )?;
         process.host_state.lost_cells.clone_from(&self.lost_cells);
+        process.host_state.is_outdated = self.is_outdated;
         self.process = Some(process);
         Ok(())
     }

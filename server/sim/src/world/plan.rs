@@ -70,6 +70,8 @@ pub struct FaultPlan {
     pub restores: bool,
     /// Nodes change versions, and an operator raises the feature level.
     pub upgrades: bool,
+    /// The operator uses the spares to move cells to new groups, instead of changing single members.
+    pub cell_moves: bool,
 }
 
 /// The client workload.
@@ -242,8 +244,29 @@ impl Plan {
         }
         plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
         plan.shards_max = RngStream::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
+        if seed >= FIRST_SEED_WITH_GROUPS && seed % 8 == 2 {
+            plan.draw_groups(&mut RngStream::new(seed, Purpose::Groups, u64::MAX));
+        }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
+    }
+
+    /// Groups are slow to simulate, so these runs are shorter.
+    fn draw_groups(&mut self, rng: &mut RngStream) {
+        self.faults.cell_moves = true;
+        self.faults.gap_mean.get_or_insert(1_000 * MS);
+        self.faults.restores = rng.percent(35);
+        self.faults.snapshots |= self.faults.restores;
+        self.faults.upgrades = rng.percent(15);
+        self.faults.wipes |= rng.percent(30);
+        self.fault_duration /= 2;
+        self.cells = rng.one_of(&[2, 2, 3, 4]);
+        self.spares = 10;
+        self.early_spares = 0;
+        self.operator_gap_mean = rng.one_of(&[10 * MS, 50 * MS, 200 * MS]);
+        // A mover's watches must not be rejected.
+        let has_room = self.watch_limits.node_bytes_max == WatchLimits::default().node_bytes_max;
+        self.movers = if has_room && rng.percent(60) { 1 } else { 0 };
     }
 
     fn draw_timers(&mut self, rng: &mut RngStream) {
@@ -359,6 +382,21 @@ impl Plan {
         format!("node-{}", index + 1)
     }
 
+    /// A node as a configuration lists it.
+    pub(super) fn member(index: usize) -> Member {
+        Member {
+            node: Plan::node_id(index),
+            client_address: Plan::address(index),
+            peer_address: Plan::address(index),
+        }
+    }
+
+    /// The addresses that clients are configured with. They must discover new groups by themselves.
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        let count = if self.faults.cell_moves { self.nodes } else { self.nodes_total() };
+        (0..count).map(Plan::address).collect()
+    }
+
     /// An alias of the node's address, for address changes.
     pub(super) fn address_after(index: usize, moves: u64) -> String {
         format!("{}:{moves}", Plan::address(index))
@@ -427,13 +465,7 @@ impl Plan {
         incarnation: Incarnation,
         shard: ShardView,
     ) -> Vec<CellConfig> {
-        let members: Vec<Member> = (0..self.nodes)
-            .map(|index| Member {
-                node: Plan::node_id(index),
-                client_address: Plan::address(index),
-                peer_address: Plan::address(index),
-            })
-            .collect();
+        let members: Vec<Member> = (0..self.nodes).map(Plan::member).collect();
         let Timing { heartbeat_ms, election_ms_min, election_ms_max } = self.timing(index);
         let span = |ms: u32| Span::from_ms(u64::from(ms));
         shard
@@ -544,6 +576,8 @@ impl Workload {
 const FIRST_SEED_WITH_MOVES: u64 = 1_000;
 /// The same for upgrades. It is low enough for a search of `SEARCH_RUNS_MIN` seeds to reach their marks.
 const FIRST_SEED_WITH_UPGRADES: u64 = 540;
+/// The same for moves of cells.
+const FIRST_SEED_WITH_GROUPS: u64 = 460;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]

@@ -40,12 +40,12 @@ impl Probe {
 
 /// A placeholder for a probe that has not started.
 pub(super) fn inactive_client(plan: &Plan, cell: CellId) -> Client {
-    let mut client = new_client(plan, cell, 0);
+    let mut client = new_client(plan, cell, plan.endpoints(), 0);
     client.is_running = false;
     client
 }
 
-pub(super) fn new_client(plan: &Plan, cell: CellId, now: SimTime) -> Client {
+pub(super) fn new_client(plan: &Plan, cell: CellId, endpoints: Vec<String>, now: SimTime) -> Client {
     let index = plan.workload.clients + usize::from(cell.0);
     let workload = Workload {
         tasks: 1,
@@ -57,7 +57,7 @@ pub(super) fn new_client(plan: &Plan, cell: CellId, now: SimTime) -> Client {
     };
     let plan = Plan { workload, ..plan.clone() };
     let probe = Probe::new(&plan, cell);
-    let mut client = Client::new(&plan, (index, cell), 0, Clock::new(1_000_000_000, 0), now);
+    let mut client = Client::new(&plan, (index, cell), endpoints, 0, Clock::new(1_000_000_000, 0), now);
     client.driver.probe = Some(probe);
     client
 }

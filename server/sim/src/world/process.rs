@@ -19,7 +19,7 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, Correlation, Levels, NodeId, Placement};
+use lockstep_wire::{CellId, CellSet, Correlation, Levels, NodeId, Placement};
 
 use super::checker::Checkers;
 use super::defect::Defect;
@@ -81,7 +81,8 @@ pub(super) struct Process {
     defect: Option<Defect>,
     /// Maximum number of arrivals delivered to a shard per iteration.
     arrivals_max: u64,
-    has_failed: bool,
+    /// Why a shard has failed.
+    pub(super) exit: Option<ShardExit>,
 }
 
 #[derive(Debug)]
@@ -105,11 +106,11 @@ impl Process {
         (machine, checkers): (&mut Machine, &Checkers),
     ) -> Result<Process, RecoveryError> {
         let salt = machine.identity.next_u64();
-        let disk = &mut machine.disk;
+        let Machine { disk, contacts, directory_file, .. } = machine;
         let superblock = lock_directory(disk)?;
         let placement = superblock.placement();
         let mut process = Process {
-            host_state: HostState::new(plan, index, incarnation, placement.cells),
+            host_state: HostState::new(plan, index, incarnation, directory_file.load(placement.cells)),
             recovered: Vec::new(),
             snapshot_errors: Vec::new(),
             placement,
@@ -118,7 +119,7 @@ impl Process {
             routes: BTreeMap::new(),
             defect: plan.defect,
             arrivals_max: plan.arrivals_max,
-            has_failed: false,
+            exit: None,
         };
         let unreadable = |error| match error {
             ShardRecoveryError::Wal(cause) => cause,
@@ -129,7 +130,7 @@ impl Process {
                 plan.cell_configs(index, incarnation, superblock.incarnation, placement.shard(number));
             for config in &mut configs {
                 config.levels = levels;
-                checkers.configure_joiner(plan, index, config);
+                checkers.configure_joiner(plan, index, contacts.as_ref(), config);
             }
             let mut recovery = Recovery::new(&configs, disk).expect("listing a memory disk cannot fail");
             let guesses = recovery.candidates().iter();
@@ -153,7 +154,7 @@ impl Process {
                     &mut process.host_state.directory,
                     now,
                 ),
-                io: ShardIo { number, ..ShardIo::default() },
+                io: ShardIo::new(number),
                 has_stopped: false,
             });
         }
@@ -162,6 +163,14 @@ impl Process {
 
     pub(super) fn cells(&self) -> impl Iterator<Item = (&CellId, &Cell)> {
         self.threads.iter().flat_map(|thread| thread.shard.cells())
+    }
+
+    pub(super) fn cell_set(&self) -> CellSet {
+        self.cells().map(|(cell, _)| *cell).collect()
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.threads.iter().flat_map(|thread| thread.shard.peers())
     }
 
     pub(super) fn cell(&self, cell: CellId) -> Option<&Cell> {
@@ -225,12 +234,14 @@ impl Process {
     pub(super) fn run_iteration(&mut self, start: IterationStart, env: &mut NodeEnv<'_>) -> IterationEnd {
         let mut end = IterationEnd { deadline: Time::NEVER, is_unfinished: false, has_exited: false };
         for ShardThread { shard, io, has_stopped } in &mut self.threads {
-            if self.has_failed || *has_stopped {
+            if self.exit.is_some() || *has_stopped {
                 continue;
             }
             let arrived = match self.defect {
                 Some(Defect::ClockBeforeArrivals) => io.arrived(),
-                Some(Defect::ClientClockStops) | None => start.arrived[usize::from(io.number)],
+                Some(Defect::ClientClockStops | Defect::MoveSkipsId) | None => {
+                    start.arrived[usize::from(io.number)]
+                }
             };
             let until = arrived.min(io.delivered.saturating_add(self.arrivals_max));
             let mut host = SimulatedHost { host_state: &mut self.host_state, io, env, now: start.clock };
@@ -240,11 +251,14 @@ impl Process {
                     end.is_unfinished |= io.is_unfinished();
                 }
                 Ok(true) => *has_stopped = true,
-                Err(_) => self.has_failed = true,
+                Err(exit) => self.exit = Some(exit),
+            }
+            if let Some(cells) = io.poll_retired(shard.log()) {
+                env.checkers.hosting.on_retired(self.host_state.node, cells);
             }
         }
         let has_stopped = self.threads.iter().all(|thread| thread.has_stopped);
-        end.has_exited = self.has_failed || has_stopped;
+        end.has_exited = self.exit.is_some() || has_stopped;
         if self.host_state.has_lost_write && !end.has_exited {
             env.checkers.on_failure_ignored(self.host_state.node);
         }
@@ -269,14 +283,14 @@ impl Process {
         env: &mut NodeEnv<'_>,
         action: impl FnOnce(&mut Shard<WireId>, &mut SimulatedHost<'_, '_>) -> Result<(), ShardExit>,
     ) {
-        let number = self.placement.shard_of(cell).expect("a node has every cell");
+        let number = self.placement.shard_of(cell).expect("the node was formatted with the cell");
         let ShardThread { shard, io, has_stopped } = &mut self.threads[usize::from(number)];
-        if self.has_failed || *has_stopped {
+        if self.exit.is_some() || *has_stopped {
             return;
         }
         shard.begin_iteration(now);
         let mut host = SimulatedHost { host_state: &mut self.host_state, io, env, now };
-        self.has_failed |= action(shard, &mut host).is_err();
+        self.exit = action(shard, &mut host).err();
     }
 
     pub(super) fn take_snapshots(&mut self, now: Time, env: &mut NodeEnv<'_>) {

@@ -104,7 +104,7 @@ impl Proxies {
             keep_alive_interval_ms: rng.one_of(&[0, 20, 100]),
             poll_timeout_ms: rng.one_of(&[50, 300, 10_000]),
             call_timeout_ms: rng.one_of(&[500, 10_000]),
-            ..RelayConfig::new((0..plan.nodes_total()).map(Plan::address).collect(), 0)
+            ..RelayConfig::new(plan.endpoints(), 0)
         };
         let path = format!("/ls/{}", plan.names(CellId(0)).namespace);
         Proxies {

@@ -1,6 +1,6 @@
 //! Simulates losing the whole cluster and restoring it from a backup.
 //!
-//! All members get new disks and incarnations with the same state, and bootstrap again. Clients keep running.
+//! All initial members get new disks and incarnations with the same state, and bootstrap again. Clients keep running.
 //! The state is built by the same call that the restore command uses.
 
 use lockstep_core::table::{Limits, RestoredRoutes, Table, TableLoader};
@@ -9,7 +9,7 @@ use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, RecordKind, Superblock, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, Epoch, LogIndex, SnapshotId};
+use lockstep_wire::{CellId, CellSet, Epoch, LogIndex, SnapshotId};
 
 use super::World;
 use super::fault::Fault;
@@ -23,19 +23,28 @@ struct Backup {
 }
 
 impl World {
-    /// Restores the cluster from `node`'s snapshots. Returns false if a cell has no intact snapshot or the
-    /// plan changes membership.
+    /// Restores the cluster from `node`'s snapshots, and those of other groups. Returns false if a cell has no
+    /// intact snapshot or the plan changes single members.
     pub(super) fn restore(&mut self, node: usize, is_older: bool) -> bool {
-        if self.plan.spares > 0 {
+        let has_groups = self.plan.faults.cell_moves;
+        if self.plan.spares > 0 && !has_groups {
             return false;
         }
-        let cells = (0..self.plan.cells).map(CellId);
         // A backup is not a consistent cut across cells, which only moves can notice.
         let older_cells = if self.plan.movers > 0 { self.moves.rng.next_u64() } else { u64::MAX };
         let is_older = |cell: CellId| is_older && older_cells >> cell.0 & 1 == 1;
-        let Some(backups) = self.nodes[node].machine.backups(cells, self.plan.limits, is_older) else {
+        let mut backups: Vec<Backup> = Vec::new();
+        let mut missing = CellSet::all(self.plan.cells);
+        let sources =
+            self.nodes.iter().cycle().skip(node).take(if has_groups { self.nodes.len() } else { 1 });
+        for source in sources.filter(|source| !source.is_outdated && !source.is_spare) {
+            backups.extend(source.machine.backups(missing, self.plan.limits, is_older).unwrap_or_default());
+            missing = missing.without(backups.iter().map(|backup| backup.cell).collect());
+        }
+        if !missing.is_empty() {
             return false;
-        };
+        }
+        backups.sort_by_key(|backup| backup.cell);
         self.epoch = Epoch(self.epoch.0 + 1);
         let mut routes = RestoredRoutes::default();
         backups.iter().for_each(|backup| routes.add(&backup.table));
@@ -48,19 +57,21 @@ impl World {
         let tables: Vec<_> = restored.iter().map(|backup| (backup.cell, &backup.table)).collect();
         let verdict = self.checkers.ownership.on_restored(&tables);
         self.checkers.record(verdict);
-        for node in 0..self.nodes.len() {
+        self.abandon_groups();
+        for node in 0..self.plan.nodes {
             self.inject(&Fault::Kill(node));
         }
-        for (index, node) in self.nodes.iter_mut().enumerate() {
+        for (index, node) in self.nodes.iter_mut().enumerate().take(self.plan.nodes) {
             node.machine.restore(&self.plan, index, &mut restored);
             node.lost_cells.clear();
+            self.checkers.hosting.on_formatted(Plan::node_id(index), node.machine.hosted);
         }
         self.checkers.now = self.fabric.now();
         self.checkers.on_cluster_restored();
         for Backup { cell, snapshot, table } in restored {
             self.checkers.on_cell_restored(cell, snapshot.term, table, self.plan.grace_ms);
         }
-        for node in 0..self.nodes.len() {
+        for node in 0..self.plan.nodes {
             self.inject(&Fault::Start(node));
         }
         true
@@ -68,10 +79,11 @@ impl World {
 }
 
 impl Machine {
-    /// Loads each cell's newest intact snapshot or, with `is_older`, the previous one if it exists.
+    /// Loads each cell's newest intact snapshot or, with `is_older`, the previous one if it exists. Omits cells
+    /// that have none.
     fn backups(
         &self,
-        cells: impl Iterator<Item = CellId>,
+        cells: CellSet,
         limits: Limits,
         is_older: impl Fn(CellId) -> bool,
     ) -> Option<Vec<Backup>> {
@@ -90,7 +102,7 @@ impl Machine {
             intact.truncate(if is_older(cell) { 2 } else { 1 });
             intact.pop()
         };
-        cells.map(backup).collect()
+        Some(cells.iter().filter_map(backup).collect())
     }
 
     /// Installs a new disk that contains `states`.

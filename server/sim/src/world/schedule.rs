@@ -6,11 +6,12 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, Epoch};
 
 use lockstep_wal::memory::Ticket;
 
 use super::fault::Fault;
+use super::groups::Notice;
 use super::network::{End, WireId};
 
 /// Global simulated time in ns since the start of the run. Production code sees only local clocks.
@@ -32,7 +33,11 @@ pub enum Event {
         cell: CellId,
         /// The encoded step.
         step: Vec<u8>,
+        /// The cluster's epoch when the step was sent.
+        epoch: Epoch,
     },
+    /// A removal notice from before a restore arrives.
+    Notice(Notice),
     /// Data arrives on a connection.
     Arrive {
         /// The connection.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_core::{ConnectionId, Time};
 use lockstep_shard::Event;
-use lockstep_wal::Lsn;
 use lockstep_wal::disk::OpId;
-use lockstep_wire::{CellId, LogIndex, Term};
+use lockstep_wal::{Log, Lsn};
+use lockstep_wire::{CellId, CellSet, LogIndex, Term};
 
 use super::network::{End, WireId};
 use super::process::Arrival;
@@ -29,6 +29,10 @@ pub(super) struct ShardIo {
     pub(super) pending_records: VecDeque<PendingRecord>,
     pub(super) pending_hard_states: VecDeque<(Lsn, CellId, HardState)>,
     pub(super) pending_manifests: VecDeque<(Lsn, CellId)>,
+    /// The cells whose `Retired` records may not be durable yet, each with an LSN before its record.
+    pub(super) retiring: BTreeMap<CellId, Lsn>,
+    /// The end of the log after the iteration that appended the last of those records.
+    retiring_until: Option<Lsn>,
     pub(super) appended: Lsn,
     pub(super) durable: Lsn,
     pub(super) durable_at_last_check: Lsn,
@@ -51,6 +55,22 @@ pub(super) struct ShardIo {
 }
 
 impl ShardIo {
+    pub(super) fn new(number: u16) -> ShardIo {
+        ShardIo { number, ..ShardIo::default() }
+    }
+
+    pub(super) fn on_retiring(&mut self, cell: CellId) {
+        self.retiring.insert(cell, self.appended);
+        self.retiring_until = None;
+    }
+
+    /// Returns the cells whose retirement has become durable. Call this after each iteration.
+    pub(super) fn poll_retired(&mut self, log: &Log) -> Option<CellSet> {
+        let until = *self.retiring_until.get_or_insert(log.appended());
+        (!self.retiring.is_empty() && log.durable() >= until)
+            .then(|| std::mem::take(&mut self.retiring).into_keys().collect())
+    }
+
     /// Total number of arrivals, delivered or not.
     pub(super) fn arrived(&self) -> u64 {
         self.delivered + self.inbox.len() as u64

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_client::core::Listing;
 use lockstep_wire::entry::{self, AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::{Assembler, Frame};
+use lockstep_wire::hello::HelloReply;
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
@@ -15,12 +16,15 @@ use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Retry, Rows, SessionId};
+use lockstep_wire::{
+    CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Retry, Rows, SessionId, Status,
+};
 
 use super::checker::Checkers;
 use super::network::WireId;
 use super::schedule::SimTime;
 use super::trace::{hash_bytes, hash_debug};
+use crate::mark::Mark;
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
 use crate::oracle::rejection::{Operation, on_live_acquire_rejected};
@@ -223,7 +227,11 @@ impl Checkers {
                         self.observe_event(cell, &event);
                     }
                 }
-                kind if kind == kind::HELLO | kind::REPLY => {}
+                kind if kind == kind::HELLO | kind::REPLY => {
+                    if HelloReply::decode(frame.body).is_ok_and(|reply| reply.status == Status::NotHosted) {
+                        self.hit(Mark::NotHostedReturned);
+                    }
+                }
                 _ => {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
                     let correlation = frame.header.correlation;

@@ -48,7 +48,7 @@ impl Watcher {
     pub(super) fn new(plan: &Plan, number: usize, index: usize) -> Watcher {
         let cell = plan.cell_of(number);
         let mut rng = RngStream::new(plan.seed, Purpose::Watching, number as u64);
-        let endpoints = (0..plan.nodes_total()).map(Plan::address).collect();
+        let endpoints = plan.endpoints();
         let mut config = ClientConfig::new(cell, endpoints, "watcher", rng.next_u64());
         config.watch_buffer_bytes = rng.one_of(&[0, 4_096, config.watch_buffer_bytes]);
         Watcher {

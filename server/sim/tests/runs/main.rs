@@ -7,6 +7,7 @@ mod clients;
 mod degradation;
 mod failover;
 mod faults;
+mod groups;
 mod leases;
 mod membership;
 mod moves;

@@ -74,7 +74,10 @@ fn rolling_replacement_survives_load_and_crashes() {
             // The removed node restarts, learns of its removal and retires.
             world.inject(&Fault::Start(node));
             advance(&mut world, 2_000);
-            assert!(!world.is_running(node), "seed {seed}: node {node} was removed");
+            assert!(
+                world.is_running(node) && world.hosted(node).is_empty(),
+                "seed {seed}: node {node} was removed"
+            );
         }
         assert_eq!(world.membership(CELL), (vec![3, 4, 5], vec![]), "seed {seed}");
         assert!(world.summary().writes > writes + 500, "seed {seed}: {}", world.summary().writes - writes);
@@ -83,17 +86,17 @@ fn rolling_replacement_survives_load_and_crashes() {
 }
 
 #[test]
-fn joining_node_exits_when_its_id_is_skipped() {
+fn joining_replica_retires_when_its_id_is_skipped() {
     for seed in 1..=3 {
         let mut world = running_world(seed, |plan| with_spares(plan, 2));
         world.join(3);
         advance(&mut world, 2_000);
-        assert!(world.is_running(3), "seed {seed}: the node can still be added");
+        assert!(!world.hosted(3).is_empty(), "seed {seed}: the node can still be added");
         must_add(&mut world, 4);
         advance(&mut world, 2_000);
-        assert!(!world.is_running(3), "seed {seed}");
+        assert!(world.is_running(3) && world.hosted(3).is_empty(), "seed {seed}");
         assert_eq!(count(&world, Mark::IdSkipped), 1, "seed {seed}");
-        assert!(count(&world, Mark::SkippedNodeExited) > 0, "seed {seed}");
+        assert!(count(&world, Mark::SkippedReplicaRetired) > 0, "seed {seed}");
         finish(world);
     }
 }

@@ -171,7 +171,7 @@ fn skipped_node_may_exit_once_config_commits() {
     }
     assert_eq!(rule(oracle.on_removed(NodeId(8))), Some(REMOVED), "the node may still be added");
     assert_eq!(oracle.marks().count(Mark::IdSkipped), 2, "4 and 6");
-    assert_eq!(oracle.marks().count(Mark::SkippedNodeExited), 4, "4 three times, and 6");
+    assert_eq!(oracle.marks().count(Mark::SkippedReplicaRetired), 4, "4 three times, and 6");
 }
 
 #[test]
