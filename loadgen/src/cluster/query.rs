@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use glommio::LocalExecutor;
-use lockstep_client::admin::{MembersInfo, members_of};
+use lockstep_client::admin::{MembersInfo, cluster_at, members_of};
 use lockstep_client::{Credentials, is_endpoint};
 use lockstep_local::connection::Connection;
 use lockstep_wire::CellId;
@@ -22,15 +22,23 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     is_endpoint(text).then(|| text.to_owned()).ok_or("expected host:port")
 }
 
-/// Queries the cluster's layout and members.
+/// Queries the cluster's layout, and the members of cell 0.
 pub(crate) fn members(endpoints: &[String]) -> anyhow::Result<MembersInfo> {
+    let credentials = credentials();
     // The client does its I/O on its own thread, so any executor can await it.
-    Ok(LocalExecutor::default().run(members_of(
-        &endpoints[0],
-        Default::default(),
-        CONNECT_TIMEOUT,
-        &credentials(),
-    ))?)
+    LocalExecutor::default().run(async {
+        let node = cluster_at(endpoints, CONNECT_TIMEOUT, &credentials).await?;
+        let mut result = Err(anyhow::anyhow!("no endpoint knows the members of cell 0"));
+        // The advertised addresses may not be reachable from here, so try the endpoints first.
+        for address in endpoints.iter().chain(&node.members) {
+            let reply = members_of(address, (node.cluster, CellId(0)), CONNECT_TIMEOUT, &credentials).await;
+            result = reply.map_err(anyhow::Error::from);
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    })
 }
 
 /// Asks each reachable endpoint for its I/O backend.
