@@ -20,7 +20,7 @@ use crate::process::SINGLE_CELL;
 use crate::silence::Trial;
 use crate::support::reserve_files;
 use crate::support::tls::SLOW_ELECTIONS;
-use crate::{WAIT_TIMEOUT, tls};
+use crate::tls;
 
 const CELL: CellId = CellId(0);
 
