@@ -220,7 +220,8 @@ async fn query_until(
     without_other_groups(replies)
 }
 
-fn listed_members(reply: &Result<StatusInfo, Error>) -> Vec<&String> {
+/// Returns the client addresses of the members that a reply names, also if it is a redirect.
+pub fn listed_members(reply: &Result<StatusInfo, Error>) -> Vec<&String> {
     match reply {
         Ok(status) => status.members.iter().map(|member| &member.address).collect(),
         Err(Error::NotHosted { node, .. }) => node.members.iter().collect(),

@@ -13,7 +13,8 @@ use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, CellSet, SnapshotId};
 
 use crate::error::NodeError;
-use crate::format::{FormatOptions, Formatted, format_with, is_empty};
+use crate::format::{FormatOptions, Formatted, JOIN_FILE, format_with, is_empty};
+use crate::locations::DIRECTORY_FILE;
 use crate::random::random;
 use crate::{level, marker};
 
@@ -71,6 +72,10 @@ pub fn restore(
     if superblock.hosted != CellSet::all(cells) {
         let hosted = superblock.hosted;
         return Err(data_error(format!("directory is formatted for cells {hosted} only; {MOVE_ASIDE}")));
+    }
+    // These would make the node join the old cluster, or dial its members.
+    if [JOIN_FILE, DIRECTORY_FILE].iter().any(|name| data.join(name).exists()) {
+        return Err(data_error(format!("directory already contains cluster data; {MOVE_ASIDE}")));
     }
     let shard_of =
         |cell| ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"));

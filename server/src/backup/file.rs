@@ -5,6 +5,7 @@
 //!
 //! An input stream is copied to an unnamed temporary file, because readers need random access.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
@@ -104,11 +105,11 @@ impl BackupWriter {
         self.encoder.write(id, is_last, bytes)
     }
 
-    /// Completes the backup. A file is synced and renamed into place.
+    /// Completes the backup with the client addresses of `nodes`. A file is synced and renamed into place.
     ///
     /// Fails on an I/O error, or if the destination now exists and overwriting was not forced.
-    pub(crate) fn finish(self) -> io::Result<()> {
-        let file = self.encoder.finish()?;
+    pub(crate) fn finish(self, nodes: &BTreeSet<String>) -> io::Result<()> {
+        let file = self.encoder.finish(nodes)?;
         // Stdout may be redirected to a file.
         if file.metadata()?.is_file() {
             file.sync_all()?;
@@ -166,6 +167,11 @@ impl BackupFile {
     /// Describes the cluster that was backed up.
     pub(crate) fn header(&self) -> &BackupHeader {
         &self.index.header
+    }
+
+    /// Returns the client addresses of the cluster's nodes at the time of the backup.
+    pub(crate) fn nodes(&self) -> &BTreeSet<String> {
+        &self.index.nodes
     }
 
     /// Returns the cells in the file with their snapshot ids.
@@ -235,10 +241,12 @@ mod tests {
         writer.write(id(20), true, b"five").unwrap();
         writer.begin(CellId(6));
         writer.write(id(30), false, &long).unwrap();
-        writer.finish().unwrap();
+        // These would not fit in the header.
+        let nodes: BTreeSet<String> = (0..40).map(|node| format!("{node:0250}:7400")).collect();
+        writer.finish(&nodes).unwrap();
 
         let mut backup = BackupFile::open(&path).unwrap();
-        assert_eq!(*backup.header(), header());
+        assert_eq!((backup.header(), backup.nodes()), (&header(), &nodes));
         let snapshots: Vec<_> = backup.snapshots().collect();
         assert_eq!(snapshots, [(CellId(1), id(10)), (CellId(5), id(20))]);
         let mut read = |cell, id: SnapshotId| {
@@ -268,21 +276,26 @@ mod tests {
             encoder.begin(CellId(cell));
             encoder.write(id(9), true, b"state").unwrap();
         }
-        let valid = encoder.finish().unwrap();
+        let valid = encoder.finish(&BTreeSet::from(["a:1".to_owned()])).unwrap();
         let last = valid.len() - RECORD_BYTES;
         let ends_well = |bytes: &[u8]| is_complete(&bytes[bytes.len() - RECORD_BYTES..], bytes.len() as u64);
         assert!(ends_well(&valid));
         assert!(!ends_well(&valid[..last]));
         assert!(!ends_well(&[&valid[..HEADER_BYTES], &valid[last..]].concat()));
-        let second = HEADER_BYTES.midpoint(last);
-        for offset in
-            [8, HEADER_BYTES, second, last].into_iter().flat_map(|start| start..start + RECORD_BYTES)
+        let address = last - RECORD_BYTES - "a:1".len();
+        let second = HEADER_BYTES.midpoint(address);
+        for offset in [8, HEADER_BYTES, second, last]
+            .into_iter()
+            .flat_map(|start| start..start + RECORD_BYTES)
+            .chain(address..last)
         {
             let mut flipped = valid.clone();
             flipped[offset] ^= 1;
             assert!(open_error(&flipped).contains("is corrupt"), "offset {offset}");
         }
-        for length in [HEADER_BYTES, second - 1, second, second + RECORD_BYTES, last, valid.len() - 1] {
+        for length in
+            [HEADER_BYTES, second - 1, second, second + RECORD_BYTES, last - 1, last, valid.len() - 1]
+        {
             assert!(open_error(&valid[..length]).contains("is incomplete"), "length {length}");
         }
         assert!(

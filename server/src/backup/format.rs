@@ -1,7 +1,7 @@
 //! The backup format, which is written and indexed in one forward pass.
 //!
 //! ```text
-//! backup = header (record chunk)* record
+//! backup = header (record chunk)* (record address)* record
 //! header = magic, checksum u32, version u32, cluster id, cell count u16,
 //!          (epoch u16, bootstrap id) per cell, zero padding
 //! record = checksum u32, chunk length u32, chunk number u32, cell u16, is_last u16, index u64, term u64
@@ -10,8 +10,11 @@
 //! Chunks use the snapshot file format and have their own checksums. Chunk 0 starts a snapshot and abandons
 //! any unfinished one. The final record has length 0, so an interrupted backup is never valid. A record's
 //! checksum covers its offset, which reveals missing or reordered parts.
+//!
+//! The addresses are the client addresses of the cluster's nodes. The record of each has cell 65535, and the address's
+//! checksum as its chunk number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use lockstep_wal::encode_snapshot_chunk;
@@ -26,6 +29,8 @@ pub(crate) const HEADER_BYTES: usize = 4_096;
 /// Length of a record.
 pub(crate) const RECORD_BYTES: usize = 32;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
+/// Marks the record of an address.
+const NO_CELL: CellId = CellId(u16::MAX);
 const LINEAGES_OFFSET: usize = 34;
 const LINEAGE_BYTES: usize = 18;
 const _: () = assert!(LINEAGES_OFFSET + CELLS_MAX * LINEAGE_BYTES <= HEADER_BYTES);
@@ -190,10 +195,20 @@ impl<W: Write> BackupEncoder<W> {
         &mut self.out
     }
 
-    /// Writes the final record, which makes the backup valid, and returns the flushed output.
+    /// Writes the addresses of `nodes` and the final record, which makes the backup valid. Returns the flushed output.
     ///
     /// Fails if the write fails.
-    pub(crate) fn finish(mut self) -> io::Result<W> {
+    pub(crate) fn finish(mut self, nodes: &BTreeSet<String>) -> io::Result<W> {
+        // A record of length 0 would end the backup.
+        for address in nodes.iter().map(String::as_bytes).filter(|address| !address.is_empty()) {
+            let length = u32::try_from(address.len()).expect("an address is short");
+            let checksum = crc32fast::hash(address);
+            let fields =
+                [&length.to_le_bytes()[..], &checksum.to_le_bytes(), &NO_CELL.0.to_le_bytes(), &[0; 18]];
+            self.out.write_all(&encode_record(self.offset, &fields.concat()))?;
+            self.out.write_all(address)?;
+            self.offset += RECORD_BYTES as u64 + u64::from(length);
+        }
         self.out.write_all(&encode_record(self.offset, &[0; RECORD_BYTES - 4]))?;
         self.out.flush()?;
         Ok(self.out)
@@ -239,6 +254,7 @@ impl Section {
 pub(super) struct Index {
     pub(super) header: BackupHeader,
     pub(super) sections: BTreeMap<CellId, Section>,
+    pub(super) nodes: BTreeSet<String>,
 }
 
 impl Index {
@@ -251,7 +267,8 @@ impl Index {
         if !read(0, &mut header)? {
             return Err(BackupError::NotABackup);
         }
-        let mut index = Index { header: BackupHeader::decode(&header)?, sections: BTreeMap::new() };
+        let header = BackupHeader::decode(&header)?;
+        let mut index = Index { header, sections: BTreeMap::new(), nodes: BTreeSet::new() };
         let (mut offset, mut record, mut current) = (HEADER_BYTES as u64, [0; RECORD_BYTES], None);
         loop {
             if !read(offset, &mut record)? {
@@ -261,7 +278,7 @@ impl Index {
             let cell = CellId(u16::from_le_bytes(field(&record, 12)));
             if encode_record(offset, &record[4..]) != record
                 || length > STRIDE_BYTES
-                || cell.0 >= index.header.cells()
+                || (cell.0 >= index.header.cells() && cell != NO_CELL)
             {
                 return Err(BackupError::CorruptRecord { offset });
             }
@@ -273,7 +290,19 @@ impl Index {
                     Ok(index)
                 };
             }
-            if u32::from_le_bytes(field(&record, 8)) == 0 {
+            let number = u32::from_le_bytes(field(&record, 8));
+            if cell == NO_CELL {
+                let mut bytes = vec![0; usize::try_from(length).expect("a stride fits in usize")];
+                if !read(start, &mut bytes)? {
+                    return Err(BackupError::Truncated);
+                }
+                let address =
+                    String::from_utf8(bytes).ok().filter(|it| crc32fast::hash(it.as_bytes()) == number);
+                index.nodes.insert(address.ok_or(BackupError::CorruptRecord { offset })?);
+                offset = start + length;
+                continue;
+            }
+            if number == 0 {
                 let [index, term] = [16, 24].map(|offset| u64::from_le_bytes(field(&record, offset)));
                 let id = SnapshotId { index: LogIndex(index), term: Term(term) };
                 current = Some(Section { start, bytes: 0, id });

@@ -4,22 +4,25 @@
 //! later grants. Each node is restored separately from the same files.
 
 mod source;
+mod survivors;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use lockstep_cli::{exit, print, print_stderr};
+use lockstep_cli::{CredentialArgs, exit, print, print_stderr};
+use lockstep_client::Credentials;
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
 use lockstep_node::format::{FormatOptions, Sizing};
 use lockstep_node::restore::{InitialState, restore};
-use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
+use lockstep_wire::{CellId, CellSet, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use self::source::{Source, Sources};
+use self::source::{Source, Sources, UsedEpoch};
+use self::survivors::Survivors;
 use super::snapshot::load;
 use crate::backup::format::BackupHeader;
 use crate::backup::schedule::BackupConfig;
@@ -28,12 +31,14 @@ use crate::config::{self, ServeConfig};
 
 /// Restore a backup into a node's empty data directory.
 ///
-/// Stop the old cluster first. Then run this on every node, with the same backup, epoch and grace period. If the
-/// epoch or the grace period is missing, the command suggests one and changes nothing. The directory is formatted
-/// with the backup's cluster id and cell count.
+/// Stop all groups of the old cluster first. Then run this on every node, with the same backup, epoch and grace
+/// period. If the epoch or the grace period is missing, the command suggests one and changes nothing. The directory
+/// is formatted with the backup's cluster id, and the configured nodes become one group with all cells.
+///
+/// The command refuses while it can reach a node that still serves a cell. It connects with the node's certificate,
+/// unless TLS options are given.
 ///
 /// All sessions, leases and locks are discarded. With several backups, the newest snapshot of each cell is used.
-/// A cell that is in none of them starts empty.
 ///
 /// Exit codes: 0 restored; 2 invalid arguments; 65 corrupt backup; 70 refused; 77 the store denied access; 78
 /// invalid configuration.
@@ -57,6 +62,12 @@ pub(crate) struct RestoreArgs {
     /// safe with any value.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
+    /// Start these cells empty, such as `3` or `0,4-7`. They must be exactly the cells that are in no backup.
+    #[arg(long, value_name = "CELLS")]
+    empty_cells: Option<CellSet>,
+    /// Restore although nodes of the cluster are running, as in a drill. Both clusters then grant the same locks.
+    #[arg(long)]
+    ignore_running_nodes: bool,
     /// Number of shards. May differ between nodes (default: `unattended.shards`, or else as for `lockstep format`).
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
@@ -66,6 +77,8 @@ pub(crate) struct RestoreArgs {
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    credentials: CredentialArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,19 +125,23 @@ struct SavedCell {
     holds: usize,
 }
 
+/// Each cell's snapshot id, and its statistics if it was in a backup.
+type RestoredCells = BTreeMap<CellId, (SnapshotId, Option<SavedCell>)>;
+
 struct Summary {
     format: FormatOptions,
     data: PathBuf,
     /// The backups, with each prefix resolved.
     backups: Vec<PathBuf>,
-    /// Each cell's snapshot id, and its statistics if it was in a backup.
-    cells: BTreeMap<CellId, (SnapshotId, Option<SavedCell>)>,
+    cells: RestoredCells,
     epoch: Epoch,
     grace_ms: u32,
     safe_grace_ms: u32,
     has_policy: bool,
     is_unattended: bool,
     was_already_restored: bool,
+    /// The addresses of old nodes that did not answer, and that the restored cluster does not use.
+    unreachable: Vec<String>,
 }
 
 pub(super) fn run(args: &RestoreArgs) -> u8 {
@@ -146,11 +163,20 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         message: format!("{:#}", anyhow::Error::from(error)),
         code: exit::PERMANENT,
     })?;
-    let mut sources = Sources::open(&args.backups, settings.backup.as_ref().map(BackupConfig::prefix))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.or_else(|error| fail(format!("cannot start the async runtime: {error}")))?;
+    let prefix = settings.backup.as_ref().map(BackupConfig::prefix);
+    let mut sources = Sources::open(&args.backups, prefix, &runtime)?;
     let format = format_options(args, &settings, sources.header())?;
     let backups: Vec<PathBuf> = sources.backups.iter().map(|source| source.path.clone()).collect();
     let (routes, safe_grace_ms) = survey(&mut sources)?;
-    let epoch = choose_epoch(args, &sources, &backups, safe_grace_ms)?;
+    check_empty_cells(args, sources.missing_cells())?;
+    let survivors = runtime.block_on(check_survivors(args, &settings, &sources));
+    // A name lookup that has timed out may still be running.
+    runtime.shutdown_background();
+    let survivors = survivors?;
+    let used = survivors.used_epoch(args.epoch_args.epoch()).max(sources.used.clone());
+    let epoch = choose_epoch(args, &used, &backups, safe_grace_ms)?;
     let grace_ms = match args.grace {
         Some(Grace::Safe) => safe_grace_ms,
         Some(Grace::Millis(ms)) => ms,
@@ -159,8 +185,39 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
             return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
         }
     };
+    let (mut states, cells) = initial_states(&mut sources, &routes, epoch, grace_ms)?;
+    let outcome =
+        restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
+    if let Some(formatted) = outcome.formatted {
+        print_stderr(&formatted.to_string());
+        formatted.warning.iter().for_each(|warning| print_stderr(warning));
+    }
+    let is_reused = |address: &String| settings.node.nodes.iter().any(|node| node.client == *address);
+    let unreachable = survivors.unreachable().filter(|address| !is_reused(address)).cloned().collect();
+    Ok(Summary {
+        unreachable,
+        format,
+        data: settings.node.data,
+        backups,
+        cells,
+        epoch,
+        grace_ms,
+        safe_grace_ms,
+        has_policy: states.iter().any(|state| state.table.policy().is_some()),
+        is_unattended: settings.unattended.is_some(),
+        was_already_restored: outcome.was_already_restored,
+    })
+}
+
+/// Builds the initial state of every cell, and describes what was restored.
+fn initial_states(
+    sources: &mut Sources,
+    routes: &RestoredRoutes,
+    epoch: Epoch,
+    grace_ms: u32,
+) -> Result<(Vec<InitialState>, RestoredCells), Failure> {
     let (mut states, mut cells) = (Vec::new(), BTreeMap::new());
-    for cell in (0..format.cells).map(CellId) {
+    for cell in (0..sources.header().cells()).map(CellId) {
         let (id, table, before) = match sources.newest(cell) {
             Some((source, id)) => {
                 let old = load_table(source, cell, id)?;
@@ -184,24 +241,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
     let term = common_term(&states);
     states.iter_mut().for_each(|state| state.id.term = term);
-    let outcome =
-        restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
-    if let Some(formatted) = outcome.formatted {
-        print_stderr(&formatted.to_string());
-        formatted.warning.iter().for_each(|warning| print_stderr(warning));
-    }
-    Ok(Summary {
-        format,
-        data: settings.node.data,
-        backups,
-        cells,
-        epoch,
-        grace_ms,
-        safe_grace_ms,
-        has_policy: states.iter().any(|state| state.table.policy().is_some()),
-        is_unattended: settings.unattended.is_some(),
-        was_already_restored: outcome.was_already_restored,
-    })
+    Ok((states, cells))
 }
 
 /// Derives every cell's first term from the state of all cells.
@@ -229,14 +269,14 @@ fn format_options(
     if settings.node.is_joining {
         return fail(format!(
             "{config} has `join = true`, but a restored cluster starts from the members in `nodes`; remove `join`, \
-             and list the same nodes in every file"
+             and list the same nodes in every file. They become one group with all cells"
         ));
     }
     if let Some(unattended) = unattended {
         if unattended.own.node == NodeId(0) {
             return fail(format!(
-                "{:?} is not in `unattended.members` of {config}; pass this node's --name, or add the node after \
-                 the restore",
+                "{:?} is not in `unattended.members` of {config}; pass this node's --name, list it there on all \
+                 nodes, or add the node after the restore",
                 unattended.name
             ));
         }
@@ -257,19 +297,64 @@ fn format_options(
         cluster: header.cluster,
         node: settings.node.node,
         cells: header.cells(),
-        hosted: lockstep_wire::CellSet::all(header.cells()),
+        hosted: CellSet::all(header.cells()),
         sizing,
     })
+}
+
+/// Requires the operator to name the cells that start empty, because a forgotten backup would go unnoticed.
+fn check_empty_cells(args: &RestoreArgs, missing: CellSet) -> Result<(), Failure> {
+    match args.empty_cells.unwrap_or_default() {
+        named if named == missing => Ok(()),
+        _ if missing.is_empty() => {
+            fail("nothing was changed: the backups contain every cell; remove --empty-cells".to_owned())
+        }
+        _ => fail(format!(
+            "nothing was changed: no backup contains cells {missing}. Add a backup that does, even an old one, or \
+             pass --empty-cells {missing}"
+        )),
+    }
+}
+
+/// Looks for running nodes, starting from those in the backups and the configuration, and refuses if one may be serving.
+async fn check_survivors(
+    args: &RestoreArgs,
+    settings: &ServeConfig,
+    sources: &Sources,
+) -> Result<Survivors, Failure> {
+    let credentials = match &settings.tls {
+        Some(tls) if args.credentials.tls.is_none() => Credentials::with_tls(tls.to_client())?,
+        Some(_) | None => args.credentials.clone(),
+    };
+    let saved = sources.backups.iter().flat_map(|source| source.file.nodes());
+    let others = settings.node.nodes.iter().filter(|node| node.node != settings.node.node);
+    let addresses = saved.chain(others.map(|node| &node.client)).cloned().collect();
+    let survivors = Survivors::find(addresses, sources.header(), &credentials).await?;
+    match survivors.running() {
+        Some(nodes) if args.ignore_running_nodes => {
+            print_stderr(&format!(
+                "warning: keep the restored cluster and its clients away from these nodes:\n{nodes}"
+            ));
+        }
+        Some(nodes) => {
+            return fail(format!(
+                "nothing was changed: these nodes may grant the same locks as the restored cluster:\n{nodes}\n\
+                 If the cluster must be restored, stop them all and move their data directories elsewhere. For a \
+                 drill, pass --ignore-running-nodes"
+            ));
+        }
+        None => {}
+    }
+    Ok(survivors)
 }
 
 /// Returns the requested epoch if it is above every epoch on record.
 fn choose_epoch(
     args: &RestoreArgs,
-    sources: &Sources,
+    used: &UsedEpoch,
     backups: &[PathBuf],
     safe_grace_ms: u32,
 ) -> Result<Epoch, Failure> {
-    let used = &sources.used;
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
         let epoch = suggest_epoch(SystemTime::now(), used.epoch);
         let message = format!(
@@ -311,6 +396,10 @@ impl RestoreArgs {
             Some(Grace::Safe) | None => "safe".to_owned(),
         };
         line += &format!(" --epoch {epoch} --grace {grace}");
+        line.extend(self.empty_cells.map(|cells| format!(" --empty-cells {cells}")));
+        if self.ignore_running_nodes {
+            line += " --ignore-running-nodes";
+        }
         line.extend(backups.iter().map(|backup| format!(" {}", backup.display())));
         line
     }
@@ -386,10 +475,16 @@ impl Summary {
         };
         let start =
             if self.is_unattended { "a waiting node then starts by itself" } else { "then start all nodes" };
+        let unreachable = match self.unreachable.join(", ") {
+            nodes if nodes.is_empty() => nodes,
+            nodes => format!(
+                "  old nodes: no answer from {nodes}; make sure that they never run with their old data\n"
+            ),
+        };
         format!(
             "node {} of cluster {} {verb} {} with epoch {epoch}\n\
              {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n  \
-             policy: {policy}\n\
+             policy: {policy}\n{unreachable}\
              next: run this on every other node; {start}\n  {}",
             format.node,
             format.cluster,
@@ -415,12 +510,13 @@ impl Summary {
         };
         json!({
             "node": self.format.node.0,
-        "cluster": self.format.cluster.to_string(),
-        "backups": self.backups.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
-        "has_policy": self.has_policy,
+            "cluster": self.format.cluster.to_string(),
+            "backups": self.backups.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
+            "has_policy": self.has_policy,
             "epoch": self.epoch.0,
             "grace_period_ms": self.grace_ms,
             "safe_grace_period_ms": self.safe_grace_ms,
+            "unreachable_nodes": self.unreachable,
             "already_restored": self.was_already_restored,
             "cells": self.cells.iter().map(cell).collect::<Vec<_>>(),
         })

@@ -39,7 +39,7 @@ pub(crate) struct SnapshotArgs {
 
 #[derive(Debug, Subcommand)]
 enum SnapshotCommand {
-    /// Show a backup's cluster id, and the cell, index, term, size and contents of each snapshot.
+    /// Show a backup's cluster id and nodes, and the cell, index, term, size and contents of each snapshot.
     Inspect(Selection),
     /// Verify snapshot integrity.
     Verify(Selection),
@@ -254,13 +254,17 @@ fn run_inspect(selection: &Selection) -> u8 {
         print_stderr(&selection.error_message(error, is_backup));
         error.exit_code()
     };
-    let header = match &source {
+    let (mut heading, mut json) = match &source {
         #[cfg(target_os = "linux")]
-        Source::Directory(_) => None,
-        Source::Backup(file) => Some(file.header().clone()),
+        Source::Directory(_) => (None, json!({})),
+        Source::Backup(file) => {
+            let mut json = header_json(file.header());
+            json["nodes"] = json!(file.nodes());
+            let nodes = Vec::from_iter(file.nodes().iter().map(String::as_str)).join(", ");
+            (Some(format!("{}\nnodes: {nodes}", describe_header(file.header()))), json)
+        }
     };
     let (mut code, mut rows) = (0, Vec::new());
-    let mut heading = header.as_ref().map(describe_header);
     let outcome = selection.scan(&mut source, &mut |key, outcome| match outcome {
         Ok(summary) => {
             if !selection.json {
@@ -289,7 +293,6 @@ fn run_inspect(selection: &Selection) -> u8 {
         return exit::FAILED;
     }
     if selection.json {
-        let mut json = header.as_ref().map_or(json!({}), header_json);
         json["snapshots"] = json!(rows);
         print(&json.to_string());
     } else if rows.is_empty() {

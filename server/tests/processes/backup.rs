@@ -198,7 +198,14 @@ fn each_cell_is_restored_from_its_newest_backup() {
     }
 
     cluster.wipe();
-    let report = restore(&cli, 0, "late other --epoch 1 --shards 3");
+    for (arguments, reason) in [
+        ("late other", "no backup contains cells 0,3"),
+        ("late other --empty-cells 0-3", "pass --empty-cells 0,3"),
+        ("early --empty-cells 0", "remove --empty-cells"),
+    ] {
+        cli.fails(&format!("restore --grace 1m --config node-1.toml --epoch 1 {arguments}"), 70, reason);
+    }
+    let report = restore(&cli, 0, "late other --empty-cells 0,3 --epoch 1 --shards 3");
     let is_known: Vec<bool> = (0..4).map(|cell| report["cells"][cell]["backup"] == true).collect();
     assert_eq!(is_known, [false, true, true, false], "{report}");
     cluster.start_all();
@@ -276,7 +283,9 @@ fn invalid_restore_is_rejected_without_changes() {
         let line = format!("restore --grace safe --config node-1.toml {arguments}");
         assert_eq!(cli.fails(&line, code, text).stdout, "");
     };
-    assert_rejected("--epoch 1 backup", 70, "in use by another process");
+    assert_rejected("--epoch 1 backup", 70, "serves cell 0 in epoch 0");
+    let in_place = "restore --grace safe --config node-1.toml --epoch 1 --ignore-running-nodes backup";
+    cli.fails(in_place, 70, "in use by another process");
     let missing = "nowhere/x: parent directory does not exist; nothing was saved";
     assert!(!cli.fails("snapshot save nowhere/x", 70, missing).contains("partial"));
 

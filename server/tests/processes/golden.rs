@@ -141,7 +141,8 @@ fn directory_and_backup_of_the_first_release_still_work() {
     assert!(!log.contains("falling back"), "a snapshot was not loaded: {log}");
 
     cluster.wipe();
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s golden.backup");
+    // Another test may be listening at the address in the backup.
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s --ignore-running-nodes golden.backup");
     start(&mut cluster);
     assert_eq!(acquire(&shop) >> 48, 7);
 }

@@ -2,6 +2,7 @@
 
 mod clients;
 mod moves;
+mod restore;
 
 use crate::load::Load;
 use crate::support::groups::Fleet;

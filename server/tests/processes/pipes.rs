@@ -28,7 +28,7 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     let config = "data = 'new'\nnode = 1\nnodes = [{ id = 1, client = 'a:1', peer = 'a:2' }]";
     cli.write("config", config);
     check(
-        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s -",
+        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s --ignore-running-nodes -",
         0,
         "epoch 9",
     );

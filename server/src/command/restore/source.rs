@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use lockstep_cli::print_stderr;
 use lockstep_inspect::text::pluralize;
-use lockstep_wire::{CellId, ClusterId, Epoch, SnapshotId};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, SnapshotId};
+use tokio::runtime::Runtime;
 
 use super::fail;
 use crate::backup::file::BackupFile;
@@ -32,7 +33,7 @@ pub(super) struct Source {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct UsedEpoch {
     pub(super) epoch: Epoch,
-    /// The backup or prefix that shows it.
+    /// The backup, prefix or node that shows it.
     pub(super) evidence: String,
 }
 
@@ -45,9 +46,11 @@ pub(super) struct Sources {
 
 impl Sources {
     /// Opens files, URLs and prefixes. `configured` is the node's `[backup]` prefix.
-    pub(super) fn open(paths: &[PathBuf], configured: Option<&ObjectUrl>) -> Result<Sources, Failure> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.or_else(|error| fail(format!("cannot start the async runtime: {error}")))?;
+    pub(super) fn open(
+        paths: &[PathBuf],
+        configured: Option<&ObjectUrl>,
+        runtime: &Runtime,
+    ) -> Result<Sources, Failure> {
         let mut prefixes = Vec::from_iter(configured.cloned());
         let mut backups = Vec::new();
         for path in paths {
@@ -82,6 +85,12 @@ impl Sources {
     /// Describes the cluster.
     pub(super) fn header(&self) -> &BackupHeader {
         self.backups[0].file.header()
+    }
+
+    /// Returns the cells that are in none of the backups.
+    pub(super) fn missing_cells(&self) -> CellSet {
+        let saved = self.backups.iter().flat_map(|source| source.file.snapshots()).map(|(cell, _)| cell);
+        CellSet::all(self.header().cells()).without(saved.collect())
     }
 
     /// Returns the backup with the cell's newest snapshot. Within an epoch, as in a Raft election, the highest

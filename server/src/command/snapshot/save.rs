@@ -7,7 +7,7 @@
 mod offline;
 mod output;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::Write;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -16,10 +16,10 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use lockstep_cli::{ClusterArgs, block_on, exit, print};
 use lockstep_client::Error;
-use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, StatusInfo};
+use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, StatusInfo, status_of};
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_inspect::cluster::Cluster;
-use lockstep_inspect::status::{find_leader, wait_for_leader};
+use lockstep_inspect::status::{find_leader, listed_members, wait_for_leader};
 use lockstep_wal::SnapshotInspection;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wire::{CellId, Lineage, SnapshotId, Term};
@@ -44,8 +44,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Save a backup of the cluster.
 ///
-/// Fetches the committed state of each cell from its leader, or reads a stopped node's WAL with --data. The
-/// file contains lock names, values and the policy; protect it like a data directory.
+/// Fetches the committed state of each cell from its leader, in any group, or reads a stopped node's WAL with
+/// --data. The file contains lock names, values and the policy; protect it like a data directory.
 ///
 /// A backup to standard output or a pipe is streamed, and the summary goes to standard error. If the command
 /// fails, the output is incomplete and cannot be restored.
@@ -67,8 +67,8 @@ pub(super) struct SaveArgs {
     /// Save only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// Read a stopped node's data directory, including uncommitted entries. Use this to recover from quorum
-    /// loss.
+    /// Read the cells in a stopped node's data directory, including uncommitted entries. Use this to recover from
+    /// quorum loss.
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
@@ -161,20 +161,31 @@ async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
     }
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
-    let header = read_header(&mut cluster, &cells).await?;
+    let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
     let output = Output::create(args, url, &header).await?;
     let (summaries, _) =
-        write_backup(output, async |output| save_cells(&cluster, &header, &cells, output).await).await?;
+        write_backup(output, &nodes, async |output| save_cells(&cluster, &header, &cells, output).await)
+            .await?;
     Ok(saved((header, summaries)))
 }
 
-/// Asks the leaders of `cells` for their lineages, and remembers the members' addresses.
-async fn read_header(cluster: &mut Cluster, cells: &[CellId]) -> Result<BackupHeader, Failure> {
-    let mut lineages = vec![Lineage::default(); cluster.cells.into()];
+/// Asks the leaders of `cells` for their lineages, and for the client addresses of the nodes of all groups.
+async fn describe_cluster(
+    cluster: &mut Cluster,
+    cells: &[CellId],
+) -> Result<(BackupHeader, BTreeSet<String>), Failure> {
+    let (mut lineages, mut nodes) = (vec![Lineage::default(); cluster.cells.into()], BTreeSet::new());
     for cell in cells {
-        lineages[usize::from(cell.0)] = locate_leader(cluster, *cell).await?.1.lineage;
+        let (address, leader) = locate_leader(cluster, *cell).await?;
+        lineages[usize::from(cell.0)] = leader.lineage;
+        nodes.extend(leader.members.into_iter().map(|member| member.address));
+        // The cells that are not saved may be down, so their last known members must do.
+        for other in (0..cluster.cells).map(CellId).filter(|other| !cells.contains(other)) {
+            let reply = status_of(&address, (cluster.id, other), cluster.timeout, &cluster.credentials).await;
+            nodes.extend(listed_members(&reply).into_iter().cloned());
+        }
     }
-    Ok(BackupHeader { cluster: cluster.id, lineages })
+    Ok((BackupHeader { cluster: cluster.id, lineages }, nodes))
 }
 
 /// Returns the leader's address and status. Adds the members to the endpoints, in case the leader fails.
@@ -192,7 +203,7 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
     let store = open_store(prefix)?;
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(None).await?;
-    let header = read_header(&mut cluster, &cells).await?;
+    let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
     if header.lineages.iter().any(|lineage| lineage.epoch != header.epoch()) {
         let message = "the cells are in different epochs; save to a full object name instead";
         return Err(Failure::new(message));
@@ -205,9 +216,8 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
             Some(entry) => (entry, Vec::new()),
             None => {
                 let output = Output::create(args, Some(series.url(next)), &header).await?;
-                let (summaries, bytes) =
-                    write_backup(output, async |output| save_cells(&cluster, &header, &cells, output).await)
-                        .await?;
+                let write = async |output: &mut Output| save_cells(&cluster, &header, &cells, output).await;
+                let (summaries, bytes) = write_backup(output, &nodes, write).await?;
                 series.mark_verified(next).await?;
                 (Entry { bytes, ..next }, summaries)
             }
@@ -227,12 +237,13 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
 /// an uploaded object.
 async fn write_backup(
     mut output: Output,
+    nodes: &BTreeSet<String>,
     write: impl AsyncFnOnce(&mut Output) -> Result<Vec<SnapshotSummary>, Failure>,
 ) -> Result<(Vec<SnapshotSummary>, u64), Failure> {
     // A write to a pipe blocks this thread, so only an upload can handle signals.
     let is_upload = output.is_upload();
     let saved = tokio::select! {
-        saved = async { Ok((write(&mut output).await?, output.finish().await?)) } => saved,
+        saved = async { Ok((write(&mut output).await?, output.finish(nodes).await?)) } => saved,
         Ok(()) = interrupted(), if is_upload => {
             Err(Failure::new("interrupted; nothing was saved"))
         }

@@ -13,13 +13,14 @@ use super::summary::{CellSummary, EntryRange, ListedEntry, ShardSummary};
 
 pub(super) fn superblock(superblock: &Superblock) -> String {
     format!(
-        "cluster {}  node {}  incarnation {}\n{}, {}, segments of {} bytes\n",
+        "cluster {}  node {}  incarnation {}\n{}, {}, segments of {} bytes\nformatted for cells {}\n",
         superblock.cluster,
         superblock.node,
         superblock.incarnation,
         pluralize(superblock.cells, "cell"),
         pluralize(superblock.shards, "shard"),
-        superblock.segment_bytes
+        superblock.segment_bytes,
+        superblock.hosted
     )
 }
 
@@ -61,6 +62,12 @@ pub(super) fn corrupt_shard(number: u16, cells: &BTreeMap<CellId, CellSummary>) 
 }
 
 fn describe_cell(id: CellId, cell: &CellSummary) -> String {
+    if cell.is_retired {
+        return format!(
+            "  cell {id}: retired; its other records are void\n    records   {}\n",
+            counts(&cell.records)
+        );
+    }
     let mut text = format!("  cell {id}: ");
     text += &match cell.hard_state {
         Some((term, Some(vote))) => format!("term {term}, voted for node {vote}"),
@@ -82,9 +89,6 @@ fn describe_cell(id: CellId, cell: &CellSummary) -> String {
     }
     if let Some((index, term)) = cell.snapshot {
         text += &format!("    snapshot  at index {index} (term {term})\n");
-    }
-    if cell.is_retired {
-        text.push_str("    retired: the node was removed from this cell, and ignores its other records\n");
     }
     match &cell.manifest {
         Some(manifest) => {
@@ -136,6 +140,7 @@ pub(super) fn superblock_json(superblock: &Superblock) -> Value {
         "node": superblock.node.0,
         "incarnation": superblock.incarnation.to_string(),
         "cells": superblock.cells,
+        "formatted_cells": superblock.hosted.iter().map(|cell| cell.0).collect::<Vec<_>>(),
         "shards": superblock.shards,
         "segment_bytes": superblock.segment_bytes.to_string(),
     })

@@ -1,4 +1,5 @@
-//! A WAL visitor that builds per-cell summaries. Truncated entries appear only in the record counts.
+//! A WAL visitor that builds per-cell summaries. Truncated entries, and the void records of a retired cell, appear only
+//! in the record counts.
 
 use std::collections::BTreeMap;
 
@@ -104,6 +105,9 @@ pub(super) fn on_record(
 ) {
     let cell = cells.entry(record.cell).or_default();
     *cell.records.entry(kind_name(record.kind)).or_default() += 1;
+    if cell.is_retired {
+        return;
+    }
     match record.kind {
         RecordKind::Entry => {
             let command = Command::decode(record.payload);
@@ -146,7 +150,10 @@ pub(super) fn on_record(
             });
         }
         RecordKind::Bootstrapped => cell.is_bootstrapped = true,
-        RecordKind::Retired => cell.is_retired = true,
+        RecordKind::Retired => {
+            let records = std::mem::take(&mut cell.records);
+            *cell = CellSummary { is_retired: true, records, ..CellSummary::default() };
+        }
     }
 }
 
@@ -205,6 +212,17 @@ mod tests {
             cell.listed.iter().map(|listed| (listed.index.0, listed.lsn.0)).collect::<Vec<_>>(),
             [(2, 7)]
         );
+    }
+
+    #[test]
+    fn records_of_a_retired_cell_are_void() {
+        let snapshot = (RecordKind::Snapshot, 1, 8, &b""[..]);
+        let cell = summarize(
+            &[snapshot, (RecordKind::Entry, 1, 9, b"rubbish"), (RecordKind::Retired, 0, 0, b""), snapshot],
+            0,
+        );
+        assert!(cell.is_retired && cell.listed.is_empty());
+        assert_eq!((cell.snapshot, cell.range(), cell.unreadable), (None, None, None));
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! `lockstep snapshot save --data`: builds a backup by replaying a stopped node's WAL.
+//!
+//! The backup has only the cells for which this node has state. `lockstep restore` combines the backups of several nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,10 +8,11 @@ use std::path::Path;
 use lockstep_cli::{exit, print_stderr};
 use lockstep_core::table::{Limits, Table};
 use lockstep_core::{RecordHead, Restore};
+use lockstep_node::locations;
 use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{Superblock, inspect, load_snapshot};
+use lockstep_wal::{RecordKind, Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, Lineage, SnapshotId};
+use lockstep_wire::{CellId, CellSet, Lineage, SnapshotId};
 
 use super::{Output, SaveArgs, SnapshotSummary, summarize, write_backup};
 use crate::backup::file::is_stream;
@@ -43,24 +46,38 @@ pub(super) async fn from_directory(
         return Err(Failure::new(message));
     }
     let mut opened = open(data)?;
-    let Superblock { cluster, cells, shards, .. } = opened.superblock;
+    let Superblock { cluster, cells, shards, hosted, .. } = opened.superblock;
     let disk = |error: DiskError| Failure::new(format!("{path}: {error}"));
     opened.directory.lock().map_err(disk)?;
     let only = args.cell.map(CellId);
-    let (mut states, mut missing) = (Vec::new(), Vec::new());
+    let mut states = Vec::new();
     for shard in (0..shards).map(ShardId) {
         let selected = opened.superblock.placement().shard(shard.0).cells.iter();
         let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
         if !selected.is_empty() {
-            last_states(data, &mut opened, shard, &selected, &mut states, &mut missing)?;
+            last_states(data, &mut opened, shard, &selected, &mut states)?;
         }
     }
     if states.is_empty() {
         let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
         return Err(Failure::new(format!("{path}: no data for {what}")));
     }
-    for cell in missing {
-        print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
+    let directory = locations::load(data, hosted);
+    // The backup would suggest an epoch that the cluster has already used.
+    if let Some(state) = states.iter().find(|state| state.lineage.epoch < directory.epoch()) {
+        return Err(Failure::new(format!(
+            "{path}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; use a backup of \
+             the restored cluster",
+            state.cell,
+            state.lineage.epoch,
+            directory.epoch()
+        )));
+    }
+    let missing = CellSet::all(cells).without(states.iter().map(|state| state.cell).collect());
+    if only.is_none() && !missing.is_empty() {
+        print_stderr(&format!(
+            "warning: {path} has no data for cells {missing}; a restore also needs a backup that contains them"
+        ));
     }
     states.sort_unstable_by_key(|state| state.cell);
     let mut header = BackupHeader { cluster, lineages: vec![Lineage::default(); cells.into()] };
@@ -68,7 +85,9 @@ pub(super) async fn from_directory(
         header.lineages[usize::from(state.cell.0)] = state.lineage;
     }
     let output = Output::create(args, url, &header).await?;
-    let (summaries, _) = write_backup(output, async |output| write_states(states, output).await).await?;
+    let nodes = directory.all_members().map(|member| member.client_address.clone()).collect();
+    let (summaries, _) =
+        write_backup(output, &nodes, async |output| write_states(states, output).await).await?;
     Ok((header, summaries))
 }
 
@@ -92,22 +111,30 @@ async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<S
     Ok(summaries)
 }
 
-/// Replays a shard's WAL into `states`, and adds cells without records to `missing`.
+/// Replays a shard's WAL into `states`. Skips the cells that have retired, or have not received any state yet.
 fn last_states(
     data: &Path,
     opened: &mut OpenDirectory,
     shard: ShardId,
     selected: &[CellId],
     states: &mut Vec<LastState>,
-    missing: &mut Vec<CellId>,
 ) -> Result<(), Failure> {
     let (path, directory) = (data.display(), &mut opened.directory);
     directory.freeze(shard).map_err(|error| Failure::new(format!("{path}: {error}")))?;
-    let mut restores: BTreeMap<CellId, Restore> = BTreeMap::new();
+    let mut restores: BTreeMap<CellId, Restore> =
+        selected.iter().map(|cell| (*cell, Restore::new())).collect();
+    let mut with_state = CellSet::default();
     let inspected = inspect(directory, &opened.superblock, shard, &mut |_, record| {
-        if selected.contains(&record.cell) {
-            let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
-            restores.entry(record.cell).or_default().on_record(head, record.payload);
+        if record.kind == RecordKind::Retired {
+            restores.remove(&record.cell);
+        }
+        let Some(restore) = restores.get_mut(&record.cell) else { return };
+        restore.on_record(
+            RecordHead { kind: record.kind, term: record.term, index: record.index },
+            record.payload,
+        );
+        if matches!(record.kind, RecordKind::Entry | RecordKind::Snapshot) {
+            with_state = with_state.union(CellSet::of(record.cell));
         }
     });
     let inspection = inspected
@@ -117,7 +144,7 @@ fn last_states(
             "{path}: ignoring a torn batch at the end of the WAL; it was never acknowledged"
         ));
     }
-    missing.extend(selected.iter().filter(|cell| !restores.contains_key(cell)));
+    restores.retain(|cell, _| with_state.contains(*cell));
     for (cell, mut restore) in restores {
         let candidates = inspection.snapshots.get(&cell).cloned().unwrap_or_default();
         let warnings = restore.load(Limits::default(), candidates, |id, visit| {

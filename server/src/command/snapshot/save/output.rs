@@ -1,5 +1,6 @@
 //! The destination of a backup: a file, a stream or an object.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -64,14 +65,15 @@ impl Output {
         }
     }
 
-    /// Makes the backup durable and visible. Returns the size of an object in bytes, and otherwise 0.
-    pub(super) async fn finish(&mut self) -> Result<u64, Failure> {
+    /// Adds the addresses of `nodes`, and makes the backup durable and visible. Returns the size of an object in bytes,
+    /// and otherwise 0.
+    pub(super) async fn finish(&mut self, nodes: &BTreeSet<String>) -> Result<u64, Failure> {
         match self {
             Output::Local(writer, path) => {
-                writer.take().expect(FINISHED).finish().map(|()| 0).map_err(write_error(path))
+                writer.take().expect(FINISHED).finish(nodes).map(|()| 0).map_err(write_error(path))
             }
             Output::Object(encoder, upload) => {
-                Ok(upload.finish(encoder.take().expect(FINISHED).finish().expect(IN_MEMORY)).await?)
+                Ok(upload.finish(encoder.take().expect(FINISHED).finish(nodes).expect(IN_MEMORY)).await?)
             }
         }
     }

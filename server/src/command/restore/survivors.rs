@@ -1,0 +1,168 @@
+//! Looks for running nodes of the cluster that is being restored (`docs/design/snapshots.md`).
+//!
+//! A group that outlives a restore would grant the same locks as the restored cells. Cells may have moved since the
+//! backup, so the search continues to every address that a node lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use lockstep_client::admin::{members_of, provision, status_of};
+use lockstep_client::{Credentials, Error};
+use lockstep_inspect::status::{error_cause, listed_members};
+use lockstep_wire::limit::{CELLS_MAX, MEMBERS_MAX};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch};
+
+use super::source::UsedEpoch;
+use crate::backup::format::BackupHeader;
+use crate::command::failure::Failure;
+
+/// Timeout for each request to a node.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const CONCURRENT_NODES_MAX: usize = 64;
+/// Twice the largest cluster, which leaves room for former members.
+const ADDRESSES_MAX: usize = 2 * CELLS_MAX * MEMBERS_MAX;
+
+/// What runs at an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Finding {
+    /// Nothing answered.
+    Unreachable,
+    /// A node that cannot grant locks of this cluster: it is empty, only redirects, or is in another cluster.
+    Idle,
+    /// A node whose cells are not bootstrapped, such as one that was just restored.
+    Waiting(Epoch),
+    /// A node with replicas of bootstrapped cells.
+    Serving { cells: CellSet, epoch: Epoch },
+    /// A process that did not report its cells, for this reason. It may be serving.
+    Unknown(String),
+}
+
+/// The findings by client address.
+#[derive(Debug)]
+pub(super) struct Survivors(BTreeMap<String, Finding>);
+
+impl Survivors {
+    /// Queries `addresses`, and all that their nodes list.
+    pub(super) async fn find(
+        mut addresses: BTreeSet<String>,
+        header: &BackupHeader,
+        credentials: &Credentials,
+    ) -> Result<Survivors, Failure> {
+        let mut queue = Vec::from_iter(addresses.iter().cloned());
+        let (mut findings, mut in_flight) = (BTreeMap::new(), FuturesUnordered::new());
+        while addresses.len() <= ADDRESSES_MAX {
+            while in_flight.len() < CONCURRENT_NODES_MAX
+                && let Some(address) = queue.pop()
+            {
+                in_flight.push(async move {
+                    let mut listed = Vec::new();
+                    let finding = examine(&address, header, credentials, &mut listed).await;
+                    (address, finding.unwrap_or_else(|error| Finding::Unknown(error_cause(&error))), listed)
+                });
+            }
+            let Some((address, finding, listed)) = in_flight.next().await else {
+                return Ok(Survivors(findings));
+            };
+            findings.insert(address, finding);
+            queue.extend(listed.into_iter().filter(|it| !it.is_empty() && addresses.insert(it.clone())));
+        }
+        Err(Failure::new(format!(
+            "nothing was changed: the backups and the running nodes list more than {ADDRESSES_MAX} addresses; stop \
+             the old nodes, and pass fewer backups"
+        )))
+    }
+
+    /// Describes the nodes that may be granting locks, one per line.
+    pub(super) fn running(&self) -> Option<String> {
+        let lines = self.0.iter().filter_map(|(address, finding)| match finding {
+            Finding::Serving { cells, epoch } => {
+                let noun = if cells.count() == 1 { "cell" } else { "cells" };
+                Some(format!("  {address} serves {noun} {cells} in epoch {epoch}"))
+            }
+            Finding::Unknown(cause) => Some(format!("  {address} answers, but cannot be checked: {cause}")),
+            Finding::Unreachable | Finding::Idle | Finding::Waiting(_) => None,
+        });
+        lines.reduce(|text, line| format!("{text}\n{line}"))
+    }
+
+    /// Returns the highest epoch on a running node. The nodes that wait for this restore already have `requested`.
+    pub(super) fn used_epoch(&self, requested: Option<Epoch>) -> UsedEpoch {
+        let used = self.0.iter().filter_map(|(address, finding)| {
+            let epoch = match *finding {
+                Finding::Serving { epoch, .. } => epoch,
+                Finding::Waiting(epoch) if requested.is_some_and(|requested| requested < epoch) => epoch,
+                Finding::Waiting(_) | Finding::Unreachable | Finding::Idle | Finding::Unknown(_) => {
+                    return None;
+                }
+            };
+            Some(UsedEpoch { epoch, evidence: format!("the node at {address}") })
+        });
+        used.max().unwrap_or_default()
+    }
+
+    /// Returns the addresses at which nothing answered.
+    pub(super) fn unreachable(&self) -> impl Iterator<Item = &String> {
+        self.0.iter().filter(|(_, finding)| **finding == Finding::Unreachable).map(|(address, _)| address)
+    }
+}
+
+/// Asks a node about every cell, and adds the members that it names to `listed`.
+async fn examine(
+    address: &str,
+    header: &BackupHeader,
+    credentials: &Credentials,
+    listed: &mut Vec<String>,
+) -> Result<Finding, Error> {
+    // Unlike the other requests, this one is not retried, so a stopped node causes no delay.
+    match provision(address, None, TIMEOUT, credentials).await {
+        Ok(None) => {}
+        Ok(Some(_)) => return Ok(Finding::Idle),
+        Err(Error::Unavailable { .. }) => return Ok(Finding::Unreachable),
+        Err(error) => return Err(error),
+    }
+    let cluster = match members_of(address, (ClusterId::default(), CellId(0)), TIMEOUT, credentials).await {
+        Ok(members) => members.cluster,
+        Err(Error::NotHosted { node, .. }) => node.cluster,
+        Err(error) => return Err(error),
+    };
+    if cluster != header.cluster {
+        return Ok(Finding::Idle);
+    }
+    let (mut cells, mut highest) = (CellSet::default(), None);
+    for cell in (0..header.cells()).map(CellId) {
+        let reply = status_of(address, (cluster, cell), TIMEOUT, credentials).await;
+        listed.extend(listed_members(&reply).into_iter().cloned());
+        let lineage = match reply {
+            Ok(status) => status.lineage,
+            Err(Error::NotHosted { .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        highest = highest.max(Some(lineage.epoch));
+        if lineage.is_bootstrapped() {
+            cells = cells.union(CellSet::of(cell));
+        }
+    }
+    Ok(match highest {
+        None => Finding::Idle,
+        Some(epoch) if cells.is_empty() => Finding::Waiting(epoch),
+        Some(epoch) => Finding::Serving { cells, epoch },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_node_may_share_the_new_epoch_but_not_exceed_it() {
+        let survivors = Survivors(BTreeMap::from([
+            ("a:1".to_owned(), Finding::Serving { cells: CellSet::all(2), epoch: Epoch(3) }),
+            ("b:1".to_owned(), Finding::Waiting(Epoch(7))),
+        ]));
+        let used = |requested: Option<u16>| survivors.used_epoch(requested.map(Epoch)).epoch.0;
+        assert_eq!([None, Some(6), Some(7), Some(8)].map(used), [3, 7, 3, 3]);
+        assert_eq!(survivors.running().as_deref(), Some("  a:1 serves cells 0,1 in epoch 3"));
+    }
+}
