@@ -25,6 +25,11 @@ impl LockedDirectory {
         self.superblock.placement()
     }
 
+    /// The number of cells in the cluster.
+    pub fn cells(&self) -> u16 {
+        self.superblock.cells
+    }
+
     /// The cluster that the directory belongs to.
     pub fn cluster(&self) -> lockstep_wire::ClusterId {
         self.superblock.cluster

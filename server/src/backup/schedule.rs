@@ -1,8 +1,8 @@
 //! Scheduled backups to object storage (`docs/design/snapshots.md`).
 //!
-//! The leader of cell 0 runs `lockstep snapshot save` as a child process, so a backup uses none of the node's
-//! threads, memory or file descriptors. The bucket records when the last backup started, so the schedule
-//! survives restarts and leader changes.
+//! In each group, the leader of the lowest cell runs `lockstep snapshot save` as a child process, so a backup uses none
+//! of the node's threads, memory or file descriptors. The bucket records when the last backup started, so the schedule
+//! survives restarts, leader changes and moves. A higher cell waits longer, so it saves only if the lower ones have not.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -56,7 +56,7 @@ pub(crate) struct BackupConfig {
     prefix: ObjectUrl,
     interval: Duration,
     timeout: Duration,
-    /// The arguments of `lockstep`.
+    /// The arguments of `lockstep`, except for the period.
     arguments: Vec<OsString>,
 }
 
@@ -85,7 +85,6 @@ impl BackupConfig {
         let mut flag = |name: &str, value: Option<OsString>| {
             arguments.extend(value.into_iter().flat_map(|value| [format!("--{name}").into(), value]));
         };
-        flag("scheduled", Some(format!("{}ms", interval.as_millis()).into()));
         flag("keep", Some(table.keep.map_or(24, NonZeroUsize::get).to_string().into()));
         flag("endpoints", Some(endpoint.into()));
         flag("token-file", table.token_file.map(Into::into));
@@ -104,6 +103,11 @@ impl BackupConfig {
             return Err(NO_S3.to_owned());
         }
         Ok(BackupConfig { prefix, interval, timeout, arguments })
+    }
+
+    /// The age of the newest backup at which the leader of `cell`, one of `cells`, saves another.
+    fn period(&self, cell: CellId, cells: u16) -> Duration {
+        self.interval + self.timeout * u32::from(cell.0) / u32::from(cells)
     }
 
     /// The prefix that the backups are saved to. It ends with a slash.
@@ -135,20 +139,33 @@ fn lockstep(arguments: &[OsString]) -> Command {
     command
 }
 
-/// Runs the schedule on a background thread until the process exits. The process must be `lockstep`.
+/// Runs the schedule for a cluster of `cells` cells on a background thread, until the process exits. The process must
+/// be `lockstep`.
 ///
 /// Fails if the thread or its runtime cannot be created.
-pub(crate) fn start(config: BackupConfig, node: StatusHandle) -> Result<(), NodeError> {
+pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Result<(), NodeError> {
     let kernel = NodeError::kernel("cannot start the backup thread");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
-    let scheduler = Scheduler { config, node, stats: BackupStats::default(), warning: String::new() };
+    let scheduler = Scheduler { config, cells, node, stats: BackupStats::default(), warning: String::new() };
     scheduler.node.ingress.backups.send_replace(Some(scheduler.stats));
     let thread = std::thread::Builder::new().name("backup".to_owned());
     thread.spawn(move || runtime.block_on(scheduler.run())).map(drop).map_err(kernel)
 }
 
+/// A node's part in the schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Duty {
+    /// The node leads this cell, which is the lowest that it hosts.
+    Leader(CellId),
+    /// The node follows in its lowest cell, or has retired all cells.
+    Idle,
+    /// A shard is unresponsive.
+    Unknown,
+}
+
 struct Scheduler {
     config: BackupConfig,
+    cells: u16,
     node: StatusHandle,
     stats: BackupStats,
     warning: String,
@@ -158,34 +175,43 @@ impl Scheduler {
     async fn run(mut self) {
         let mut due = Instant::now();
         loop {
-            match self.is_leader().await {
-                Some(true) if Instant::now() >= due => {
-                    let delay = self.attempt().await;
+            match self.duty().await {
+                Duty::Leader(cell) if Instant::now() >= due => {
+                    let delay = self.attempt(self.config.period(cell, self.cells)).await;
                     due = Instant::now() + delay;
                 }
                 // The next leader reports its own failures.
-                Some(false) => {
+                Duty::Idle => {
                     self.set_warning(String::new());
                     due = Instant::now();
                 }
-                Some(true) | None => {}
+                Duty::Leader(_) | Duty::Unknown => {}
             }
             let wait = due.checked_duration_since(Instant::now()).unwrap_or(self.config.interval);
             sleep(wait.min(POLL_INTERVAL)).await;
         }
     }
 
-    /// Returns whether this node leads cell 0, or `None` if the shard is unresponsive.
-    async fn is_leader(&self) -> Option<bool> {
+    async fn duty(&self) -> Duty {
         let statuses = self.node.statuses().await;
-        let mut cells = statuses.iter().flatten().flat_map(|status| &status.shard.cells);
-        cells.find(|status| status.cell == CellId(0)).map(|status| status.is_leader)
+        let cells = statuses.iter().flatten().flat_map(|status| &status.shard.cells);
+        match cells.min_by_key(|status| status.cell) {
+            // An unresponsive shard may have a lower cell.
+            lowest
+                if statuses.iter().any(Option::is_none) && lowest.is_none_or(|it| it.cell != CellId(0)) =>
+            {
+                Duty::Unknown
+            }
+            Some(lowest) if lowest.is_leader => Duty::Leader(lowest.cell),
+            Some(_) | None => Duty::Idle,
+        }
     }
 
-    /// Saves a backup if one is due, and returns the time until the next attempt.
-    async fn attempt(&mut self) -> Duration {
-        let (started, interval) = (Instant::now(), self.config.interval);
-        let outcome = self.run_child().await.and_then(|output| output.as_ref().map(parse_report).transpose());
+    /// Saves a backup unless one started within `period`, and returns the time until the next attempt.
+    async fn attempt(&mut self, period: Duration) -> Duration {
+        let started = Instant::now();
+        let outcome =
+            self.run_child(period).await.and_then(|output| output.as_ref().map(parse_report).transpose());
         let delay = match outcome {
             Ok(None) => Duration::ZERO,
             Ok(Some(report)) => {
@@ -201,13 +227,13 @@ impl Scheduler {
                 }
                 self.set_warning(String::new());
                 let age = (UNIX_EPOCH + Duration::from_millis(self.stats.newest_ms)).elapsed();
-                interval.saturating_sub(age.unwrap_or_default())
+                period.saturating_sub(age.unwrap_or_default())
             }
             Err(error) => {
                 tracing::warn!(error, "scheduled backup failed");
                 self.stats.failed += 1;
                 self.set_warning(error);
-                interval.min(RETRY_DELAY)
+                self.config.interval.min(RETRY_DELAY)
             }
         };
         self.node.ingress.backups.send_replace(Some(self.stats));
@@ -215,12 +241,13 @@ impl Scheduler {
     }
 
     /// Returns `None` if the backup was cancelled because this node lost leadership.
-    async fn run_child(&self) -> Result<Option<Output>, String> {
+    async fn run_child(&self, period: Duration) -> Result<Option<Output>, String> {
         let failed = |error| format!("cannot run `lockstep snapshot save`: {error}");
-        let mut child = lockstep(&self.config.arguments).spawn().map_err(failed)?;
+        let scheduled = format!("--scheduled={}ms", period.as_millis());
+        let mut child = lockstep(&self.config.arguments).arg(scheduled).spawn().map_err(failed)?;
         let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
         let deposed = async {
-            while self.is_leader().await != Some(false) {
+            while self.duty().await != Duty::Idle {
                 sleep(RUNNING_POLL_INTERVAL).await;
             }
         };

@@ -128,7 +128,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
     };
     let (node, has_tls) = (settings.node.node, tls.is_some());
-    let shards = directory.placement().shards;
+    let (cells, shards) = (directory.cells(), directory.placement().shards);
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -139,7 +139,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => "none".to_owned(),
     };
     if let Some(config) = settings.backup {
-        schedule::start(config, running.status_handle())?;
+        schedule::start(config, cells, running.status_handle())?;
     }
     let proxy =
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));

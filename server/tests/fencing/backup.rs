@@ -1,5 +1,6 @@
 //! Backups in S3, against SeaweedFS.
 
+mod groups;
 mod mistakes;
 mod relay;
 

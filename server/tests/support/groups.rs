@@ -25,8 +25,8 @@ pub(crate) struct Fleet {
     cells: u16,
     /// The credentials of client commands.
     pub(crate) flags: Vec<String>,
-    /// Whether nodes that start support the test feature level, as the next release would.
-    pub(crate) has_test_level: bool,
+    /// The environment of nodes and commands.
+    pub(crate) variables: Vec<(&'static str, String)>,
 }
 
 impl Fleet {
@@ -49,7 +49,7 @@ impl Fleet {
             ports,
             cells,
             flags: Vec::new(),
-            has_test_level: false,
+            variables: Vec::new(),
         };
         let names: Vec<String> = (1..=nodes).map(|node| fleet.name(node)).collect();
         let [client, peer, http] = ports;
@@ -73,9 +73,7 @@ impl Fleet {
     pub(crate) fn start_nodes(&mut self, nodes: &[u8]) {
         for node in nodes {
             self.kill(*node);
-            let cli =
-                self.offline().with_env("LOCKSTEP_TEST_LEVEL", if self.has_test_level { "1" } else { "0" });
-            let process = cli.spawn(&format!("serve --config config --name {}", self.name(*node)));
+            let process = self.offline().spawn(&format!("serve --config config --name {}", self.name(*node)));
             self.processes[usize::from(*node)] = Some(process);
         }
     }
@@ -157,7 +155,9 @@ impl Fleet {
 
     /// Runs commands that need no connection.
     pub(crate) fn offline(&self) -> Cli {
-        Cli::new(self.directory.path())
+        self.variables
+            .iter()
+            .fold(Cli::new(self.directory.path()), |cli, (name, value)| cli.with_env(name, value))
     }
 
     /// Runs client commands that know only one node.

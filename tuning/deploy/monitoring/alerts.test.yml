@@ -308,7 +308,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'lockstep_backup_timestamp_seconds{cluster="x",instance="a"}', values: 0+0x140}
+      - {series: 'lockstep_backup_timestamp_seconds{cluster="x",instance="a"}', values: 0+0x10 stale}
       - {series: 'lockstep_backup_timestamp_seconds{cluster="y",instance="a"}', values: 0+0x140}
       - {series: 'lockstep_backup_timestamp_seconds{cluster="y",instance="b"}', values: 3600+0x140}
     alert_rule_test:

@@ -249,9 +249,9 @@ groups:
           summary: "Scheduled backups keep failing."
           runbook_url: docs/ops/runbook.md#backups-fail
 
-      # Replace 3600 with `backup.interval` in seconds.
+      # Replace 3600 with `backup.interval` in seconds. The range covers a move to nodes that have no `[backup]` table.
       - alert: LockstepBackupOverdue
-        expr: time() - max by (cluster) (lockstep_backup_timestamp_seconds) > 2 * 3600
+        expr: time() - max by (cluster) (max_over_time(lockstep_backup_timestamp_seconds[1d])) > 2 * 3600
         for: 15m
         labels: {severity: warning}
         annotations:

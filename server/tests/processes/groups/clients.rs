@@ -149,7 +149,7 @@ fn secured_cluster_is_administered_across_groups() {
         fleet.offline().ok(&format!("cert {command} --dir ."));
     }
     fleet.flags = ["--tls-ca=ca.crt", "--tls-cert=ops.crt", "--tls-key=ops.key"].map(str::to_owned).into();
-    fleet.has_test_level = true;
+    fleet.variables.push(("LOCKSTEP_TEST_LEVEL", "1".to_owned()));
     fleet.init(1);
     fleet.move_cells(1, "0", &[2]);
     fleet.move_cells(1, "1", &[3]);
