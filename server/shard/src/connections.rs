@@ -99,6 +99,8 @@ pub(crate) struct Connections<S> {
     dirty: VecDeque<ConnectionId>,
     len: usize,
     charged_bytes: usize,
+    /// Bytes written to other nodes since startup, before encryption.
+    pub(crate) peer_bytes: u64,
     /// The time of the current iteration.
     pub(crate) now: Time,
 }
@@ -117,6 +119,7 @@ impl<S: Copy> Connections<S> {
             dirty: VecDeque::new(),
             len: 0,
             charged_bytes: 0,
+            peer_bytes: 0,
             now: Time(0),
         }
     }
@@ -304,6 +307,9 @@ impl<S: Copy> Connections<S> {
         let grows = connection.out.len() + bytes.len() > connection.out.capacity();
         connection.out.extend_from_slice(bytes);
         let was_dirty = mem::replace(&mut connection.is_dirty, true);
+        if matches!(connection.stage, Stage::Peer { .. } | Stage::Link { .. } | Stage::Exchange) {
+            self.peer_bytes += bytes.len() as u64;
+        }
         if grows {
             self.update_charge(id);
         }

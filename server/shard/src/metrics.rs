@@ -268,6 +268,8 @@ pub struct ShardStatus {
     pub connections: (u64, u64),
     /// Number of client connections that are limited to a fair share of the input budget.
     pub throttled_connections: u64,
+    /// Bytes sent to other nodes since startup, before encryption.
+    pub peer_bytes: u64,
     /// Whether the disk lacks space for the next log segment.
     pub is_low_on_space: bool,
     /// Free bytes on the file system, measured every second.

@@ -267,6 +267,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             cells: self.cells.iter().map(|(id, cell)| CellStatus::new(*id, cell, self.now)).collect(),
             connections: self.connections.counts(),
             throttled_connections: self.deferred.throttled().count() as u64,
+            peer_bytes: self.connections.peer_bytes,
             is_low_on_space: self.log.log().is_low_on_space(),
             free_bytes: self.log.free_bytes(),
             disk_bytes: self.log.log().disk_bytes(),

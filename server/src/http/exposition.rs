@@ -148,6 +148,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_written_bytes", "Bytes written to the WAL.", |it| {
         ConstCounter::new(it.shard.metrics.log_bytes)
     })?;
+    shards.encode(out, "peer_sent_bytes", "Bytes sent to other nodes, before encryption.", |it| {
+        ConstCounter::new(it.shard.peer_bytes)
+    })?;
     shards.encode(out, "authentication_failures", "Connections with rejected credentials.", |it| {
         ConstCounter::new(it.shard.metrics.authentication_failures)
     })?;

@@ -140,6 +140,7 @@ mod tests {
             cells: Vec::new(),
             connections: (0, 0),
             throttled_connections: 0,
+            peer_bytes: 0,
             is_low_on_space: false,
             free_bytes: 0,
             disk_bytes: (0, 0),
