@@ -20,7 +20,7 @@ use crate::engine::options::FleetOptions;
 use crate::host::environment::{CpuTimes, Environment};
 use crate::host::limits::require_io_uring;
 use crate::profile::{
-    capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, peak,
+    capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, peak, scale,
     scorecard, soak, storm,
 };
 use crate::report::{Report, Verdict, log};
@@ -75,13 +75,16 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
         && options.check.is_enabled
     {
         ensure!(
-            local.cells.or(local.shards).is_none()
+            local.cells.or(local.shards).or(local.groups).or(local.group_size).is_none()
                 && local.heartbeat_ms.or(local.election_ms_min).is_none()
                 && reporting.slo.is_none(),
-            "--check has a fixed cluster and its own pass criteria; remove --cells, --shards, --heartbeat-ms, \
-             --election-ms-min and --slo"
+            "--check has a fixed cluster and its own pass criteria; remove --cells, --shards, --groups, \
+             --group-size, --heartbeat-ms, --election-ms-min and --slo"
         );
         return soak::check::run(options.clone(), local.disk.as_deref());
+    }
+    if let Profile::Scale(options) = &profile {
+        return scale::run(options, local, &mut setting.io_backends);
     }
 
     // Dropping the cluster stops it, so keep it until the run ends.
@@ -139,6 +142,7 @@ fn dispatch(profile: &mut Profile, cluster: Option<&mut Cluster>) -> anyhow::Res
             soak::run(options)
         }
         Profile::Scorecard(options) => scorecard::run(options),
+        Profile::Scale(_) => unreachable!("`scale` starts its own clusters"),
         Profile::Merge { .. } => unreachable!("`merge` measures nothing"),
     }
 }

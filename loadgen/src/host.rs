@@ -1,5 +1,6 @@
 //! The machine that runs the generator: its limits, its description, and the usage of its processes.
 
+pub(crate) mod cgroup;
 pub(crate) mod environment;
 pub(crate) mod gauge;
 pub(crate) mod limits;

@@ -8,10 +8,10 @@ mod harness;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
-use lockstep_local::WAIT_TIMEOUT;
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_local::process::{SINGLE_CELL, Signal};
+use lockstep_local::{WAIT_TIMEOUT, skip};
 use lockstep_wire::CellId;
 use serde_json::json;
 
@@ -58,8 +58,13 @@ fn run_without_endpoints_loads_every_local_cell() {
 
 #[test]
 fn cluster_start_failure_is_a_one_line_error() {
-    for (arguments, part) in [("pairs --disk missing", "--disk"), ("pairs --cells 60000 --disk .", "cells")] {
-        let run = Loadgen::run(arguments).expect_code(1);
+    for (arguments, code, part) in [
+        ("pairs --disk missing", 1, "--disk"),
+        ("pairs --heartbeat-ms 900 --disk .", 1, "heartbeat_ms"),
+        ("pairs --cells 60000 --disk .", 2, "cells"),
+        ("pairs --groups 9 --disk .", 2, "--cells"),
+    ] {
+        let run = Loadgen::run(arguments).expect_code(code);
         let last = run.stderr.lines().last().unwrap_or_default();
         assert!(last.starts_with("lockstep-loadgen: ") && last.contains(part));
     }
@@ -67,7 +72,7 @@ fn cluster_start_failure_is_a_one_line_error() {
 
 #[test]
 fn failover_reports_downtime_and_no_violation() {
-    let run = Loadgen::run("failover --rounds 1 --disk .").expect_code(0);
+    let run = Loadgen::run("failover --rounds 1 --groups 2 --group-size 3 --cells 4 --disk .").expect_code(0);
     // After a freeze, followers need time to detect the failure.
     for (at, (fault, ms_min)) in
         [("kill", 1), ("freeze", 20), ("stop", 0), ("transfer", 0)].iter().enumerate()
@@ -76,8 +81,31 @@ fn failover_reports_downtime_and_no_violation() {
         assert!(cost["fault"] == *fault && cost["gaps_ms"][0].as_u64() >= Some(*ms_min));
         assert!(cost["library_gaps_ms"][0].as_u64() >= Some(*ms_min));
     }
-    assert_eq!(run.report["cells"].as_array().map(Vec::len), Some(8));
+    assert_eq!(run.report["cells"].as_array().map(Vec::len), Some(4));
     assert!(run.number("/reconnects") >= 4.0);
+}
+
+#[test]
+fn scale_compares_clusters_and_reports_the_caps() {
+    let small =
+        "--group-size 3 --steady-groups 1,2 --capped-groups 1,2 --seconds 1 --rate 1000 --clients 512";
+    let arguments = format!("scale {small} --cpu-percent 10 --election-ms-min 1000 --svg scale.svg --disk .");
+    let mut run = Loadgen::run(&arguments);
+    if run.has_line(&["cannot cap"]) {
+        skip("no permission to create cgroups, so only the steady part of `scale` runs");
+        run = Loadgen::run(format!("{arguments} --only steady"));
+    } else {
+        // On a busy machine, a node may get less than its quota.
+        let used = |node| run.number(&format!("/results/capped/1/caps/{node}/quota_used"));
+        assert!((0..6).all(|node| (rate_floor(0.5)..1.5).contains(&used(node))));
+        assert!(run.number("/results/capped/1/writes_per_second") > 0.0);
+    }
+    assert!(run.report["flaws"] == json!([]) || !checks_latency());
+    assert_eq!(run.report["sessions_lost"], 0);
+    for cost in ["cpu", "wal_kib_per_second", "peer_kib_per_second"] {
+        assert!(run.number(&format!("/results/steady/1/{cost}")) > 0.0, "{cost}");
+    }
+    assert!(run.number("/results/steady/1/nodes") == 6.0 && run.read("scale.svg").contains("peer bytes"));
 }
 
 #[test]

@@ -52,7 +52,8 @@ pub fn install_signal_handler() {
             let _ = waitpid(Some(*process), WaitOptions::empty());
         }
         for directory in &registry.directories {
-            let _ = std::fs::remove_dir_all(directory);
+            // The files of a cgroup cannot be deleted, but its directory can.
+            let _ = std::fs::remove_dir(directory).or_else(|_| std::fs::remove_dir_all(directory));
         }
         std::process::exit(128 + signal);
     });

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -34,6 +34,14 @@ pub struct NodeSpec {
     pub client: SocketAddr,
     /// Peer listen address.
     pub peer: SocketAddr,
+}
+
+impl NodeSpec {
+    /// Places a node's files in its cluster's `directory`.
+    pub fn new(directory: &Path, id: u16, client: SocketAddr, peer: SocketAddr) -> NodeSpec {
+        let data = directory.join(format!("data-{id}"));
+        NodeSpec { id, data, config: directory.join(format!("node-{id}.toml")), client, peer }
+    }
 }
 
 /// A local cluster. Dropping it kills the nodes and removes its directory.
@@ -88,13 +96,7 @@ impl Cluster {
         cleanup::register_directory(directory.path().to_owned());
         let nodes: Vec<NodeSpec> = (1..)
             .zip(addresses)
-            .map(|(id, (client, peer))| NodeSpec {
-                id,
-                data: directory.path().join(format!("data-{id}")),
-                config: directory.path().join(format!("node-{id}.toml")),
-                client: *client,
-                peer: *peer,
-            })
+            .map(|(id, (client, peer))| NodeSpec::new(directory.path(), id, *client, *peer))
             .collect();
         let mut id: Option<String> = None;
         for node in &nodes {
@@ -125,13 +127,7 @@ impl Cluster {
     /// of the new configuration.
     pub fn add_node_at(&mut self, client: SocketAddr, peer: SocketAddr, extra_config: &str) -> usize {
         let id = self.nodes.last().expect("a cluster has nodes").id + 1;
-        let node = NodeSpec {
-            id,
-            data: self.directory.path().join(format!("data-{id}")),
-            config: self.directory.path().join(format!("node-{id}.toml")),
-            client,
-            peer,
-        };
+        let node = NodeSpec::new(self.directory.path(), id, client, peer);
         format(&node.data, id, Some(&self.id), self.layout, SEGMENT_MIB);
         let others = self.nodes.iter().filter(|other| other.client != client).cloned();
         let listed: Vec<NodeSpec> = others.chain([node.clone()]).collect();

@@ -18,6 +18,13 @@ pub fn table(header: impl Into<Row>) -> Table {
     table
 }
 
+/// Creates a table that can be pasted into a Markdown page.
+pub fn markdown_table(header: impl Into<Row>) -> Table {
+    let mut table = table(header);
+    table.load_style(presets::ASCII_MARKDOWN);
+    table
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,8 +9,8 @@ use super::publish::ReportOptions;
 use crate::cluster::{local, proxy};
 use crate::engine::options::FleetOptions;
 use crate::profile::{
-    capacity, contend, deploy, failover, leases, noisy_neighbor, overload, pairs, peak, scorecard, soak,
-    storm,
+    capacity, contend, deploy, failover, leases, noisy_neighbor, overload, pairs, peak, scale, scorecard,
+    soak, storm,
 };
 
 #[derive(Debug, Parser)]
@@ -103,6 +103,8 @@ pub(super) enum Profile {
         mut_arg("seconds", |arg| arg.default_value("5").help("Duration of each half of a round, in seconds")),
     )]
     Leases(leases::Options),
+    /// Compare clusters of 3 to 40 nodes, as a model of separate machines (local only, about 5 minutes).
+    Scale(scale::Options),
     /// Soak test: long-lived locks plus millions of short acquires and releases.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200")),
@@ -129,7 +131,9 @@ impl Profile {
     /// Returns the fleet options, or `None` if the profile cannot target an external cluster.
     pub(super) fn fleet(&mut self) -> Option<&mut FleetOptions> {
         Some(match self {
-            Profile::Failover(_) | Profile::NoisyNeighbor(_) | Profile::Merge { .. } => return None,
+            Profile::Failover(_) | Profile::NoisyNeighbor(_) | Profile::Scale(_) | Profile::Merge { .. } => {
+                return None;
+            }
             Profile::Capacity(options) => &mut options.population.fleet,
             Profile::Deploy(options) => &mut options.population.fleet,
             Profile::Pairs(options) => &mut options.fleet,
@@ -164,17 +168,25 @@ impl Arguments {
             );
             options.validate()?;
         }
+        if let Profile::Scale(options) = &*profile {
+            ensure!(
+                reporting.log.is_none() && reporting.slo.is_none(),
+                "`scale` does not support --log or --slo"
+            );
+            options.validate(local)?;
+        }
         ensure!(
-            reporting.svg.is_none() || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_)),
-            "only `deploy` and `capacity` support --svg; use --html"
+            reporting.svg.is_none()
+                || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_) | Profile::Scale(_)),
+            "only `deploy`, `capacity` and `scale` support --svg; use --html"
         );
         ensure!(
             profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
                 || *local == local::Options::default(),
-            "--cells, --shards, --disk, --tls, --heartbeat-ms and --election-ms-min configure the local cluster and \
-             cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
+            "--cells, --shards, --groups, --group-size, --disk, --tls, --heartbeat-ms and --election-ms-min configure \
+             the local cluster and cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
         );
-        Ok(())
+        local.validate()
     }
 }
 

@@ -2,29 +2,34 @@
 //!
 //! It stops when dropped, or when this process receives SIGINT or SIGTERM.
 
+mod groups;
+
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use lockstep_local::cluster::{Cluster, free_port};
+use lockstep_local::cluster::{Cluster, NodeSpec, free_port};
 use lockstep_local::process::{self, Layout, error_message, layout};
 use lockstep_local::{WAIT_TIMEOUT, cleanup, find_program};
-use lockstep_wire::CellId;
+use lockstep_wire::limit::CELLS_MAX;
+use lockstep_wire::{CellId, CellSet};
 use tempfile::TempDir;
 
 use super::credentials;
 use crate::console::progress;
 
-/// The size of a typical production cluster.
-const NODES: u16 = 5;
+/// The size of a typical production group.
+const GROUP_SIZE: u16 = 5;
 /// The default cell count of `lockstep format`.
 const CELLS: u16 = 8;
 /// The server's default WAL segment size.
 const SEGMENT_MIB: u64 = 64;
 /// A WAL needs the active segment and the next one.
 const SEGMENTS_MIN: u64 = 2;
+/// The server's default for `timing.election_ms_max`.
+const ELECTION_MS_MAX: u32 = 1_000;
 const HTTP_KEY: &str = "listen.http = ";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The cluster is idle once its nodes write fewer than this many bytes in this interval.
@@ -41,6 +46,15 @@ pub struct Options {
     /// Shards per node [default: 1]
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
     pub shards: Option<u16>,
+    /// Number of node groups, among which the cells are divided [default: 1]
+    #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub groups: Option<u16>,
+    /// Nodes per group [default: 5]
+    #[arg(long, global = true, value_name = "NODES", value_parser = clap::value_parser!(u16).range(3..=7))]
+    pub group_size: Option<u16>,
+    /// WAL segment size in MiB. Defaults to the server's.
+    #[arg(skip)]
+    pub segment_mib: Option<u64>,
     /// Directory for the nodes' data [default: next to `lockstep`]
     #[arg(long, global = true, value_name = "DIR")]
     pub disk: Option<PathBuf>,
@@ -56,31 +70,85 @@ pub struct Options {
 }
 
 impl Options {
+    pub(crate) fn cells(&self) -> u16 {
+        self.cells.unwrap_or(CELLS)
+    }
+
+    pub(crate) fn groups(&self) -> u16 {
+        self.groups.unwrap_or(1)
+    }
+
+    pub(crate) fn nodes(&self) -> u16 {
+        self.groups() * self.group_size()
+    }
+
+    fn group_size(&self) -> u16 {
+        self.group_size.unwrap_or(GROUP_SIZE)
+    }
+
+    fn segment_mib(&self) -> u64 {
+        self.segment_mib.unwrap_or(SEGMENT_MIB)
+    }
+
+    /// Checks that the cells can be divided among the groups and shards.
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
+        let (cells, groups, shards) = (self.cells(), self.groups(), self.shards.unwrap_or(1));
+        ensure!(usize::from(cells) <= CELLS_MAX, "a cluster has at most {CELLS_MAX} cells, not {cells}");
+        ensure!(
+            shards <= cells / groups,
+            "every shard of every group needs a cell, so {groups} groups x {shards} shards do not fit {cells} cells; \
+             raise --cells"
+        );
+        Ok(())
+    }
+
+    /// Returns the cells of a group. They are consecutive, so that they spread evenly over its shards and leaders.
+    fn cells_of(&self, group: u16) -> CellSet {
+        (0..self.cells()).filter(|cell| cell * self.groups() / self.cells() == group).map(CellId).collect()
+    }
+
     /// Returns the configuration lines that override the server's timing.
     fn timing(&self) -> String {
-        let keys = [("heartbeat_ms", self.heartbeat_ms), ("election_ms_min", self.election_ms_min)];
+        let election_ms_max =
+            self.election_ms_min.filter(|ms| *ms > ELECTION_MS_MAX).map(|ms| ms.saturating_mul(2));
+        let keys = [
+            ("heartbeat_ms", self.heartbeat_ms),
+            ("election_ms_min", self.election_ms_min),
+            ("election_ms_max", election_ms_max),
+        ];
         keys.into_iter().filter_map(|(key, ms)| Some(format!("timing.{key} = {}\n", ms?))).collect()
     }
 }
 
-/// Starts five local `lockstep serve` processes and waits until they are ready for measurement.
+/// Starts local `lockstep serve` processes and waits until they are ready for measurement.
 ///
 /// # Errors
-/// Fails if `lockstep` is missing, the disk is full or a node does not start.
+/// Fails if the options conflict, `lockstep` is missing, the disk is full or a node does not start.
 pub fn start(options: &Options) -> anyhow::Result<Cluster> {
+    options.validate()?;
     let program = program()?;
     cleanup::install_signal_handler();
-    let layout = layout(options.cells.unwrap_or(CELLS), options.shards.unwrap_or(1));
-    let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, SEGMENT_MIB)?;
-    for node in &cluster.nodes {
-        let config = std::fs::read_to_string(&node.config)?;
-        std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{}{config}", free_port(), options.timing()))?;
-    }
-    progress(&format!("Starting a local cluster: {NODES} processes of {}.", program.display()));
+    let layout = layout(options.cells(), options.shards.unwrap_or(1));
+    let directory = directory(options.disk.as_deref())?;
+    ensure_space(&directory, options.nodes(), layout, options.segment_mib())?;
+    let mut cluster = format(directory, options.group_size(), layout, options.segment_mib())?;
+    cluster.nodes.iter().try_for_each(|node| configure(node, options))?;
+    progress(&format!("Starting a local cluster: {} processes of {}.", options.nodes(), program.display()));
     cluster.start_all();
+    leaders(&mut cluster)?;
+    for group in 1..options.groups() {
+        progress(&format!("Forming group {} of {}.", group + 1, options.groups()));
+        groups::add(&mut cluster, options.cells_of(group), options)?;
+    }
     // Otherwise leader rebalancing would do this after 30 s, in the middle of the run.
     prepare(&mut cluster)?;
     Ok(cluster)
+}
+
+/// Adds an HTTP address and the timing to a node's configuration.
+fn configure(node: &NodeSpec, options: &Options) -> std::io::Result<()> {
+    let config = std::fs::read_to_string(&node.config)?;
+    std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{}{config}", free_port(), options.timing()))
 }
 
 /// Waits until the nodes have zero-filled their first segments, then assigns each cell its leader.
@@ -96,8 +164,12 @@ pub(crate) fn prepare(cluster: &mut Cluster) -> anyhow::Result<()> {
             break;
         }
     }
-    (0..usize::from(cluster.layout.cells))
-        .try_for_each(|cell| transfer_leader(cluster, cell, cell % usize::from(NODES)))
+    for (cell, leader) in leaders(cluster)?.into_iter().enumerate() {
+        let members = cluster.members(leader, CellId(u16::try_from(cell)?));
+        ensure!(!members.is_empty(), "the leader of cell {cell} did not respond");
+        transfer_leader(cluster, cell, members[cell % members.len()])?;
+    }
+    Ok(())
 }
 
 /// Returns the bytes that a process has written to storage, including with `O_DIRECT`.
@@ -120,14 +192,14 @@ pub(crate) fn directory(disk: Option<&Path>) -> anyhow::Result<TempDir> {
     }
 }
 
-/// Formats the nodes of a cluster. The generator switches to its credentials.
-pub(crate) fn format(
-    directory: TempDir,
+/// Checks that the WALs of `nodes` nodes fit in `directory`.
+pub(crate) fn ensure_space(
+    directory: &TempDir,
     nodes: u16,
     layout: Layout,
     segment_mib: u64,
-) -> anyhow::Result<Cluster> {
-    let disk = directory.path().parent().unwrap_or(directory.path()).display().to_string();
+) -> anyhow::Result<()> {
+    let disk = disk_of(directory);
     let space = rustix::fs::statvfs(directory.path())
         .with_context(|| format!("failed to query free space in {disk}"))?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
@@ -137,6 +209,21 @@ pub(crate) fn format(
         "{disk} has {free_mib} MiB free, but the WALs of {nodes} nodes need {needed_mib} MiB; free up \
          space or choose another location with --disk"
     );
+    Ok(())
+}
+
+fn disk_of(directory: &TempDir) -> String {
+    directory.path().parent().unwrap_or(directory.path()).display().to_string()
+}
+
+/// Formats the first nodes of a cluster. The generator switches to its credentials.
+pub(crate) fn format(
+    directory: TempDir,
+    nodes: u16,
+    layout: Layout,
+    segment_mib: u64,
+) -> anyhow::Result<Cluster> {
+    let disk = disk_of(&directory);
     let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
     Cluster::try_format_at(directory, &addresses, layout, segment_mib, "")
         .map(credentials::use_local)
@@ -251,10 +338,19 @@ mod tests {
     }
 
     #[test]
+    fn cells_are_divided_evenly_among_the_groups() {
+        let options =
+            |groups, shards| Options { groups: Some(groups), shards: Some(shards), ..Options::default() };
+        assert_eq!([0, 1, 2].map(|group| options(3, 1).cells_of(group).to_string()), ["0-2", "3-5", "6,7"]);
+        assert!(options(8, 1).validate().is_ok() && options(4, 2).validate().is_ok());
+        assert!(options(9, 1).validate().is_err() && options(3, 3).validate().is_err());
+    }
+
+    #[test]
     fn insufficient_disk_space_is_a_one_line_error() {
         let directory = tempfile::tempdir().expect("a directory");
-        let error =
-            format(directory, u16::MAX, layout(1, u16::MAX), SEGMENT_MIB).expect_err("size is in range");
+        let error = ensure_space(&directory, u16::MAX, layout(1, u16::MAX), SEGMENT_MIB)
+            .expect_err("size is in range");
         let error = format!("{error:#}");
         assert!(error.contains("MiB free") && error.contains("--disk") && !error.contains('\n'), "{error}");
     }

@@ -22,7 +22,7 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Metrics(BTreeMap<(String, String), f64>);
 
 impl Metrics {
-    /// Scrapes each of the HTTP endpoints.
+    /// Scrapes the HTTP endpoints concurrently, so that all samples are from about the same time.
     pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Vec<Metrics>> {
         let scrape = |endpoint: &String| {
             // The HTTP port of a TLS cluster can be plaintext. The request carries no secrets.
@@ -32,7 +32,11 @@ impl Metrics {
                 .map_or_else(plain, |secure| secure.or_else(|error| plain().or(Err(error))))
                 .with_context(|| format!("failed to read metrics from {endpoint}"))
         };
-        endpoints.iter().map(scrape).collect()
+        std::thread::scope(|scope| {
+            let scrapes =
+                Vec::from_iter(endpoints.iter().map(|endpoint| scope.spawn(move || scrape(endpoint))));
+            scrapes.into_iter().map(|scrape| scrape.join().expect("a scrape does not panic")).collect()
+        })
     }
 
     fn parse(text: &str) -> Metrics {

@@ -1,16 +1,17 @@
 //! Queries before and after a run.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::Context;
 use glommio::LocalExecutor;
-use lockstep_client::admin::{MembersInfo, cluster_at, members_of};
+use lockstep_client::admin::cluster_at;
 use lockstep_client::{Credentials, is_endpoint};
 use lockstep_local::connection::Connection;
-use lockstep_wire::CellId;
 use lockstep_wire::policy::{Permission, Policy, PolicyRequest, Quotas, UNLIMITED};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
+use lockstep_wire::{CellId, CellSet};
 
 use super::credentials::credentials;
 
@@ -22,38 +23,64 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     is_endpoint(text).then(|| text.to_owned()).ok_or("expected host:port")
 }
 
-/// Queries the cluster's layout, and the members of cell 0.
-pub(crate) fn members(endpoints: &[String]) -> anyhow::Result<MembersInfo> {
-    let credentials = credentials();
+/// Queries the cluster's cell count. One reachable node of any group is enough.
+pub(crate) fn cells(endpoints: &[String]) -> anyhow::Result<u16> {
     // The client does its I/O on its own thread, so any executor can await it.
-    LocalExecutor::default().run(async {
-        let node = cluster_at(endpoints, CONNECT_TIMEOUT, &credentials).await?;
-        let mut result = Err(anyhow::anyhow!("no endpoint knows the members of cell 0"));
-        // The advertised addresses may not be reachable from here, so try the endpoints first.
-        for address in endpoints.iter().chain(&node.members) {
-            let reply = members_of(address, (node.cluster, CellId(0)), CONNECT_TIMEOUT, &credentials).await;
-            result = reply.map_err(anyhow::Error::from);
-            if result.is_ok() {
-                break;
-            }
-        }
-        result
-    })
+    Ok(LocalExecutor::default().run(cluster_at(endpoints, CONNECT_TIMEOUT, &credentials()))?.cells)
 }
 
-/// Asks each reachable endpoint for its I/O backend.
+/// The nodes that host a cluster's cells.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) cells: u16,
+    /// The number of distinct member lists.
+    pub(crate) groups: u32,
+    /// Whether each member of any cell is reachable by its peers, by client address.
+    pub(crate) members: BTreeMap<String, bool>,
+}
+
+/// Queries the members of every cell. Fails if a cell has no reachable member.
+pub(crate) fn topology(endpoints: &[String]) -> anyhow::Result<Topology> {
+    let cells = cells(endpoints)?;
+    let mut groups = BTreeSet::new();
+    let mut members = BTreeMap::new();
+    for cell in (0..cells).map(CellId) {
+        let group = connections(endpoints, cell).find_map(members_of);
+        let group =
+            group.with_context(|| format!("no member of cell {cell} responded; see `lockstep status`"))?;
+        groups.insert(Vec::from_iter(group.keys().cloned()));
+        members.extend(group);
+    }
+    Ok(Topology { cells, groups: u32::try_from(groups.len())?, members })
+}
+
+/// Returns `None` if the node does not respond, or has not joined the cell yet.
+fn members_of(mut node: Connection) -> Option<BTreeMap<String, bool>> {
+    let response = node.call(&Request::Members).ok()?;
+    let Reply::Members(view) = response.reply() else { return None };
+    let members = view.members.iter().map(|row| (row.member.client_address.to_owned(), row.is_reachable));
+    Some(BTreeMap::from_iter(members)).filter(|members| !members.is_empty())
+}
+
+/// Asks the reachable nodes of every group for their I/O backends.
 pub(crate) fn io_backends(endpoints: &[String]) -> BTreeSet<String> {
-    connections(endpoints, CellId(0))
-        .flat_map(|mut node| node.status())
-        .map(|status| status.io_backend)
-        .collect()
+    let mut backends = BTreeSet::new();
+    let mut pending = CellSet::ALL;
+    while let Some(cell) = pending.iter().next() {
+        let nodes = Vec::from_iter(connections(endpoints, cell));
+        // The run itself reports a cell that does not respond.
+        let Some(first) = nodes.first() else { break };
+        pending =
+            pending.intersection(CellSet::all(first.cells)).without(first.hosted.union(CellSet::of(cell)));
+        backends.extend(nodes.into_iter().flat_map(|mut node| node.status()).map(|status| status.io_backend));
+    }
+    backends
 }
 
-/// Returns each cell's highest term among the reachable endpoints.
+/// Returns each cell's highest term among its reachable members.
 pub(crate) fn terms(endpoints: &[String]) -> Vec<Option<u64>> {
-    let cells = connections(endpoints, CellId(0)).next().map_or(0, |node| node.cells);
     let statuses = |cell| connections(endpoints, CellId(cell)).flat_map(|mut node| node.status());
-    (0..cells).map(|cell| statuses(cell).map(|status| status.term).max()).collect()
+    (0..cells(endpoints).unwrap_or(0)).map(|cell| statuses(cell).map(|status| status.term).max()).collect()
 }
 
 /// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
@@ -75,11 +102,8 @@ pub(crate) fn policy_warning(endpoints: &[String]) -> Option<String> {
     })
 }
 
-/// Connects to each reachable endpoint in turn.
+/// Connects in turn to each reachable node that hosts the cell, following redirects.
 fn connections(endpoints: &[String], cell: CellId) -> impl Iterator<Item = Connection> {
     let Credentials { tls, token } = credentials();
-    let token = token.map(|token| token.current());
-    endpoints
-        .iter()
-        .flat_map(move |endpoint| Connection::open_as(endpoint, cell, tls.as_ref(), token.as_ref()))
+    Connection::open_each(endpoints, cell, tls, token.map(|token| token.current()))
 }

@@ -17,7 +17,7 @@ const _: () = assert!((u16::MAX as usize) < SESSIONS_MAX, "must fit in one clien
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct FleetOptions {
-    /// Cluster members as host:port. If omitted, a temporary five-node cluster is started on this machine.
+    /// Nodes of any group as host:port. If omitted, a temporary cluster is started on this machine.
     #[arg(long, env = "LOCKSTEP_ENDPOINTS", value_delimiter = ',', value_parser = endpoint)]
     pub(crate) endpoints: Vec<String>,
     /// Number of simulated clients, each with its own session.
@@ -110,7 +110,7 @@ impl FleetOptions {
     /// Prepares the host and queries the cluster's cell count.
     pub(super) fn cells(&self) -> anyhow::Result<u16> {
         limits::prepare(u64::from(self.cores), u64::from(self.connections()))?;
-        Ok(query::members(&self.endpoints)?.cells)
+        query::cells(&self.endpoints)
     }
 
     /// Divides the clients among connections, and assigns those to the cells round-robin.

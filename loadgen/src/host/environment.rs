@@ -11,16 +11,19 @@ pub(crate) struct CpuTimes {
     busy: u64,
     steal: u64,
     total: u64,
+    pub(crate) cores: u32,
 }
 
 impl CpuTimes {
     /// Reads the current values.
     pub(crate) fn now() -> CpuTimes {
-        let Ok(KernelStats { total: cpu, .. }) = KernelStats::current() else { return CpuTimes::default() };
+        let Ok(KernelStats { total: cpu, cpu_time, .. }) = KernelStats::current() else {
+            return CpuTimes::default();
+        };
         let [steal, irq, softirq, iowait] =
             [cpu.steal, cpu.irq, cpu.softirq, cpu.iowait].map(Option::unwrap_or_default);
         let busy = cpu.user + cpu.nice + cpu.system + irq + softirq + steal;
-        CpuTimes { busy, steal, total: busy + cpu.idle + iowait }
+        CpuTimes { busy, steal, total: busy + cpu.idle + iowait, cores: cpu_time.iter().map(|_| 1).sum() }
     }
 
     /// Returns the fractions of the time since `earlier` that were not idle, and that were stolen.

@@ -4,11 +4,11 @@
 mod results;
 mod scenario;
 mod search;
-mod usage;
+mod sizing;
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
@@ -16,8 +16,8 @@ use lockstep_wire::CellId;
 use self::results::Results;
 use self::scenario::{Pass, Scenario};
 use self::search::Search;
-use self::usage::{Sample, Usage};
 use super::population;
+use super::usage::{Sample, Usage};
 use crate::clock;
 use crate::cluster::{local, query};
 use crate::console::{progress, status};
@@ -57,6 +57,9 @@ pub(crate) struct Options {
     /// Never offer more than this many writes per second after loading the state.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     pub(crate) max_writes: u32,
+    /// The most shards per node to suggest, before adding groups [default: as many as were measured]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) max_shards: Option<u32>,
     /// Multiply all durations by this factor (0.01 to 10).
     #[arg(long, default_value_t = 1.0, value_name = "FACTOR")]
     pub(crate) time_scale: f64,
@@ -99,7 +102,7 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     let slo_us = u64::try_from(options.p99.as_micros())?;
     let population = &options.population;
     let results =
-        Results::new(options.writes, slo_us, population, &query::members(&population.fleet.endpoints)?);
+        Results::new(options.writes, slo_us, population, &query::topology(&population.fleet.endpoints)?);
     // Report a wrong address before loading the state.
     Sample::take(&options.metrics)?;
     if cluster.is_none() && options.metrics.is_empty() {
@@ -118,7 +121,7 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     report.operations.clear();
     report.cells.clear();
     report.timeline = Timeline { started_at: report.timeline.started_at, ..Timeline::default() };
-    bench.results.conclude(report.sessions_lost);
+    bench.results.conclude(report.sessions_lost, options.max_shards);
     bench.results.add_to(&mut report);
     Ok(report)
 }
@@ -162,12 +165,12 @@ impl Bench<'_> {
 
     /// Searches with all cells loaded, and then with one hot cell. Returns the rate of the former.
     fn search_scenarios(&mut self, is_degraded: bool, search: Search) -> anyhow::Result<Option<u32>> {
-        let members = query::members(&self.options.population.fleet.endpoints)?;
+        let topology = query::topology(&self.options.population.fleet.endpoints)?;
         let index = self.results.scenarios.len();
-        self.results.scenarios.push(Scenario::new(false, is_degraded, &members));
+        self.results.scenarios.push(Scenario::new(false, is_degraded, &topology));
         let Some(rate) = self.search(index, search)? else { return Ok(None) };
         if self.results.cells > 1 {
-            self.results.scenarios.push(Scenario::new(true, is_degraded, &members));
+            self.results.scenarios.push(Scenario::new(true, is_degraded, &topology));
             self.search(index + 1, Search::near(rate, self.options.max_writes))?;
         }
         Ok(Some(rate))
@@ -267,11 +270,14 @@ impl Bench<'_> {
         Ok(pass)
     }
 
-    /// Kills the last node of a local cluster.
+    /// Kills a node of a local cluster. It hosts the hot cell, so both searches have a node down.
     fn kill_node(&mut self) -> anyhow::Result<()> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         progress("Killing one node.");
-        cluster.kill(cluster.nodes.len() - 1);
+        let leader = local::leaders(cluster)?[0];
+        let victim =
+            cluster.members(leader, CellId(0)).pop().context("the hot cell's leader did not respond")?;
+        cluster.kill(victim);
         local::leaders(cluster)?;
         self.sleep(self.options.scaled(SETTLE_MS))
     }
@@ -280,10 +286,14 @@ impl Bench<'_> {
     fn restart_node(&mut self) -> anyhow::Result<()> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         progress("Restarting the node.");
-        let (node, leaders) = (cluster.nodes.len() - 1, local::leaders(cluster)?);
+        let node = cluster.processes.iter().position(Option::is_none).expect("a node was killed");
+        let leaders = local::leaders(cluster)?;
         cluster.start_node(node);
         let deadline = clock::now().plus_ms(CATCH_UP_MS_MAX);
         for (cell, leader) in (0..).map(CellId).zip(leaders) {
+            if !cluster.members(leader, cell).contains(&node) {
+                continue;
+            }
             let committed = cluster.node_status(leader, cell).map_or(0, |status| status.committed);
             while cluster.node_status(node, cell).is_none_or(|status| status.applied < committed) {
                 local::ensure_running(cluster)?;

@@ -232,9 +232,11 @@ impl Nemesis<'_> {
     /// Injects the next fault, unless a node is still rejoining. Cells are targeted round-robin.
     fn inject(&mut self, fault: Fault, monitor: &Monitor) -> anyhow::Result<()> {
         let leaders = local::leaders(self.cluster)?;
-        let (cell, nodes) = (self.done % leaders.len(), self.cluster.nodes.len());
+        let cell = self.done % leaders.len();
         let (id, node) = (CellId(u16::try_from(cell)?), leaders[cell]);
-        if (0..nodes).any(|node| self.cluster.node_status(node, id).is_none_or(|status| status.leader == 0)) {
+        let members = self.cluster.members(node, id);
+        let Some(position) = members.iter().position(|member| *member == node) else { return Ok(()) };
+        if !(0..).map(CellId).zip(leaders).all(|(cell, leader)| self.is_complete(cell, leader)) {
             return Ok(());
         }
         if self.library_gaps.iter().any(|gap| gap.last_success() == Time(0)) {
@@ -245,9 +247,17 @@ impl Nemesis<'_> {
             Fault::Kill => drop(self.cluster.kill(node)),
             Fault::Freeze => self.cluster.process(node).freeze(),
             Fault::Stop => self.cluster.process(node).signal(Signal::TERM),
-            Fault::Transfer => local::transfer_leader(self.cluster, cell, (node + 1) % nodes)?,
+            Fault::Transfer => {
+                local::transfer_leader(self.cluster, cell, members[(position + 1) % members.len()])?
+            }
         }
         self.active_fault = Some((node, clock::now()));
         Ok(())
+    }
+
+    /// Returns whether every member of a cell is running and knows a leader.
+    fn is_complete(&self, cell: CellId, leader: usize) -> bool {
+        let has_leader = |node| self.cluster.node_status(node, cell).is_some_and(|status| status.leader != 0);
+        self.cluster.members(leader, cell).into_iter().all(has_leader)
     }
 }

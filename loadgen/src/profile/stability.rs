@@ -1,4 +1,4 @@
-//! The checks that load alone causes no election and no reconnect storm, for `overload` and `deploy`.
+//! The checks that load alone causes no election and no reconnect storm, for `overload`, `deploy` and `scale`.
 
 use lockstep_local::cleanup::is_interrupted;
 

@@ -27,8 +27,8 @@ pub(crate) struct Chart {
     pub(crate) title: String,
     /// Whether y is milliseconds on a log scale, rather than a count on a linear scale.
     pub(crate) is_latency: bool,
-    /// Whether x is a rate rather than seconds.
-    pub(crate) is_by_rate: bool,
+    /// Whether x is a count, such as writes per second, rather than a time.
+    pub(crate) is_by_count: bool,
     pub(crate) x_max: f64,
     pub(crate) series: Vec<Series>,
     /// Vertical lines and their labels.
@@ -80,7 +80,7 @@ impl Plot<'_> {
     }
 
     fn format_x(&self, value: f64) -> String {
-        if self.chart.is_by_rate { format_count(value) } else { format_time(value) }
+        if self.chart.is_by_count { format_count(value) } else { format_time(value) }
     }
 
     fn format_y(&self, value: f64) -> String {
@@ -124,7 +124,7 @@ impl Plot<'_> {
 
     fn draw_series(&self, series: &Series, color: &str, svg: &mut String) {
         let (mut path, mut command) = (String::new(), 'M');
-        let fill = if self.chart.is_by_rate { color } else { "transparent" };
+        let fill = if self.chart.is_by_count { color } else { "transparent" };
         for (at, value) in &series.points {
             let x = self.x(*at);
             let Some(value) = value.filter(|value| value.is_finite()) else {

@@ -18,15 +18,15 @@ const WAIT_MS: u32 = 10_000;
 pub(crate) const WRITES_MAX: u32 = 256;
 /// Bounds the work of one tick when the generator is behind.
 const ARRIVALS_PER_TICK_MAX: usize = 1_024;
-/// Arrivals are scheduled for the next multiple of this, so that they share wakeups and packets. Those cost more
-/// CPU time than the writes themselves.
-const SCHEDULE_STEP_NS: u64 = 1_000_000;
 
 /// The parameters that hold in every phase.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pacing {
     /// Reads per second.
     pub(crate) reads: u32,
+    /// Arrivals are scheduled for the next multiple of this, so that they share wakeups and packets. Those cost more
+    /// CPU time than the writes themselves.
+    pub(crate) step_ms: u64,
     /// A pair counts as unsent if no client becomes free within this time.
     pub(crate) backlog_timeout_ms: u64,
     /// Marks load that only disturbs another group. Its retries replace new arrivals, so that the rate is one of
@@ -36,7 +36,7 @@ pub(crate) struct Pacing {
 
 impl Default for Pacing {
     fn default() -> Pacing {
-        Pacing { reads: 0, backlog_timeout_ms: 10_000, is_noise: false }
+        Pacing { reads: 0, step_ms: 1, backlog_timeout_ms: 10_000, is_noise: false }
     }
 }
 
@@ -119,10 +119,14 @@ impl Paced {
         after.plus_ns((-self.uniform().ln() * 1e9 / per_second) as u64)
     }
 
+    fn scheduled_time(&self, arrival: Time) -> Time {
+        arrival.0.checked_next_multiple_of(self.pacing.step_ms * 1_000_000).map_or(Time::NEVER, Time)
+    }
+
     /// Returns the time of the next arrival, or of the next start or end of a phase.
     fn next_due(&self) -> Option<Time> {
         match self.next.zip(self.phase.as_ref()) {
-            Some((next, phase)) => Some(scheduled_time(next).min(phase.until())),
+            Some((next, phase)) => Some(self.scheduled_time(next).min(phase.until())),
             None => self.connection.group.phase(self.phases_started).map(|phase| phase.from),
         }
     }
@@ -137,7 +141,7 @@ impl Paced {
             self.retries = 0;
             return;
         };
-        let due = scheduled_time(arrival);
+        let due = self.scheduled_time(arrival);
         if due >= phase.until() {
             return phase.on_connection_done();
         }
@@ -246,10 +250,6 @@ impl Paced {
             self.record(&request, outcome, now);
         }
     }
-}
-
-fn scheduled_time(arrival: Time) -> Time {
-    arrival.0.checked_next_multiple_of(SCHEDULE_STEP_NS).map_or(Time::NEVER, Time)
 }
 
 impl Workload for Paced {

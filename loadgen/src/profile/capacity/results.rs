@@ -3,28 +3,20 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use lockstep_client::admin::MembersInfo;
 use lockstep_local::summary::table;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::Serialize;
 
+use super::SAMPLES_MIN;
 use super::scenario::{Contradiction, Pass, Scenario};
 use super::search::Limit;
-use super::usage::WriteCost;
-use super::{HEADROOM, SAMPLES_MIN};
-use crate::measure::{format_us, grouped, ms, rounded};
+use super::sizing::{Measured, Sizing};
+use crate::cluster::query::Topology;
+use crate::measure::{format_us, grouped, ms};
 use crate::profile::population;
+use crate::profile::usage::WriteCost;
 use crate::report::Report;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
-
-/// The layout for the target rate, assuming linear scaling.
-#[derive(Debug, Serialize)]
-struct Sizing {
-    measured_shards: u32,
-    hot_cell_rate: u32,
-    shards: u32,
-    cells: u32,
-}
 
 /// The searches and confirmations of a run.
 #[derive(Debug, Default, Serialize)]
@@ -34,6 +26,7 @@ pub(super) struct Results {
     sessions: u32,
     locks: u32,
     pub(super) cells: u16,
+    groups: u32,
     nodes_share_a_host: bool,
     /// The result of the slower all-cells scenario.
     limit: Limit,
@@ -56,9 +49,9 @@ impl Results {
         target_per_second: u32,
         slo_p99_us: u64,
         population: &population::Options,
-        cluster: &MembersInfo,
+        cluster: &Topology,
     ) -> Results {
-        let hosts = cluster.members.iter().filter_map(|member| member.client_address.rsplit_once(':'));
+        let hosts = cluster.members.keys().filter_map(|address| address.rsplit_once(':'));
         let hosts: BTreeSet<_> =
             hosts.map(|(host, _)| if host.starts_with("127.") { "localhost" } else { host }).collect();
         Results {
@@ -67,6 +60,7 @@ impl Results {
             sessions: population.fleet.clients,
             locks: population.locks,
             cells: cluster.cells,
+            groups: cluster.groups,
             nodes_share_a_host: hosts.len() < cluster.members.len(),
             ..Results::default()
         }
@@ -85,26 +79,28 @@ impl Results {
         self.scenarios.iter().find_map(|other| scenario.contradiction_with(other))
     }
 
-    pub(super) fn conclude(&mut self, sessions_lost: u64) {
+    pub(super) fn conclude(&mut self, sessions_lost: u64, shards_max: Option<u32>) {
         self.limit = self.weakest(false).map(|scenario| scenario.limit).unwrap_or_default();
         let contradictions =
             self.scenarios.iter().flat_map(|it| [it.contradiction(), self.contradiction_of(it)]);
         self.contradictions = contradictions.flatten().collect();
         let fastest = self.scenarios.first().and_then(Scenario::deciding_pass);
-        self.write_cost = fastest.and_then(|pass| pass.usage.write_cost(pass.phase.writes_per_second));
+        self.write_cost =
+            fastest.and_then(|pass| pass.usage.write_cost(pass.phase.writes_per_second, self.cells));
         let held = self.confirmations.last().filter(|pass| pass.is_met && sessions_lost == 0);
         self.recommended_per_second = held.map(Pass::rate);
         self.is_confirmed = held.is_some_and(Pass::has_full_snapshot);
         self.target_fits = self.is_confirmed && self.recommended_per_second >= Some(self.target_per_second);
-        // More shards cannot help if the generator was the limit.
+        // More groups or shards cannot help if the generator was the limit.
         let is_generator_bound = self.weakest(false).is_some_and(|it| it.is_lower_bound) && !self.target_fits;
         self.extrapolated = held.filter(|_| !is_generator_bound).and_then(|pass| {
-            let measured_shards = pass.usage.nodes.first()?.shards;
-            let hot_cell_rate = self.weakest(self.cells > 1)?.limit.rate?;
-            let shards = (self.target_per_second * measured_shards).div_ceil(pass.rate());
-            let cells =
-                self.target_per_second.div_ceil(rounded(f64::from(hot_cell_rate) * HEADROOM)).max(shards);
-            Some(Sizing { measured_shards, hot_cell_rate, shards, cells })
+            let measured = Measured {
+                groups: self.groups,
+                shards: pass.usage.nodes.iter().map(|node| node.shards).max()?,
+                rate: pass.rate(),
+                hot_cell_rate: self.weakest(self.cells > 1)?.limit.rate?,
+            };
+            Some(Sizing::new(measured, self.target_per_second, shards_max))
         });
         let mut deciding = self.scenarios.iter().filter_map(Scenario::deciding_pass);
         let notes = [
@@ -134,6 +130,12 @@ impl Results {
             (
                 self.extrapolated.as_ref().is_some_and(|it| it.cells as usize > CELLS_MAX),
                 "The target needs more cells than one cluster can have.",
+            ),
+            (
+                self.extrapolated.is_some(),
+                "The layout assumes that throughput grows linearly, that every node has its own machine, and that \
+                 the load is even over the cells. A cluster has at most one group per cell. A namespace stays in \
+                 one cell, so no layout lets it exceed the hot-cell rate.",
             ),
             (true, "The cell count is fixed when a cluster is formatted. Extra cells cost little."),
         ];
@@ -216,7 +218,7 @@ impl Results {
         let chart = Chart {
             title: "p99 latency by writes/s".to_owned(),
             is_latency: true,
-            is_by_rate: true,
+            is_by_count: true,
             x_max: rates.max().unwrap_or(0).into(),
             series: series.collect(),
             markers: Vec::from_iter(self.recommended_per_second.map(|rate| (rate.into(), "recommended"))),
@@ -251,16 +253,8 @@ impl fmt::Display for Results {
             }
             None => writeln!(f, "Recommended: none")?,
         }
-        if let Some(Sizing { measured_shards, hot_cell_rate, shards, cells }) = self.extrapolated {
-            let hot = grouped(hot_cell_rate);
-            writeln!(
-                f,
-                "Shards per node (extrapolated): ceil({measured_shards} x {target} / {recommended}) = {shards}"
-            )?;
-            writeln!(
-                f,
-                "Minimum cells (extrapolated): max(shards, ceil({target} / ({hot} x {HEADROOM}))) = {cells}"
-            )?;
+        if let Some(sizing) = &self.extrapolated {
+            writeln!(f, "{sizing}")?;
         }
         if let Some(cost) = &self.write_cost {
             writeln!(f, "{cost}")?;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use lockstep_client::admin::MembersInfo;
 use serde::Serialize;
 
 use super::search::Limit;
-use super::usage::Usage;
+use crate::cluster::query::Topology;
 use crate::measure::{PhaseReport, format_us, grouped};
+use crate::profile::usage::Usage;
 use crate::report::LAG_US_MAX;
 use crate::report::text::phase_table;
 
@@ -91,15 +91,14 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
-    pub(super) fn new(is_hot: bool, is_degraded: bool, cluster: &MembersInfo) -> Scenario {
+    pub(super) fn new(is_hot: bool, is_degraded: bool, cluster: &Topology) -> Scenario {
         let name = match (is_hot, is_degraded) {
             (false, false) => "all cells",
             (true, false) => "hot cell",
             (false, true) => "all cells, node down",
             (true, true) => "hot cell, node down",
         };
-        let members = cluster.members.iter().map(|it| (it.client_address.clone(), it.is_reachable)).collect();
-        Scenario { name, is_hot, is_degraded, members, ..Scenario::default() }
+        Scenario { name, is_hot, is_degraded, members: cluster.members.clone(), ..Scenario::default() }
     }
 
     pub(super) fn on_search_done(&mut self, limit: Limit, slo_us: u64) {

@@ -34,7 +34,9 @@ pub(crate) fn run(mut options: Options, disk: Option<&Path>) -> anyhow::Result<R
     let segment_mib = options.check.segment_mib;
     let directory = local::directory(disk)?;
     cleanup::install_signal_handler();
-    let mut cluster = local::format(directory, u16::try_from(NODES)?, SINGLE_CELL, segment_mib)?;
+    let nodes = u16::try_from(NODES)?;
+    local::ensure_space(&directory, nodes, SINGLE_CELL, segment_mib)?;
+    let mut cluster = local::format(directory, nodes, SINGLE_CELL, segment_mib)?;
     cluster.start_all();
     local::leaders(&mut cluster)?;
     options.fleet.endpoints = local::endpoints(&cluster);

@@ -1,4 +1,4 @@
-//! Resource usage during a pass.
+//! Resource usage of the nodes and the generator between two samples.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -11,9 +11,10 @@ use crate::host::environment::CpuTimes;
 use crate::measure::{format_us, rounded};
 
 const MIB: f64 = 1024.0 * 1024.0;
+const SNAPSHOTS: &str = "lockstep_snapshots_total";
 const SHARD_CPU: &str = "lockstep_shard_cpu_seconds_total";
 /// CPU utilization at which queueing dominates the tail latency.
-const SATURATED: f64 = 0.75;
+pub(super) const SATURATED: f64 = 0.75;
 
 /// The counters of the nodes and the generator at one time.
 pub(super) struct Sample {
@@ -26,23 +27,30 @@ pub(super) struct Sample {
 /// Averages between two samples. CPU utilization ranges from 0 to 1.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Usage {
-    executors: u32,
+    pub(super) executors: u32,
     /// Per executor.
-    generator_cpu: f64,
+    pub(super) generator_cpu: f64,
     /// Of the generator's host.
-    host_cpu: f64,
-    host_steal: f64,
+    pub(super) host_cpu: f64,
+    pub(super) host_steal: f64,
+    pub(super) host_cores: u32,
     pub(super) nodes: Vec<NodeUsage>,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct NodeUsage {
     pub(super) endpoint: String,
+    /// The cells that the node hosts.
+    pub(super) cells: u32,
+    /// The shards that can have one of them.
     pub(super) shards: u32,
+    /// Of the whole process, in cores.
+    pub(super) cpu: f64,
     /// Of the busiest shard.
     pub(super) shard_cpu: f64,
     pub(super) memory_mib: f64,
     pub(super) wal_mib_per_second: f64,
+    pub(super) peer_mib_per_second: f64,
     /// Rounded up to a histogram bucket.
     pub(super) wal_p99_us: u64,
     /// Completed by the cell with the fewest.
@@ -83,18 +91,18 @@ impl Sample {
         let seconds = (self.at - before.at).as_secs_f64();
         let nodes = self.nodes.iter().zip(&before.nodes).map(|((endpoint, now), (_, before))| {
             let increase = now.since(before);
+            let cells = now.series(SNAPSHOTS).map(|_| 1).sum();
             NodeUsage {
                 endpoint: endpoint.clone(),
-                shards: now.series(SHARD_CPU).map(|_| 1).sum(),
+                cells,
+                shards: now.series(SHARD_CPU).map(|_| 1).sum::<u32>().min(cells),
+                cpu: increase.sum("process_cpu_seconds_total", &[]) / seconds,
                 shard_cpu: increase.series(SHARD_CPU).map(|(_, cpu)| cpu / seconds).fold(0.0, f64::max),
                 memory_mib: now.sum("process_resident_memory_bytes", &[]) / MIB,
                 wal_mib_per_second: increase.sum("lockstep_wal_written_bytes_total", &[]) / MIB / seconds,
+                peer_mib_per_second: increase.sum("lockstep_peer_sent_bytes_total", &[]) / MIB / seconds,
                 wal_p99_us: rounded(increase.p99("lockstep_wal_write_duration_seconds") * 1e6).into(),
-                snapshots: increase
-                    .series("lockstep_snapshots_total")
-                    .map(|(_, count)| rounded(count))
-                    .min()
-                    .unwrap_or(0),
+                snapshots: increase.series(SNAPSHOTS).map(|(_, count)| rounded(count)).min().unwrap_or(0),
                 snapshot_mib_per_second: increase.sum("lockstep_snapshot_written_bytes_total", &[])
                     / MIB
                     / seconds,
@@ -103,17 +111,20 @@ impl Sample {
         let [host_cpu, host_steal] = self.host.since(before.host);
         let generator_cpu =
             (self.generator - before.generator).as_secs_f64() / seconds / f64::from(executors);
-        Usage { executors, generator_cpu, host_cpu, host_steal, nodes: nodes.collect() }
+        // A node that has retired all of its cells only redirects.
+        let nodes = nodes.filter(|node| node.cells > 0).collect();
+        Usage { executors, generator_cpu, host_cpu, host_steal, host_cores: self.host.cores, nodes }
     }
 }
 
 impl Usage {
-    /// Returns `None` without the nodes' metrics.
-    pub(super) fn write_cost(&self, writes_per_second: f64) -> Option<WriteCost> {
+    /// Returns `None` without the nodes' metrics. The writes must have been spread evenly over all `cells`.
+    pub(super) fn write_cost(&self, writes_per_second: f64, cells: u16) -> Option<WriteCost> {
         let busiest = self.nodes.iter().max_by(|a, b| a.shard_cpu.total_cmp(&b.shard_cpu))?;
         let us_per_write = |cpu: f64, threads: u32| cpu * f64::from(threads) * 1e6 / writes_per_second;
         let generator_us = us_per_write(self.generator_cpu, self.executors);
-        let shard_us = us_per_write(busiest.shard_cpu, busiest.shards);
+        let share = f64::from(busiest.cells) / f64::from(cells);
+        let shard_us = us_per_write(busiest.shard_cpu, busiest.shards) / share;
         Some(WriteCost { generator_us, shard_us, generator_cores_per_shard: generator_us / shard_us })
     }
 
@@ -155,11 +166,13 @@ mod tests {
 
     #[test]
     fn write_cost_counts_all_executors_and_shards() {
-        let node = |shard_cpu| NodeUsage { shards: 4, shard_cpu, ..NodeUsage::default() };
+        let node = |shard_cpu| NodeUsage { cells: 8, shards: 4, shard_cpu, ..NodeUsage::default() };
         let nodes = vec![node(0.125), node(0.25)];
         let usage = Usage { executors: 3, generator_cpu: 0.5, nodes, ..Usage::default() };
         let cost = WriteCost { generator_us: 15.0, shard_us: 10.0, generator_cores_per_shard: 1.5 };
-        assert_eq!(usage.write_cost(100_000.0), Some(cost));
+        assert_eq!(usage.write_cost(100_000.0, 8), Some(cost));
+        // In two groups, a node sees half of the writes.
+        assert_eq!(usage.write_cost(100_000.0, 16).map(|cost| cost.shard_us), Some(20.0));
     }
 
     #[test]
