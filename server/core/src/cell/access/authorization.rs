@@ -162,7 +162,7 @@ impl<'a> Authorizer<'a> {
             let detail = if self.access.is_denied(call.subject.key) {
                 ON_DENY_LIST
             } else {
-                "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy"
+                "the token or certificate is missing or not in the policy, which must list every caller of a proxy"
             };
             return Denial { status: Status::Unauthenticated, detail: detail.to_owned() };
         }
