@@ -3,7 +3,7 @@
 import { ClosedError, checkKeys, InvalidArgumentError, invalid, LockBusyError } from "./errors.js";
 import { followLeader, type Holder, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
-import type { Hold, Lock } from "./lock.js";
+import { CLIENT_CLOSED, type Hold, type Lock } from "./lock.js";
 import {
   type AbortOptions,
   checkSignal,
@@ -168,14 +168,14 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Abandons pending calls, and releases all locks except leases. Locks that are still in use count as lost.
+   * Abandons pending calls, and releases all locks except leases. The signals of locks that are still in use abort.
    * In an outage it resolves after 2 s, and the locks expire with their TTL.
    */
   close(): Promise<void> {
     if (!this.#closed.signal.aborted) {
       const error = new ClosedError("the client is closed");
       this.#closed.abort(error);
-      for (const session of this.#sessions.values()) session.end("the client was closed");
+      for (const session of this.#sessions.values()) session.end(CLIENT_CLOSED);
       this.#closing = keepProcessAlive(this.#transport.close(error));
     }
     return Promise.resolve(this.#closing);
@@ -198,7 +198,7 @@ export class Client implements AsyncDisposable {
       if (isAbortOf(hold.signal, error)) return true;
       if (!hold.signal.aborted || hold.isHeld) throw error;
       // For example, the resource has rejected the old fence.
-      this.#transport.warn(`the former leader of ${hold.name} failed: ${error}`);
+      this.#transport.log.warn(`the former leader of ${hold.name} failed: ${error}`);
       return true;
     } finally {
       resign.close();

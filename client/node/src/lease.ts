@@ -93,7 +93,7 @@ export async function acquireLease(
   signal: AbortSignal,
 ): Promise<Lease | Miss> {
   const id = { name: request.name, key: randomUUID() };
-  const identity = { key: id.key, ttl_ms: ttlMs, owner: transport.settings.clientId };
+  const identity = () => ({ key: id.key, ttl_ms: ttlMs, owner: transport.settings.clientId });
   try {
     const { body, sentAtMs } = await request.poll(transport, "acquire-lease", identity, signal);
     if (!body.grant) return missOf(body.outcome);

@@ -38,6 +38,9 @@ export interface Lock extends AsyncDisposable {
   release(): Promise<boolean>;
 }
 
+/** The one reason for a loss that the application has asked for, and that needs no warning. */
+export const CLIENT_CLOSED = "the client was closed";
+
 export class Hold implements Lock {
   readonly name: string;
   readonly slot: number;
@@ -116,7 +119,7 @@ export class Hold implements Lock {
     if (this.#loss || this.#release) return;
     this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
     this.#stop.abort(this.#loss);
-    this.#transport.warn(this.#loss.message);
+    if (reason !== CLIENT_CLOSED) this.#transport.log.onLost(this.name, reason);
   }
 
   onReleaseRequested(): void {

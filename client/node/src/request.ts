@@ -112,10 +112,10 @@ export class LockRequest {
   async poll(
     transport: Transport,
     method: "acquire" | "acquire-lease",
-    identity: object,
+    identity: () => object,
     signal: AbortSignal,
   ): Promise<Reply<Replies["acquire"]>> {
-    const body = () => ({ ...this.#fields, ...identity, wait_ms: this.#waitMs() });
+    const body = () => ({ ...this.#fields, ...identity(), wait_ms: this.#waitMs() });
     for (;;) {
       const reply = await transport.call(method, body, { signal, pollMs: Math.min(this.#waitMs(), POLL_MS) });
       signal.throwIfAborted();

@@ -6,14 +6,14 @@ import { hasCode, UnavailableError } from "./errors.js";
 import { Hold } from "./lock.js";
 import { type Grant, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
-import { abortable, CLEANUP_WAIT_MS, Deadline, Scope, sleep, waitAtMost } from "./time.js";
+import { abortable, CLEANUP_WAIT_MS, Deadline, Gate, Scope, sleep, waitAtMost } from "./time.js";
 import type { Transport } from "./transport.js";
 
 const SESSION_ENDED = ["SESSION_EXPIRED", "SESSION_UNKNOWN", "SESSION_MOVED"];
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
 /** How many acquires may be in transit. The cluster remembers only 64 request ids that were overtaken. */
-const LANES = 48;
-/** An acquire without a reply counts as queued after this time, and frees its lane. */
+const TRANSIT_MAX = 48;
+/** An acquire without a reply counts as queued after this time. */
 const TRANSIT_MS = 100;
 const NOT_RENEWED = "it was not renewed within ttlMs, because of an outage, a pause or a blocked event loop";
 
@@ -33,8 +33,7 @@ export class Session {
   readonly #life = new Scope();
   readonly #opened: Promise<Deadline>;
   readonly #claims = new Set<Claim>();
-  /** Each resolves when its lane is free. The first is the next to be used. */
-  readonly #lanes: Promise<unknown>[] = Array(LANES).fill(Promise.resolve());
+  readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
   /** A secret. Empty until the session is open. */
   #handle = "";
   #deadline: Deadline | undefined;
@@ -109,16 +108,14 @@ export class Session {
     return this.#deadline;
   }
 
-  /** Paces a burst, whose requests would otherwise each open a connection, and overtake each other. */
-  #send(claim: Claim, signal: AbortSignal) {
-    const lane = this.#lanes.shift() as Promise<unknown>;
-    const reply = abortable(lane, signal).then(() => {
-      claim.requestId = ++this.#lastRequestId;
-      const identity = { session: this.#handle, request_id: claim.requestId };
-      return claim.request.poll(this.#transport, "acquire", identity, signal);
-    });
-    this.#lanes.push(lane.then(() => waitAtMost(TRANSIT_MS, Promise.allSettled([reply]))));
-    return reply;
+  /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */
+  async #send(claim: Claim, signal: AbortSignal) {
+    const identity = () => {
+      claim.requestId ||= ++this.#lastRequestId;
+      return { session: this.#handle, request_id: claim.requestId };
+    };
+    const leave = await this.#transit.enter(signal);
+    return claim.request.poll(this.#transport, "acquire", identity, signal).finally(leave);
   }
 
   async #keepAlive(deadline: Deadline, openedAtMs: number): Promise<never> {
@@ -193,7 +190,7 @@ export class Session {
   }
 
   #call<M extends "keep-alive" | "get-session" | "release" | "cancel">(method: M, fields: object) {
-    const options = { signal: this.#life.signal, outlastsRotation: true };
+    const options = { signal: this.#life.signal, outlastsDenial: true };
     return this.#transport.call(method, { session: this.#handle, ...fields }, options);
   }
 

@@ -1,8 +1,10 @@
 //! The client's options, checked and combined with the environment.
+//!
+//! Errors name a path or an address by its setting and never quote it, because it may be a misplaced secret.
 
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
-import { createSecureContext } from "node:tls";
+import { type ConnectionOptions, createSecureContext } from "node:tls";
 import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid } from "./errors.js";
 
 /** The settings of a client. An option takes precedence over its environment variable. */
@@ -18,7 +20,7 @@ export interface ClientOptions {
   clientId?: string;
   /** Enables TLS, as does an `https://` proxy or any `LOCKSTEP_TLS_*` file. */
   tls?: TlsOptions;
-  /** A bearer token. It needs TLS, unless every proxy is on loopback. Default: `LOCKSTEP_AUTH_TOKEN`. */
+  /** A bearer token. It needs TLS, except on loopback. Default: `LOCKSTEP_AUTH_TOKEN`, if no token file is set. */
   token?: string;
   /** The path of a file with the token, which may be replaced at any time. Default: `LOCKSTEP_TOKEN_FILE`. */
   tokenFile?: string;
@@ -49,7 +51,7 @@ export interface Settings {
   ttlMs: number;
   clientId: string;
   logger: Logger;
-  tls(): { ca?: string; cert?: string; key?: string };
+  tls(): ConnectionOptions;
   token(): string | undefined;
 }
 
@@ -65,7 +67,7 @@ export function resolveSettings(options: ClientOptions): Settings {
   if (typeof logger?.warn !== "function") throw invalid("logger", "an object with a warn method", logger);
 
   const tls = resolveTls(options.tls ?? {}, env);
-  const usesTls = options.tls !== undefined || Object.values(tls()).some(Boolean);
+  const usesTls = options.tls !== undefined || Boolean(tls().ca || tls().cert);
   const addresses = String(proxy).split(",");
   const proxies = addresses.map((address) => parseProxy(address.trim(), usesTls));
   const token = resolveToken(options, env);
@@ -82,10 +84,12 @@ function parseProxy(address: string, usesTls: boolean): URL {
   const text = /^[^/]+:\d+$/.test(address) ? `${usesTls ? "https" : "http"}://${address}` : address;
   const url = URL.canParse(text) ? new URL(text) : undefined;
   if (!url || !/^https?:$/.test(url.protocol) || url.href !== `${url.origin}/`) {
-    throw invalid("a proxy", "host:port, http://host:port or https://host:port", address);
+    throw new InvalidArgumentError(
+      "each proxy (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port, without a user, password or path",
+    );
   }
   if (usesTls && url.protocol === "http:")
-    throw invalid("a proxy", "host:port or https:// with TLS", address);
+    throw invalid("a proxy", "host:port or https:// with TLS", url.origin);
   return url;
 }
 
@@ -95,29 +99,38 @@ function isLoopback(url: URL): boolean {
 
 function resolveTls(options: TlsOptions, env: Env): Settings["tls"] {
   checkKeys(options, ["caFile", "certFile", "keyFile"]);
-  const ca = followFile(options.caFile ?? env.LOCKSTEP_TLS_CA);
-  const cert = followFile(options.certFile ?? env.LOCKSTEP_TLS_CERT);
-  const key = followFile(options.keyFile ?? env.LOCKSTEP_TLS_KEY);
+  const ca = followFile(options.caFile ?? env.LOCKSTEP_TLS_CA, "tls.caFile (LOCKSTEP_TLS_CA)");
+  const cert = followFile(options.certFile ?? env.LOCKSTEP_TLS_CERT, "tls.certFile (LOCKSTEP_TLS_CERT)");
+  const key = followFile(options.keyFile ?? env.LOCKSTEP_TLS_KEY, "tls.keyFile (LOCKSTEP_TLS_KEY)");
   if (Boolean(cert()) !== Boolean(key())) {
     throw new InvalidArgumentError(
       "set both tls.certFile and tls.keyFile (LOCKSTEP_TLS_CERT, LOCKSTEP_TLS_KEY)",
     );
   }
-  const read = () => ({ ca: ca(), cert: cert(), key: key() });
-  try {
-    createSecureContext(read());
-  } catch (cause) {
-    throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
-  }
-  return read;
+  let current: ConnectionOptions | undefined;
+  return () => {
+    const files = { ca: ca(), cert: cert(), key: key() };
+    if (current && current.ca === files.ca && current.cert === files.cert && current.key === files.key) {
+      return current;
+    }
+    try {
+      // Connections share the context, which is slow to build. The agents pool them by the files' contents.
+      current = { ...files, secureContext: createSecureContext(files) };
+    } catch (cause) {
+      // In a rotation, the certificate and the key do not match for a moment.
+      if (!current)
+        throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
+    }
+    return current;
+  };
 }
 
 function resolveToken(options: ClientOptions, env: Env): Settings["token"] {
+  if (options.token !== undefined && options.tokenFile)
+    throw new InvalidArgumentError("set a token or a token file, not both");
   const fromEnv = { token: env.LOCKSTEP_AUTH_TOKEN || undefined, tokenFile: env.LOCKSTEP_TOKEN_FILE };
   const { token, tokenFile } = options.token !== undefined || options.tokenFile ? options : fromEnv;
-  if (token !== undefined && tokenFile)
-    throw new InvalidArgumentError("set a token or a token file, not both");
-  const read = tokenFile ? followFile(tokenFile) : () => token?.trim();
+  const read = tokenFile ? followFile(tokenFile, "tokenFile (LOCKSTEP_TOKEN_FILE)") : () => token?.trim();
   if (!/^[!-~]+$/.test(read() ?? "none")) {
     throw new InvalidArgumentError("the token must be one word of ASCII, as from `lockstep token create`");
   }
@@ -129,21 +142,21 @@ function resolveToken(options: ClientOptions, env: Env): Settings["token"] {
  *
  * Reads are synchronous, so that keep-alives never wait for the application's work in the thread pool.
  */
-function followFile(path: string | undefined): () => string | undefined {
+function followFile(path: string | undefined, setting: string): () => string | undefined {
   if (!path) return () => undefined;
-  // Anything else is a secret that was passed in place of its path, and must not appear in an error.
-  if (typeof path !== "string" || path.includes("\n")) {
-    throw new InvalidArgumentError("a TLS or token file must be given as a path, not as its contents");
-  }
   let contents = "";
   const read = () => {
     try {
       contents = readFileSync(path, "utf8").trim() || contents;
-    } catch (cause) {
-      if (!contents) throw new InvalidArgumentError(`cannot read ${path}: ${cause}`, { cause });
+    } catch (error) {
+      if (contents) return contents;
+      const { code } = error as NodeJS.ErrnoException;
+      throw new InvalidArgumentError(
+        `cannot read ${setting}: ${code}; it must be a file's path, not its contents`,
+      );
     }
     return contents;
   };
-  if (!read()) throw new InvalidArgumentError(`${path} is empty`);
+  if (!read()) throw new InvalidArgumentError(`the file in ${setting} is empty`);
   return read;
 }

@@ -1,4 +1,4 @@
-//! Cancellation and deadlines.
+//! Cancellation, deadlines and pacing.
 //!
 //! No timer or socket of this package keeps the process alive, except the timer of `keepProcessAlive`.
 
@@ -73,6 +73,41 @@ export class Deadline {
       else this.#onPassed();
     };
     return setTimeout(onTimer, Math.min(this.remainingMs, TIMER_MS_MAX)).unref();
+  }
+}
+
+/** Paces a burst: admits `width` callers at a time, in order, each for at most `stayMsMax`. */
+export class Gate {
+  readonly #stayMsMax: number;
+  readonly #queue = new Set<() => void>();
+  #vacancies: number;
+
+  constructor(width: number, stayMsMax: number) {
+    this.#vacancies = width;
+    this.#stayMsMax = stayMsMax;
+  }
+
+  /** Resolves to the function that leaves the gate. Calling it again is harmless. */
+  enter(signal: AbortSignal): Promise<() => void> {
+    const entered = new Promise<() => void>((resolve) => {
+      this.#queue.add(() => {
+        const stay = new Promise<void>((leave) => (signal.aborted ? leave() : resolve(leave)));
+        waitAtMost(this.#stayMsMax, stay).then(() => {
+          this.#vacancies++;
+          this.#admit();
+        });
+      });
+    });
+    this.#admit();
+    return abortable(entered, signal);
+  }
+
+  #admit(): void {
+    const [next] = this.#queue;
+    if (!next || this.#vacancies === 0) return;
+    this.#queue.delete(next);
+    this.#vacancies--;
+    next();
   }
 }
 

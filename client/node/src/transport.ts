@@ -1,22 +1,42 @@
 //! HTTP requests to the proxies, with retries and failover. Every request of the API is safe to repeat.
+//!
+//! Each concurrent request needs a connection, and each handshake takes milliseconds on the event loop. Hundreds at once
+//! would make a healthy proxy look frozen, and the failover would repeat them. New connections are therefore paced.
 
 import * as http from "node:http";
 import * as https from "node:https";
 import { text } from "node:stream/consumers";
 import { InvalidArgumentError, LockstepError, PermissionDeniedError, UnavailableError } from "./errors.js";
+import { Log } from "./log.js";
 import type { Problem, Replies } from "./protocol.js";
 import type { Settings } from "./settings.js";
-import { CLEANUP_WAIT_MS, Scope, sleep, waitAtMost } from "./time.js";
+import { CLEANUP_WAIT_MS, Gate, Scope, sleep, waitAtMost } from "./time.js";
 
 /** The timeout of a call that does not wait for a lock, including its retries. */
 export const CALL_TIMEOUT_MS = 10_000;
 const PROBE_INTERVAL_MS = 1_000;
-const RETRY_LOG_INTERVAL_MS = 2_000;
+/** How many long polls, and how many other calls, may be connecting at once. */
+const CONNECTING_MAX = 8;
+/** After this time, a connection to a frozen proxy no longer delays others. */
+const CONNECTING_MS_MAX = 1_000;
 /** Shorter than the proxy's own limit, so that requests rarely meet a closing connection. */
 const IDLE_CONNECTION_MS = 30_000;
-/** An open leaves its connection ready for the first keep-alive, which then needs no handshake. */
-const KEEP_ALIVE_PATHS = ["/v1/open-session", "/v1/keep-alive"];
+/** These are never paced, and have their own connections. An open leaves one ready for the first keep-alive. */
+const URGENT_PATHS = ["/v1/open-session", "/v1/keep-alive", "/livez"];
 const TLS_ERROR = /CERT|^ERR_(TLS|SSL)_|^UNABLE_TO_|^EPROTO$/;
+const SET_CA = "set tls.caFile (LOCKSTEP_TLS_CA) to the cluster's CA certificate";
+const TLS_ADVICE = [
+  {
+    pattern: /wrong version number|packet length too long/,
+    advice: "the proxy does not use TLS, so remove the tls option, LOCKSTEP_TLS_* and https://",
+  },
+  {
+    pattern: /alert/,
+    advice: "check that tls.certFile (LOCKSTEP_TLS_CERT) is from the cluster's CA and has not expired",
+  },
+  { pattern: /altnames/, advice: "connect by a name in the proxy's certificate" },
+  { pattern: /expired|not yet valid/, advice: "check the proxy's certificate and this host's clock" },
+];
 
 export interface CallOptions {
   signal?: AbortSignal;
@@ -24,8 +44,8 @@ export interface CallOptions {
   timeoutMs?: number;
   /** How long a healthy proxy may stay silent, because the request is a long poll or a stream. */
   pollMs?: number;
-  /** Whether to retry rejected credentials too, which a rotation of their files may repair. */
-  outlastsRotation?: boolean;
+  /** Whether to retry a denial too, which a rotation of the credentials or the policy may repair. */
+  outlastsDenial?: boolean;
 }
 
 export interface Reply<T> {
@@ -57,7 +77,7 @@ class Peer {
   readonly #settings: Settings;
   readonly #module: typeof http | typeof https;
   readonly #calls: http.Agent;
-  readonly #keepAlives: http.Agent;
+  readonly #urgentCalls: http.Agent;
   #probe: { atMs: number; isAlive: Promise<boolean> } | undefined;
 
   constructor(url: URL, settings: Settings) {
@@ -65,29 +85,41 @@ class Peer {
     this.#settings = settings;
     this.#module = url.protocol === "https:" ? https : http;
     this.#calls = new this.#module.Agent({ keepAlive: true, timeout: IDLE_CONNECTION_MS });
-    this.#keepAlives = new this.#module.Agent({ keepAlive: true, timeout: IDLE_CONNECTION_MS });
+    this.#urgentCalls = new this.#module.Agent({ keepAlive: true, timeout: IDLE_CONNECTION_MS });
   }
 
   /** Sends a POST, or without a body a GET. Aborts `scope` if the proxy is ever silent for `silenceMs`. */
-  send(path: string, body: object | null, silenceMs: number, scope: Scope): Promise<http.IncomingMessage> {
+  send(
+    path: string,
+    body: object | null,
+    silenceMs: number,
+    scope: Scope,
+    onSent?: () => void,
+  ): Promise<http.IncomingMessage> {
     const token = this.#settings.token();
     const request = this.#module.request(new URL(path, this.url), {
       ...this.#settings.tls(),
       method: body ? "POST" : "GET",
       headers: { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) },
-      agent: KEEP_ALIVE_PATHS.includes(path) ? this.#keepAlives : this.#calls,
-      timeout: silenceMs,
+      agent: URGENT_PATHS.includes(path) ? this.#urgentCalls : this.#calls,
       signal: scope.signal,
     });
     request.on("socket", (socket) => socket.unref());
     const onSilence = () => scope.abort(new SilenceError(`no response within ${silenceMs} ms`));
-    request.on("timeout", onSilence);
-    // The socket's timeout takes twice as long during a TLS handshake.
-    const timer = setTimeout(onSilence, silenceMs).unref();
+    // After a busy event loop, timers run before the responses that have arrived are read.
+    let verdict: NodeJS.Immediate | undefined;
+    const timer = setTimeout(() => {
+      verdict = setImmediate(onSilence);
+    }, silenceMs).unref();
     return new Promise<http.IncomingMessage>((resolve, reject) => {
-      request.on("response", resolve).on("error", reject);
-      request.end(body ? JSON.stringify(body) : undefined);
-    }).finally(() => clearTimeout(timer));
+      request
+        .on("response", (response) => resolve(response.setTimeout(silenceMs, onSilence)))
+        .on("error", reject);
+      request.end(body ? JSON.stringify(body) : undefined, onSent);
+    }).finally(() => {
+      clearTimeout(timer);
+      clearImmediate(verdict);
+    });
   }
 
   /** Tells a frozen proxy from one that has nothing to report. Concurrent long polls share one request. */
@@ -107,22 +139,28 @@ class Peer {
 
   close(): void {
     this.#calls.destroy();
-    this.#keepAlives.destroy();
+    this.#urgentCalls.destroy();
   }
 }
 
 export class Transport {
   readonly settings: Settings;
+  readonly log: Log;
   readonly #peers: Peer[];
+  /** Two gates, so that a release or a renewal does not queue behind a crowd of waiters. */
+  readonly #pollGate = new Gate(CONNECTING_MAX, CONNECTING_MS_MAX);
+  readonly #callGate = new Gate(CONNECTING_MAX, CONNECTING_MS_MAX);
   readonly #closed = new Scope();
   readonly #unfinished = new Set<Promise<unknown>>();
   /** The index of the proxy that gets new requests. */
   #current = 0;
   #lastFailure: string | undefined;
-  #nextLogAtMs = 0;
+  /** Once true, rejected credentials count as an outage, because they are probably being rotated. */
+  #hasAuthenticated = false;
 
   constructor(settings: Settings) {
     this.settings = settings;
+    this.log = new Log(settings.logger);
     this.#peers = settings.proxies.map((url) => new Peer(url, settings));
   }
 
@@ -144,9 +182,12 @@ export class Transport {
     const scope = new Scope(this.#closed.signal, options.signal);
     scope.abortAfter(options.timeoutMs ?? Infinity, () => this.unavailable(method));
     const attempts = new Attempts(this.settings, options);
+    const path = `/v1/${method}`;
+    const gate = options.pollMs ? this.#pollGate : this.#callGate;
     try {
       for (let retries = 0; ; retries++) {
         scope.signal.throwIfAborted();
+        const leave = URGENT_PATHS.includes(path) ? undefined : await gate.enter(scope.signal);
         const index = this.#current;
         const peer = this.#peers[index] as Peer;
         const attempt = new Scope(scope.signal);
@@ -155,21 +196,22 @@ export class Transport {
         try {
           const sentAtMs = performance.now();
           const request = typeof body === "function" ? body() : body;
-          const response = await peer.send(`/v1/${method}`, request, attempts.silenceMs, attempt);
+          const response = await peer.send(path, request, attempts.silenceMs, attempt, leave);
           for await (const message of messages(response)) {
             attempts.onSuccess();
-            this.#lastFailure = undefined;
+            this.#onSuccess();
             yield { body: message as Replies[M], sentAtMs, retries };
           }
           failure = new Error("the response ended");
         } catch (error) {
           failure = attempt.signal.aborted ? attempt.signal.reason : error;
         } finally {
+          leave?.();
           clearInterval(probes);
           attempt.close();
         }
         scope.signal.throwIfAborted();
-        const delayMs = attempts.onFailure(failure);
+        const delayMs = attempts.onFailure(failure, this.#hasAuthenticated);
         this.#onRetry(method, index, failure);
         await sleep(delayMs, scope.signal);
       }
@@ -178,25 +220,22 @@ export class Transport {
     }
   }
 
+  #onSuccess(): void {
+    this.#hasAuthenticated = true;
+    this.#lastFailure = undefined;
+    this.log.onSuccess();
+  }
+
   #onRetry(method: string, index: number, failure: Error): void {
     const isOverQuota = failure instanceof Rejection && failure.problem.reason === "QUOTA_EXCEEDED";
     if (this.#current === index && !isOverQuota) this.#current = (index + 1) % this.#peers.length;
-    // A failed connection to a name with several addresses has a code, but no message.
-    const cause = failure.message || (failure as NodeJS.ErrnoException).code;
-    this.#lastFailure = `proxy ${this.#peers[index]?.url.host}: ${cause}`;
-    if (performance.now() >= this.#nextLogAtMs) {
-      this.#nextLogAtMs = performance.now() + RETRY_LOG_INTERVAL_MS;
-      this.warn(`retrying ${method}: ${this.#lastFailure}`);
-    }
+    this.#lastFailure = `proxy ${this.#peers[index]?.url.host}: ${explain(failure)}`;
+    this.log.onRetry(method, this.#lastFailure);
   }
 
   unavailable(operation: string): UnavailableError {
     const cause = this.#lastFailure ?? `no response from proxy ${this.#peers[this.#current]?.url.host}`;
     return new UnavailableError(`${operation} timed out (${cause}); check that the proxy and cluster are up`);
-  }
-
-  warn(message: string): void {
-    this.settings.logger.warn(`lockstep: ${message}`);
   }
 
   /** Lets `work` continue in the background, and makes `close` wait for it. Its failure may go unobserved. */
@@ -240,12 +279,13 @@ class Attempts {
   }
 
   /** Returns the delay before the next attempt in ms, or throws the call's error. */
-  onFailure(failure: NodeJS.ErrnoException): number {
+  onFailure(failure: NodeJS.ErrnoException, hasAuthenticated: boolean): number {
     const problem = failure instanceof Rejection ? failure.problem : undefined;
     if (failure instanceof SilenceError) this.#silences++;
     this.#tlsFailures = TLS_ERROR.test(failure.code ?? "") ? this.#tlsFailures + 1 : 0;
-    const error = problem ? permanentError(failure.message, problem) : this.#tlsError(failure);
-    if (error && !(error instanceof PermissionDeniedError && this.#options.outlastsRotation)) throw error;
+    const error = problem ? permanentError(explain(failure), problem) : this.#tlsError(failure);
+    const mayBeRotation = problem?.status === 403 ? this.#options.outlastsDenial : hasAuthenticated;
+    if (error && !(error instanceof PermissionDeniedError && mayBeRotation)) throw error;
     const backoffMs = Math.min(20 * 2 ** this.#failures++, this.#settings.ttlMs / 20, 1_000);
     return Math.max(backoffMs * (0.5 + Math.random() / 2), problem?.retry_after_ms ?? 0);
   }
@@ -253,9 +293,25 @@ class Attempts {
   /** One proxy with a bad certificate is an outage. If all fail, the client's settings are probably wrong. */
   #tlsError(cause: Error): LockstepError | undefined {
     if (this.#tlsFailures < this.#settings.proxies.length) return undefined;
-    const message = `TLS failed: ${cause.message.trim()}; check the CA, the certificate and the proxy's host name`;
-    return new PermissionDeniedError(message, { cause });
+    return new PermissionDeniedError(explain(cause), { cause });
   }
+}
+
+/** Describes a failed attempt. If a setting may be wrong, names it. */
+function explain(failure: NodeJS.ErrnoException): string {
+  const { message, code = "" } = failure;
+  if (failure instanceof Rejection) {
+    const { status, reason } = failure.problem;
+    if (status === 401)
+      return `${message}; check the token (LOCKSTEP_TOKEN_FILE) or the certificate (LOCKSTEP_TLS_CERT)`;
+    if (status === 400 && !reason)
+      return `${message}; if the proxy uses TLS, ${SET_CA}, and use no http:// address`;
+  }
+  // A failed connection to a name with several addresses has a code, but no message.
+  if (!TLS_ERROR.test(code)) return message || code;
+  // OpenSSL surrounds its reason with addresses and source locations.
+  const reason = /SSL routines:[^:]*:([^:]+)/.exec(message)?.[1] ?? message.trim();
+  return `TLS failed: ${reason}; ${TLS_ADVICE.find(({ pattern }) => pattern.test(reason))?.advice ?? SET_CA}`;
 }
 
 function permanentError(message: string, { status, reason: code }: Problem): LockstepError | undefined {

@@ -211,7 +211,7 @@ test("lead campaigns again after a loss or request, and resigns once its work ha
 });
 
 test("close ends locks, waits and observers", async (t) => {
-  const { client, name } = setUp(t);
+  const { client, name, warnings } = setUp(t);
   const lock = await client.acquire(name, { value: "a" });
   const observer = client.observe(name);
   assert.equal((await observer.next()).value.value, "a");
@@ -223,6 +223,7 @@ test("close ends locks, waits and observers", async (t) => {
   assert.ok(lock.signal.aborted && (await next).done);
   await assert.rejects(client.acquire(name), ClosedError);
   assert.deepEqual(await setUp(t).client.holders(name), []);
+  assert.deepEqual(warnings, []);
 });
 
 test("an invalid argument states the valid choices", async (t) => {
@@ -239,12 +240,37 @@ test("an invalid argument states the valid choices", async (t) => {
     [() => new Client({ env: { LOCKSTEP_PROXY: "edge1" } }), /host:port/],
     [() => new Client({ env: {}, proxy: "127.0.0.1.example.com:7410", token: "secret" }), /plaintext/],
     [() => new Client({ env: {}, proxy: "http://edge1:7410", tls: {} }), /https/],
-    [() => new Client({ env: {}, tls: { keyFile: "-----BEGIN\nsecret" } }), /a path, not as its contents$/],
-    [() => new Client({ env: {}, tokenFile: "/missing" }), /cannot read \/missing/],
+    [() => new Client({ env: {}, tokenFile: "/missing" }), /cannot read tokenFile .*ENOENT/],
   ];
   for (const [call, message] of cases) {
     await assert.rejects(async () => call(), { name: InvalidArgumentError.name, message });
   }
+});
+
+test("a misplaced secret appears in no error", () => {
+  const cases = [
+    { LOCKSTEP_TOKEN_FILE: "hunter2" },
+    { LOCKSTEP_TOKEN_FILE: "hunter2\0" },
+    { LOCKSTEP_AUTH_TOKEN: "Bearer hunter2" },
+    { LOCKSTEP_TLS_KEY: "-----BEGIN\nhunter2" },
+    { LOCKSTEP_TLS_KEY: "hunter2" },
+    { LOCKSTEP_PROXY: "https://user:hunter2@edge1:7410" },
+    { LOCKSTEP_PROXY: "user:hunter2,x@edge1:7410" },
+    { LOCKSTEP_PROXY: "https://edge1:7410/?token=hunter2" },
+  ];
+  const isDiscreet = (error) => error instanceof InvalidArgumentError && !inspect(error).includes("hunter2");
+  for (const env of cases) assert.throws(() => new Client({ env }), isDiscreet);
+});
+
+test("an outage logs a few lines, however many locks and waiters it affects", async (t) => {
+  const { client, name, warnings } = setUp(t, { ttlMs: 2_000 });
+  const acquireAll = () => Promise.all(Array.from({ length: 200 }, (_, i) => client.acquire(`${name}/${i}`)));
+  const locks = await acquireAll();
+  const waiting = acquireAll();
+  await server.outage(() => aborted(locks[0].signal));
+  await waiting;
+  assert.ok(warnings.length <= 5, warnings.join("\n"));
+  assert.match(warnings.join("\n"), /lost \S+ \(and 199 more\): it was not renewed/);
 });
 
 test("a missing binary is explained", async () => {

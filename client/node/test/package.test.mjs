@@ -4,13 +4,13 @@ import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { TestServer } from "lockstep-client/testing";
+import { startSecuredCluster } from "./cluster.mjs";
 
 const source = join(import.meta.dirname, "..");
 const project = mkdtempSync(join(tmpdir(), "lockstep-project-"));
@@ -38,14 +38,6 @@ function write(file, text) {
   writeFileSync(join(project, file), text);
 }
 
-async function freeAddress() {
-  const listener = createServer();
-  await once(listener.listen(0, "127.0.0.48"), "listening");
-  const { port } = listener.address();
-  await once(listener.close(), "close");
-  return `127.0.0.48:${port}`;
-}
-
 before(async () => {
   server = await TestServer.start();
   env.LOCKSTEP_PROXY = server.proxy;
@@ -67,12 +59,16 @@ test("the package has its licence, and one copy of its classes for require and i
   assert.equal(run("node", "-e", program), "true\n");
 });
 
-test("every example type-checks, and the short ones run to their end", () => {
+test("every example compiles as strict TypeScript, and the short ones run to their end", () => {
   assert.equal(examples.size, readme.match(/```[jt]s/g).length);
-  const options =
-    "--strict --allowJs --checkJs --skipLibCheck --module node16 --target es2022 --outDir out".split(" ");
+  const files = [...examples].map(([file, code]) => {
+    const typed = file.replace(".mjs", ".mts");
+    write(typed, code);
+    return typed;
+  });
+  const options = "--strict --module node16 --target es2022 --outDir out".split(" ");
   const types = ["--typeRoots", join(source, "node_modules/@types")];
-  run(join(source, "node_modules/.bin/tsc"), ...options, ...types, ...examples.keys());
+  run(join(source, "node_modules/.bin/tsc"), ...options, ...types, ...files);
   assert.match(run("node", "lock.mjs"), /writing second with fence \d+/);
   assert.match(run("node", "out/using.mjs"), /slot 0 .*\nonly this host/);
   assert.match(run("node", "lease.mjs"), /deploying with fence \d+/);
@@ -106,33 +102,13 @@ test("a pending acquire keeps the process alive, but a held lock does not", asyn
   assert.equal(await Promise.race([waiter.exited, sleep(5_000, "running", { ref: false })]), 0);
 });
 
-test("the secured example works with the files of `lockstep cert`, and rejects another CA", async (t) => {
-  const lockstep = (args) => run(binary, ...args.split(" "));
-  const [client, peer, proxy, dead] = await Promise.all(Array.from({ length: 4 }, freeAddress));
-  for (const args of ["ca test", "ca other --dir other", "client shop", "node db --host 127.0.0.48"]) {
-    lockstep(`cert ${args}`);
-  }
-  lockstep(`format --data data --node 1 --cluster ${"1".repeat(32)} --cells 1 --shards 1 --segment-mib 4`);
-  write(
-    "node.toml",
-    `data = "data"
-    node = 1
-    admins = ["cert:shop"]
-    tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
-    nodes = [{ id = 1, client = "${client}", peer = "${peer}" }]
-    proxy.listen = "${proxy}"`,
-  );
-  write("policy.toml", `principals."cert:shop" = {}\nnamespaces.shop.lock = ["cert:shop"]`);
-  start(t, binary, "serve", "--config", "node.toml");
-  const tls = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key";
-  lockstep(`policy apply policy.toml --endpoints ${client} ${tls} --timeout 30s`);
-
+test("the secured example works with the files of `lockstep cert`", async (t) => {
+  const cluster = await startSecuredCluster(project);
+  t.after(() => cluster.close());
   const code = examples
     .get("secured.mjs")
-    .replace("edge1.example.com:7410", dead)
-    .replace("edge2.example.com:7410", proxy);
+    .replace("edge1.example.com:7410", "127.0.0.48:1")
+    .replace("edge2.example.com:7410", cluster.proxy);
   write("secured.mjs", code);
   assert.match(run("node", "secured.mjs"), /fence \d+/);
-  write("secured.mjs", code.replace(dead, proxy).replace("certs/ca.crt", "other/ca.crt"));
-  assert.throws(() => run("node", "secured.mjs"), /PermissionDeniedError: TLS failed/);
 });

@@ -1,0 +1,46 @@
+//! The client's warnings. Their number does not grow with the number of locks or waiters.
+
+import type { Logger } from "./settings.js";
+
+const RETRY_INTERVAL_MS_MIN = 2_000;
+const RETRY_INTERVAL_MS_MAX = 60_000;
+
+export class Log {
+  readonly #logger: Logger;
+  /** The names of the lost locks that are not logged yet, by reason. */
+  readonly #losses = new Map<string, string[]>();
+  #retryLoggedAtMs = -Infinity;
+  #retryIntervalMs = RETRY_INTERVAL_MS_MIN;
+
+  constructor(logger: Logger) {
+    this.#logger = logger;
+  }
+
+  warn(message: string): void {
+    this.#logger.warn(`lockstep: ${message}`);
+  }
+
+  /** Logs less and less often while an outage lasts. */
+  onRetry(method: string, cause: string): void {
+    if (performance.now() - this.#retryLoggedAtMs < this.#retryIntervalMs) return;
+    this.#retryLoggedAtMs = performance.now();
+    this.#retryIntervalMs = Math.min(this.#retryIntervalMs * 2, RETRY_INTERVAL_MS_MAX);
+    this.warn(`retrying ${method}: ${cause}`);
+  }
+
+  onSuccess(): void {
+    this.#retryIntervalMs = RETRY_INTERVAL_MS_MIN;
+  }
+
+  /** Locks that are lost together share one line. */
+  onLost(name: string, reason: string): void {
+    const names = this.#losses.get(reason) ?? [];
+    this.#losses.set(reason, names);
+    names.push(name);
+    if (names.length > 1) return;
+    queueMicrotask(() => {
+      this.#losses.delete(reason);
+      this.warn(`lost ${name}${names.length > 1 ? ` (and ${names.length - 1} more)` : ""}: ${reason}`);
+    });
+  }
+}

@@ -1,0 +1,61 @@
+//! A node with TLS, a policy and an embedded proxy.
+
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { writeFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { join } from "node:path";
+
+const binary = process.env.LOCKSTEP_BINARY ?? "lockstep";
+
+async function freeAddress() {
+  const listener = createServer();
+  await once(listener.listen(0, "127.0.0.48"), "listening");
+  const { port } = listener.address();
+  await once(listener.close(), "close");
+  return `127.0.0.48:${port}`;
+}
+
+/**
+ * `certs/shop.crt` and `shop.token` in `directory` may lock `/ls/shop`.
+ * The cluster knows neither `unknown.token` nor the CA and the certificate in `other/`.
+ */
+export async function startSecuredCluster(directory) {
+  const options = { cwd: directory, env: { PATH: process.env.PATH } };
+  const lockstep = (args) =>
+    String(execFileSync(binary, args.split(" "), { ...options, stdio: "pipe" })).trim();
+  const [client, peer, proxy] = await Promise.all(Array.from({ length: 3 }, freeAddress));
+  for (const dir of ["certs", "other"]) {
+    lockstep(`cert ca test --dir ${dir}`);
+    lockstep(`cert client shop --dir ${dir}`);
+  }
+  lockstep("cert node db --host 127.0.0.48");
+  lockstep("token create unknown.token");
+  lockstep(`format --data data --node 1 --cluster ${"1".repeat(32)} --cells 1 --shards 1 --segment-mib 4`);
+  writeFileSync(
+    join(directory, "node.toml"),
+    `data = "data"
+    node = 1
+    admins = ["cert:shop"]
+    tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
+    nodes = [{ id = 1, client = "${client}", peer = "${peer}" }]
+    proxy.listen = "${proxy}"`,
+  );
+  writeFileSync(
+    join(directory, "policy.toml"),
+    `principals."cert:shop" = {}
+    principals."token:shop".tokens = ["${lockstep("token create shop.token")}"]
+    namespaces.shop.lock = ["cert:shop", "token:shop"]`,
+  );
+  const node = spawn(binary, ["serve", "--config", "node.toml"], { ...options, stdio: "ignore" });
+  const exited = once(node, "exit");
+  const close = () => node.kill("SIGKILL") && exited;
+  try {
+    const tls = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key";
+    lockstep(`policy apply policy.toml --endpoints ${client} ${tls} --timeout 30s`);
+  } catch (error) {
+    await close();
+    throw error;
+  }
+  return { proxy, close };
+}
