@@ -112,7 +112,7 @@ func (c *Client) acquire(ctx context.Context, name string, options []Option, onc
 		case c.open.Err() != nil && err != nil:
 			return nil, ErrClosed
 		case ctx.Err() == nil && (errors.Is(err, errAcquireAgain) || errors.Is(err, ErrLost)):
-			c.transport.logRetry(ctx, request{method: "acquire", name: name}, attempt, err)
+			c.transport.logRetry(ctx, request{method: "acquire", name: name}, err)
 			sleep(ctx, min(backoffMin<<min(attempt, 8), time.Second))
 		case !errors.Is(err, errAcquireAgain):
 			return lock, err

@@ -230,6 +230,21 @@ func TestLeaderCampaignsAgainAndCleansUpUnderItsLock(t *testing.T) {
 	expect(t, client.Lead(background, name, "a", func(context.Context, *lockstep.Lock) error { return failure }), failure)
 }
 
+func TestErrorsOmitMisplacedSecrets(t *testing.T) {
+	for _, config := range []lockstep.Config{
+		{TokenFile: "hunter2"},
+		{CertFile: "go.mod", KeyFile: "hunter2"},
+		{Proxies: []string{"grpc://user:hunter2@a:1"}},
+		{Proxies: []string{"http://user:hunter2@a:1"}, Token: "token"},
+		{Proxies: []string{"http://a:1?token=hunter2"}, TLS: &tls.Config{}},
+		{Proxies: strings.Split("https://user:hunter2,3@a:1", ",")},
+	} {
+		if _, err := lockstep.New(config); !errors.Is(err, lockstep.ErrInvalid) || strings.Contains(err.Error(), "hunter2") {
+			t.Errorf("got %v, want ErrInvalid without the secret", err)
+		}
+	}
+}
+
 func TestInvalidArgumentsStateWhatIsValid(t *testing.T) {
 	client, name := setUp(t)
 	create := func(config lockstep.Config) error { return errorOf(lockstep.New(config)) }

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
 	"net/url"
@@ -25,7 +26,8 @@ type Config struct {
 	TTL time.Duration
 	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST:PID.
 	ClientID string
-	// Logger receives warnings about retries and lost locks. The default is [slog.Default].
+	// Logger receives warnings about lost locks, and at most one about retries every 10 s. The default is
+	// [slog.Default].
 	Logger *slog.Logger
 
 	// CAFile has the trusted CAs in PEM format, and enables TLS. The default is LOCKSTEP_TLS_CA.
@@ -71,6 +73,9 @@ func (c Config) withDefaults() Config {
 
 func (c Config) validate() error {
 	switch {
+	case strings.ContainsAny(strings.Join(c.Proxies, ""), "@?"):
+		// This precedes the errors that quote an address.
+		return errors.New("a proxy address must have no user name, password or query; use a token or a client certificate")
 	case len(c.ClientID) > 128:
 		return fmt.Errorf("ClientID must have at most 128 bytes, got %d", len(c.ClientID))
 	case c.TLS != nil && c.hasTLSFiles():
@@ -88,16 +93,33 @@ func (c Config) hasTLSFiles() bool {
 	return c.CAFile != "" || c.CertFile != ""
 }
 
+// tlsAdvice names the settings to fix after a TLS failure.
+func (c Config) tlsAdvice() string {
+	if c.TLS == nil && c.CAFile == "" {
+		return "set LOCKSTEP_TLS_CA or Config.CAFile to the cluster's CA certificate"
+	}
+	return "check the proxy's address, the CA and the client certificate"
+}
+
+// withoutPath removes the path from a file error, in case it is the secret itself, passed by mistake.
+func withoutPath(err error) error {
+	var pathError *fs.PathError
+	if errors.As(err, &pathError) {
+		return pathError.Err
+	}
+	return err
+}
+
 // token returns the current bearer token, or "" if none is configured.
 func (c Config) token() (string, error) {
 	token := c.Token
 	if c.TokenFile != "" {
 		content, err := os.ReadFile(c.TokenFile)
 		if err != nil {
-			return "", fmt.Errorf("cannot read the token: %w", err)
+			return "", fmt.Errorf("cannot read the token file (LOCKSTEP_TOKEN_FILE or Config.TokenFile): %w", withoutPath(err))
 		}
 		if token = strings.TrimSpace(string(content)); token == "" {
-			return "", fmt.Errorf("the token file %s is empty", c.TokenFile)
+			return "", errors.New("the token file is empty")
 		}
 	}
 	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
@@ -127,10 +149,10 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.CertFile != "" {
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			certificate, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
-			return &certificate, err
+			return &certificate, withoutPath(err)
 		}
 		if _, err := config.GetClientCertificate(nil); err != nil {
-			return nil, fmt.Errorf("cannot load the client certificate: %w", err)
+			return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
 		}
 	}
 	return config, nil

@@ -90,7 +90,7 @@ func (c *Client) Observe(ctx context.Context, name string) iter.Seq2[*Holder, er
 				return
 			}
 			if err == nil && ctx.Err() == nil {
-				c.transport.logRetry(ctx, r, 1, failure)
+				c.transport.logRetry(ctx, r, failure)
 				sleep(ctx, backoffMin)
 			}
 		}

@@ -24,7 +24,8 @@ var (
 	ErrUnavailable = errors.New("the cluster is unavailable")
 	// ErrInvalid means that a name, option or setting is wrong.
 	ErrInvalid = errors.New("invalid argument")
-	// ErrDenied means that a certificate or token was rejected, or lacks a permission.
+	// ErrDenied means that a certificate or token was rejected, or lacks a permission. Once a call has
+	// succeeded, the client retries rejected credentials for up to a minute, because they may be rotating.
 	ErrDenied = errors.New("access denied")
 	// ErrLimit means that the call exceeds a limit of the cluster or its policy, which the message names.
 	ErrLimit = errors.New("limit exceeded")

@@ -6,6 +6,7 @@ import (
 	"context"
 	"io"
 	"log"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -59,6 +60,41 @@ func TestOutageBoundsEveryTimedCall(t *testing.T) {
 	resume()
 	expect(t, receive(t, standby), nil)
 	expect(t, lock.Release(background), lockstep.ErrLost)
+}
+
+// A lineCounter counts the records of a log.
+type lineCounter struct{ atomic.Int32 }
+
+func (c *lineCounter) Write(line []byte) (int, error) {
+	c.Add(1)
+	return len(line), nil
+}
+
+func TestOutageIsLoggedPerClient(t *testing.T) {
+	holder, name := setUp(t)
+	must(holder.Acquire(background, name))
+	var isDown atomic.Bool
+	var lines lineCounter
+	config := server.Config()
+	config.Logger = slog.New(slog.NewTextHandler(&lines, nil))
+	config.Proxies = []string{relay(t, func(context.Context, string) error {
+		if isDown.Load() {
+			return io.EOF
+		}
+		return nil
+	})}
+	client := must(lockstep.New(config))
+	defer client.Close()
+	for range 50 {
+		go client.Acquire(background, name)
+	}
+	server.WaitFor(t, name, 1, 50)
+	isDown.Store(true)
+	time.Sleep(config.TTL + time.Second)
+	isDown.Store(false)
+	if count := lines.Load(); count < 1 || count > 2 {
+		t.Fatalf("got %d warnings, want 1 or 2", count)
+	}
 }
 
 func TestRevokeThatOvertakesTheGrantIsNoticed(t *testing.T) {

@@ -121,7 +121,7 @@ func (s *session) keepAlive() {
 
 	// The timeout leaves time for another proxy, even behind a load balancer, where probes prove nothing.
 	timeout := max(s.ttl/4, 400*time.Millisecond)
-	r := request{method: "keep-alive", name: s.namespace, body: fields{}, timeout: timeout, isEssential: true}
+	r := request{method: "keep-alive", name: s.namespace, body: fields{}, timeout: timeout}
 	// The next keep-alive is due when a third of the TTL has been used.
 	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) && s.err() == nil {
 		var reply struct {
@@ -131,7 +131,7 @@ func (s *session) keepAlive() {
 		sentAt, err := s.call(s.ctx, r, &reply)
 		if err != nil {
 			if s.err() == nil {
-				s.client.transport.logRetry(s.ctx, r, 1, err)
+				s.client.transport.logRetry(s.ctx, r, err)
 			}
 			continue
 		}
@@ -168,7 +168,7 @@ func (s *session) checkLocks() {
 			ReleaseRequested bool   `json:"release_requested"`
 		} `json:"claims"`
 	}
-	r := request{method: "get-session", name: s.namespace, body: fields{}, isEssential: true}
+	r := request{method: "get-session", name: s.namespace, body: fields{}}
 	if _, err := s.call(s.ctx, r, &reply); err != nil {
 		return // The next keep-alive tries again.
 	}
@@ -259,13 +259,12 @@ func (s *session) drop(claim *claim, r request) {
 	s.mu.Unlock()
 
 	r.body["request_id"] = claim.requestID
-	r.isEssential = true
 	for {
 		_, err := s.call(s.ctx, r, nil)
 		if err == nil || s.err() != nil {
 			return
 		}
-		s.client.transport.logRetry(s.ctx, r, 1, err)
+		s.client.transport.logRetry(s.ctx, r, err)
 		sleep(s.ctx, s.ttl/3)
 	}
 }

@@ -11,10 +11,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/bits"
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -25,9 +25,16 @@ const (
 	backoffMin     = 20 * time.Millisecond
 	// replyBytesMax has room for a session with 1,024 locks, or a lock with 128 values.
 	replyBytesMax = 4 << 20
+	// rotationGrace is how long credentials that have worked may be rejected before calls fail.
+	rotationGrace = time.Minute
+	// logInterval is the shortest time between a client's warnings about retries.
+	logInterval = 10 * time.Second
 )
 
-var errNoResponse = errors.New("the proxy did not respond in time")
+var (
+	errNoResponse = errors.New("the proxy did not respond in time")
+	errNeedsTLS   = errors.New("the proxy requires TLS")
+)
 
 // fields is the JSON body of a request.
 type fields map[string]any
@@ -39,8 +46,6 @@ type request struct {
 	name string
 	// timeout limits the silence of one attempt. Zero means attemptTimeout.
 	timeout time.Duration
-	// isEssential retries rejected credentials too, because they may be in the middle of a rotation.
-	isEssential bool
 }
 
 type proxy struct {
@@ -58,6 +63,14 @@ type transport struct {
 	calls, keepAlives *http.Transport
 	// probeInterval is how long a proxy may be silent before a probe, and also the probe's timeout.
 	probeInterval time.Duration
+
+	mu               sync.Mutex
+	hasAuthenticated bool
+	// rejectedAt is the first rejection of the credentials since the last successful call, or zero.
+	rejectedAt time.Time
+	loggedAt   time.Time
+	// retries counts the retries since loggedAt.
+	retries int
 }
 
 func newTransport(config Config) (*transport, error) {
@@ -115,6 +128,7 @@ func (t *transport) stream(ctx context.Context, r request, read func(io.Reader) 
 		sentAt := time.Now()
 		err := t.attempt(ctx, t.proxies[index], r, read)
 		if err == nil {
+			t.onAuthenticated()
 			return sentAt, nil
 		}
 		if ctx.Err() != nil {
@@ -125,39 +139,70 @@ func (t *transport) stream(ctx context.Context, r request, read func(io.Reader) 
 		delay := min(backoffMin<<min(attempt, 8), t.probeInterval/2)
 		delay = delay/2 + rand.N(delay/2)
 		var response *ServerError
-		if errors.As(err, &response) {
-			if !errors.Is(err, ErrUnavailable) && !(r.isEssential && errors.Is(err, ErrDenied)) {
+		isResponse := errors.As(err, &response)
+		switch {
+		case isTLSRejection(err):
+			// One misconfigured proxy must not fail a call that another can serve.
+			if rejections++; rejections >= len(t.proxies) && !t.toleratesRejection() {
+				return sentAt, fmt.Errorf("%w: %w; %s", ErrDenied, failure, t.config.tlsAdvice())
+			}
+		case errors.Is(err, ErrDenied) && (!isResponse || response.Reason == "UNAUTHENTICATED"):
+			if !t.toleratesRejection() {
 				return sentAt, err
 			}
-			delay = max(delay, millis(response.RetryAfterMS))
-		} else if isTLSRejection(err) {
-			// One misconfigured proxy must not fail a call that another can serve.
-			if rejections++; rejections >= len(t.proxies) && !r.isEssential {
-				return sentAt, fmt.Errorf("%w: %w", ErrDenied, failure)
-			}
-		} else {
+		case !isResponse:
 			rejections = 0
+		case errors.Is(err, ErrUnavailable):
+			delay = max(delay, millis(response.RetryAfterMS))
+		default:
+			return sentAt, err
 		}
 		t.current.CompareAndSwap(index, (index+1)%int32(len(t.proxies)))
-		// Attempts 1, 2, 4, 8 and so on, so that a long outage does not flood the log.
-		if bits.OnesCount(attempt) == 1 {
-			t.logRetry(ctx, r, attempt, failure)
-		}
+		t.logRetry(ctx, r, failure)
 		sleep(ctx, delay)
 	}
 	return time.Time{}, interrupted(ctx, failure)
 }
 
-func (t *transport) logRetry(ctx context.Context, r request, attempt uint, failure error) {
-	t.config.Logger.WarnContext(ctx, "lockstep: retrying",
-		"method", r.method, "name", r.name, "attempt", attempt, "error", failure)
+func (t *transport) onAuthenticated() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.hasAuthenticated = true
+	t.rejectedAt = time.Time{}
+}
+
+// toleratesRejection records a rejection of the credentials, and reports whether a rotation could explain it.
+func (t *transport) toleratesRejection() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.rejectedAt.IsZero() {
+		t.rejectedAt = time.Now()
+	}
+	return t.hasAuthenticated && time.Since(t.rejectedAt) < rotationGrace
+}
+
+// logRetry counts a retry, and logs one per logInterval, however many calls an outage affects.
+func (t *transport) logRetry(ctx context.Context, r request, failure error) {
+	t.mu.Lock()
+	t.retries++
+	retries, isDue := t.retries, time.Since(t.loggedAt) >= logInterval
+	if isDue {
+		t.loggedAt = time.Now()
+		t.retries = 0
+	}
+	t.mu.Unlock()
+	if isDue {
+		t.config.Logger.WarnContext(ctx, "lockstep: retrying",
+			"method", r.method, "name", r.name, "retries", retries, "error", failure)
+	}
 }
 
 func isTLSRejection(err error) bool {
 	var untrusted *tls.CertificateVerificationError
 	var plaintext tls.RecordHeaderError
 	var alert *net.OpError
-	return errors.As(err, &untrusted) || errors.As(err, &plaintext) || errors.As(err, &alert) && alert.Op == "remote error"
+	return err == errNeedsTLS || errors.As(err, &untrusted) || errors.As(err, &plaintext) ||
+		errors.As(err, &alert) && alert.Op == "remote error"
 }
 
 // attempt sends a request once, and abandons it if the proxy is silent for too long or fails a probe.
@@ -191,6 +236,9 @@ func (t *transport) attempt(ctx context.Context, p *proxy, r request, read func(
 		}
 		_ = json.Unmarshal(content, problem) // A load balancer's error has only a status.
 		problem.Status = response.StatusCode
+		if problem.Status == http.StatusBadRequest && problem.Reason == "" && bytes.Contains(content, []byte("HTTPS")) {
+			return errNeedsTLS
+		}
 		return problem
 	}
 	return read(progressReader{response.Body, func() { silence.Reset(timeout) }})
@@ -208,7 +256,7 @@ func (t *transport) post(ctx context.Context, p *proxy, r request) (*http.Respon
 	post.Header.Set("Content-Type", "application/json")
 	token, err := t.config.token()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: %w", ErrDenied, err)
 	}
 	if token != "" {
 		post.Header.Set("Authorization", "Bearer "+token)

@@ -118,7 +118,9 @@ class Lock(BaseLock):
     def try_acquire(self) -> "Hold | None":
         """Acquire the lock without waiting, or return `None` if it is taken.
 
-        During an outage, this raises an error after the lock's `timeout` or the client's `call_timeout`.
+        During an outage, this fails after the lock's `timeout` or the client's `call_timeout`. It raises
+        `UnavailableError`, or `OutcomeUnknownError` if the request may have executed. The client then cancels
+        the request in the background. In both cases, the caller does not hold the lock and can try again.
         """
         hold = block(self._lock().try_acquire())
         return Hold(self._client, self._names, hold) if hold else None

@@ -8,7 +8,7 @@ import subprocess
 import time
 
 import pytest
-from deployment import wait_until
+from deployment import BINARY, wait_until
 
 SCRIPT = pathlib.Path(__file__).parents[4] / "client/shell/with-lock"
 # Prints its fence, and leaves a child that only SIGKILL ends. Its output ends once both have exited.
@@ -51,6 +51,7 @@ def read_fence(process):
 def finish(process, code, message=""):
     output, errors = process.communicate(timeout=30)
     assert process.returncode == code and message in errors, errors
+    assert all(line.startswith("with-lock: ") for line in errors.splitlines()), errors
     return output
 
 
@@ -148,6 +149,62 @@ def test_fails_over_with_a_client_certificate(deployment, run):
     read_fence(process)
     with paused(deployment.processes["proxy1"]):
         finish(process, 0, f"renew-lease failed at https://{proxies[1]}")
+
+
+def last_line(process, code):
+    output, errors = process.communicate(timeout=30)
+    assert (process.returncode, output) == (code, "") and "hunter2" not in errors, errors
+    return errors.splitlines()[-1]
+
+
+def test_errors_omit_misplaced_secrets(run):
+    for variables in [
+        {"TOKEN_FILE": "hunter2"},
+        {"TLS_KEY": "hunter2"},
+        {"PROXY": "https://user:hunter2@127.0.0.1:1"},
+        {"PROXY": "http://user:hunter2@192.0.2.1:1"},
+    ]:
+        (variable,) = variables
+        assert f"LOCKSTEP_{variable} must" in last_line(run(WORK, "--wait", "0", **variables), 2)
+
+
+def test_last_line_explains_a_failure(deployment, run, tmp_path):
+    for arguments in ("ca other", "client shop"):
+        subprocess.run([BINARY, "cert", *arguments.split()], cwd=tmp_path, check=True)
+    other, proxies = tmp_path / "certs", ",".join(deployment.proxies.values())
+    for variables, message in [
+        ({"TLS_CA": other / "ca.crt"}, "certificate problem"),
+        ({"TLS_CERT": other / "shop.crt", "TLS_KEY": other / "shop.key"}, "alert"),
+        ({"TLS_CA": ""}, "set LOCKSTEP_TLS_CA"),
+        ({"TOKEN_FILE": "", "AUTH_TOKEN": "hunter2"}, "check LOCKSTEP_TOKEN_FILE"),
+        ({"TOKEN_FILE": "/dev/null"}, "the token is missing"),
+    ]:
+        assert message in last_line(run(WORK, PROXY=proxies, **variables), 77)
+    assert "unavailable: curl: (7)" in last_line(run(WORK, "--wait", "0", PROXY="127.0.0.1:1"), 69)
+
+
+def test_token_comes_from_the_file_or_else_the_variable(deployment, run):
+    finish(run("true", TOKEN_FILE="", AUTH_TOKEN=deployment.token), 0)
+    finish(run("true", AUTH_TOKEN="hunter2"), 0)
+    finish(run("true", TOKEN_FILE="", AUTH_TOKEN="hunter2", PROXY="http://192.0.2.1:1"), 2, "without TLS")
+
+
+def test_command_keeps_its_stderr(run):
+    finish(run("echo 'with-lock: from the command' >&2; kill -KILL $$"), 137, "from the command")
+
+
+def test_waiter_survives_a_token_rotation(deployment, run, name, tmp_path):
+    token_file = tmp_path / "token"
+    subprocess.run([BINARY, "token", "create", tmp_path / "unknown"], check=True)
+    token_file.write_text(deployment.token)
+    with deployment.admin.lock(name):
+        process = run("true", TOKEN_FILE=token_file)
+        wait_until(lambda: deployment.admin.get(name).waiters)
+        for content, message in [("", "the token is missing"), ((tmp_path / "unknown").read_text(), "credentials")]:
+            token_file.write_text(content)
+            assert any(message in line for line in process.stderr)
+        token_file.write_text(deployment.token)
+    finish(process, 0)
 
 
 def test_command_does_not_run_without_the_lock(run):
