@@ -98,7 +98,8 @@ func TestOutageIsLoggedPerClient(t *testing.T) {
 }
 
 func TestRevokeThatOvertakesTheGrantIsNoticed(t *testing.T) {
-	_, name := setUp(t)
+	// Not parallel: under load, a late probe makes the client repeat the acquire, which then gets a new grant.
+	const name = "/ls/test/overtaken"
 	revoked := make(chan struct{})
 	var keepAlives atomic.Int32
 	client := connect(t, relay(t, func(ctx context.Context, method string) error {
