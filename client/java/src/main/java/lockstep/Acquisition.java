@@ -89,7 +89,7 @@ final class Acquisition {
         Session.Claim claim = session.claim();
         try {
             Reply grant = poll(session.acquire(claim, limit));
-            return grant == null ? null : session.hold(claim, request.name(), grant);
+            return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!error.reason().matches("SESSION_(EXPIRED|UNKNOWN|MOVED)")) {
                 throw error;
@@ -110,7 +110,7 @@ final class Acquisition {
             Reply grant = poll(new Call(client.transport, "acquire-lease", limit, client::isClosed)
                 .with("key", key).with("ttl_ms", ttl.toMillis()).with("owner", client.clientId));
             if (grant != null && !grant.validUntil().hasPassed()) {
-                lease = new Lease(client, request.name(), key, grant);
+                lease = new Lease(client, request.name(), key, grant, request.lockDelay());
             }
             return lease;
         } finally {

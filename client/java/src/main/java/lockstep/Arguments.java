@@ -2,6 +2,9 @@ package lockstep;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.regex.Pattern;
 
@@ -29,6 +32,16 @@ final class Arguments {
         require(bytesMin <= bytes && bytes <= bytesMax,
             what + " must have " + bytesMin + " to " + bytesMax + " bytes, got " + bytes);
         return text;
+    }
+
+    /** The error omits the path and the cause, because a secret is easily given in place of its file's name. */
+    static byte[] file(String what, Path path) {
+        try {
+            return Files.readAllBytes(path);
+        } catch (IOException error) {
+            throw new IllegalArgumentException(
+                what + " must be the path of a readable file (" + error.getClass().getSimpleName() + ")");
+        }
     }
 
     static Duration leaseTtl(Duration ttl) {

@@ -55,6 +55,11 @@ final class Call implements AutoCloseable {
         return this;
     }
 
+    Call with(String field, JsonObject value) {
+        body.add(field, value);
+        return this;
+    }
+
     /** Makes each attempt ask for the remaining time in the lock's queue. */
     Call waitingUntil(Deadline time) {
         waitUntil = time;
@@ -104,20 +109,20 @@ final class Call implements AutoCloseable {
                 rejections = 0;
                 if (!reply.isError()) {
                     timeouts = 0;
-                    transport.preferred = proxyIndex;
-                    transport.lastFailure = null;
+                    transport.onSuccess(proxyIndex);
                     return reply;
                 }
-                if (!reply.isRetryable() && !(isPersistent && (reply.status() == 401 || reply.status() == 403))) {
-                    throw reply.error();
+                if (!shouldRetry(reply)) {
+                    throw reply.error(proxy);
                 }
                 long delayMs = reply.body().has("retry_after_ms") ? reply.number("retry_after_ms") : 0;
-                failOver(new IOException(proxy.url + ": " + reply.error().getMessage()), delayMs);
+                failOver(new IOException(proxy.url + ": " + reply.error(proxy).getMessage()), delayMs);
             } catch (IOException error) {
-                rejections = Tls.isRejection(error) ? rejections + 1 : 0;
+                String diagnosis = Tls.diagnose(error);
+                rejections = diagnosis == null ? 0 : rejections + 1;
                 if (rejections >= transport.proxies.size() && !isPersistent) {
-                    throw new LockstepException("TLS", "TLS with " + proxy.url + " failed; check the CA, the host "
-                        + "name and the client certificate: " + error.getMessage(), error);
+                    throw new LockstepException(
+                        "TLS", proxy.url + " " + diagnosis + " (" + error.getMessage() + ")", error);
                 }
                 String why = error instanceof ConnectException ? "cannot connect" : error.getMessage();
                 failOver(new IOException(proxy.url + ": " + why, error), 0);
@@ -131,6 +136,14 @@ final class Call implements AutoCloseable {
             exchange.close();
             exchange = null;
         }
+    }
+
+    private boolean shouldRetry(Reply reply) {
+        return switch (reply.status()) {
+            case 401 -> isPersistent || transport.mayBeRotating();
+            case 403 -> isPersistent;
+            default -> reply.isRetryable();
+        };
     }
 
     private Reply receive(Proxy proxy) throws IOException, InterruptedException {

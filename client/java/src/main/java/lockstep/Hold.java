@@ -1,6 +1,5 @@
 package lockstep;
 
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
@@ -10,8 +9,8 @@ import java.util.concurrent.Future;
  * A granted lock. It belongs to this object, never to a thread: any thread may use or close it, and a second acquire
  * waits for the first even on the same thread.
  *
- * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, or if its client is closed
- * (except for a {@link Lease}). A loss is final.
+ * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, if it reaches its
+ * max-hold, or if its client is closed (except for a {@link Lease}). A loss is final.
  */
 public abstract sealed class Hold implements AutoCloseable permits Lease, Session.SessionHold {
     private static final Duration RELEASE_TIMEOUT = Duration.ofSeconds(2);
@@ -20,6 +19,8 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     private final String name;
     private final long fence;
     private final int slot;
+    private final Deadline maxHoldEnd;
+    private final Duration lockDelay;
     private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
     private final CompletableFuture<Void> revokeRequested = new CompletableFuture<>();
 
@@ -32,17 +33,19 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     private Thread worker;
     private boolean hasInterrupted;
 
-    Hold(LockstepClient client, String name, Reply grant, Deadline deadline) {
+    Hold(LockstepClient client, String name, Reply grant, Deadline deadline, Deadline maxHoldEnd, Duration lockDelay) {
         this.client = client;
         this.name = name;
         this.fence = grant.number("fence");
         this.slot = (int) grant.number("slot");
-        this.deadline = deadline;
+        this.maxHoldEnd = maxHoldEnd;
+        this.lockDelay = lockDelay;
+        this.deadline = deadline.min(maxHoldEnd);
         if (grant.flag("release_requested")) {
             revokeRequested.complete(null);
         }
         synchronized (state) {
-            timer = Background.at(deadline, this::onTimer);
+            timer = Background.at(this.deadline, this::onTimer);
         }
     }
 
@@ -92,7 +95,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     public final boolean isHeld() {
         synchronized (state) {
             if (deadline.hasPassed()) {
-                lose("it was not renewed in time");
+                lose(deadline.equals(maxHoldEnd) ? "it reached its max-hold" : "it was not renewed in time");
             }
             return lossCause == null && !isClosed;
         }
@@ -164,7 +167,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
                 Thread.interrupted();
             }
         }
-        CompletableFuture<Boolean> released = release();
+        CompletableFuture<Boolean> released = isInLockDelay() ? CompletableFuture.completedFuture(true) : release();
         if (cause == null && Boolean.FALSE.equals(Background.await(released, RELEASE_TIMEOUT))) {
             cause = "it had ended before its release";
             synchronized (state) {
@@ -187,11 +190,18 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
         }
     }
 
+    /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
+    final boolean isInLockDelay() {
+        synchronized (state) {
+            return isLost() && deadline.hasPassed() && !deadline.plus(lockDelay).hasPassed();
+        }
+    }
+
     /** Moves the deadline, unless it has passed. */
     final void extend(Deadline validUntil) {
         synchronized (state) {
             if (isHeld()) {
-                deadline = deadline.max(validUntil);
+                deadline = deadline.max(validUntil).min(maxHoldEnd);
             }
         }
     }
@@ -208,7 +218,9 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
         Background.POOL.execute(() -> {
             var loss = new LockLostException(name, cause);
             // After a close, a loss is expected, and a lease may have continued in another process.
-            Background.LOG.log(client.isClosed() ? Level.DEBUG : Level.WARNING, loss.getMessage());
+            if (!client.isClosed()) {
+                client.losses.log(loss.getMessage());
+            }
             lost.complete(loss);
         });
     }

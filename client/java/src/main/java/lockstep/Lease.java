@@ -17,8 +17,9 @@ public final class Lease extends Hold {
     /** When the lease ends at the cluster if every renewal was executed, including those without a reply. */
     private volatile Deadline expiry;
 
-    Lease(LockstepClient client, String name, String key, Reply grant) {
-        super(client, name, grant, grant.validUntil());
+    Lease(LockstepClient client, String name, String key, Reply grant, Duration lockDelay) {
+        // The cluster applies a max-hold to each renewal.
+        super(client, name, grant, grant.validUntil(), Deadline.after(Deadline.FOREVER), lockDelay);
         this.key = key;
         this.expiry = grant.validUntil();
     }

@@ -19,13 +19,15 @@ public final class LockRequest {
     private final String mode;
     private final int permits;
     private final String value;
+    private final TimeLimits limits;
 
-    LockRequest(LockstepClient client, String name, String mode, int permits, String value) {
+    LockRequest(LockstepClient client, String name, String mode, int permits, String value, TimeLimits limits) {
         this.client = client;
         this.name = Arguments.name(name);
         this.mode = mode;
         this.permits = permits;
         this.value = value;
+        this.limits = limits;
     }
 
     /**
@@ -35,7 +37,37 @@ public final class LockRequest {
      * @return a new request
      */
     public LockRequest withValue(String text) {
-        return new LockRequest(client, name, mode, permits, Arguments.text("a value", text, 0, 1_024));
+        return new LockRequest(client, name, mode, permits, Arguments.text("a value", text, 0, 1_024), limits);
+    }
+
+    /**
+     * Keeps the lock unavailable after a loss, so that writes in transit can drain.
+     *
+     * @param duration up to 60 s
+     * @return a new request
+     */
+    public LockRequest withLockDelay(Duration duration) {
+        return with(new TimeLimits(duration, limits.maxHold(), limits.minHold()));
+    }
+
+    /**
+     * Ends the hold at a fixed time after its grant, despite renewals. That counts as a loss.
+     *
+     * @param duration from 1 s to 30 days, or zero for no limit
+     * @return a new request
+     */
+    public LockRequest withMaxHold(Duration duration) {
+        return with(new TimeLimits(limits.lockDelay(), duration, limits.minHold()));
+    }
+
+    /**
+     * Keeps the lock unavailable for a fixed time after its grant, even if it is released.
+     *
+     * @param duration up to 24 h
+     * @return a new request
+     */
+    public LockRequest withMinHold(Duration duration) {
+        return with(new TimeLimits(limits.lockDelay(), limits.maxHold(), duration));
     }
 
     /**
@@ -122,8 +154,16 @@ public final class LockRequest {
         return name;
     }
 
+    Duration lockDelay() {
+        return limits.lockDelay();
+    }
+
     Call addFields(Call call) {
-        return call.with("name", name).with("mode", mode).with("permits", permits)
+        return call.with("name", name).with("mode", mode).with("permits", permits).with("options", limits.toJson())
             .with("value", Base64.getEncoder().encodeToString(value.getBytes(UTF_8)));
+    }
+
+    private LockRequest with(TimeLimits changed) {
+        return new LockRequest(client, name, mode, permits, value, changed);
     }
 }

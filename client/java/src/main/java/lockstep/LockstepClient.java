@@ -33,6 +33,7 @@ public final class LockstepClient implements AutoCloseable {
     final String clientId;
     final Duration ttl;
     final Duration requestTimeout;
+    final Warnings losses = new Warnings(Duration.ofSeconds(1));
 
     // Guarded by this.
     private final Map<String, Session> sessions = new HashMap<>();
@@ -69,7 +70,8 @@ public final class LockstepClient implements AutoCloseable {
      * Starts a configuration with defaults from the given variables, instead of the process's environment.
      *
      * @param environment any of {@code LOCKSTEP_PROXY} (comma-separated; default {@code 127.0.0.1:7410}),
-     *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY} and {@code LOCKSTEP_TOKEN_FILE}
+     *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY}, and {@code LOCKSTEP_TOKEN_FILE}
+     *     or else {@code LOCKSTEP_AUTH_TOKEN}
      * @return the builder
      */
     public static Builder builder(Map<String, String> environment) {
@@ -83,7 +85,7 @@ public final class LockstepClient implements AutoCloseable {
      * @return a request, which acquires nothing yet
      */
     public LockRequest lock(String name) {
-        return new LockRequest(this, name, "MODE_EXCLUSIVE", 0, "");
+        return new LockRequest(this, name, "MODE_EXCLUSIVE", 0, "", TimeLimits.NONE);
     }
 
     /**
@@ -93,7 +95,7 @@ public final class LockstepClient implements AutoCloseable {
      * @return a request, which acquires nothing yet
      */
     public LockRequest sharedLock(String name) {
-        return new LockRequest(this, name, "MODE_SHARED", 0, "");
+        return new LockRequest(this, name, "MODE_SHARED", 0, "", TimeLimits.NONE);
     }
 
     /**
@@ -105,7 +107,7 @@ public final class LockstepClient implements AutoCloseable {
      */
     public LockRequest semaphore(String name, int permits) {
         Arguments.require(1 <= permits && permits <= 65_535, "permits must be from 1 to 65535, got " + permits);
-        return new LockRequest(this, name, "MODE_SEMAPHORE", permits, "");
+        return new LockRequest(this, name, "MODE_SEMAPHORE", permits, "", TimeLimits.NONE);
     }
 
     /**
@@ -123,7 +125,8 @@ public final class LockstepClient implements AutoCloseable {
         Arguments.name(name);
         Arguments.text("a lease's key", key, 16, 128);
         Arguments.leaseTtl(ttl);
-        return new Lease(this, name, key, Lease.renew(call("renew-lease", this::isClosed), name, key, ttl));
+        Reply grant = Lease.renew(call("renew-lease", this::isClosed), name, key, ttl);
+        return new Lease(this, name, key, grant, Duration.ZERO);
     }
 
     /**
@@ -207,7 +210,7 @@ public final class LockstepClient implements AutoCloseable {
         private Path key;
         private SSLContext sslContext;
         private Path tokenFile;
-        private Supplier<String> token;
+        private String token;
         private String clientId = hostName() + ":" + ProcessHandle.current().pid();
         private Duration ttl = Duration.ofSeconds(10);
         private Duration requestTimeout = Duration.ofSeconds(10);
@@ -219,6 +222,7 @@ public final class LockstepClient implements AutoCloseable {
             cert = path(environment.get("LOCKSTEP_TLS_CERT"));
             key = path(environment.get("LOCKSTEP_TLS_KEY"));
             tokenFile = path(environment.get("LOCKSTEP_TOKEN_FILE"));
+            token = environment.getOrDefault("LOCKSTEP_AUTH_TOKEN", "");
         }
 
         /**
@@ -275,8 +279,7 @@ public final class LockstepClient implements AutoCloseable {
          * @return this builder
          */
         public Builder token(String secret) {
-            String valid = TokenFile.validate(secret.strip(), "a token");
-            token = () -> valid;
+            token = TokenFile.validate(secret, "a token");
             tokenFile = null;
             return this;
         }
@@ -284,7 +287,8 @@ public final class LockstepClient implements AutoCloseable {
         /**
          * Authenticates with a bearer token that can rotate. Tokens need TLS, except on loopback.
          *
-         * @param file read for each request. While it is missing or invalid, the previous token is used
+         * @param file read for each request. While it is missing or invalid, the previous token is used.
+         *     Once it has worked, a rejected token is retried like an outage
          * @return this builder
          */
         public Builder tokenFile(Path file) {
@@ -343,12 +347,19 @@ public final class LockstepClient implements AutoCloseable {
             }
             boolean isTls = tls != null;
             List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, isTls)).toList();
-            Supplier<String> bearer = tokenFile != null ? new TokenFile(tokenFile) : token;
+            Supplier<String> bearer = bearer();
             for (Proxy proxy : parsed) {
                 Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),
                     "a token needs TLS to reach " + proxy.url + "; set LOCKSTEP_TLS_CA, or use an https URL");
             }
             return new LockstepClient(this, new Transport(parsed, tls, bearer, ttl));
+        }
+
+        private Supplier<String> bearer() {
+            if (tokenFile != null) {
+                return new TokenFile(tokenFile);
+            }
+            return token.isEmpty() ? null : TokenFile.validate(token, "LOCKSTEP_AUTH_TOKEN")::toString;
         }
 
         private static Path path(String text) {

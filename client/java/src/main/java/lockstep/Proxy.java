@@ -14,15 +14,16 @@ final class Proxy {
     volatile Deadline lastHeard = Deadline.now();
     private Deadline nextProbe = Deadline.now();
 
-    /** Parses {@code host:port} or a URL. */
+    /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
     Proxy(String address, boolean isTls) {
-        String expected = "a proxy's address must be host:port, http://host:port or https://host:port, got \""
-            + address + "\"";
+        String expected = "a proxy's address (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port";
+        Arguments.require(address.matches("[^@?#]*"),
+            expected + ", without a user, password or query; to authenticate, set LOCKSTEP_TOKEN_FILE");
         boolean isUrl = address.contains("://");
         try {
             url = URI.create((isUrl ? "" : isTls ? "https://" : "http://") + address.replaceAll("/*$", "") + "/");
         } catch (IllegalArgumentException error) {
-            throw new IllegalArgumentException(expected, error);
+            throw new IllegalArgumentException(expected);
         }
         boolean hasPort = 0 < url.getPort() && url.getPort() <= 65_535 || isUrl && url.getPort() == -1;
         Arguments.require(url.getHost() != null && hasPort && url.getScheme().matches("https?"), expected);

@@ -14,10 +14,18 @@ record Reply(int status, JsonObject body, Deadline sent) {
         return status >= 500 || status == 408 || status == 429;
     }
 
-    LockstepException error() {
-        return body.has("reason") && body.has("detail")
-            ? new LockstepException(text("reason"), text("detail"), null)
-            : new LockstepException("PROTOCOL", "HTTP status " + status + ", not from a Lockstep proxy", null);
+    LockstepException error(Proxy proxy) {
+        if (body.has("reason") && body.has("detail")) {
+            String advice = status != 401 ? "" : "; set LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN to a token that "
+                + "the cluster's policy lists, or else LOCKSTEP_TLS_CERT to such a certificate";
+            return new LockstepException(text("reason"), text("detail") + advice, null);
+        }
+        // This is how a TLS port answers plaintext.
+        if (status == 400 && !proxy.isEncrypted()) {
+            return new LockstepException("TLS", proxy.url + " rejected a plaintext request; to enable TLS, set "
+                + "LOCKSTEP_TLS_CA to the cluster's ca.crt", null);
+        }
+        return new LockstepException("PROTOCOL", "HTTP status " + status + ", not from a Lockstep proxy", null);
     }
 
     /** The end of a session's or lease's validity. It counts from the send, because the reply may have been delayed. */

@@ -73,11 +73,12 @@ final class Session implements Runnable {
     }
 
     /** Returns the hold for a grant, or null if the session has ended. */
-    synchronized Hold hold(Claim claim, String name, Reply grant) {
+    synchronized Hold hold(Claim claim, LockRequest request, Reply grant) {
         if (isOver()) {
             return null;
         }
-        SessionHold hold = new SessionHold(claim, name, grant, deadline);
+        Deadline maxHoldEnd = grant.body().has("valid_ms") ? grant.validUntil() : Deadline.after(Deadline.FOREVER);
+        SessionHold hold = new SessionHold(claim, request, grant, maxHoldEnd);
         pending.remove(claim);
         holds.add(hold);
         return hold;
@@ -94,13 +95,15 @@ final class Session implements Runnable {
     synchronized void end(String cause) {
         hasEnded = true;
         notifyAll();
+        // Closing counts as a release, so such a session is left to expire.
+        boolean isInLockDelay = holds.stream().anyMatch(Hold::isInLockDelay);
         holds.forEach(hold -> hold.lose(cause));
         holds.clear();
-        if (handle != null) {
+        if (handle != null && !isInLockDelay) {
             new Call(client.transport, "close-session", Deadline.after(CLOSE_TIMEOUT), () -> false)
                 .with("session", handle).deliver();
-            handle = null;
         }
+        handle = null;
     }
 
     @Override
@@ -168,7 +171,7 @@ final class Session implements Runnable {
             if (hold.checkedChanges == counter) {
                 hold.extend(reply.validUntil());
             }
-            if (hold.isLost()) {
+            if (hold.isLost() && !hold.isInLockDelay()) {
                 hold.release();
             }
         }
@@ -191,6 +194,7 @@ final class Session implements Runnable {
             hold.checkedChanges = counter;
             if (!isRequestedById.containsKey(hold.id)) {
                 hold.lose("an operator revoked it");
+                hold.release();
             } else if (isRequestedById.get(hold.id)) {
                 hold.onRevokeRequest();
             }
@@ -209,8 +213,8 @@ final class Session implements Runnable {
         /** The change counter up to which this hold's state is known. Only the session's thread updates it. */
         private long checkedChanges;
 
-        private SessionHold(Claim claim, String name, Reply grant, Deadline deadline) {
-            super(Session.this.client, name, grant, deadline);
+        private SessionHold(Claim claim, LockRequest request, Reply grant, Deadline maxHoldEnd) {
+            super(Session.this.client, request.name(), grant, Session.this.deadline, maxHoldEnd, request.lockDelay());
             this.id = claim.id();
             this.token = grant.number("token");
             this.checkedChanges = claim.changes();

@@ -2,28 +2,32 @@ package lockstep;
 
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
-import java.io.InputStream;
-import java.nio.file.Files;
+import java.net.Socket;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyFactory;
 import java.security.KeyStore;
+import java.security.Principal;
+import java.security.PrivateKey;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
+import java.security.cert.X509Certificate;
 import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Base64;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
-import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLException;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
+import javax.net.ssl.X509ExtendedKeyManager;
 
-/** Builds a TLS context from PEM files. */
+/** Builds a TLS context from PEM files, and explains failed handshakes. */
 final class Tls {
     private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-----END");
 
@@ -40,20 +44,27 @@ final class Tls {
         }
     }
 
-    /** Whether either side rejected the other's certificate. A handshake that was merely cut off can be retried. */
-    static boolean isRejection(Throwable error) {
+    /** Says what to correct after a failed handshake. Returns null if it was merely cut off, and can be retried. */
+    static String diagnose(Throwable error) {
         for (Throwable cause = error; cause != null; cause = cause.getCause()) {
-            boolean isAlert = cause instanceof SSLException && String.valueOf(cause).contains("Received fatal alert");
-            if (isAlert || cause instanceof CertificateException) {
-                return true;
+            String message = cause instanceof SSLException ? String.valueOf(cause.getMessage()) : "";
+            if (cause instanceof CertificateException) {
+                return "has an untrusted certificate; set LOCKSTEP_TLS_CA to the cluster's ca.crt, and use a host "
+                    + "name that the certificate lists";
+            } else if (message.contains("Received fatal alert")) {
+                return "rejected this client's certificate; set LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY to an unexpired "
+                    + "one from the cluster's CA";
+            } else if (message.contains("plaintext connection")) {
+                return "does not use TLS; correct the address, or unset the LOCKSTEP_TLS_* variables";
             }
         }
-        return false;
+        return null;
     }
 
     private static TrustManager[] trust(Path ca) throws IOException, GeneralSecurityException {
-        KeyStore store = emptyStore();
-        for (Certificate certificate : certificates(ca)) {
+        KeyStore store = KeyStore.getInstance("PKCS12");
+        store.load(null, null);
+        for (Certificate certificate : certificates("the CA bundle (LOCKSTEP_TLS_CA)", ca)) {
             store.setCertificateEntry("ca" + store.size(), certificate);
         }
         var factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
@@ -61,35 +72,75 @@ final class Tls {
         return factory.getTrustManagers();
     }
 
-    private static KeyManager[] identity(Path cert, Path key) throws IOException, GeneralSecurityException {
-        Certificate[] chain = certificates(cert);
-        Matcher pem = KEY.matcher(Files.readString(key, ISO_8859_1));
+    private static KeyManager[] identity(Path cert, Path key) throws GeneralSecurityException {
+        X509Certificate[] chain = certificates("the client certificate (LOCKSTEP_TLS_CERT)", cert);
+        Matcher pem = KEY.matcher(new String(Arguments.file("the client key (LOCKSTEP_TLS_KEY)", key), ISO_8859_1));
         Arguments.require(pem.find(),
             key + " has no unencrypted PKCS #8 key; convert it with `openssl pkcs8 -topk8 -nocrypt`");
         var encoded = new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem.group(1)));
         KeyFactory keys = KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm());
-        // The store requires a password, but never leaves memory.
-        char[] password = "lockstep".toCharArray();
-        KeyStore store = emptyStore();
-        store.setKeyEntry("client", keys.generatePrivate(encoded), password, chain);
-        var factory = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
-        factory.init(store, password);
-        return factory.getKeyManagers();
+        return new KeyManager[] {new Identity(chain, keys.generatePrivate(encoded))};
     }
 
-    private static Certificate[] certificates(Path file) throws IOException {
-        try (InputStream input = Files.newInputStream(file)) {
+    private static X509Certificate[] certificates(String what, Path file) {
+        var input = new ByteArrayInputStream(Arguments.file(what, file));
+        try {
             var certificates = CertificateFactory.getInstance("X.509").generateCertificates(input);
             Arguments.require(!certificates.isEmpty(), file + " has no PEM certificate");
-            return certificates.toArray(Certificate[]::new);
+            return certificates.toArray(X509Certificate[]::new);
         } catch (CertificateException error) {
             throw new IllegalArgumentException(file + " has no valid PEM certificate: " + error.getMessage(), error);
         }
     }
 
-    private static KeyStore emptyStore() throws IOException, GeneralSecurityException {
-        KeyStore store = KeyStore.getInstance("PKCS12");
-        store.load(null, null);
-        return store;
+    /**
+     * Always presents its certificate. The JDK's key manager withholds one from a CA that the proxy does not list, so
+     * the client would silently become anonymous.
+     */
+    private static final class Identity extends X509ExtendedKeyManager {
+        private final X509Certificate[] chain;
+        private final PrivateKey key;
+
+        Identity(X509Certificate[] chain, PrivateKey key) {
+            this.chain = chain;
+            this.key = key;
+        }
+
+        @Override
+        public String chooseEngineClientAlias(String[] keyTypes, Principal[] issuers, SSLEngine engine) {
+            return "client";
+        }
+
+        @Override
+        public X509Certificate[] getCertificateChain(String alias) {
+            return chain;
+        }
+
+        @Override
+        public PrivateKey getPrivateKey(String alias) {
+            return key;
+        }
+
+        // HttpClient calls none of the following.
+
+        @Override
+        public String chooseClientAlias(String[] keyTypes, Principal[] issuers, Socket socket) {
+            return null;
+        }
+
+        @Override
+        public String chooseServerAlias(String keyType, Principal[] issuers, Socket socket) {
+            return null;
+        }
+
+        @Override
+        public String[] getClientAliases(String keyType, Principal[] issuers) {
+            return null;
+        }
+
+        @Override
+        public String[] getServerAliases(String keyType, Principal[] issuers) {
+            return null;
+        }
     }
 }

@@ -1,8 +1,8 @@
 package lockstep;
 
-import java.io.IOException;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import java.lang.System.Logger.Level;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.function.Supplier;
 
@@ -18,8 +18,8 @@ final class TokenFile implements Supplier<String> {
 
     /** The error omits the token, unlike the one for an invalid HTTP header. */
     static String validate(String token, String source) {
-        Arguments.require(token.matches("[!-~]+"), source + " must be one word of printable ASCII");
-        return token;
+        Arguments.require(token.strip().matches("[!-~]+"), source + " must be one word of printable ASCII");
+        return token.strip();
     }
 
     @Override
@@ -33,10 +33,7 @@ final class TokenFile implements Supplier<String> {
     }
 
     private String read() {
-        try {
-            return validate(Files.readString(path).strip(), "the token in " + path);
-        } catch (IOException error) {
-            throw new IllegalArgumentException("cannot read the token file: " + error, error);
-        }
+        String text = new String(Arguments.file("the token file (LOCKSTEP_TOKEN_FILE)", path), UTF_8);
+        return validate(text, "the token in " + path);
     }
 }

@@ -13,7 +13,6 @@ import javax.net.ssl.SSLContext;
 
 /** The state that a client's calls share: proxies, connections, credentials and unfinished cleanup. */
 final class Transport {
-    private static final Duration WARNING_INTERVAL = Duration.ofSeconds(10);
     private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(5);
 
     final List<Proxy> proxies;
@@ -24,13 +23,14 @@ final class Transport {
     final Duration attemptTimeout;
     /** The index of the proxy that answered last. */
     volatile int preferred;
-    /** The latest failure, unless a call has succeeded since. */
-    volatile Exception lastFailure;
     volatile boolean isClosed;
 
     private final Supplier<String> token;
     private final Set<CompletableFuture<?>> cleanups = ConcurrentHashMap.newKeySet();
-    private volatile Deadline nextWarning = Deadline.now();
+    private final Warnings retries = new Warnings(Duration.ofSeconds(10));
+    /** The latest failure, unless a call has succeeded since. */
+    private volatile Exception lastFailure;
+    private volatile boolean hasSucceeded;
 
     /** {@code tls} and {@code token} may be null. */
     Transport(List<Proxy> proxies, SSLContext tls, Supplier<String> token, Duration ttl) {
@@ -55,15 +55,20 @@ final class Transport {
             .build();
     }
 
-    /** Logs a retry. Only one in each interval is a warning, however many calls an outage affects. */
+    void onSuccess(int proxyIndex) {
+        preferred = proxyIndex;
+        lastFailure = null;
+        hasSucceeded = true;
+    }
+
     void onRetry(String method, Exception failure) {
         lastFailure = failure;
-        Level level = Level.DEBUG;
-        if (nextWarning.hasPassed()) {
-            nextWarning = Deadline.after(WARNING_INTERVAL);
-            level = Level.WARNING;
-        }
-        Background.LOG.log(level, "retrying " + method + ": " + failure.getMessage());
+        retries.log("retrying " + method + ": " + failure.getMessage());
+    }
+
+    /** Whether a rejected token is worth a retry: its file has worked before, and is read again for each request. */
+    boolean mayBeRotating() {
+        return hasSucceeded && token instanceof TokenFile;
     }
 
     UnavailableException unavailable() {

@@ -6,6 +6,8 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
+import java.io.PrintWriter;
+import java.io.StringWriter;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -29,6 +31,9 @@ class ArgumentsTest {
             rejects("1024 bytes", () -> lock.withValue("x".repeat(1_025)));
             rejects("zero or positive", () -> lock.acquire(Duration.ofSeconds(-1)));
             rejects("1 s to 24 h", () -> lock.acquireLease(Duration.ofDays(2)));
+            rejects("0 to 60 s", () -> lock.withLockDelay(Duration.ofSeconds(61)));
+            rejects("1 s to 30 days", () -> lock.withMaxHold(Duration.ofMillis(999)));
+            rejects("0 to 24 h", () -> lock.withMinHold(Duration.ofDays(2)));
         }
     }
 
@@ -40,9 +45,20 @@ class ArgumentsTest {
         Path empty = Files.createFile(directory.resolve("empty"));
         rejects("1 s to 60 s", () -> builder().ttl(Duration.ofMillis(999)));
         rejects("no PEM certificate", () -> builder().tlsCa(empty).build());
-        rejects("missing", () -> builder().tokenFile(directory.resolve("missing")).build());
+        rejects("NoSuchFile", () -> builder().tokenFile(directory.resolve("missing")).build());
         rejects("LOCKSTEP_TLS_KEY", () -> LockstepClient.builder(Map.of("LOCKSTEP_TLS_CERT", "a.crt")).build());
         assertFalse(rejects("printable ASCII", () -> builder().token("se\ncret")).contains("cret"));
+    }
+
+    @Test
+    void misplacedSecretsAreNotEchoed() {
+        for (String variable : List.of("LOCKSTEP_TOKEN_FILE", "LOCKSTEP_TLS_CA", "LOCKSTEP_AUTH_TOKEN")) {
+            hidesSecret(variable, "hunter2 x");
+        }
+        for (String address : List.of("https://u:hunter2@host:1", "u:hunter2@host:1", "https://u:1/hunter2@host",
+            "https://u:hunter2 %@host", "https://host?token=hunter2", "hunter2", "hunter2 %")) {
+            hidesSecret("LOCKSTEP_PROXY", address);
+        }
     }
 
     @Test
@@ -66,6 +82,15 @@ class ArgumentsTest {
 
     private static LockstepClient.Builder builder() {
         return LockstepClient.builder(Map.of());
+    }
+
+    private static void hidesSecret(String variable, String value) {
+        var settings = LockstepClient.builder(Map.of(variable, value));
+        var error = assertThrows(IllegalArgumentException.class, settings::build);
+        var trace = new StringWriter();
+        error.printStackTrace(new PrintWriter(trace));
+        assertTrue(error.getMessage().contains(variable), error.getMessage());
+        assertFalse(trace.toString().contains("hunter2"), trace.toString());
     }
 
     private static String rejects(String expected, Executable call) {

@@ -14,6 +14,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
@@ -24,6 +25,7 @@ import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
+import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.IntStream;
 import lockstep.testing.TestServer;
@@ -88,7 +90,7 @@ class ClientTest {
 
     @Test
     void lossInterruptsTheWorkAndCloseReportsIt() throws Exception {
-        Hold hold = client.lock(name).acquire().interruptOnLoss();
+        Hold hold = client.lock(name).withLockDelay(ofMinutes(1)).acquire().interruptOnLoss();
         spawn(() -> {
             server.revoke(name);
             return null;
@@ -97,6 +99,7 @@ class ClientTest {
         assertTrue(Thread.currentThread().isInterrupted());
         assertThrows(LockLostException.class, hold::close);
         assertFalse(Thread.interrupted());
+        assertEquals(Optional.empty(), other.lock(name).tryAcquire(), "the lock-delay was skipped");
     }
 
     @Test
@@ -245,6 +248,50 @@ class ClientTest {
         } finally {
             logger.setFilter(null);
         }
+    }
+
+    @Test
+    void outageWithManyLocksLogsFewLinesAndLeavesFewThreads() throws Exception {
+        var warnings = new CopyOnWriteArrayList<String>();
+        Logger logger = Logger.getLogger("lockstep");
+        var doomed = TestServer.start();
+        try (var busy = doomed.clientBuilder().ttl(ofSeconds(3)).build()) {
+            List<Hold> holds = new ArrayList<>();
+            try (doomed) {
+                for (var task : IntStream.range(0, 200).mapToObj(i -> spawn(busy.lock(name + i)::acquire)).toList()) {
+                    holds.add(task.get());
+                }
+                holds.forEach(hold -> spawn(busy.lock(hold.name())::acquire));
+                logger.setFilter(record -> record.getLevel() == Level.WARNING && warnings.add(record.getMessage()));
+            }
+            holds.forEach(hold -> hold.lost().toCompletableFuture().join());
+        } finally {
+            logger.setFilter(null);
+        }
+        assertTrue(warnings.size() <= 5, warnings.size() + " warnings");
+        Deadline limit = Deadline.after(ofSeconds(5));
+        while (Thread.getAllStackTraces().keySet().stream().filter(t -> t.getName().equals("lockstep")).count() > 5) {
+            assertFalse(limit.hasPassed(), "idle threads remain");
+            Thread.sleep(100);
+        }
+    }
+
+    @Test
+    void maxHoldEndsTheHoldAndClosingItKeepsTheLockDelay() throws Exception {
+        Hold hold = other.lock(name).withMaxHold(ofSeconds(1)).withLockDelay(ofMinutes(1)).acquire();
+        assertTrue(hold.remaining().compareTo(ofSeconds(1)) <= 0);
+        String cause = hold.lost().toCompletableFuture().get().getMessage();
+        assertTrue(cause.contains("max-hold"), cause);
+        assertThrows(LockLostException.class, hold::close);
+        other.close();
+        assertThrows(LockBusyException.class, () -> client.lock(name).acquire(ofMillis(300)));
+    }
+
+    @Test
+    void releaseSkipsTheLockDelayButNotTheMinHold() throws Exception {
+        client.lock(name).withLockDelay(ofMinutes(1)).acquire().close();
+        client.lock(name).withMinHold(ofMinutes(1)).tryAcquireLease(ofMinutes(1)).orElseThrow().close();
+        assertEquals(Optional.empty(), other.lock(name).tryAcquire());
     }
 
     private static ServerSocket silentListener() throws IOException {

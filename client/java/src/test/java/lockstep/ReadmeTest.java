@@ -137,7 +137,7 @@ class ReadmeTest {
     }
 
     /** On an address that outgoing connections do not use, so that the port stays free. */
-    private static int freePort() throws IOException {
+    static int freePort() throws IOException {
         try (var listener = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.17"))) {
             return listener.getLocalPort();
         }

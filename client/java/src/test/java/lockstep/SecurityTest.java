@@ -1,0 +1,133 @@
+package lockstep;
+
+import static java.time.Duration.ofSeconds;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.lang.ProcessBuilder.Redirect;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import lockstep.testing.TestServer;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
+
+/** Credentials and their errors, against a node with TLS and a policy. */
+@Timeout(60)
+class SecurityTest {
+    @TempDir
+    static Path directory;
+    private static Process node;
+    private static String proxy;
+    private static String token;
+
+    @BeforeAll
+    static void startNode() throws Exception {
+        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop",
+            "cert ca test --dir foreign", "cert client shop --dir foreign", "token create unknown.token",
+            "format --data data --node 1 --cluster " + "17".repeat(16) + " --cells 1 --shards 1 --segment-mib 4")) {
+            run(command);
+        }
+        String endpoint = "127.0.0.17:" + ReadmeTest.freePort();
+        proxy = "127.0.0.17:" + ReadmeTest.freePort();
+        Files.writeString(directory.resolve("node.toml"), """
+            data = "data"
+            node = 1
+            tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
+            nodes = [{ id = 1, client = "%s", peer = "127.0.0.17:%s" }]
+            proxy.listen = "%s"
+            """.formatted(endpoint, ReadmeTest.freePort(), proxy));
+        Files.writeString(directory.resolve("policy.toml"), """
+            principals."token:shop".tokens = ["%s"]
+            namespaces.shop.lock = ["token:shop"]
+            """.formatted(run("token create shop.token")));
+        token = Files.readString(directory.resolve("shop.token"));
+        node = lockstep("serve --config node.toml");
+        run("policy apply policy.toml --timeout 30s --endpoints " + endpoint
+            + " --tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key");
+    }
+
+    @AfterAll
+    static void stopNode() {
+        node.destroyForcibly().onExit().join();
+    }
+
+    @Test
+    void tokenComesFromTheEnvironmentUnlessThereIsAFile() throws Exception {
+        try (var client = trusting(Map.of("LOCKSTEP_AUTH_TOKEN", token)).build()) {
+            client.lock("/ls/shop/environment").acquire().close();
+        }
+        String unknown = directory.resolve("unknown.token").toString();
+        fails("UNAUTHENTICATED", "set LOCKSTEP_TOKEN_FILE",
+            trusting(Map.of("LOCKSTEP_AUTH_TOKEN", token, "LOCKSTEP_TOKEN_FILE", unknown)));
+    }
+
+    @Test
+    void standbySurvivesAWrongTokenThatOutlastsItsSession() throws Exception {
+        Path file = Files.writeString(directory.resolve("rotating.token"), token);
+        try (var leader = trusting(Map.of()).token(token).build();
+             var client = trusting(Map.of()).tokenFile(file).ttl(ofSeconds(1)).build()) {
+            Hold leadership = leader.lock("/ls/shop/leader").acquire();
+            Hold witness = client.lock("/ls/shop/witness").acquire();
+            Election standby = client.lock(leadership.name()).lead(hold -> {});
+            Files.writeString(file, "");
+            Thread.sleep(400);
+            Files.writeString(file, Files.readString(directory.resolve("unknown.token")));
+            witness.lost().toCompletableFuture().get();
+            Thread.sleep(500);
+            Files.writeString(file, token);
+            leadership.close();
+            standby.await();
+        }
+    }
+
+    @Test
+    void tlsErrorsSayWhatToSet() throws Exception {
+        fails("TLS", "set LOCKSTEP_TLS_CA", LockstepClient.builder(Map.of()).proxies(proxy));
+        fails("TLS", "set LOCKSTEP_TLS_CA", trusting(Map.of()).tlsCa(directory.resolve("foreign/ca.crt")));
+        Path cert = directory.resolve("foreign/shop.crt");
+        fails("TLS", "rejected this client's certificate; set LOCKSTEP_TLS_CERT",
+            trusting(Map.of()).tlsCertificate(cert, directory.resolve("foreign/shop.key")));
+        try (var plaintext = TestServer.start()) {
+            fails("TLS", "does not use TLS", trusting(Map.of()).proxies(plaintext.proxy().replace("http://", "")));
+        }
+        var error = assertThrows(IllegalArgumentException.class,
+            trusting(Map.of()).tlsCertificate(cert, Path.of("hunter2"))::build);
+        assertFalse(error.getMessage().contains("hunter2"), error.getMessage());
+    }
+
+    private static LockstepClient.Builder trusting(Map<String, String> environment) {
+        return LockstepClient.builder(environment).proxies(proxy).tlsCa(directory.resolve("certs/ca.crt"));
+    }
+
+    private static void fails(String reason, String advice, LockstepClient.Builder settings) {
+        try (var client = settings.build()) {
+            var error = assertThrows(LockstepException.class, () -> client.lock("/ls/shop/a").acquire(ofSeconds(10)));
+            assertEquals(reason, error.reason(), error.getMessage());
+            assertTrue(error.getMessage().contains(advice), error.getMessage());
+        }
+    }
+
+    private static String run(String arguments) throws Exception {
+        Process process = lockstep(arguments);
+        String output = new String(process.getInputStream().readAllBytes());
+        assertEquals(0, process.waitFor(), arguments);
+        return output.strip();
+    }
+
+    private static Process lockstep(String arguments) throws IOException {
+        var command = new ArrayList<>(List.of(arguments.split(" ")));
+        command.add(0, System.getenv().getOrDefault("LOCKSTEP_BINARY", "lockstep"));
+        var builder = new ProcessBuilder(command).directory(directory.toFile()).redirectError(Redirect.INHERIT);
+        builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
+        return builder.start();
+    }
+}
