@@ -20,7 +20,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Queries all cells of a discovered cluster, without waiting for elections.
+    /// Queries all cells of a discovered cluster, without waiting for elections in those whose members are known.
     pub async fn take(cluster: &Cluster) -> Survey {
         let all: Vec<CellId> = CellSet::all(cluster.cells).iter().collect();
         Survey { cells: query_cells(&all, |cell| locate(cluster.clone(), cell)).await }

@@ -145,7 +145,14 @@ pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
             return CellView { cell, members, role, stalled: Vec::new(), access_checksum }.into();
         }
     }
-    Located { cell, addresses: known_members(&statuses), view: Err(without_leader) }
+    let addresses = known_members(&statuses);
+    // A new node learns the other groups in the background. Until then, the cell would pass for one of its own group.
+    if addresses.is_empty()
+        && let Ok(view) = query_leader(cluster, cell, true).await
+    {
+        return view.into();
+    }
+    Located { cell, addresses, view: Err(without_leader) }
 }
 
 /// Queries a cell's leader. With `is_change`, waits for one to be elected, since only a leader knows which
