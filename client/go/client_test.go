@@ -233,6 +233,7 @@ func TestLeaderCampaignsAgainAndCleansUpUnderItsLock(t *testing.T) {
 func TestErrorsOmitMisplacedSecrets(t *testing.T) {
 	for _, config := range []lockstep.Config{
 		{TokenFile: "hunter2"},
+		{CAFile: "hunter2"},
 		{CertFile: "go.mod", KeyFile: "hunter2"},
 		{Proxies: []string{"grpc://user:hunter2@a:1"}},
 		{Proxies: []string{"http://user:hunter2@a:1"}, Token: "token"},

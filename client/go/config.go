@@ -139,7 +139,7 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.CAFile != "" {
 		content, err := os.ReadFile(c.CAFile)
 		if err != nil {
-			return nil, fmt.Errorf("cannot read the CA: %w", err)
+			return nil, fmt.Errorf("cannot read the CA (LOCKSTEP_TLS_CA or Config.CAFile): %w", withoutPath(err))
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(content) {

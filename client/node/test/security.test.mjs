@@ -79,7 +79,7 @@ test("waiters and observers outlast a token file that is wrong for longer than t
     await lock.release();
   };
   await Promise.all([standby, ...waits, rotation()]);
-  assert.match(warnings.join("\n"), /retrying .*credentials/);
+  assert.match(warnings.join("\n"), /retrying .*not in the policy/);
   await assert.rejects(client.acquire("/ls/forbidden/job"), PermissionDeniedError);
 });
 
@@ -95,7 +95,7 @@ test("a wrong setting fails the first call, and the error names it", async (t) =
   t.after(() => plaintext.close());
   const foreign = { LOCKSTEP_TLS_CERT: path("other/shop.crt"), LOCKSTEP_TLS_KEY: path("other/shop.key") };
   const cases = [
-    [{ LOCKSTEP_TOKEN_FILE: path("unknown.token") }, /credentials.*LOCKSTEP_TOKEN_FILE/],
+    [{ LOCKSTEP_TOKEN_FILE: path("unknown.token") }, /not in the policy.*LOCKSTEP_TOKEN_FILE/],
     [{ LOCKSTEP_TLS_CA: "" }, /if the proxy uses TLS, .*LOCKSTEP_TLS_CA/],
     [{ LOCKSTEP_TLS_CA: "", LOCKSTEP_PROXY: `https://${cluster.proxy}` }, /TLS failed: .*LOCKSTEP_TLS_CA/],
     [{ LOCKSTEP_TLS_CA: path("other/ca.crt") }, /TLS failed: .*LOCKSTEP_TLS_CA/],
