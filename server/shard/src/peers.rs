@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use lockstep_core::hello::{self, election_timeout, incarnation_conflict, timing_difference, validate_reply};
-use lockstep_core::{ConnectionId, Input, Lane, Member, Span};
+use lockstep_core::{Cell, ConnectionId, Input, Lane, Member, Span};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::{HelloReply, Role};
 use lockstep_wire::request::kind;
@@ -40,9 +40,15 @@ impl<S: Copy + Debug> Shard<S> {
         self.close_impostors(host)?;
         self.publish_locations(host);
         let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-        let leaderless = self.exchanges.leaderless.intersection(self.cell_set);
-        let located: Vec<Member> =
-            leaderless.iter().flat_map(|cell| host.directory().members(cell).to_vec()).collect();
+        let epoch = host.directory().epoch();
+        // A replica without state does not halt after a restore. It would offer its old manifest to joining nodes.
+        let is_current =
+            |cell: &Cell| cell.raft().bootstrap_id().is_none() || cell.epoch().unwrap_or_default() == epoch;
+        let lost = self
+            .cells
+            .iter()
+            .filter(|(id, cell)| self.exchanges.leaderless.contains(**id) && is_current(cell));
+        let located: Vec<Member> = lost.flat_map(|(id, _)| host.directory().members(*id).to_vec()).collect();
         let located = located.iter().filter(|member| member.node != self.config.identity.node);
         let peers = self.cells.values().flat_map(|cell| cell.peers());
         for (node, address) in peers.chain(located.map(|member| (member.node, member.peer_address.as_str())))

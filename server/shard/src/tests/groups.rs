@@ -3,9 +3,9 @@
 use lockstep_core::Location;
 use lockstep_core::hello::encode_peer_hello;
 use lockstep_wire::directory::ExchangeMessage;
-use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::peer::{CellHello, Manifest, MemberIncarnation, PeerMessage};
 use lockstep_wire::route::{MoveAction, MoveStep};
-use lockstep_wire::{FencingToken, LogIndex};
+use lockstep_wire::{FencingToken, LogIndex, Rows};
 
 use super::peers::{PEER, answer, connect, remote};
 use super::*;
@@ -99,6 +99,43 @@ fn node_with_some_cells_never_bootstraps_and_redirects_for_the_others() {
     assert_eq!(redirect(&mut harness), (Status::NotHosted, vec!["b:1".to_owned()]));
     harness.advance(2_000);
     assert!(harness.host.closed.contains(&1), "an exchange times out");
+}
+
+#[test]
+fn replica_without_state_dials_no_member_of_a_restored_cell() {
+    for (epoch, is_dialed) in [(0, true), (1, false)] {
+        let mut harness = Harness::hosting(2, CellSet::of(CellId(0)));
+        harness.shard.config.connections_max = 100;
+        let (peer, mut bytes) = (connect(&mut harness, 0), Vec::new());
+        answer(&mut harness, 1..3, 1);
+        let (bootstrap_id, incarnation) = (BootstrapId([9; 16]), harness.shard.config.identity.incarnation);
+        let levels = lockstep_wire::Levels::RELEASED;
+        let hello = CellHello {
+            incarnation,
+            members_hash: 0,
+            bootstrap_id: Some(bootstrap_id),
+            is_bootstrapped: true,
+            levels,
+        };
+        let members = [MemberIncarnation { node: PEER, incarnation }];
+        PeerMessage::CellHello(hello).encode(CellId(0), &mut bytes);
+        PeerMessage::Manifest(Manifest { bootstrap_id, members: Rows::Slice(&members) })
+            .encode(CellId(0), &mut bytes);
+        harness.send(peer, &bytes);
+        harness.advance(100);
+        harness.advance(100);
+        assert!(harness.shard.cells()[&CellId(0)].raft().is_bootstrapped());
+
+        let member =
+            Member { node: NodeId(7), client_address: "c:1".to_owned(), peer_address: "c:2".to_owned() };
+        harness.host.directory.publish(
+            CellId(0),
+            Epoch(epoch),
+            Location { index: LogIndex(9), members: vec![member] },
+        );
+        (0..3).for_each(|_| harness.advance(1_000));
+        assert_eq!(harness.shard.peers.contains_key(&NodeId(7)), is_dialed);
+    }
 }
 
 #[test]
