@@ -221,6 +221,11 @@ pub fn cell_moves(seed: u64) -> Plan {
     plan
 }
 
+/// Like [`cell_moves`], but a record takes longer to become durable than a removal takes to start.
+pub fn cell_moves_on_slow_disks(seed: u64) -> Plan {
+    Plan { disk_latency_mean: 10 * MS, ..cell_moves(seed) }
+}
+
 /// Cells and namespaces move, and some groups outlive a restore.
 pub fn cell_moves_and_restores(seed: u64) -> Plan {
     let mut plan = Plan { spares: 10, operator_gap_mean: 10 * MS, ..moves_and_restores(seed) };

@@ -188,7 +188,12 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::PartialNodeBootstraps, hosting::BOOTSTRAPS, Trial::Plan(plans::cell_moves), 30),
     without_model(Mutant::DirectoryRemovesReplica, membership::REMOVED, Trial::Plan(plans::cell_moves), 30)
         .with_first_seed(3),
-    without_model(Mutant::ReleaseBeforeRetired, hosting::RELEASES, Trial::Plan(plans::cell_moves), 30),
+    without_model(
+        Mutant::ReleaseBeforeRetired,
+        hosting::RELEASES,
+        Trial::Plan(plans::cell_moves_on_slow_disks),
+        30,
+    ),
     without_model(
         Mutant::RemovalNoticeUnchecked,
         membership::REMOVED,

@@ -168,6 +168,8 @@ pub(super) struct Checkers {
     pub(super) session_ends: Vec<SessionEnd>,
     pub(super) removals: Vec<(CellId, NodeId)>,
     pub(super) retirements: Vec<Notice>,
+    /// Whether a cell has just handed a namespace off to another group. The world resets it.
+    pub(super) has_handed_off: bool,
     /// Steps of moves that a node has passed to one of its cells.
     pub(super) relays: Vec<(usize, CellId, Vec<u8>)>,
     /// Acknowledged membership changes, with the number of committed configurations at request time.
@@ -227,6 +229,7 @@ impl Checkers {
             hosting: Hosting::new(plan.cells),
             has_groups: plan.faults.cell_moves,
             retirements: Vec::new(),
+            has_handed_off: false,
             versions: Versions::default(),
             relays: Vec::new(),
             space: Space::default(),
@@ -434,7 +437,9 @@ impl Checkers {
             return Ok(());
         }
         let voters = |cell| self.cells[&cell].memberships.newest().voters();
-        if matches!(step.action, MoveAction::Adopt { .. }) && voters(id).is_disjoint(voters(step.source)) {
+        let crosses_groups = voters(step.source).is_disjoint(voters(step.to.cell));
+        self.has_handed_off |= crosses_groups && step.action == MoveAction::HandOff;
+        if crosses_groups && matches!(step.action, MoveAction::Adopt { .. }) {
             self.hit(Mark::AdoptedByOtherGroup);
         }
         ownership::check_epoch(id, self.cells[&id].table().epoch(), step)

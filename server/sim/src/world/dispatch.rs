@@ -116,6 +116,7 @@ impl World {
         self.check_membership_changes();
         self.schedule_relays();
         self.disturb_retirements();
+        self.disturb_hand_off();
         if now / (1_000 * MS) != self.second {
             self.second = now / (1_000 * MS);
             let verdict = self.checkers.each_cell().try_for_each(|(_, checkers)| {

@@ -73,6 +73,15 @@ impl World {
         }
     }
 
+    /// Sometimes restores the cluster before another group has adopted a namespace, so that a survivor keeps offering it.
+    pub(in crate::world) fn disturb_hand_off(&mut self) {
+        let has_handed_off = std::mem::take(&mut self.checkers.has_handed_off);
+        if has_handed_off && self.plan.faults.restores && !self.faults_stopped && self.groups.rng.percent(10)
+        {
+            self.fabric.schedule.after(0, Event::Fault(Fault::Restore { node: 0, is_older: false }));
+        }
+    }
+
     /// Schedules a crash of a kind that the plan enables, and the restart.
     fn crash(&mut self, node: usize, delay: SimTime, downtime: SimTime) {
         let faults = &self.plan.faults;
