@@ -239,7 +239,7 @@ fn without_other_groups(mut replies: StatusReplies) -> StatusReplies {
     replies
 }
 
-/// Returns the status of the leader with the highest term.
+/// Returns the status of the leader with the highest epoch and term.
 pub fn leader(members: &StatusReplies) -> Option<&StatusInfo> {
     leader_at(members).map(|(_, status)| status)
 }
@@ -249,7 +249,7 @@ fn leader_at(members: &StatusReplies) -> Option<(&str, &StatusInfo)> {
     let replies =
         members.iter().filter_map(|(address, reply)| Some((address.as_str(), reply.as_ref().ok()?)));
     let leaders = replies.filter(|(_, status)| status.role == "leader");
-    leaders.max_by_key(|(_, status)| status.term)
+    leaders.max_by_key(|(_, status)| (status.lineage.epoch, status.term))
 }
 
 /// Returns whether only nodes waiting to join have replied.

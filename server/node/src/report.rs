@@ -264,7 +264,7 @@ fn log_cell_report(
         Report::WaitingToBeAdded { client_address, peer_address } => tracing::info!(
             %node, %cell, peer_address,
             "waiting to join: run `lockstep members add {client_address}` with existing members as \
-             --endpoints"
+             --endpoints. For a new group, list it in `lockstep cells move` instead"
         ),
         Report::Leading { term } => tracing::info!(%node, %cell, %term, "became leader"),
         Report::GracePeriod { left } => {

@@ -235,6 +235,7 @@ async fn prepare_addition(
     only: Option<CellSet>,
 ) -> Result<Prepared, Failure> {
     let mut targets = [Target::query(cluster, endpoint, Instant::now() + cluster.timeout).await?];
+    targets[0].check_lineage(cluster, &survey).await?;
     let hosted = match group {
         Some(node) => node.find(&survey, CellSet::ALL)?.cells,
         None => survey.default_group(only.or(targets[0].hosted()))?,

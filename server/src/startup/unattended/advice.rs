@@ -79,7 +79,7 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)], back
         ),
         Some(None) => format!(
             "the data directory is empty and this node is not a member; run `lockstep members add {address} \
-             --endpoints {endpoints}`"
+             --endpoints {endpoints}`. For a new group, list it in `lockstep cells move` instead"
         ),
         None if restored.is_some() => {
             "the data directory is empty, and another member was restored from a backup; \
@@ -93,7 +93,7 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)], back
         ),
         None if own.node == NodeId(0) => {
             "the data directory is empty, and this node is not in `unattended.members`; \
-             waiting for a running cluster to add it to"
+             waiting for a running cluster to add it"
                 .to_owned()
         }
         None => match backups {

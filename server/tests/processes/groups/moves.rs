@@ -76,6 +76,8 @@ fn move_is_aborted_or_finished_with_other_targets() {
     fleet.start_nodes(&[3, 4]);
     add_targets(&fleet, &line);
     cli.prints("cells", "a move or membership change of cell 1 is in progress");
+    let other_cell = fleet.move_line("0", &[3, 4]);
+    cli.fails(&format!("{other_cell} --abort"), 70, "is in use by cell 1");
     fleet.wipe(4);
     cli.prints(&format!("{line} --abort"), "cell 1: move aborted");
     fleet.assert_members(1, &[1, 2]);

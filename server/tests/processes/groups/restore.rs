@@ -114,6 +114,31 @@ fn survivor_halts_once_it_has_reached_a_restored_node() {
 }
 
 #[test]
+fn survivor_is_never_accepted_as_a_new_node() {
+    let mut fleet = Fleet::start(1, 2);
+    fleet.move_cells(1, "1", &[2]);
+    fleet.cli(1).ok("snapshot save backup");
+    fleet.wipe(1);
+    fleet.kill(2);
+    configure_members(&fleet, "config", &[3]);
+    fleet.offline().ok(&restore_line(&fleet, "config", 3, "backup"));
+    fleet.start_nodes(&[2, 3]);
+    fleet.cli(3).eventually("health", 0, "healthy");
+    fleet.cli(2).eventually("members --cell 1", 0, "leader");
+
+    let survivor = fleet.client(2);
+    for line in [
+        fleet.move_line("1", &[2]),
+        format!("members add {survivor}"),
+        format!("members replace 1 {survivor}"),
+    ] {
+        fleet.cli(3).fails(&line, 70, "it is in epoch 0, and the endpoints are in epoch 1");
+    }
+    fleet.assert_members(1, &[3]);
+    fleet.cli(2).fails(&fleet.move_line("1", &[3]), 70, "it is in epoch 1, and the endpoints are in epoch 0");
+}
+
+#[test]
 fn partial_and_retired_directories_are_inspected_and_restored() {
     let mut fleet = Fleet::start(1, 2);
     let (offline, moved) = (fleet.offline(), fleet.namespace(0));

@@ -100,6 +100,9 @@ impl Move {
         }
         let mut survey = Survey::take(cluster).await;
         let cells = settle(cluster, &mut survey, options.cells).await?;
+        for target in &targets {
+            target.check_lineage(cluster, &survey).await?;
+        }
         assign_ids(&mut targets, &survey)?;
         validate(&survey, &cells, &targets)?;
         for target in &targets {
@@ -276,7 +279,7 @@ async fn apply_step(
     apply_to_cell(cluster, view, step, deadline).await
 }
 
-/// Removes the targets, which need not be running, unless one of them is a voter.
+/// Removes the targets, which need not be running, unless one of them is a voter or would remain a member.
 async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
     let removals = match plan_abort(cluster, options).await {
         Ok(removals) => removals,
@@ -308,6 +311,18 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellVi
     for endpoint in &options.to {
         // A target may advertise another address than the one on the command line.
         addresses.extend(Target::query(cluster, endpoint, Instant::now()).await.map(|it| it.client_address));
+    }
+    // The targets are wiped afterwards, so no cell may need them.
+    let survey = Survey::take(cluster).await;
+    for address in &addresses {
+        let others = survey.cells_at(address).without(options.cells);
+        if !others.is_empty() {
+            return Err(Failure::Refused(format!(
+                "{address} is in use by {}. A move can only be aborted as a whole: pass the cells that it was \
+                 started with",
+                describe_cells(others)
+            )));
+        }
     }
     let mut removals = Vec::new();
     for cell in options.cells.iter() {

@@ -128,6 +128,7 @@ async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement
     let mut targets = [Target::query(cluster, &options.new, Instant::now() + cluster.timeout).await?];
     let hosted = targets[0].hosted();
     let mut survey = Survey::take(cluster).await;
+    targets[0].check_lineage(cluster, &survey).await?;
     let old = options.old.find(&survey, hosted.unwrap_or(CellSet::ALL))?;
     // An earlier run may have removed the old node from some or all of its cells.
     let (needed, group) = if old.cells.is_empty() {
@@ -259,7 +260,7 @@ fn dry_run(
 #[cfg(test)]
 mod tests {
     use lockstep_client::core::MembersInfo;
-    use lockstep_wire::Incarnation;
+    use lockstep_wire::{Incarnation, Lineage};
 
     use super::super::tests::{cell, member};
     use super::*;
@@ -273,6 +274,7 @@ mod tests {
             role: "leader".to_owned(),
             stalled: Vec::new(),
             access_checksum: 0,
+            lineage: Lineage::default(),
         }]
     }
 
@@ -324,6 +326,7 @@ mod tests {
                 role: "leader".to_owned(),
                 stalled: Vec::new(),
                 access_checksum: 0,
+                lineage: Lineage::default(),
             })
             .collect()
     }

@@ -151,6 +151,27 @@ impl Target {
         Ok(())
     }
 
+    /// Checks that the node's replicas come from the same bootstrap as their cells. A node that has outlived a restore
+    /// has the right cluster id, and its own leaders would pass for the cells'.
+    pub(crate) async fn check_lineage(&self, cluster: &Cluster, survey: &Survey) -> Result<(), Failure> {
+        let (endpoint, hosted) = (&self.endpoint, self.hosted().unwrap_or_default());
+        for CellView { cell, lineage, .. } in survey.views().filter(|view| hosted.contains(view.cell)) {
+            let own = status_of(endpoint, (cluster.id, *cell), cluster.timeout, &cluster.credentials)
+                .await?
+                .lineage;
+            if own.is_bootstrapped() && lineage.is_bootstrapped() && own.bootstrap_id != lineage.bootstrap_id
+            {
+                return Err(Failure::Refused(format!(
+                    "{endpoint} has another history of cell {cell}: it is in epoch {}, and the endpoints are in epoch \
+                     {}. The nodes with the lower epoch have outlived a restore, and may grant the same locks. Stop \
+                     them, and move their data directories elsewhere",
+                    own.epoch, lineage.epoch
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a formatted node is ready to join `cells`, which it must host.
     pub(crate) async fn check(&self, cluster: &Cluster, cells: &[CellView]) -> Result<(), Failure> {
         let State::Formatted(info) = &self.state else { return Ok(()) };

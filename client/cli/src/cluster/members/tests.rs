@@ -1,7 +1,7 @@
 //! Tests for the local validation and output of `lockstep members`.
 
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
-use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, LogIndex};
+use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex};
 
 use super::show::{as_json, describe, describe_all};
 use super::target::first_cell;
@@ -59,6 +59,7 @@ pub(crate) fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
         role: "leader".to_owned(),
         stalled: Vec::new(),
         access_checksum: 0,
+        lineage: Lineage::default(),
         members: MembersInfo {
             node_max: NodeId(node_max),
             members: nodes.iter().map(|node| member(*node, true, true, 90)).collect(),
@@ -214,6 +215,7 @@ fn members_are_shown_with_lag() {
         role: "leader".to_owned(),
         stalled: Vec::new(),
         access_checksum: 0,
+        lineage: Lineage::default(),
     };
     assert_eq!(describe(&view), expected);
     assert_eq!(as_json(&view)["members"][2]["lag"], "40");
@@ -236,6 +238,7 @@ fn not_bootstrapped_cell_is_reported() {
         role: "bootstrapping".to_owned(),
         stalled: Vec::new(),
         access_checksum: 0,
+        lineage: Lineage::default(),
     };
     assert_eq!(
         describe(&not_bootstrapped),

@@ -10,7 +10,7 @@ use lockstep_client::core::{MemberDetailInfo, MembersInfo, StatusInfo};
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;
 use lockstep_inspect::status;
-use lockstep_wire::{CellId, NodeId};
+use lockstep_wire::{CellId, Lineage, NodeId};
 
 use super::validate::to_membership;
 
@@ -28,6 +28,8 @@ pub(crate) struct CellView {
     pub(crate) stalled: Vec<NodeId>,
     /// Checksum of the responding node's `admins` and deny-list.
     pub(crate) access_checksum: u64,
+    /// The responding replica's epoch and bootstrap id.
+    pub(crate) lineage: Lineage,
 }
 
 /// What is known of a cell that may be down.
@@ -141,8 +143,8 @@ pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
     for (address, status) in replies {
         if let Ok(members) = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await {
-            let (role, access_checksum) = (status.role.clone(), status.access_checksum);
-            return CellView { cell, members, role, stalled: Vec::new(), access_checksum }.into();
+            let StatusInfo { role, access_checksum, lineage, .. } = status.clone();
+            return CellView { cell, members, role, stalled: Vec::new(), access_checksum, lineage }.into();
         }
     }
     let addresses = known_members(&statuses);
@@ -196,7 +198,7 @@ async fn leader_view(
     let members = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await?;
     let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
     let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
-    let view =
-        CellView { cell, members, role: leader.role, stalled, access_checksum: leader.access_checksum };
+    let StatusInfo { role, access_checksum, lineage, .. } = leader;
+    let view = CellView { cell, members, role, stalled, access_checksum, lineage };
     Ok(Some(view).filter(CellView::is_from_leader))
 }
