@@ -80,7 +80,8 @@ impl Builder {
             let name = method.output().name().to_owned();
             let description =
                 format!("Server-sent events, each with a `{name}`. An `error` event has a `Problem`.");
-            responses["200"] = response(&description, "text/event-stream", &json!({ "type": "string" }));
+            // Tools disagree on whether this schema describes the stream or one event, so it allows anything.
+            responses["200"] = response(&description, "text/event-stream", &json!({}));
         }
         if method.output().get_field_by_name("outcome").is_some() {
             responses["423"] = response(

@@ -200,7 +200,7 @@ def test_waiter_survives_a_token_rotation(deployment, run, name, tmp_path):
     with deployment.admin.lock(name):
         process = run("true", TOKEN_FILE=token_file)
         wait_until(lambda: deployment.admin.get(name).waiters)
-        for content, message in [("", "the token is missing"), ((tmp_path / "unknown").read_text(), "credentials")]:
+        for content, message in [("", "the token is missing"), ((tmp_path / "unknown").read_text(), "not in the policy")]:
             token_file.write_text(content)
             assert any(message in line for line in process.stderr)
         token_file.write_text(deployment.token)
