@@ -52,6 +52,9 @@ type proxy struct {
 	url string
 	// heardAt is the time of the last response.
 	heardAt atomic.Pointer[time.Time]
+	// probing admits one probe at a time, and guards failedAt, the time at which the last one failed.
+	probing  sync.Mutex
+	failedAt time.Time
 }
 
 type transport struct {
@@ -60,7 +63,8 @@ type transport struct {
 	// current is an index into proxies.
 	current atomic.Int32
 	// Both pools use HTTP/1.1, so no request waits behind another, and a timeout discards the connection.
-	calls, keepAlives *http.Transport
+	// Sessions and probes use urgent, whose connection is already open when a burst of calls needs handshakes.
+	calls, urgent *http.Transport
 	// probeInterval is how long a proxy may be silent before a probe, and also the probe's timeout.
 	probeInterval time.Duration
 
@@ -90,7 +94,7 @@ func newTransport(config Config) (*transport, error) {
 			IdleConnTimeout:     25 * time.Second,
 		}
 	}
-	t := &transport{config: config, calls: newPool(), keepAlives: newPool()}
+	t := &transport{config: config, calls: newPool(), urgent: newPool()}
 	t.probeInterval = min(max(config.TTL/10, 250*time.Millisecond), time.Second)
 	for _, address := range config.Proxies {
 		url, err := config.proxyURL(address)
@@ -104,7 +108,7 @@ func newTransport(config Config) (*transport, error) {
 
 func (t *transport) close() {
 	t.calls.CloseIdleConnections()
-	t.keepAlives.CloseIdleConnections()
+	t.urgent.CloseIdleConnections()
 }
 
 // call sends a request until it has a reply, and decodes that unless reply is nil. It returns the time just before
@@ -215,7 +219,7 @@ func (t *transport) attempt(ctx context.Context, p *proxy, r request, read func(
 	go func() {
 		// A long poll is silent by design, so only a probe can tell whether its proxy is frozen.
 		for sleep(ctx, t.probeInterval) {
-			if !t.isResponsive(ctx, p) {
+			if !t.isResponsive(p) {
 				abort(errNoResponse)
 			}
 		}
@@ -262,25 +266,32 @@ func (t *transport) post(ctx context.Context, p *proxy, r request) (*http.Respon
 		post.Header.Set("Authorization", "Bearer "+token)
 	}
 	// RoundTrip follows no redirects, which could leak the token.
-	if r.method == "keep-alive" {
-		return t.keepAlives.RoundTrip(post)
+	if r.method == "open-session" || r.method == "keep-alive" {
+		return t.urgent.RoundTrip(post)
 	}
 	return t.calls.RoundTrip(post)
 }
 
-// isResponsive reports whether a proxy has responded recently, or responds to a probe.
-func (t *transport) isResponsive(ctx context.Context, p *proxy) bool {
-	if heardAt := p.heardAt.Load(); heardAt != nil && time.Since(*heardAt) < t.probeInterval/2 {
+// isResponsive reports whether a proxy has responded recently, or responds to a probe. Concurrent calls share one.
+func (t *transport) isResponsive(p *proxy) bool {
+	calledAt := time.Now()
+	p.probing.Lock()
+	defer p.probing.Unlock()
+	if heardAt := p.heardAt.Load(); heardAt != nil && calledAt.Sub(*heardAt) < t.probeInterval/2 {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, t.probeInterval)
+	if p.failedAt.After(calledAt) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), t.probeInterval)
 	defer cancel()
 	probe, err := http.NewRequestWithContext(ctx, http.MethodHead, p.url+"/livez", nil)
 	if err != nil {
 		return false
 	}
-	response, err := t.calls.RoundTrip(probe)
+	response, err := t.urgent.RoundTrip(probe)
 	if err != nil {
+		p.failedAt = time.Now()
 		return false
 	}
 	response.Body.Close()
