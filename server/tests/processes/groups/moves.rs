@@ -82,6 +82,7 @@ fn move_is_aborted_or_finished_with_other_targets() {
     cli.prints(&format!("{line} --abort"), "cell 1: move aborted");
     fleet.assert_members(1, &[1, 2]);
     await_retired(fleet.process(3), 1);
+    assert!(!cli.prints(&format!("{line} --abort"), "no target is a member").contains("delete"));
     cli.fails(&line, 70, "was removed from all its cells");
 
     fleet.wipe(3);

@@ -135,7 +135,10 @@ fn survivor_is_never_accepted_as_a_new_node() {
         fleet.cli(3).fails(&line, 70, "it is in epoch 0, and the endpoints are in epoch 1");
     }
     fleet.assert_members(1, &[3]);
-    fleet.cli(2).fails(&fleet.move_line("1", &[3]), 70, "it is in epoch 1, and the endpoints are in epoch 0");
+    for option in ["", " --abort"] {
+        let line = fleet.move_line("1", &[3]) + option;
+        fleet.cli(2).fails(&line, 70, "it is in epoch 1, and the endpoints are in epoch 0");
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The command keeps no state. Before each step it reads the cell's committed members and plans again, so a rerun
 //! resumes. Every target is a learner of every cell, and has caught up, before the first one is promoted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -296,24 +296,31 @@ async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
     if is_json {
         let cells: Vec<u16> = options.cells.iter().map(|cell| cell.0).collect();
         print(&json!({ "cells": cells, "changed": !removals.is_empty() }).to_string());
+    } else if removals.is_empty() {
+        print(&format!("{}: no target is a member; nothing was changed", describe_cells(options.cells)));
     } else {
-        let outcome = if removals.is_empty() { "no target is a member" } else { "move aborted" };
+        // Any other target may be in use elsewhere.
+        let removed = removals.iter().filter_map(|(view, node)| view.member(*node));
+        let removed: BTreeSet<&str> = removed.map(|member| &*member.client_address).collect();
         print(&format!(
-            "{}: {outcome}\nbefore you reuse a target, stop it and delete its data directory",
-            describe_cells(options.cells)
+            "{}: move aborted\nbefore you reuse these nodes, stop them and delete their data directories: {}",
+            describe_cells(options.cells),
+            Vec::from_iter(removed).join(", ")
         ));
     }
     0
 }
 
 async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellView, NodeId)>, Failure> {
-    let mut addresses = options.to.clone();
+    let (survey, mut addresses) = (Survey::take(cluster).await, options.to.clone());
     for endpoint in &options.to {
-        // A target may advertise another address than the one on the command line.
-        addresses.extend(Target::query(cluster, endpoint, Instant::now()).await.map(|it| it.client_address));
+        if let Ok(target) = Target::query(cluster, endpoint, Instant::now()).await {
+            target.check_lineage(cluster, &survey).await?;
+            // A target may advertise another address than the one on the command line.
+            addresses.push(target.client_address);
+        }
     }
     // The targets are wiped afterwards, so no cell may need them.
-    let survey = Survey::take(cluster).await;
     for address in &addresses {
         let others = survey.cells_at(address).without(options.cells);
         if !others.is_empty() {
