@@ -39,12 +39,12 @@ pub const TABLE: &[Case] = &[
         .with_first_seed(3),
     product(Mutant::KeepAliveWithoutReadIndex, Trial::Plan(plans::two_leaders), 300).with_first_seed(7),
     product(Mutant::ReadWithoutReadIndex, Trial::Random, 300).with_first_seed(2),
-    product(Mutant::ServeBeforeNoop, Trial::Random, 600).with_first_seed(11),
+    product(Mutant::ServeBeforeNoop, Trial::Random, 600).with_first_seed(2),
     product(Mutant::ExpireWithoutDrain, Trial::Scenario(scenarios::keep_alives_during_late_iteration), 60),
     product(Mutant::GrantsForeignNames, Trial::Random, 300).with_first_seed(4),
     product(Mutant::PromoteInsideRemovals, Trial::Commands(300), 300),
     product(Mutant::SharedBargesPast, Trial::Random, 300),
-    product(Mutant::HoldersPermitsIgnored, Trial::Random, 300),
+    product(Mutant::HoldersPermitsIgnored, Trial::Random, 300).with_first_seed(2),
     product(Mutant::SlotByCount, Trial::Random, 300).with_first_seed(2),
     product(Mutant::DeadHoldsLinger, Trial::Commands(300), 300).with_first_seed(20),
     product(Mutant::SetValueIgnored, Trial::Random, 300).with_first_seed(2),
@@ -62,7 +62,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::TruncateAtCorruption, Trial::Random, 300).with_first_seed(2),
     product(Mutant::ContinueAfterFailedSync, Trial::Plan(plans::failing_disks), 60),
     product(Mutant::CommitOlderTerm, Trial::Scenario(scenarios::older_term_on_a_majority), 100)
-        .with_first_seed(3),
+        .with_first_seed(7),
     product(Mutant::SkipDirectorySync, Trial::Random, 300).with_first_seed(7),
     product(Mutant::DeadlineFromReceipt, Trial::Random, 300).with_first_seed(9),
     product(Mutant::LinkNeverProbes, Trial::Scenario(silent_leader), 5),
@@ -74,9 +74,9 @@ pub const TABLE: &[Case] = &[
         Trial::Scenario(scenarios::crash_after_truncation),
         100,
     )
-    .with_first_seed(49),
+    .with_first_seed(95),
     product(Mutant::WipedNodeVotes, Trial::Random, 300).with_first_seed(12),
-    product(Mutant::AcknowledgeExpiring, Trial::Plan(plans::slow_expiries), 300).with_first_seed(6),
+    product(Mutant::AcknowledgeExpiring, Trial::Plan(plans::slow_expiries), 300).with_first_seed(7),
     product(Mutant::AcknowledgeSilent, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
     product(Mutant::SilenceAddedTwice, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
     product(Mutant::StepDownReportsNotExecuted, Trial::Random, 300),
@@ -88,7 +88,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::WaitCutShort, Trial::Random, 60),
     without_model(Mutant::DeadlineWithoutMargin, timer::EARLY, Trial::Plan(plans::leases), 30),
     without_model(Mutant::EntryWithoutTick, cell_time::RULE, Trial::Plan(plans::leases), 30)
-        .with_first_seed(7),
+        .with_first_seed(9),
     product(Mutant::TickCountsTimeAsFollower, Trial::Scenario(scenarios::failovers_in_idle_grace_period), 10),
     without_model(
         Mutant::NoPeriodicTick,
@@ -110,7 +110,7 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::ReleaseRequestEndsHold, lease::RELEASE_REQUESTS, Trial::Commands(300), 300),
     without_model(Mutant::LeaseValidFromReceipt, timer::LOCAL_DEADLINE, Trial::Plan(plans::leases), 30),
     without_model(Mutant::DriftMarginCapped, timer::LOCAL_DEADLINE, Trial::Plan(plans::leases), 30),
-    product(Mutant::ReleaseRequestMissed, Trial::Plan(plans::release_requests), 100).with_first_seed(13),
+    product(Mutant::ReleaseRequestMissed, Trial::Plan(plans::release_requests), 100).with_first_seed(2),
     product(Mutant::ReleaseRejectedForSpace, Trial::Random, 60).with_first_seed(8),
     product(Mutant::WindowLostInSnapshot, Trial::Random, 60),
     product(Mutant::SnapshotIndexAhead, Trial::Random, 60).with_first_seed(3),
@@ -137,7 +137,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::ProxyRenewsByItself, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::ProxySkipsConfirmation, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::ProxiedSecretIgnored, Trial::Plan(plans::proxied_callers), 60),
-    product(Mutant::OvertakingCancelIgnored, Trial::Plan(plans::proxied_callers), 60),
+    product(Mutant::OvertakingCancelIgnored, Trial::Plan(plans::proxied_callers), 60).with_first_seed(2),
     product(Mutant::EvictedRequestRuns, Trial::Commands(600), 600).with_first_seed(15),
     product(Mutant::ValueVersionIgnored, Trial::Commands(400), 600).with_first_seed(312),
     product(Mutant::EndedHoldNotCounted, Trial::Commands(400), 600).with_first_seed(8),
@@ -156,9 +156,10 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::HandOffWithDelays, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::HandOffWithoutPrepare, ownership::STEPS, Trial::Plan(plans::moves), 60),
     without_model(Mutant::StepIgnoresDrainIndex, ownership::STEPS, Trial::Plan(plans::moves), 200)
-        .with_first_seed(17),
+        .with_first_seed(13),
     without_model(Mutant::AdoptBeforeHandOff, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
-    without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60)
+        .with_first_seed(2),
     without_model(Mutant::AdoptIgnoresFloor, ownership::TOKENS, Trial::Plan(plans::moves), 60),
     without_model(Mutant::OffsetDecreases, ownership::TOKENS, Trial::Plan(plans::moves), 60),
     product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 60),
@@ -177,17 +178,17 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::RaiseIgnoresMembers, level::RAISED, Trial::Plan(plans::upgrades), 60)
         .with_first_seed(7),
     without_model(Mutant::FollowerIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 120)
-        .with_first_seed(19),
+        .with_first_seed(8),
     without_model(Mutant::LeaderWritesOwnLevel, level::ACTIVE, Trial::Plan(plans::upgrades), 60),
-    without_model(Mutant::StartIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60)
-        .with_first_seed(2),
+    without_model(Mutant::StartIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
     without_model(Mutant::MoveIgnoresLevel, ownership::STEPS, Trial::Plan(plans::upgrades), 60),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20)
         .with_first_seed(3),
     without_model(Mutant::RetiredReplicaRecreated, hosting::SHRINKS, Trial::Plan(plans::cell_moves), 30),
-    without_model(Mutant::PartialNodeBootstraps, hosting::BOOTSTRAPS, Trial::Plan(plans::cell_moves), 30),
+    without_model(Mutant::PartialNodeBootstraps, hosting::BOOTSTRAPS, Trial::Plan(plans::cell_moves), 30)
+        .with_first_seed(7),
     without_model(Mutant::DirectoryRemovesReplica, membership::REMOVED, Trial::Plan(plans::cell_moves), 30)
-        .with_first_seed(3),
+        .with_first_seed(5),
     without_model(
         Mutant::ReleaseBeforeRetired,
         hosting::RELEASES,
@@ -207,7 +208,7 @@ pub const TABLE: &[Case] = &[
         Trial::Plan(plans::cell_moves_and_restores),
         200,
     )
-    .with_first_seed(17),
+    .with_first_seed(8),
     driver(Defect::MoveSkipsId, Trial::Plan(plans::cell_moves), 30),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];
@@ -223,7 +224,7 @@ pub const WITHOUT_MODEL: &[Case] = &[
     without_model(Mutant::DeadHoldsLinger, queue::DEAD_HOLDS, Trial::Commands(300), 300).with_first_seed(20),
     without_model(Mutant::SetValueIgnored, value::RULE, Trial::Commands(300), 300).with_first_seed(6),
     without_model(Mutant::WindowLostAtFailover, once::RULE, Trial::Random, 300),
-    without_model(Mutant::CancelForgetsGrant, orphan::RULE, Trial::Random, 300).with_first_seed(42),
+    without_model(Mutant::CancelForgetsGrant, orphan::RULE, Trial::Random, 300).with_first_seed(12),
     without_model(Mutant::TokenFromCounter, queue::TOKENS, Trial::Random, 300),
     without_model(Mutant::ReplayIgnoresHold, once::RULE, Trial::Random, 300).with_first_seed(3),
     without_model(Mutant::ReleaseRunsTwice, once::RULE, Trial::Random, 300).with_first_seed(4),
