@@ -1,7 +1,7 @@
 //! Scenarios that bound the failover gap when a leader's machine goes silent, in an otherwise healthy cluster.
 //!
 //! Each seed draws the cluster's size, latencies and timing, and the kinds of fault. The progress of clients
-//! and proxies is read from the [tap](super::tap), so the checks do not depend on how a link fails over.
+//! and proxies is read from the `tap` module, so the checks do not depend on how a link fails over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
