@@ -103,7 +103,7 @@ pub(super) enum Profile {
         mut_arg("seconds", |arg| arg.default_value("5").help("Duration of each half of a round, in seconds")),
     )]
     Leases(leases::Options),
-    /// Compare clusters of 3 to 40 nodes, as a model of separate machines (local only, about 5 minutes).
+    /// Compare clusters of 3 to 40 nodes, as a model of separate machines (local only, about 4 minutes).
     Scale(scale::Options),
     /// Soak test: long-lived locks plus millions of short acquires and releases.
     #[command(
