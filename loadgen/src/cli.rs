@@ -13,8 +13,9 @@ use lockstep_local::process::Process;
 
 use self::arguments::{Arguments, Profile};
 use self::publish::{Protocol, Setting};
+use crate::cluster::caps::{self, Caps};
 use crate::cluster::metrics::Totals;
-use crate::cluster::{credentials, local, proxy, query};
+use crate::cluster::{credentials, handshakes, local, proxy, query};
 use crate::console::progress;
 use crate::engine::options::FleetOptions;
 use crate::host::environment::{CpuTimes, Environment};
@@ -76,10 +77,10 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     {
         ensure!(
             local.cells.or(local.shards).or(local.groups).or(local.group_size).is_none()
-                && local.heartbeat_ms.or(local.election_ms_min).is_none()
+                && local.heartbeat_ms.or(local.election_ms_min).or(local.cpu_percent).is_none()
                 && reporting.slo.is_none(),
             "--check has a fixed cluster and its own pass criteria; remove --cells, --shards, --groups, \
-             --group-size, --heartbeat-ms, --election-ms-min and --slo"
+             --group-size, --heartbeat-ms, --election-ms-min, --cpu-percent and --slo"
         );
         return soak::check::run(options.clone(), local.disk.as_deref());
     }
@@ -87,11 +88,20 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
         return scale::run(options, local, &mut setting.io_backends);
     }
 
+    let create_caps = |percent| Caps::create(local.cgroup.as_deref(), local.nodes(), percent);
+    let _caps = local.cpu_percent.map(create_caps).transpose()?;
+    // These profiles stop and query nodes on purpose, so the nodes' counters cannot confirm their results.
+    let restarts_nodes = matches!(profile, Profile::Failover(_) | Profile::Capacity(_));
     // Dropping the cluster stops it, so keep it until the run ends.
     let mut cluster = None;
     let mut endpoints = profile.fleet().map(|fleet| fleet.endpoints.clone()).unwrap_or_default();
     if endpoints.is_empty() {
-        endpoints = local::endpoints(cluster.insert(local::start(local)?));
+        let cluster = cluster.insert(local::start(local)?);
+        caps::attach_nodes(cluster)?;
+        if !restarts_nodes && proxy.proxy.is_none() {
+            handshakes::observe(local::http_endpoints(cluster));
+        }
+        endpoints = local::endpoints(cluster);
     } else {
         setting.warnings.extend(query::policy_warning(&endpoints).inspect(|warning| progress(warning)));
     }
@@ -112,8 +122,7 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     let running = local::ensure_running(&mut cluster);
     // If the run failed and a node has exited, report the exit as the cause.
     let Ok(mut report) = result else { return running.and(result) };
-    // These profiles stop nodes on purpose, and look after them.
-    if !matches!(profile, Profile::Failover(_) | Profile::Capacity(_)) {
+    if !restarts_nodes {
         report.flaws.extend(running.err().map(|error| format!("{error:#}")));
         setting.node_totals = Totals::scrape(&local::http_endpoints(&cluster)).ok();
     }
@@ -130,7 +139,7 @@ fn dispatch(profile: &mut Profile, cluster: Option<&mut Cluster>) -> anyhow::Res
         Profile::Overload(options) => overload::run(options),
         Profile::Contend(options) => contend::run(options),
         Profile::Heartbeats(options) => heartbeats::run(options),
-        Profile::Storm(options) => storm::run(options),
+        Profile::Storm(options) => storm::run(options, cluster),
         Profile::Failover(options) => failover::run(options, cluster.expect(LOCAL)),
         Profile::NoisyNeighbor(options) => noisy_neighbor::run(options, cluster.expect(LOCAL)),
         Profile::Leases(options) => leases::run(options),

@@ -21,6 +21,7 @@ use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
 use self::fleet::Fleet;
 use self::progress::Progress;
 use crate::clock;
+use crate::cluster::{caps, handshakes};
 use crate::console::status;
 use crate::driver::SLEEP_MS_MAX;
 use crate::host::limits;
@@ -54,6 +55,9 @@ pub(crate) struct Run {
     executors: PoolThreadHandles<Tally>,
     /// The paced phases among those given to [`Run::start`].
     pub(crate) phases: Vec<Arc<ScheduledPhase>>,
+    /// Taken when the sessions were open.
+    caps_before: caps::Sample,
+    handshakes_before: handshakes::Sample,
 }
 
 impl Run {
@@ -70,6 +74,9 @@ impl Run {
                 STALL_MS_MAX / 1_000
             );
         }
+        run.handshakes_before = handshakes::Sample::take();
+        caps::apply()?;
+        run.caps_before = caps::Sample::take()?;
         defer_interrupt();
         let begin = clock::now().plus_ms(START_DELAY_MS);
         run.monitor.begin(begin, begin.plus_ms(phases.iter().map(|phase| phase.duration_ms).sum()));
@@ -101,7 +108,18 @@ impl Run {
             .preempt_timer(PREEMPT_INTERVAL)
             .on_all_shards(drive)
             .map_err(|error| anyhow!("failed to start the executors: {error}"))?;
-        Ok(Run { monitor, fleet, executors, phases: Vec::new() })
+        Ok(Run {
+            monitor,
+            fleet,
+            executors,
+            phases: Vec::new(),
+            caps_before: caps::Sample::take()?,
+            handshakes_before: handshakes::Sample::default(),
+        })
+    }
+
+    pub(crate) fn executors(&self) -> u32 {
+        self.fleet.options.cores
     }
 
     /// Waits until all sessions are open or progress stalls. Returns the number of open sessions.
@@ -190,6 +208,15 @@ impl Run {
         let started_at = SystemTime::now() - Duration::from_millis(clock::now().ms_since(begin));
         report.gap_ms_max = monitor.gap.ms_max(end);
         report.seconds = end.ms_since(begin) as f64 / 1e3;
+
+        report.caps = caps::Sample::take()?.since(&self.caps_before, self.executors());
+        report.handshakes.dials = monitor.dials.load(Ordering::Relaxed);
+        report.handshakes.started = monitor.handshakes();
+        report.handshakes.divide_among(fleet.connections());
+        monitor.stop();
+        // Otherwise closing the sessions could time out.
+        caps::lift()?;
+        report.handshakes.completed_by_servers = handshakes::Sample::take().since(&self.handshakes_before);
 
         let mut tally = self.join()?;
         tally.timeline.started_at = started_at;

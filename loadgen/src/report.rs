@@ -14,6 +14,7 @@ use hdrhistogram::Histogram;
 use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
+use crate::cluster::caps::Throttling;
 use crate::measure::{LATENCY_US_MAX, Latency, OPERATIONS, Operation, PhaseReport, Safety, Timeline, rate};
 
 /// Send lag above this is considered high.
@@ -55,6 +56,9 @@ pub(crate) struct Report {
     pub(crate) reconnects: u64,
     /// Second connections that clients opened because their leader was silent.
     pub(crate) probes: u64,
+    pub(crate) handshakes: Handshakes,
+    /// Set if the servers had CPU caps.
+    pub(crate) caps: Option<Throttling>,
     /// Error counts by kind.
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) last_error: String,
@@ -75,11 +79,32 @@ pub(crate) struct Report {
     /// The profile's own chart, as an SVG document.
     #[serde(skip)]
     pub(crate) figure: Option<String>,
+    /// Whether the profile expects to lose sessions.
+    #[serde(skip)]
+    pub(crate) may_lose_sessions: bool,
     /// Replaces the default rule of [`Report::is_inconclusive`].
     #[serde(skip)]
     pub(crate) inconclusive_override: Option<bool>,
     #[serde(skip)]
     pub(crate) timeline: Timeline,
+}
+
+/// The connections that the clients opened during the measurement.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct Handshakes {
+    pub(crate) dials: u64,
+    /// Omits the dials that failed before they reached a server, as to a killed node. Includes abandoned ones.
+    pub(crate) started: u64,
+    /// `started`, divided by the connections of the run, or by those that its faults affected.
+    pub(crate) per_connection: f64,
+    /// From the metrics of local servers.
+    pub(crate) completed_by_servers: Option<u32>,
+}
+
+impl Handshakes {
+    pub(crate) fn divide_among(&mut self, connections: usize) {
+        self.per_connection = self.started as f64 / connections.max(1) as f64;
+    }
 }
 
 /// The rate and latency of an operation.
@@ -167,7 +192,9 @@ impl Report {
 
     /// Returns whether the run met the profile's pass criteria.
     pub(crate) fn is_success(&self) -> bool {
-        self.sessions_lost == 0 && self.flaws.is_empty() && self.checks.iter().all(|check| check.passed)
+        (self.sessions_lost == 0 || self.may_lose_sessions)
+            && self.flaws.is_empty()
+            && self.checks.iter().all(|check| check.passed)
     }
 
     pub(crate) fn has_violation(&self) -> bool {

@@ -85,12 +85,12 @@ pub(super) enum Profile {
         mut_arg("seconds", |arg| arg.default_value("20")),
     )]
     Heartbeats(FleetOptions),
-    /// Reconnect storm: all connections drop at once and reconnect within a window.
+    /// Reconnect storm: 2,000 lock holders with a connection each lose their connections, or their leader.
     #[command(
-        mut_arg("clients", |arg| arg.default_value("20000")),
-        mut_arg("sessions_per_connection", |arg| arg.default_value("100")),
+        mut_arg("clients", |arg| arg.default_value("2000")),
+        mut_arg("sessions_per_connection", |arg| arg.default_value("1")),
         mut_arg("ttl_ms", |arg| arg.default_value("12000")),
-        mut_arg("seconds", |arg| arg.default_value("30")),
+        mut_arg("seconds", |arg| arg.default_value("120").help("Maximum duration. The run ends one TTL after the last client has returned")),
     )]
     Storm(storm::Options),
     /// Kill, freeze, stop and transfer leaders under load (local cluster only).
@@ -177,14 +177,21 @@ impl Arguments {
         }
         ensure!(
             reporting.svg.is_none()
-                || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_) | Profile::Scale(_)),
-            "only `deploy`, `capacity` and `scale` support --svg; use --html"
+                || matches!(
+                    profile,
+                    Profile::Capacity(_) | Profile::Deploy(_) | Profile::Scale(_) | Profile::Storm(_)
+                ),
+            "only `deploy`, `storm`, `capacity` and `scale` support --svg; use --html"
         );
         ensure!(
             profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
                 || *local == local::Options::default(),
-            "--cells, --shards, --groups, --group-size, --disk, --tls, --heartbeat-ms and --election-ms-min configure \
-             the local cluster and cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
+            "--cells, --shards, --groups, --group-size, --disk, --tls, --heartbeat-ms, --election-ms-min and \
+             --cpu-percent configure the local cluster and cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
+        );
+        ensure!(
+            local.cgroup.is_none() || local.cpu_percent.is_some() || matches!(profile, Profile::Scale(_)),
+            "--cgroup needs --cpu-percent"
         );
         local.validate()
     }

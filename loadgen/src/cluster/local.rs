@@ -67,6 +67,13 @@ pub struct Options {
     /// The nodes' `timing.election_ms_min` [default: the server's]
     #[arg(long, global = true, value_name = "MS")]
     pub election_ms_min: Option<u32>,
+    /// Cap each node and the proxy at this percentage of one core, once the sessions are open [default: no cap, or 4
+    /// for `scale`]
+    #[arg(long, global = true, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub cpu_percent: Option<u32>,
+    /// The cgroup in which to create the caps [default: the root of the CPU hierarchy]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub cgroup: Option<PathBuf>,
 }
 
 impl Options {

@@ -12,7 +12,7 @@ use lockstep_local::process::Process;
 use lockstep_tls::PemFile;
 use lockstep_tls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
-use super::{credentials, local, query};
+use super::{caps, credentials, local, query};
 
 /// Selects the gRPC proxy instead of the native protocol.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -60,6 +60,7 @@ pub(crate) fn configure(options: &Options, cluster: Option<&Cluster>) -> anyhow:
         (Some(cluster), true) => {
             let threads = Vec::from_iter(options.proxy_threads.map(|count| format!("--threads={count}")));
             let (process, address) = cluster.start_proxy(&threads).context("failed to start the proxy")?;
+            caps::attach_proxy(process.id())?;
             let local = LocalProxy { pid: process.id(), nodes: local::http_endpoints(cluster) };
             (vec![address.to_string()], Some(local), Some(process))
         }
@@ -86,10 +87,13 @@ fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(read(options.ca.as_ref().context("TLS needs a CA bundle")?)?);
     let builder = tls_builder().with_root_certificates(roots);
-    Ok(match options.cert.as_ref().zip(options.key.as_ref()) {
+    let mut config = match options.cert.as_ref().zip(options.key.as_ref()) {
         Some((cert, key)) => {
             builder.with_client_auth_cert(read(cert)?, PemFile::read(key)?.private_key()?)?
         }
         None => builder.with_no_client_auth(),
-    })
+    };
+    // The simulated clients would otherwise share their session tickets.
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(config)
 }

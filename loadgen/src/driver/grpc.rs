@@ -4,6 +4,7 @@
 //! native protocol.
 
 mod calls;
+mod channel;
 mod client;
 
 use std::sync::Arc;
@@ -13,12 +14,11 @@ use lockstep_client::core::{Event, Outcome, Time};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-use self::calls::Target;
+use self::channel::Target;
 use self::client::GrpcClient;
 use super::{CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::proxy::Proxies;
-use crate::measure::Monitor;
 use crate::workload::connection::Connection;
 use crate::workload::load::Load;
 use crate::workload::{Outage, Workload};
@@ -33,22 +33,19 @@ pub(crate) fn run(proxies: &'static Proxies, connections: Vec<(&Load, Connection
                 endpoint: &proxies.endpoints[connection.number % proxies.endpoints.len()],
                 tls: proxies.tls.as_ref(),
                 namespace: connection.namespace().into(),
+                number: connection.number,
+                monitor: Arc::clone(&connection.recorder.monitor),
             };
             let cell = connection.cell();
-            let monitor = Arc::clone(&connection.recorder.monitor);
-            tasks.spawn_local(drive(target, cell, load.over_sessions(connection, clock::now()), monitor));
+            tasks.spawn_local(drive(target, cell, load.over_sessions(connection, clock::now())));
         }
         tasks.join_all().await;
     });
 }
 
 /// Runs one connection until the load is over and its sessions are closed.
-async fn drive(
-    target: Target,
-    cell: u16,
-    mut workload: Box<dyn Workload<GrpcClient>>,
-    monitor: Arc<Monitor>,
-) {
+async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<GrpcClient>>) {
+    let monitor = &target.monitor;
     let mut client = GrpcClient::new(target.clone());
     let mut close_deadline = None;
     let mut is_close_acked = false;

@@ -28,6 +28,8 @@ const READ_BYTES: usize = 16 * 1024;
 const READS_PER_POLL_MAX: usize = 8;
 /// Timeout for closing sessions in a cell that the namespace has left.
 const LEAVE_MS_MAX: u64 = 100;
+/// How long unread input can postpone the core's timers.
+const READ_FIRST_MS_MAX: u64 = 100;
 
 /// Drives an executor's connections until the run ends.
 pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connection)>) {
@@ -37,7 +39,8 @@ pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connectio
         let config = ClientConfig::new(CellId(connection.cell()), endpoints.to_vec(), CLIENT_ID, seed);
         let config = ClientConfig { token: credentials().token, ..config };
         let monitor = Arc::clone(&connection.recorder.monitor);
-        let driver = Driver::new(config, load.over_core(connection, clock::now()), monitor);
+        let driver =
+            Driver::new(connection.number, config, load.over_core(connection, clock::now()), monitor);
         tasks.push(glommio::spawn_local(driver.run()));
     }
     // On a busy host, a glommio 0.9 executor can stay asleep past its timers until some other event arrives.
@@ -58,6 +61,8 @@ pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connectio
 }
 
 struct Driver {
+    /// The connection's number within the run.
+    number: usize,
     core: ClientCore,
     workload: Box<dyn Workload>,
     sockets: Sockets,
@@ -66,6 +71,8 @@ struct Driver {
     timer: Timer,
     /// When the timer fires.
     timer_at: Time,
+    /// Set while the core's timers are due, but wait for input to be read.
+    postponed_until: Option<Time>,
     /// Set when closing starts.
     close_deadline: Option<Time>,
     /// Whether the leader has acknowledged a close since closing started.
@@ -79,10 +86,8 @@ struct Driver {
     /// Set while the sessions in the previous cell are being closed. The workload is paused meanwhile.
     leave_deadline: Option<Time>,
     outage: OutageState,
-    /// Set from a connection attempt until the next reply of a leader.
-    is_leader_unconfirmed: bool,
-    /// A leader has replied on the current connection, so replacing it counts as an unplanned reconnect.
-    is_established: bool,
+    /// The leader that has replied on the core's connection. Losing it counts as an unplanned reconnect.
+    leader: Option<String>,
 }
 
 #[derive(Debug)]
@@ -93,9 +98,15 @@ enum OutageState {
 }
 
 impl Driver {
-    fn new(config: ClientConfig, workload: Box<dyn Workload>, monitor: Arc<Monitor>) -> Driver {
+    fn new(
+        number: usize,
+        config: ClientConfig,
+        workload: Box<dyn Workload>,
+        monitor: Arc<Monitor>,
+    ) -> Driver {
         let now = clock::now();
         Driver {
+            number,
             core: ClientCore::new(config.clone(), now),
             workload,
             sockets: Sockets::default(),
@@ -103,6 +114,7 @@ impl Driver {
             monitor,
             timer: Timer::new(Duration::ZERO),
             timer_at: now,
+            postponed_until: None,
             close_deadline: None,
             is_close_acked: false,
             cell: config.cell,
@@ -110,8 +122,7 @@ impl Driver {
             leave_deadline: None,
             config,
             outage: OutageState::Pending,
-            is_leader_unconfirmed: false,
-            is_established: false,
+            leader: None,
         }
     }
 
@@ -152,7 +163,10 @@ impl Driver {
         let now = clock::now();
         match event {
             SocketEvent::Connected(connection) => self.core.on_connected(connection, now),
-            SocketEvent::Failed(connection, error) => self.core.on_connect_failed(connection, &error, now),
+            SocketEvent::Failed(connection, error) => {
+                self.monitor.on_dial_failed(now);
+                self.core.on_connect_failed(connection, &error, now);
+            }
             SocketEvent::Bytes(connection, count) => {
                 self.core.on_bytes(connection, &self.buffer[..count], now)
             }
@@ -165,11 +179,22 @@ impl Driver {
         self.core.deadline().filter(|_| !matches!(self.outage, OutageState::Active(_)))
     }
 
-    fn on_time(&mut self, now: Time) {
-        self.step_outage(now);
-        if self.core_deadline().is_some_and(|at| at <= now) {
+    /// Fires the core's timers after reading, so that a late executor does not time out a reply that has arrived.
+    fn tick_core(&mut self, now: Time) {
+        let postponed_until = self.postponed_until.take().unwrap_or(now.plus_ms(READ_FIRST_MS_MAX));
+        if self.core_deadline().is_none_or(|at| now < at) {
+            return;
+        }
+        if now < postponed_until && self.sockets.has_input() {
+            self.postponed_until = Some(postponed_until);
+        } else {
             self.core.on_tick(now);
         }
+    }
+
+    fn on_time(&mut self, now: Time) {
+        self.step_outage(now);
+        self.tick_core(now);
         if let Some(deadline) = self.leave_deadline {
             if now < deadline && !self.is_core_idle() {
                 return;
@@ -192,7 +217,7 @@ impl Driver {
         let Some(Outage { from, until, is_restart }) = self.workload.outage() else { return };
         match &mut self.outage {
             OutageState::Pending if from <= now => {
-                self.is_established = false;
+                self.leader = None;
                 self.outage = OutageState::Active(self.sockets.disconnect_all());
             }
             OutageState::Active(connections) if until <= now => {
@@ -212,20 +237,26 @@ impl Driver {
     }
 
     fn replace_core(&mut self, now: Time) {
-        self.is_established = false;
+        self.leader = None;
         self.sockets.disconnect_all();
         self.core = ClientCore::new(self.config.clone(), now);
     }
 
     /// Delivers the core's pending events to the workload.
     fn deliver_events(&mut self, now: Time) {
+        // The core can adopt a second connection, so a change of leader need not involve a dial.
+        if self.leader.take_if(|leader| self.core.leader_endpoint() != Some(leader)).is_some()
+            && self.close_deadline.is_none()
+            && self.leave_deadline.is_none()
+        {
+            self.monitor.on_reconnect(now);
+        }
         while let Some(event) = self.core.poll_event() {
-            if self.is_leader_unconfirmed
+            if self.leader.is_none()
                 && is_from_leader(&event)
                 && let Some(endpoint) = self.core.leader_endpoint()
             {
-                self.is_leader_unconfirmed = false;
-                self.is_established = true;
+                self.leader = Some(endpoint.to_owned());
                 self.monitor.on_served(self.cell.0, endpoint, now);
             }
             self.is_close_acked |= self.close_deadline.is_some()
@@ -254,16 +285,14 @@ impl Driver {
                     is_connecting = true;
                     if self.core.leader_endpoint().is_some() {
                         self.monitor.on_probe(now);
-                    } else if std::mem::take(&mut self.is_established) {
-                        self.monitor.on_reconnect(now);
                     }
-                    self.sockets.connect(connection, endpoint);
+                    self.monitor.on_dial(now);
+                    self.sockets.connect(connection, endpoint, self.number);
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
                 Action::Disconnect { connection } => self.sockets.disconnect(connection),
             }
         }
-        self.is_leader_unconfirmed |= is_connecting;
         is_connecting
     }
 
@@ -288,7 +317,8 @@ impl Driver {
             Some(deadline) => Some(deadline),
             None => self.workload.deadline(),
         };
-        let due = [self.core_deadline(), workload, outage, self.close_deadline].into_iter().flatten().min();
+        let core = self.postponed_until.or(self.core_deadline());
+        let due = [core, workload, outage, self.close_deadline].into_iter().flatten().min();
         let wake_at = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
         if self.timer_at <= now || self.timer_at > wake_at {
             self.timer = Timer::new(Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
@@ -340,7 +370,7 @@ mod tests {
             ClientConfig::new(CellId(0), vec![listener.local_addr().unwrap().to_string()], "test", 7);
         glommio::LocalExecutor::default().run(async {
             let mut driver =
-                Driver::new(config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release, 1)));
+                Driver::new(0, config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release, 1)));
             driver.core.open_session(10_000, Nonce([1; 16]), clock::now());
             assert!(std::future::poll_fn(|cx| Poll::Ready(driver.poll(cx))).await.is_pending());
             for _ in 0..1_000 {

@@ -1,4 +1,4 @@
-//! The non-blocking sockets of one client core: its connection, and at times a probe.
+//! The non-blocking sockets of one client core: its connection, and those that may replace it.
 //!
 //! Unsent bytes are buffered up to a limit, beyond which the connection is dropped. The core handles all
 //! timeouts.
@@ -10,10 +10,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_io::{AsyncRead, AsyncWrite};
+use futures_util::FutureExt;
 use glommio::net::TcpStream;
+use glommio_socket2::{Domain, Type};
 use lockstep_client::core::ConnectionId;
 use lockstep_tls::Channel;
+use rustix::io::Errno;
 
+use super::source_address;
 use crate::cluster::credentials;
 
 /// Send buffer limit. A closed loop has little data in flight.
@@ -40,10 +44,10 @@ enum Link {
 pub(crate) struct Sockets(Vec<Socket>);
 
 impl Sockets {
-    /// Starts connecting. The attempt makes no progress until it is polled.
-    pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String) {
+    /// Starts connecting from the source address of `number`. The attempt makes no progress until it is polled.
+    pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String, number: usize) {
         self.0.retain(|socket| socket.connection().is_some());
-        self.0.push(Socket::connect(connection, endpoint));
+        self.0.push(Socket::connect(connection, endpoint, number));
     }
 
     /// Buffers bytes for [`Sockets::poll_send`].
@@ -66,6 +70,17 @@ impl Sockets {
         polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
+    /// Returns whether input has arrived. This asks the kernel, because [`Sockets::poll_event`] only knows what the
+    /// executor has seen.
+    pub(crate) fn has_input(&self) -> bool {
+        self.0.iter().any(|socket| match &socket.link {
+            Link::Open(_, stream) => {
+                !socket.plaintext.is_empty() || stream.peek(&mut [0]).now_or_never().is_some()
+            }
+            Link::Disconnected | Link::Connecting(..) => false,
+        })
+    }
+
     /// Writes as much as the sockets accept. Returns an event only if a connection fails.
     pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
         self.0.iter_mut().find_map(|socket| socket.poll_send(cx))
@@ -84,8 +99,8 @@ struct Socket {
 }
 
 impl Socket {
-    fn connect(connection: ConnectionId, endpoint: String) -> Socket {
-        let link = Link::Connecting(connection, Box::pin(connect(endpoint)));
+    fn connect(connection: ConnectionId, endpoint: String, number: usize) -> Socket {
+        let link = Link::Connecting(connection, Box::pin(connect(endpoint, number)));
         Socket { link, channel: None, plaintext: Vec::new(), out: Vec::new(), sent: 0 }
     }
 
@@ -195,7 +210,7 @@ impl Socket {
     }
 }
 
-async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
+async fn connect(endpoint: String, number: usize) -> io::Result<(TcpStream, Option<Channel>)> {
     credentials::credentials().token.inspect(|token| token.reload());
     let tls = credentials::credentials().tls.map(|tls| tls.connect(&endpoint));
     let channel = tls.transpose().map_err(io::Error::other)?.map(Channel::new);
@@ -205,8 +220,21 @@ async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
         Err(_) => glommio::executor().spawn_blocking(move || resolve(&endpoint)).await?,
     };
     credentials::credentials().check_destination(address)?;
-    let stream = TcpStream::connect(address).await.map_err(io::Error::from)?;
-    stream.set_nodelay(true).map_err(io::Error::from)?;
+    // glommio's own `connect` cannot bind a source address.
+    let socket = glommio_socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    socket.set_nodelay(true)?;
+    if let Some(source) = source_address(number, address) {
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+    }
+    if let Err(error) = socket.connect(&address.into())
+        && Errno::from_io_error(&error) != Some(Errno::INPROGRESS)
+    {
+        return Err(error);
+    }
+    let mut stream = TcpStream::from(socket);
+    // An empty write completes with the result of the connect.
+    std::future::poll_fn(|cx| Pin::new(&mut stream).poll_write(cx, &[])).await?;
     Ok((stream, channel))
 }
 

@@ -15,6 +15,9 @@ const V2_ROOT: &str = "/sys/fs/cgroup";
 const PERIOD_US_MIN: u32 = 20_000;
 /// The kernel accepts no smaller quota.
 const QUOTA_US_MIN: u32 = 1_000;
+/// A cap was the limit if its process used this much of the quota, and was throttled in this many of the periods.
+const QUOTA_USED_MIN: f64 = 0.9;
+const THROTTLED_MIN: f64 = 0.5;
 
 /// A cgroup with a CPU quota. Dropping it removes the cgroup, which succeeds only if its processes have exited.
 #[derive(Debug)]
@@ -44,6 +47,12 @@ pub(crate) struct CapUsage {
     pub(crate) throttled: f64,
 }
 
+impl CapUsage {
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.quota_used >= QUOTA_USED_MIN && self.throttled >= THROTTLED_MIN
+    }
+}
+
 impl CpuCap {
     /// Creates a cgroup for a cap of `percent` of one core, under `parent` or the root of the hierarchy. `number`
     /// must be unique within this process.
@@ -68,9 +77,12 @@ impl CpuCap {
         Ok(cap)
     }
 
-    /// Caps all threads of a process, including its io_uring workers.
-    pub(crate) fn apply(&self, process: u32) -> anyhow::Result<()> {
-        self.write("cgroup.procs", &process.to_string())?;
+    /// Moves all threads of a process into the cgroup, including its io_uring workers.
+    pub(crate) fn attach(&self, process: u32) -> anyhow::Result<()> {
+        self.write("cgroup.procs", &process.to_string())
+    }
+
+    pub(crate) fn apply(&self) -> anyhow::Result<()> {
         self.set_quota(&self.quota_us.to_string())
     }
 

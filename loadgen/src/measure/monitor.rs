@@ -1,12 +1,13 @@
 //! The state that all executors of a run share: the measurement window, live counters and gaps.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use lockstep_client::core::Time;
 
 use super::recent::RecentLatencies;
+use super::recovery::{LeaderFault, Recovery};
 use super::timeline::{LeaderChange, Operation, interval_ms};
 
 #[derive(Debug)]
@@ -34,8 +35,11 @@ pub(crate) struct Monitor {
     /// Within the window: connections that were replaced unexpectedly, and second connections that were opened.
     pub(crate) reconnects: AtomicU64,
     pub(crate) probes: AtomicU64,
-    /// When a client last recovered from an outage.
-    pub(super) last_return: AtomicU64,
+    /// Within the window: all connection attempts, and those in which TCP reported an error.
+    pub(crate) dials: AtomicU64,
+    dials_failed: AtomicU64,
+    pub(crate) leader_fault: OnceLock<LeaderFault>,
+    recovery: Mutex<Recovery>,
     is_stopped: AtomicBool,
     /// The last known leader endpoint of each cell, and the changes within the window.
     leaders: Mutex<Leaders>,
@@ -66,7 +70,10 @@ impl Monitor {
             opens_failed: AtomicU64::new(0),
             reconnects: AtomicU64::new(0),
             probes: AtomicU64::new(0),
-            last_return: AtomicU64::new(0),
+            dials: AtomicU64::new(0),
+            dials_failed: AtomicU64::new(0),
+            leader_fault: OnceLock::new(),
+            recovery: Mutex::default(),
             is_stopped: AtomicBool::new(false),
             leaders: Mutex::default(),
         }
@@ -116,6 +123,28 @@ impl Monitor {
         self.probes.fetch_add(self.is_measuring(now).into(), Ordering::Relaxed);
     }
 
+    pub(crate) fn on_dial(&self, now: Time) {
+        self.dials.fetch_add(self.is_measuring(now).into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn on_dial_failed(&self, now: Time) {
+        self.dials_failed.fetch_add(self.is_measuring(now).into(), Ordering::Relaxed);
+    }
+
+    /// Counts the dials that may have cost a server a handshake.
+    pub(crate) fn handshakes(&self) -> u64 {
+        self.dials.load(Ordering::Relaxed).saturating_sub(self.dials_failed.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn recovery(&self) -> MutexGuard<'_, Recovery> {
+        self.recovery.lock().expect("mutex poisoned")
+    }
+
+    /// Returns the endpoint that last served each cell over the native protocol.
+    pub(crate) fn leaders(&self) -> BTreeMap<u16, String> {
+        self.leaders.lock().expect("mutex poisoned").known.clone()
+    }
+
     /// Records that a connection to `cell` has finished closing.
     pub(crate) fn on_closed(&self, cell: u16, was_acked: bool) {
         *self.leaders.lock().expect("mutex poisoned").responsive_at_end.entry(cell).or_default() |= was_acked;
@@ -141,7 +170,7 @@ impl Monitor {
 
     /// Returns when a client last recovered from an outage, relative to the start of the window.
     pub(crate) fn last_return_ms(&self) -> u64 {
-        Time(self.last_return.load(Ordering::Relaxed)).ms_since(self.started_at())
+        self.recovery().returns.iter().max().map_or(0, |at| at.ms_since(self.started_at()))
     }
 
     pub(crate) fn end(&self) -> Time {

@@ -131,7 +131,7 @@ impl Recorder {
     /// Records that `clients` clients recovered from an outage that ended at `since`.
     pub(crate) fn on_recovered(&self, clients: u32, since: Time, now: Time) {
         self.record(Operation::Return, since, now, clients);
-        self.monitor.last_return.fetch_max(now.0, Ordering::Relaxed);
+        self.monitor.recovery().returns.extend((0..clients).map(|_| now));
     }
 
     /// Records a keep-alive reply that renewed `sessions` sessions.

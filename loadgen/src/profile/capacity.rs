@@ -1,6 +1,7 @@
 //! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
+mod connections;
 mod results;
 mod scenario;
 mod search;
@@ -13,13 +14,16 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
 
+use self::connections::Connections;
 use self::results::Results;
 use self::scenario::{Pass, Scenario};
 use self::search::Search;
 use super::population;
+use super::storm::handshake_rate::HandshakeRate;
 use super::usage::{Sample, Usage};
 use crate::clock;
-use crate::cluster::{local, query};
+use crate::cluster::credentials::credentials;
+use crate::cluster::{caps, local, query};
 use crate::console::{progress, status};
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
@@ -101,17 +105,26 @@ impl Options {
 pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
     let slo_us = u64::try_from(options.p99.as_micros())?;
     let population = &options.population;
-    let results =
-        Results::new(options.writes, slo_us, population, &query::topology(&population.fleet.endpoints)?);
+    let topology = query::topology(&population.fleet.endpoints)?;
     // Report a wrong address before loading the state.
     Sample::take(&options.metrics)?;
     if cluster.is_none() && options.metrics.is_empty() {
         progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
     }
+    let handshake_rate = HandshakeRate::measure(&population.fleet, options.time_scale)?;
+    let connections = Connections::new(
+        handshake_rate,
+        credentials().tls.is_some(),
+        population.fleet.ttl_ms,
+        topology.groups,
+    );
+    let results = Results::new(options.writes, slo_us, population, &topology, connections);
     let pacing = Pacing { backlog_timeout_ms: 1_000.max(2 * slo_us / 1_000), ..Pacing::default() };
     let fleet = population.populate(Fleet::new(&population.fleet)?, pacing)?;
     // The search adds its phases one at a time.
     let run = Run::start(fleet, &[Phase::unpaced(u32::MAX)])?;
+    // Only the passes are capped. A scrape or a node's restart would spend the quota of the next pass.
+    caps::lift()?;
     let mut bench = Bench { options, cluster, run, results };
     let error = bench.measure().err().filter(|_| !is_interrupted());
 
@@ -211,9 +224,11 @@ impl Bench<'_> {
         let samples_ms = if is_deciding { SAMPLES_MIN * 2_100 / rate } else { 0 };
         let duration_ms = self.options.scaled(PASS_MS.max(samples_ms));
         let before = self.sample()?;
+        caps::apply()?;
+        let caps_before = caps::Sample::take()?;
         let phase = self.run.start_phase(Phase { is_hot, ..Phase::paced(name, duration_ms, rate) });
         self.wait(name, &phase, duration_ms)?;
-        let pass = self.finish(&phase, &before)?;
+        let pass = self.finish(&phase, &before, &caps_before)?;
         let is_met = pass.is_met;
         self.results.scenarios[index].passes.push(pass);
         Ok(is_met)
@@ -224,11 +239,11 @@ impl Bench<'_> {
         let min_ms = self.options.scaled(self.options.population.fleet.seconds * 1_000);
         let max_ms = min_ms * EXTENSION_MAX;
         let before = self.sample()?;
+        caps::apply()?;
+        let caps_before = caps::Sample::take()?;
         let phase = self.run.start_phase(Phase::paced("confirmation", max_ms, rate));
         self.wait("confirmation", &phase, min_ms)?;
-        while clock::now() < phase.until()
-            && self.usage(&before)?.nodes.iter().any(|node| node.snapshots == 0)
-        {
+        while clock::now() < phase.until() && self.lacks_snapshot(&before)? {
             self.wait(
                 "waiting for snapshots",
                 &phase,
@@ -236,10 +251,17 @@ impl Bench<'_> {
             )?;
         }
         phase.end_at(clock::now());
-        let pass = self.finish(&phase, &before)?;
+        let pass = self.finish(&phase, &before, &caps_before)?;
         let is_met = pass.is_met;
         self.results.confirmations.push(pass);
         Ok(is_met)
+    }
+
+    fn lacks_snapshot(&self, before: &Sample) -> anyhow::Result<bool> {
+        caps::lift()?;
+        let usage = self.usage(before)?;
+        caps::apply()?;
+        Ok(usage.nodes.iter().any(|node| node.snapshots == 0))
     }
 
     /// Shows progress until the phase has run for `duration_ms`.
@@ -252,14 +274,21 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn finish(&mut self, phase: &ScheduledPhase, before: &Sample) -> anyhow::Result<Pass> {
+    fn finish(
+        &mut self,
+        phase: &ScheduledPhase,
+        before: &Sample,
+        caps_before: &caps::Sample,
+    ) -> anyhow::Result<Pass> {
         // Scrape afterwards, so that the scrape does not disturb the phase.
         let result = self.run.complete(phase);
+        let caps = caps::Sample::take()?.since(caps_before, self.run.executors());
+        caps::lift()?;
         self.sleep(0)?;
         self.cluster.as_deref_mut().map_or(Ok(()), local::ensure_running)?;
         let cells = if phase.spec.is_hot { 1 } else { self.results.cells.into() };
         let writers = cells * self.options.population.writers;
-        let pass = Pass::new(result, self.usage(before)?, self.results.slo_p99_us, writers);
+        let pass = Pass::new(result, Usage { caps, ..self.usage(before)? }, self.results.slo_p99_us, writers);
         progress(&format!(
             "{}: {} writes/s, p99 {}: {}",
             phase.spec.name,
@@ -289,6 +318,7 @@ impl Bench<'_> {
         let node = cluster.processes.iter().position(Option::is_none).expect("a node was killed");
         let leaders = local::leaders(cluster)?;
         cluster.start_node(node);
+        caps::attach_nodes(cluster)?;
         let deadline = clock::now().plus_ms(CATCH_UP_MS_MAX);
         for (cell, leader) in (0..).map(CellId).zip(leaders) {
             if !cluster.members(leader, cell).contains(&node) {

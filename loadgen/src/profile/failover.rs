@@ -26,7 +26,7 @@ use serde_json::json;
 use super::pairs;
 use crate::clock;
 use crate::cluster::credentials::credentials;
-use crate::cluster::local;
+use crate::cluster::{caps, local};
 use crate::console::progress;
 use crate::engine::Run;
 use crate::engine::fleet::{Fleet, NAMESPACE};
@@ -93,6 +93,8 @@ struct Downtime {
     gaps_ms: Vec<u64>,
     /// The same, as seen through the client library.
     library_gaps_ms: Vec<u64>,
+    /// For each round, the handshakes per connection that lost its leader.
+    handshakes: Vec<f64>,
 }
 
 impl Downtime {
@@ -104,8 +106,10 @@ impl Downtime {
         let worst_ms = self.gaps_ms.iter().max().unwrap_or(&0);
         let label = format!("median gap after a leader is {fault} (worst: {worst_ms} ms)");
         report.highlight(format!("{median_ms:.0} ms"), label);
+        let handshakes = self.handshakes.iter().sum::<f64>() / self.handshakes.len() as f64;
         report.notes.push(format!(
-            "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms)"
+            "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms), \
+             {handshakes:.1} handshakes per affected connection"
         ));
     }
 }
@@ -124,10 +128,15 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
         ttl_ms: 10_000,
     };
     let library_gaps = start_probes(&clients.endpoints, cluster.layout.cells)?;
-    let downtime =
-        |fault: &Fault| Downtime { fault: *fault, gaps_ms: Vec::new(), library_gaps_ms: Vec::new() };
+    let downtime = |fault: &Fault| Downtime {
+        fault: *fault,
+        gaps_ms: Vec::new(),
+        library_gaps_ms: Vec::new(),
+        handshakes: Vec::new(),
+    };
     let downtimes = options.faults.iter().map(downtime).collect();
-    let mut nemesis = Nemesis { cluster, library_gaps, downtimes, done: 0, active_fault: None };
+    let mut nemesis =
+        Nemesis { cluster, library_gaps, downtimes, done: 0, affected_total: 0, active_fault: None };
 
     let mix = Mix { names: NAMES, contended_ppm: CONTENDED_PPM, hold_ms: 1, ..Mix::default() };
     let fleet = Fleet::new(&clients)?.with_clients(Load::Pairs(mix));
@@ -145,6 +154,7 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
     });
     let mut report = run.finish()?;
 
+    report.handshakes.divide_among(nemesis.affected_total);
     report.results = json!({ "faults": nemesis.downtimes });
     nemesis.downtimes.iter().for_each(|downtime| downtime.describe(&mut report));
     if !is_interrupted() {
@@ -192,15 +202,28 @@ struct Nemesis<'c> {
     downtimes: Vec<Downtime>,
     /// Number of completed faults.
     done: usize,
-    /// The affected node's index and the injection time.
-    active_fault: Option<(usize, Time)>,
+    /// The connections that those faults affected.
+    affected_total: usize,
+    active_fault: Option<ActiveFault>,
+}
+
+#[derive(Clone, Copy)]
+struct ActiveFault {
+    /// The node's index.
+    node: usize,
+    since: Time,
+    /// The cells that lost their leader. Each has one connection.
+    affected: usize,
+    handshakes_before: u64,
 }
 
 impl Nemesis<'_> {
     fn on_second(&mut self, monitor: &Monitor) -> anyhow::Result<()> {
         let kind = self.done % self.downtimes.len();
         let (fault, now) = (self.downtimes[kind].fault, clock::now());
-        let Some((node, since)) = self.active_fault else { return self.inject(fault, monitor) };
+        let Some(ActiveFault { node, since, affected, handshakes_before }) = self.active_fault else {
+            return self.inject(fault, monitor);
+        };
         let is_served = monitor
             .cell_gaps
             .iter()
@@ -219,6 +242,9 @@ impl Nemesis<'_> {
         self.downtimes[kind]
             .library_gaps_ms
             .extend(self.library_gaps.iter().map(|gap| gap.ms_max(now)).max());
+        let handshakes = monitor.handshakes().saturating_sub(handshakes_before);
+        self.downtimes[kind].handshakes.push(handshakes as f64 / affected as f64);
+        self.affected_total += affected;
         self.done += 1;
         self.active_fault = None;
         match fault {
@@ -226,7 +252,7 @@ impl Nemesis<'_> {
             Fault::Freeze => self.cluster.process(node).signal(Signal::CONT),
             Fault::Transfer => {}
         }
-        Ok(())
+        caps::attach_nodes(self.cluster)
     }
 
     /// Injects the next fault, unless a node is still rejoining. Cells are targeted round-robin.
@@ -234,6 +260,8 @@ impl Nemesis<'_> {
         let leaders = local::leaders(self.cluster)?;
         let cell = self.done % leaders.len();
         let (id, node) = (CellId(u16::try_from(cell)?), leaders[cell]);
+        let cells_led = leaders.iter().filter(|leader| **leader == node).count();
+        let affected = if fault == Fault::Transfer { 1 } else { cells_led };
         let members = self.cluster.members(node, id);
         let Some(position) = members.iter().position(|member| *member == node) else { return Ok(()) };
         if !(0..).map(CellId).zip(leaders).all(|(cell, leader)| self.is_complete(cell, leader)) {
@@ -243,6 +271,7 @@ impl Nemesis<'_> {
             return Ok(());
         }
         monitor.cell_gaps.iter().chain(self.library_gaps.iter().map(Arc::as_ref)).for_each(Gap::reset_max);
+        let handshakes_before = monitor.handshakes();
         match fault {
             Fault::Kill => drop(self.cluster.kill(node)),
             Fault::Freeze => self.cluster.process(node).freeze(),
@@ -251,7 +280,7 @@ impl Nemesis<'_> {
                 local::transfer_leader(self.cluster, cell, members[(position + 1) % members.len()])?
             }
         }
-        self.active_fault = Some((node, clock::now()));
+        self.active_fault = Some(ActiveFault { node, since: clock::now(), affected, handshakes_before });
         Ok(())
     }
 

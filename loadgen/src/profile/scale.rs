@@ -7,22 +7,20 @@
 mod results;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use lockstep_local::cleanup::{install_signal_handler, is_interrupted};
 use lockstep_local::cluster::Cluster;
-use lockstep_local::process::Process;
 
 use self::results::{Capped, Results, Size, Steady};
 use super::stability::Baseline;
 use super::usage::Sample;
+use crate::cluster::caps::{self, Caps};
 use crate::cluster::{local, query};
 use crate::console::progress;
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::host::cgroup::{CapSample, CpuCap};
 use crate::measure::{Operation, Phase, format_count};
 use crate::report::Report;
 use crate::workload::load::Load;
@@ -38,6 +36,7 @@ const ELECTION_MS_MIN: u32 = 2_000;
 /// would grow as the host gets busier, and a larger cluster would seem cheaper per node.
 const BURST_INTERVAL_MS: u64 = 50;
 const TTL_MS: u32 = 30_000;
+const CPU_PERCENT: u32 = 4;
 
 /// Options of the `scale` profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -57,15 +56,9 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,2,4")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     capped_groups: Vec<u16>,
-    /// Each node's CPU cap at saturation, in percent of one core.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=100))]
-    cpu_percent: u32,
     /// Closed-loop clients per cell at saturation.
     #[arg(long, default_value_t = 1_024, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     clients: u32,
-    /// The cgroup in which to create the caps [default: the root of the CPU hierarchy]
-    #[arg(long, value_name = "DIR")]
-    cgroup: Option<PathBuf>,
     /// Measurement duration for each cluster, in seconds.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
@@ -127,13 +120,14 @@ pub(crate) fn run(
     io_backends: &mut BTreeSet<String>,
 ) -> anyhow::Result<Report> {
     install_signal_handler();
-    let capped_nodes = options.clusters(Part::Capped, local).last().map_or(0, local::Options::nodes);
-    let caps = (0..capped_nodes)
-        .map(|number| CpuCap::create(options.cgroup.as_deref(), number, options.cpu_percent))
-        .collect::<anyhow::Result<_>>()
-        .context("cannot cap the nodes' CPU (run as root, or pass --cgroup or `--only steady`)")?;
-    let results = Results::new(options.rate, options.cpu_percent);
-    let mut bench = Bench { options, caps, io_backends, results, report: Report::default() };
+    let cpu_percent = local.cpu_percent.unwrap_or(CPU_PERCENT);
+    let largest = options.clusters(Part::Capped, local).pop();
+    let _caps = largest
+        .map(|cluster| Caps::create(local.cgroup.as_deref(), cluster.nodes(), cpu_percent))
+        .transpose()
+        .context("only `--only steady` runs without caps")?;
+    let results = Results::new(options.rate, cpu_percent);
+    let mut bench = Bench { options, io_backends, results, report: Report::default() };
     let error = [Part::Steady, Part::Capped].into_iter().try_for_each(|part| {
         options.clusters(part, local).iter().try_for_each(|cluster| bench.measure(part, cluster))
     });
@@ -146,8 +140,6 @@ pub(crate) fn run(
 
 struct Bench<'b> {
     options: &'b Options,
-    /// One for each node of the largest capped cluster.
-    caps: Vec<CpuCap>,
     io_backends: &'b mut BTreeSet<String>,
     results: Results,
     report: Report,
@@ -194,30 +186,20 @@ impl Bench<'_> {
     }
 
     fn run_capped(&mut self, cluster: &Cluster, size: Size) -> anyhow::Result<Report> {
-        let nodes = Vec::from_iter(self.caps.iter().zip(cluster.processes.iter().flatten().map(Process::id)));
-        nodes.iter().try_for_each(|(cap, process)| cap.apply(*process))?;
+        caps::attach_nodes(cluster)?;
         let fleet = self.fleet(cluster, self.options.clients, Load::Pairs(Mix::default()))?;
         let run = Run::start(fleet, &[Phase::unpaced(self.options.seconds)])?;
         // A scrape would spend the nodes' quotas.
-        let samples = sample_around(&run, || {
-            let caps = nodes.iter().map(|(cap, process)| cap.sample(*process));
-            Ok((Sample::take(&[])?, caps.collect::<anyhow::Result<Vec<CapSample>>>()?))
-        });
-        // Otherwise closing the sessions could time out.
-        let lifted = nodes.iter().try_for_each(|(cap, _)| cap.lift());
+        let samples = sample_around(&run, || Sample::take(&[]));
         let mut report = run.finish()?;
-        let [(host_before, before), (host_after, after)] = lifted.and(samples)?;
+        let [before, after] = samples?;
 
         let writes_per_second =
             [Operation::Acquire, Operation::Release].map(|it| report.operation(it).per_second).iter().sum();
         report.highlight(format_count(writes_per_second), "writes/s");
-        let caps = after.iter().zip(&before).map(|(after, before)| after.since(before)).collect();
-        self.results.capped.push(Capped {
-            size,
-            writes_per_second,
-            caps,
-            host: host_after.since(&host_before, 1),
-        });
+        let caps = report.caps.as_ref().context("failed to read the cgroups' counters")?;
+        let caps = caps.servers.values().copied().collect();
+        self.results.capped.push(Capped { size, writes_per_second, caps, host: after.since(&before, 1) });
         Ok(report)
     }
 

@@ -81,8 +81,8 @@ fn run_all(options: &Options, report: &mut Report) -> anyhow::Result<()> {
     let clients = sessions.div_ceil(10);
     let fleet =
         FleetOptions { seconds: STORM_S + options.fleet.ttl_ms.div_ceil(1_000), ..fleet(clients, 100) };
-    let storm = storm::Options { fleet, window_ms: 1_000, restart: false };
-    add(report, format!("{clients} clients reconnecting within 1 s"), || storm::run(&storm))
+    let storm = storm::Options { fleet, window_ms: 1_000, restart: false, fault: None, overload: false };
+    add(report, format!("{clients} clients reconnecting within 1 s"), || storm::run(&storm, None))
 }
 
 fn add(

@@ -1,21 +1,36 @@
-//! The `storm` profile: all connections drop at once and reconnect within a window.
+//! The `storm` profile: all connections drop at once and reconnect within a window, or a leader fails.
 //!
-//! The storm starts once every client holds a lock. Clients keep their sessions and locks if they reconnect
-//! within the TTL. With `--restart`, which models a deploy, they open new sessions and get their locks once
-//! the old sessions expire.
+//! The storm starts once every client holds a lock. A client keeps its lock if it returns before its local
+//! deadline. Otherwise it opens a new session, if necessary, and acquires the lock again. With `--restart`,
+//! all clients open new sessions, and get their locks once the old sessions expire.
 
-use serde_json::json;
+pub(super) mod handshake_rate;
+mod results;
 
-use crate::engine;
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use lockstep_client::core::Time;
+use lockstep_local::cluster::Cluster;
+use lockstep_local::process::Signal;
+
+use self::handshake_rate::HandshakeRate;
+use self::results::Results;
+use crate::clock;
+use crate::cluster::caps::{self, Throttling};
+use crate::cluster::local;
+use crate::console::status;
+use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::measure::{Operation, Phase, format_us, grouped};
+use crate::measure::{LeaderFault, Phase, Recovery, format_us};
 use crate::report::Report;
 use crate::workload::Storm;
 use crate::workload::load::Load;
 
 /// Time from the start of the measurement to the storm.
 const STORM_DELAY_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 10;
 
 /// Options of the `storm` profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,25 +44,180 @@ pub(crate) struct Options {
     /// Simulate client restarts: reconnect without the old sessions.
     #[arg(long)]
     pub(crate) restart: bool,
+    /// Fail the first cell's leader instead of dropping the connections (local cluster only).
+    #[arg(long, conflicts_with_all = ["endpoints", "window_ms", "restart"])]
+    pub(crate) fault: Option<Fault>,
+    /// Expect more clients than can return in time. Late ones may lose their locks, but clients must be admitted at
+    /// 80% of the handshake rate, which is measured first.
+    #[arg(long, conflicts_with_all = ["fault", "restart"])]
+    pub(crate) overload: bool,
 }
 
-pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
-    let FleetOptions { clients, seconds, .. } = options.fleet;
-    let storm = Storm { after_ms: STORM_DELAY_MS, window_ms: options.window_ms, is_restart: options.restart };
-    let fleet = Fleet::new(&options.fleet)?.with_storm(storm).with_clients(Load::Idle { locks: clients });
-    let mut report = engine::run(fleet, &[Phase::unpaced(seconds)])?;
+/// The failure of a leader's node. It lasts until the end of the run.
+#[derive(Clone, Copy, Debug, serde::Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Fault {
+    /// SIGKILL: the node's connections break.
+    Kill,
+    /// SIGSTOP: the node's connections stay open and silent.
+    Freeze,
+}
 
-    let how = if options.restart { "as new processes" } else { "with their sessions" };
-    let recovered = grouped(report.operation(Operation::Return).latency.count);
-    report.results = json!({ "is_restart": options.restart });
-    highlight_recovery(&mut report);
-    report.check(
-        "recovery",
-        report.all_recovered_ms.is_some(),
-        format!("{recovered} clients returned {how}"),
-    );
-    report.forbid_errors(|kind| kind == "HOLD_LOST");
+pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
+    ensure!(options.fleet.seconds > 1, "the storm starts after 1 s, so --seconds must be at least 2");
+    let handshake_rate = options.overload.then(|| HandshakeRate::measure(&options.fleet, 1.0)).transpose()?;
+    let fleet = Fleet::new(&options.fleet)?;
+    // A client that is not served after its return loses its lock within one TTL.
+    let linger_ms = options.fleet.ttl_ms.into();
+    let (mut report, observed) = match options.fault {
+        Some(fault) => {
+            fail_leader(fleet, fault, cluster.context("--fault needs a local cluster")?, linger_ms)?
+        }
+        None => drop_connections(fleet, options.window_ms, options.restart, linger_ms)?,
+    };
+    Results::new(options, &observed, handshake_rate).add_to(&mut report);
     Ok(report)
+}
+
+fn drop_connections(
+    fleet: Fleet,
+    window_ms: u32,
+    is_restart: bool,
+    linger_ms: u64,
+) -> anyhow::Result<(Report, Observed)> {
+    let affected = Affected::new(&fleet, |_| true);
+    let run = start(fleet.with_storm(Storm { after_ms: STORM_DELAY_MS, window_ms, is_restart }))?;
+    let observed = observe(&run, affected, linger_ms);
+    Ok((run.finish()?, observed?))
+}
+
+fn fail_leader(
+    fleet: Fleet,
+    fault: Fault,
+    cluster: &mut Cluster,
+    linger_ms: u64,
+) -> anyhow::Result<(Report, Observed)> {
+    // During the run, these queries would count as handshakes, and spend the nodes' quotas.
+    let leaders = local::leaders(cluster)?;
+    let victim = leaders[0];
+    let cells = Vec::from_iter((0..fleet.cells).filter(|cell| leaders[usize::from(*cell)] == victim));
+    let affected = Affected::new(&fleet, |cell| cells.contains(&cell));
+    let run = start(fleet)?;
+    let endpoint = cluster.nodes[victim].client.to_string();
+    let has_moved =
+        run.monitor.leaders().iter().any(|(cell, leader)| cells.contains(cell) != (*leader == endpoint));
+    cluster.process(victim).signal(match fault {
+        Fault::Kill => Signal::KILL,
+        Fault::Freeze => Signal::STOP,
+    });
+    run.monitor.leader_fault.get_or_init(|| LeaderFault { at: clock::now(), cells });
+    let observed = observe(&run, affected, linger_ms);
+    // The final queries would wait for a frozen node.
+    cluster.kill(victim);
+    let mut report = run.finish()?;
+    if has_moved {
+        report.flaws.push("a leader changed before the fault; raise --election-ms-min".to_owned());
+    }
+    Ok((report, observed?))
+}
+
+/// Gives every client a lock, and returns when the storm is due.
+fn start(fleet: Fleet) -> anyhow::Result<Run> {
+    let FleetOptions { clients, seconds, .. } = fleet.options;
+    let run = Run::start(fleet.with_clients(Load::Idle { locks: clients }), &[Phase::unpaced(seconds)])?;
+    run.sleep_until(run.monitor.started_at().plus_ms(STORM_DELAY_MS));
+    Ok(run)
+}
+
+/// The part of the fleet that must reconnect.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+struct Affected {
+    clients: usize,
+    connections: usize,
+}
+
+impl Affected {
+    fn new(fleet: &Fleet, has_cell: impl Fn(u16) -> bool) -> Affected {
+        let mut placements = fleet.options.placements(fleet.cells);
+        placements.retain(|placement| has_cell(placement.cell));
+        Affected {
+            clients: placements.iter().map(|it| it.clients.len()).sum(),
+            connections: placements.len(),
+        }
+    }
+}
+
+/// The course of a storm.
+#[derive(Debug)]
+struct Observed {
+    from: Time,
+    until: Time,
+    affected: Affected,
+    recovery: Recovery,
+    /// The last leader of each cell. Empty if the clients connect to proxies.
+    leaders: BTreeMap<u16, String>,
+    /// These two cover the time until the last admission.
+    caps: Option<Throttling>,
+    was_generator_busy: bool,
+}
+
+/// Follows a storm until `linger_ms` after the last client has returned, or until the run's time is up.
+fn observe(run: &Run, affected: Affected, linger_ms: u64) -> anyhow::Result<Observed> {
+    let monitor = &run.monitor;
+    let from = monitor.started_at().plus_ms(STORM_DELAY_MS);
+    let mut second = 1;
+    let mut wait_until = |is_done: &dyn Fn() -> bool| {
+        while !is_done()
+            && clock::now() < monitor.end()
+            && run.sleep_until(clock::now().plus_ms(POLL_INTERVAL_MS))
+        {
+            if clock::now() >= from.plus_ms(second * 1_000) {
+                let back = monitor.recovery().returns.len();
+                let lost = monitor.recovery().losses.len();
+                let line = format!(
+                    "{second:>4} s: {back} of {} clients are back, {lost} locks lost",
+                    affected.clients
+                );
+                status(back as u64, affected.clients as u64, &line);
+                second += 1;
+            }
+        }
+    };
+    let before = caps::Sample::take()?;
+    wait_until(&|| monitor.recovery().admissions.len() >= affected.connections);
+    let drained = caps::Sample::take()?;
+    wait_until(&|| monitor.recovery().returns.len() >= affected.clients);
+    let end = clock::now().plus_ms(linger_ms);
+    wait_until(&|| clock::now() >= end);
+    let recovery = monitor.recovery().clone();
+    Ok(Observed {
+        from,
+        until: clock::now(),
+        affected,
+        recovery,
+        leaders: monitor.leaders(),
+        caps: drained.since(&before, run.executors()),
+        was_generator_busy: drained.was_generator_busy(&before, run.executors()),
+    })
+}
+
+impl Observed {
+    /// Returns the connections per second that the node with the most admissions accepted, or all proxies together.
+    /// If nodes tie, the slowest counts.
+    fn admission_rate(&self) -> f64 {
+        let mut by_server = BTreeMap::<_, Vec<Time>>::new();
+        for admission in &self.recovery.admissions {
+            by_server.entry(self.leaders.get(&admission.cell)).or_default().push(admission.at);
+        }
+        let servers = by_server.values().filter_map(|times| Some((times.len(), *times.iter().max()?)));
+        let Some((count, last)) = servers.max() else { return 0.0 };
+        let end = if self.is_drained() { last } else { self.until };
+        count as f64 * 1e3 / end.ms_since(self.from).max(1) as f64
+    }
+
+    fn is_drained(&self) -> bool {
+        self.recovery.admissions.len() >= self.affected.connections
+    }
 }
 
 pub(super) fn highlight_recovery(report: &mut Report) {

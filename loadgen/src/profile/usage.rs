@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use lockstep_local::process::cpu_time;
 use serde::Serialize;
 
+use crate::cluster::caps::Throttling;
 use crate::cluster::metrics::Metrics;
 use crate::host::environment::CpuTimes;
 use crate::measure::{format_us, rounded};
@@ -35,6 +36,8 @@ pub(super) struct Usage {
     pub(super) host_steal: f64,
     pub(super) host_cores: u32,
     pub(super) nodes: Vec<NodeUsage>,
+    /// Sampled separately, so that it omits the cost of the scrapes.
+    pub(super) caps: Option<Throttling>,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -113,7 +116,15 @@ impl Sample {
             (self.generator - before.generator).as_secs_f64() / seconds / f64::from(executors);
         // A node that has retired all of its cells only redirects.
         let nodes = nodes.filter(|node| node.cells > 0).collect();
-        Usage { executors, generator_cpu, host_cpu, host_steal, host_cores: self.host.cores, nodes }
+        Usage {
+            executors,
+            generator_cpu,
+            host_cpu,
+            host_steal,
+            host_cores: self.host.cores,
+            nodes,
+            caps: None,
+        }
     }
 }
 
@@ -129,7 +140,11 @@ impl Usage {
     }
 
     pub(super) fn is_shard_saturated(&self) -> bool {
-        self.nodes.iter().any(|node| node.shard_cpu >= SATURATED)
+        self.is_cap_saturated() || self.nodes.iter().any(|node| node.shard_cpu >= SATURATED)
+    }
+
+    fn is_cap_saturated(&self) -> bool {
+        self.caps.iter().flat_map(|caps| caps.servers.values()).any(|cap| cap.quota_used >= SATURATED)
     }
 
     /// Names the likely cause of a missed objective, with the evidence.
@@ -141,6 +156,7 @@ impl Usage {
         let causes = [
             (self.host_cpu >= SATURATED, "CPU of the generator's host"),
             (has_high_lag, "the generator"),
+            (self.is_cap_saturated(), "--cpu-percent"),
             (self.is_shard_saturated(), "shard CPU"),
             (2 * wal_us >= slo_us, "disk latency"),
             (self.generator_cpu >= SATURATED, "the generator"),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use lockstep_local::summary::table;
 
-use super::{Check, Highlight, Report};
+use super::{Check, Handshakes, Highlight, Report};
 use crate::measure::{Latency, PhaseReport, format_count, format_us, grouped};
 
 impl fmt::Display for Report {
@@ -89,6 +89,18 @@ impl Report {
             write!(f, ", {} failed to open", self.opens_failed)?;
         }
         writeln!(f)?;
+        if let Handshakes { dials: dials @ 1.., started, per_connection, completed_by_servers } =
+            self.handshakes
+        {
+            write!(f, "handshakes {started} in {dials} dials, {per_connection:.2} per affected connection")?;
+            if let Some(completed) = completed_by_servers {
+                write!(f, "; the servers completed {completed}")?;
+            }
+            writeln!(f)?;
+        }
+        if let Some(caps) = &self.caps {
+            writeln!(f, "CPU caps   {caps}")?;
+        }
         if !self.errors.is_empty() {
             writeln!(f, "errors     {}", self.error_list())?;
         }

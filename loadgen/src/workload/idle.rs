@@ -5,13 +5,13 @@
 //! Its clients then either resume their sessions or restart with new ones. A restarted client gets its lock
 //! once the old session expires.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_client::core::{CallId, Condition, Event, LossReason, Outcome, SessionKey, Time};
 
 use super::connection::{Connection, SessionChange};
 use super::{Outage, Sessions, Workload, exclusive};
-use crate::measure::{ClientIndex, Lease, NameIndex, Operation};
+use crate::measure::{Admission, ClientIndex, Lease, NameIndex, Operation};
 
 /// Maximum ramp-up time. A longer wait for a session would count as a stall.
 const SPREAD_MS_MAX: u32 = 10_000;
@@ -33,10 +33,14 @@ pub(super) struct IdleClients {
     /// Lock `n` belongs to client `n % clients`.
     locks: u32,
     acquires: HashMap<CallId, Starting>,
-    /// When the outage ended.
+    /// When the outage ended, or the leader failed.
     returned_at: Option<Time>,
     /// Clients that have yet to recover from the outage.
     missing: u32,
+    /// Whether a leader has replied since `returned_at`.
+    is_admitted: bool,
+    /// The clients that have lost a lock.
+    losers: HashSet<u32>,
 }
 
 impl IdleClients {
@@ -45,7 +49,15 @@ impl IdleClients {
         let spread_ns = u64::from(SPREAD_MS_MAX.min(connection.group.ttl_ms / 3)) * 1_000_000;
         let interval_ns = spread_ns / u64::from(connection.group.clients);
         connection.open_at = now.plus_ns(interval_ns * u64::from(connection.clients.start));
-        IdleClients { connection, locks, acquires: HashMap::new(), returned_at: None, missing: 0 }
+        IdleClients {
+            connection,
+            locks,
+            acquires: HashMap::new(),
+            returned_at: None,
+            missing: 0,
+            is_admitted: false,
+            losers: HashSet::new(),
+        }
     }
 
     /// Returns whether the clients lose their sessions in the outage.
@@ -61,9 +73,7 @@ impl IdleClients {
             return;
         }
         self.connection.on_ready(starting.session);
-        if self.is_restart() {
-            self.on_recovered(1, now);
-        }
+        self.on_recovered(1, now);
     }
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
@@ -78,6 +88,61 @@ impl IdleClients {
         self.connection.group.checker.on_granted(NameIndex(starting.lock), lease, now);
         self.connection.recorder.on_lock_held(self.locks);
         self.advance(Starting { lock: starting.lock + self.connection.group.clients, ..starting }, core, now);
+    }
+
+    fn start_recovery(&mut self, at: Time) {
+        self.returned_at = Some(at);
+        self.missing = self.connection.clients.end - self.connection.clients.start;
+    }
+
+    /// Records what an event says about the recovery from a storm.
+    fn track_recovery(&mut self, event: &Event, now: Time) {
+        if let Some(fault) = self.connection.recorder.monitor.leader_fault.get()
+            && self.returned_at.is_none()
+            && fault.cells.contains(&self.connection.cell())
+        {
+            self.start_recovery(fault.at);
+        }
+        match *event {
+            // An earlier keep-alive may have been answered by the leader that failed.
+            Event::Confirmed { sessions, sent_at } if self.returned_at.is_some_and(|at| at <= sent_at) => {
+                self.on_leader_reply(now);
+                if !self.is_restart() {
+                    self.on_recovered(sessions.min(self.ready_clients()), now);
+                }
+            }
+            Event::Finished { outcome: Outcome::Opened { .. }, .. } => self.on_leader_reply(now),
+            Event::SessionChanged { session, condition: Condition::Ended(reason) } => {
+                self.on_lock_lost(session, now);
+                if reason != LossReason::Unconfirmed {
+                    self.on_leader_reply(now);
+                }
+            }
+            // An application must stop at its local deadline, even if the session turns out to be alive.
+            Event::SessionChanged { session, condition: Condition::Jeopardy }
+            | Event::HoldLost { session, .. } => self.on_lock_lost(session, now),
+            _ => {}
+        }
+    }
+
+    fn ready_clients(&self) -> u32 {
+        u32::try_from(self.connection.ready_clients()).expect("a connection has few clients")
+    }
+
+    fn on_leader_reply(&mut self, now: Time) {
+        if self.returned_at.is_some() && !self.is_admitted {
+            self.is_admitted = true;
+            let admission = Admission { at: now, cell: self.connection.cell() };
+            self.connection.recorder.monitor.recovery().admissions.push(admission);
+        }
+    }
+
+    fn on_lock_lost(&mut self, session: SessionKey, now: Time) {
+        if self.connection.client_of(session).is_some_and(|client| self.losers.insert(client)) {
+            let mut recovery = self.connection.recorder.monitor.recovery();
+            recovery.losses.push(now);
+            recovery.losses_while_connected += usize::from(self.missing == 0);
+        }
     }
 
     /// Records that `clients` clients have recovered from the outage.
@@ -102,15 +167,13 @@ impl<C: Sessions> Workload<C> for IdleClients {
         if self.connection.is_closing {
             return;
         }
+        self.track_recovery(&event, now);
         if let Some(SessionChange::Opened { client, session }) = self.connection.on_event(&event, core, now) {
             return self.advance(Starting { client, session, lock: client }, core, now);
         }
         match event {
             Event::Confirmed { sessions, sent_at } => {
                 self.connection.recorder.on_keep_alive(sessions, sent_at, now);
-                if !self.is_restart() {
-                    self.on_recovered(sessions, now);
-                }
             }
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
             Event::SessionChanged { condition: Condition::Jeopardy, .. } => {
@@ -135,8 +198,7 @@ impl<C: Sessions> Workload<C> for IdleClients {
     }
 
     fn on_outage_end(&mut self, core: &mut C, now: Time) {
-        self.returned_at = Some(now);
-        self.missing = u32::try_from(self.connection.ready_clients()).expect("a connection has few clients");
+        self.start_recovery(now);
         if self.is_restart() {
             self.acquires.clear();
             self.connection.forget_sessions();

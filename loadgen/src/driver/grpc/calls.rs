@@ -1,16 +1,10 @@
-//! The gRPC connection, and calls that retry as the proto file prescribes.
+//! gRPC calls that retry as the proto file prescribes.
 
-use std::rc::Rc;
 use std::time::Duration;
 
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use lockstep_client::core::{Failure, LossReason, Outcome};
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_proxy::v1::{self, AcquireRequest, CancelRequest, ReleaseRequest};
-use lockstep_tls::rustls::{ClientConfig, RootCertStore};
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::{EndReason, Grant};
 use tokio::time::{sleep, timeout};
@@ -20,15 +14,14 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
+use super::channel::{Channel, Target};
 use crate::cluster::credentials;
-use crate::cluster::proxy::tls_builder;
 
 /// Time allowed for a call and its retries, besides waiting for a lock.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_DELAY_MS: u64 = 100;
 
-pub(super) type Api =
-    LockServiceClient<InterceptedService<Client<HttpsConnector<HttpConnector>, tonic::body::Body>, Bearer>>;
+pub(super) type Api = LockServiceClient<InterceptedService<Channel, Bearer>>;
 
 /// Adds the token, if any, to each call.
 #[derive(Clone)]
@@ -43,34 +36,16 @@ impl Interceptor for Bearer {
     }
 }
 
-/// The proxy and namespace of one connection.
-#[derive(Clone)]
-pub(super) struct Target {
-    pub(super) endpoint: &'static str,
-    pub(super) tls: Option<&'static ClientConfig>,
-    pub(super) namespace: Rc<str>,
-}
-
 impl Target {
     /// Returns a client with its own HTTP/2 connection, which it opens and reopens on demand.
     pub(super) fn connect(&self) -> Api {
         let credentials = credentials::credentials();
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        let unused = || tls_builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
-        let config = self.tls.cloned().unwrap_or_else(unused);
-        let mut connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
-        if let Some(name) = credentials.tls.and_then(|tls| tls.server_name(self.endpoint).ok()) {
-            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
-        }
-        let connector = connector.enable_http2().wrap_connector(tcp);
-        let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
         let bearer = credentials.token.map(|token| format!("Bearer {}", token.current().expose()).parse());
         let bearer = Bearer(bearer.transpose().expect("a token is ASCII"));
-        let origin = format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.endpoint);
-        let origin = origin.parse().expect("the endpoint was validated");
-        LockServiceClient::with_origin(InterceptedService::new(client, bearer), origin)
+        LockServiceClient::with_origin(
+            InterceptedService::new(Channel::new(self.clone()), bearer),
+            self.origin(),
+        )
     }
 }
 

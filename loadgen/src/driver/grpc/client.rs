@@ -21,7 +21,8 @@ use lockstep_wire::{Nonce, Status::SessionMoved};
 use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
 
-use super::calls::{self, Api, RETRY_DELAY_MS, Target, unary};
+use super::calls::{self, Api, RETRY_DELAY_MS, unary};
+use super::channel::Target;
 use crate::clock;
 use crate::driver::CLIENT_ID;
 use crate::workload::Sessions;
@@ -44,6 +45,14 @@ struct Session {
     is_in_jeopardy: bool,
     is_retry_due: bool,
     change_counter: u64,
+}
+
+impl Session {
+    /// Returns an event if the local deadline has newly passed.
+    fn check_deadline(&mut self, key: SessionKey, now: Time) -> Option<Event> {
+        let is_new = self.safe_until <= now && !std::mem::replace(&mut self.is_in_jeopardy, true);
+        is_new.then_some(Event::SessionChanged { session: key, condition: Condition::Jeopardy })
+    }
 }
 
 struct Hold {
@@ -149,9 +158,7 @@ impl GrpcClient {
                 let next = at.plus_ms(interval_ms).max(now.plus_ms(interval_ms / 2));
                 self.due.push(Reverse((next, key, true)));
             }
-            if session.safe_until <= now && !std::mem::replace(&mut session.is_in_jeopardy, true) {
-                self.events.push_back(Event::SessionChanged { session: key, condition: Condition::Jeopardy });
-            }
+            self.events.extend(session.check_deadline(key, now));
             let sequence = ((now.0 - self.started.0) / 1_000) << KEY_BITS | key.0;
             let stream = self.stream.get_or_insert_with(|| open_stream(self.api.clone()));
             let _ = stream
@@ -191,6 +198,7 @@ impl GrpcClient {
         let key = SessionKey(reply.sequence & ((1 << KEY_BITS) - 1));
         let sent_at = self.started.plus_ns((reply.sequence >> KEY_BITS) * 1_000);
         let Some(session) = self.sessions.get_mut(&key) else { return };
+        self.events.extend(session.check_deadline(key, clock::now()));
         if let Some(error) = reply.error {
             match Code::from_i32(error.code.cast_signed()) {
                 Code::Unavailable | Code::ResourceExhausted => {

@@ -8,6 +8,7 @@ use lockstep_wire::limit::CELLS_MAX;
 use serde::Serialize;
 
 use super::SAMPLES_MIN;
+use super::connections::Connections;
 use super::scenario::{Contradiction, Pass, Scenario};
 use super::search::Limit;
 use super::sizing::{Measured, Sizing};
@@ -39,6 +40,7 @@ pub(super) struct Results {
     is_confirmed: bool,
     target_fits: bool,
     extrapolated: Option<Sizing>,
+    connections: Connections,
     pub(super) scenarios: Vec<Scenario>,
     pub(super) confirmations: Vec<Pass>,
     notes: Vec<&'static str>,
@@ -50,6 +52,7 @@ impl Results {
         slo_p99_us: u64,
         population: &population::Options,
         cluster: &Topology,
+        connections: Connections,
     ) -> Results {
         let hosts = cluster.members.keys().filter_map(|address| address.rsplit_once(':'));
         let hosts: BTreeSet<_> =
@@ -62,6 +65,7 @@ impl Results {
             cells: cluster.cells,
             groups: cluster.groups,
             nodes_share_a_host: hosts.len() < cluster.members.len(),
+            connections,
             ..Results::default()
         }
     }
@@ -179,6 +183,7 @@ impl Results {
     pub(super) fn add_to(&self, report: &mut Report) {
         let last = self.confirmations.last().or_else(|| self.scenarios.last()?.passes.last());
         report.generator_lag_p99_us = last.map(|pass| pass.phase.send_lag.p99_us);
+        report.caps = self.weakest(false).and_then(|scenario| scenario.deciding_miss()?.usage.caps.clone());
         report.results = serde_json::json!(self);
         report.notes.push(self.to_string());
         let label = if self.is_confirmed { "writes/s recommended" } else { "writes/s, unconfirmed" };
@@ -189,6 +194,7 @@ impl Results {
         if let Some(range) = self.weakest(false).and_then(Scenario::range) {
             report.highlight(range, "writes/s limit");
         }
+        report.highlight(grouped(self.connections.per_cluster), "direct clients");
         report.highlight(format_us(self.slo_p99_us), "p99 objective");
         report.highlight(self.fit().to_owned(), "(target rate)");
         report.check("target rate", self.target_fits, self.fit());
@@ -256,6 +262,7 @@ impl fmt::Display for Results {
         if let Some(sizing) = &self.extrapolated {
             writeln!(f, "{sizing}")?;
         }
+        writeln!(f, "{}", self.connections)?;
         if let Some(cost) = &self.write_cost {
             writeln!(f, "{cost}")?;
         }

@@ -102,15 +102,19 @@ impl Scenario {
     }
 
     pub(super) fn on_search_done(&mut self, limit: Limit, slo_us: u64) {
-        let miss = self.passes.iter().rfind(|pass| Some(pass.rate()) == limit.upper_rate);
         self.limit = limit;
-        self.is_lower_bound = !limit.is_settled || miss.is_none_or(Pass::is_generator_bound);
-        self.limited_by = Some(match miss {
+        self.is_lower_bound = !limit.is_settled || self.deciding_miss().is_none_or(Pass::is_generator_bound);
+        self.limited_by = Some(match self.deciding_miss() {
             _ if !limit.is_settled => "unstable results; stop any other load on the hosts".to_owned(),
             Some(pass) if pass.lacks_writers && !pass.has_high_lag => "--writers".to_owned(),
             Some(pass) => pass.usage.bottleneck(slo_us, pass.has_high_lag),
             None => "--max-writes".to_owned(),
         });
+    }
+
+    /// Returns the last pass at the top of the resulting range.
+    pub(super) fn deciding_miss(&self) -> Option<&Pass> {
+        self.passes.iter().rfind(|pass| Some(pass.rate()) == self.limit.upper_rate)
     }
 
     /// Returns the last pass that met the objective at the resulting rate.

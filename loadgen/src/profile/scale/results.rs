@@ -13,9 +13,6 @@ use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 const COST_CHANGE_MAX: f64 = 0.2;
 /// The fraction of a linear speedup that the largest cluster must reach.
 const EFFICIENCY_MIN: f64 = 0.8;
-/// A cap was the limit if its node used this much of the quota, and was throttled in this many of the periods.
-const QUOTA_USED_MIN: f64 = 0.9;
-const THROTTLED_MIN: f64 = 0.5;
 /// The machine was not the limit if it was idle for this fraction of the time.
 const IDLE_MIN: f64 = 0.1;
 /// In the order of [`Steady::costs`].
@@ -47,7 +44,7 @@ pub(super) struct Capped {
     #[serde(flatten)]
     pub(super) size: Size,
     pub(super) writes_per_second: f64,
-    /// By node.
+    /// One for each node.
     pub(super) caps: Vec<CapUsage>,
     pub(super) host: Usage,
 }
@@ -88,7 +85,7 @@ impl Steady {
 impl Capped {
     /// Returns whether every node exhausted its quota, while the generator and the machine had CPU to spare.
     fn is_limited_by_caps(&self) -> bool {
-        self.caps.iter().all(|cap| cap.quota_used >= QUOTA_USED_MIN && cap.throttled >= THROTTLED_MIN)
+        self.caps.iter().all(CapUsage::is_exhausted)
             && self.host.generator_cpu < SATURATED
             && 1.0 - self.host.host_cpu >= IDLE_MIN
     }

@@ -1,0 +1,143 @@
+//! The results of a storm: its checks, and its chart of returned clients over time.
+
+use lockstep_client::core::Time;
+use serde::Serialize;
+
+use super::handshake_rate::HandshakeRate;
+use super::{Affected, Fault, Observed, Options, highlight_recovery};
+use crate::measure::{Recovery, format_count};
+use crate::report::Report;
+use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
+
+/// Handshakes per affected connection, if its client knows the leader.
+const HANDSHAKES_MAX: f64 = 1.5;
+/// The same, if the client must first ask another member.
+const REDIRECTED_HANDSHAKES_MAX: f64 = 2.5;
+/// The fraction of the handshake rate that an overloaded server must sustain.
+const RATE_RATIO_MIN: f64 = 0.8;
+const STEP_MS_MIN: u64 = 100;
+const STEPS_MAX: u64 = 300;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Results<'r> {
+    #[serde(skip)]
+    observed: &'r Observed,
+    is_restart: bool,
+    fault: Option<Fault>,
+    affected: Affected,
+    #[serde(flatten)]
+    totals: Point,
+    locks_lost_while_connected: usize,
+    admissions_per_second: f64,
+    /// Set with `--overload`.
+    handshake_rate: Option<HandshakeRate>,
+    timeline: Vec<Point>,
+}
+
+/// The totals at some time after the start of the storm.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Point {
+    at_ms: u64,
+    /// Connections.
+    admitted: usize,
+    /// Clients.
+    returned: usize,
+    locks_lost: usize,
+}
+
+impl Point {
+    fn new(observed: &Observed, at_ms: u64) -> Point {
+        let Recovery { admissions, returns, losses, .. } = &observed.recovery;
+        let is_past = |at: &&Time| at.ms_since(observed.from) <= at_ms;
+        Point {
+            at_ms,
+            admitted: admissions.iter().map(|admission| &admission.at).filter(is_past).count(),
+            returned: returns.iter().filter(is_past).count(),
+            locks_lost: losses.iter().filter(is_past).count(),
+        }
+    }
+}
+
+impl<'r> Results<'r> {
+    pub(super) fn new(
+        options: &Options,
+        observed: &'r Observed,
+        handshake_rate: Option<HandshakeRate>,
+    ) -> Results<'r> {
+        let duration_ms = observed.until.ms_since(observed.from);
+        let step_ms = duration_ms.div_ceil(STEPS_MAX).max(1).next_multiple_of(STEP_MS_MIN);
+        let times = (0..=duration_ms.div_ceil(step_ms)).map(|step| duration_ms.min(step * step_ms));
+        Results {
+            observed,
+            is_restart: options.restart,
+            fault: options.fault,
+            affected: observed.affected,
+            totals: Point::new(observed, duration_ms),
+            locks_lost_while_connected: observed.recovery.losses_while_connected,
+            admissions_per_second: observed.admission_rate(),
+            handshake_rate,
+            timeline: times.map(|at_ms| Point::new(observed, at_ms)).collect(),
+        }
+    }
+
+    /// Adds the conclusions to the engine's report.
+    pub(super) fn add_to(&self, report: &mut Report) {
+        let Observed { from, recovery, caps, .. } = self.observed;
+        let Point { admitted, returned, locks_lost, .. } = self.totals;
+        let Affected { clients, connections } = self.affected;
+        let last_return = recovery.returns.iter().max().filter(|_| returned >= clients);
+        report.all_recovered_ms = last_return.map(|at| at.ms_since(*from));
+        report.caps.clone_from(caps);
+        report.handshakes.divide_among(connections);
+        report.results = serde_json::json!(self);
+        report.figure = Some(self.figure());
+
+        let handshakes = report.handshakes.per_connection;
+        highlight_recovery(report);
+        report.highlight(locks_lost.to_string(), "locks lost");
+        report.highlight(format!("{handshakes:.2}"), "handshakes per affected connection");
+        report.highlight(format_count(self.admissions_per_second), "admissions/s on the busiest server");
+        let detail = format!(
+            "{admitted} of {connections} connections were admitted, and {returned} of {clients} clients have their locks"
+        );
+        report.check("recovery", returned >= clients, detail);
+        if let Some(rate) = &self.handshake_rate {
+            return self.check_overload(rate, report);
+        }
+        report.check("locks", locks_lost == 0, format!("{locks_lost} ended or passed their local deadline"));
+        let max =
+            if self.is_restart || self.fault.is_some() { REDIRECTED_HANDSHAKES_MAX } else { HANDSHAKES_MAX };
+        let detail = format!("{handshakes:.2} per affected connection; the limit is {max}");
+        report.check("handshakes", handshakes <= max, detail);
+    }
+
+    fn check_overload(&self, rate: &HandshakeRate, report: &mut Report) {
+        report.may_lose_sessions = true;
+        let lost = self.locks_lost_while_connected;
+        let in_time = (self.totals.returned + lost).saturating_sub(self.totals.locks_lost);
+        let detail = format!("{lost} lost by clients that had returned in time; at least {in_time} had");
+        report.check("locks", lost == 0, detail);
+        let ratio = self.admissions_per_second / rate.per_second;
+        let detail = format!(
+            "{:.0}% of the handshake rate of {}/s; the goal is {:.0}%",
+            ratio * 100.0,
+            format_count(rate.per_second),
+            RATE_RATIO_MIN * 100.0
+        );
+        report.check("admission rate", ratio >= RATE_RATIO_MIN, detail);
+    }
+
+    fn figure(&self) -> String {
+        let series = |name: &str, count: fn(&Point) -> usize| Series {
+            name: name.to_owned(),
+            points: self.timeline.iter().map(|it| (it.at_ms as f64 / 1e3, Some(count(it) as f64))).collect(),
+        };
+        let chart = Chart {
+            title: format!("Recovery of {} clients", format_count(self.affected.clients as f64)),
+            x_max: self.totals.at_ms as f64 / 1e3,
+            series: vec![series("clients back", |it| it.returned), series("locks lost", |it| it.locks_lost)],
+            ..Chart::default()
+        };
+        document(FIGURE_WIDTH, &[chart])
+    }
+}
