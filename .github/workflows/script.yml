@@ -25,8 +25,9 @@ jobs:
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
       image: rust:1.95-bookworm
-      # The tests need io_uring, network namespaces and loop devices, and an init process that reaps orphans.
-      options: --privileged --init --volume /dev:/dev --ulimit memlock=-1 --ulimit nofile=65536
+      # The tests need io_uring, cgroups, network namespaces and loop devices, and an init process that reaps orphans.
+      # The container's own cgroup has processes, so it cannot give its children a CPU controller.
+      options: --privileged --cgroupns host --init --volume /dev:/dev --ulimit memlock=-1 --ulimit nofile=65536
     steps:
       - uses: actions/checkout@v4
         with:
@@ -42,7 +43,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install -y --no-install-recommends iproute2 jq podman python3-venv runc
+          apt-get install -y --no-install-recommends e2fsprogs iproute2 jq podman python3-venv runc
       - name: Run
         env:
           COMMANDS: ${{ inputs.commands }}

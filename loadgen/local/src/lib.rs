@@ -39,21 +39,21 @@ pub fn wait_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() 
 }
 
 /// Reports that the current test cannot run on this host.
+///
+/// # Panics
+/// Panics instead if `LOCKSTEP_NO_SKIP` is set, as it is in CI.
 pub fn skip(reason: impl Display) {
+    assert!(std::env::var_os("LOCKSTEP_NO_SKIP").is_none(), "LOCKSTEP_NO_SKIP is set: {reason}");
     let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("test"));
     // Unlike `eprintln!`, this bypasses the test harness's output capture.
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 /// Calls [`skip`] and returns from the test if a prerequisite, such as io_uring, is `Err`.
-///
-/// # Panics
-/// Panics instead if `LOCKSTEP_NO_SKIP` is set, as it is in CI.
 #[macro_export]
 macro_rules! skip_unless {
     ($prerequisite:expr) => {
         if let Err(reason) = $prerequisite {
-            assert!(std::env::var_os("LOCKSTEP_NO_SKIP").is_none(), "LOCKSTEP_NO_SKIP is set: {reason}");
             return $crate::skip(reason);
         }
     };

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lockstep_local::latency::{checks_latency, latency_limit};
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::frame::{self, HEADER_BYTES, Header};
 use lockstep_wire::hello::{HelloReply, PeerIdentity, Role, Timing};
 use lockstep_wire::lease::HoldOptions;
@@ -325,15 +325,13 @@ fn established_clients_do_not_evict_slow_handshake() {
     cluster.start_limited(0, "-n 2000");
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let client = cluster.nodes[0].client;
-    let start = Instant::now();
+    let established = fill(client, 1_100);
+    assert_eq!(established.len(), 1_100);
     let mut slow = connect(client);
-    assert_eq!(fill(client, 1_100).len(), 1_100);
-    let sent = slow.write_all(&hello(CELL, ClusterId::default(), Role::Client));
-    if start.elapsed() >= Duration::from_secs(4) {
-        assert!(!checks_latency(), "1,100 handshakes took {:?}", start.elapsed());
-        return lockstep_local::skip("the machine is too busy to connect within the handshake timeout");
-    }
-    sent.expect("it is still connected");
+    // Outlast the grace time, after which a full port would evict it for the next client.
+    std::thread::sleep(Duration::from_millis(450));
+    assert_eq!(fill(client, 3).len(), 3);
+    slow.write_all(&hello(CELL, ClusterId::default(), Role::Client)).expect("it is still connected");
     slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     read_frame(&mut slow).expect("handshake failed");
 }
@@ -342,7 +340,8 @@ fn established_clients_do_not_evict_slow_handshake() {
 fn connection_flood_leaves_time_for_handshake() {
     let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, SINGLE_CELL, "");
-    cluster.start_all();
+    // This leaves about 1,000 descriptors for clients.
+    cluster.start_limited(0, "-n 1400");
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let client = cluster.nodes[0].client;
     // On a busy machine the flood can outlast the grace time. That attempt is inconclusive, so retry.
