@@ -122,7 +122,7 @@ pub(crate) async fn serve_empty(
 
 async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let admission = Admission::new(ingress.descriptors.http, Semaphore::MAX_PERMITS);
+    let admission = Admission::new(ingress.descriptors.http, Semaphore::MAX_PERMITS, 1);
     lockstep_net::accept(&listener, &admission, Arc::new(Endpoints { routes, ingress })).await;
     Ok(())
 }

@@ -4,11 +4,15 @@
 //! [`Service`], which usually starts with a [`handshake`]. HTTP ports also apply the [`guard`].
 
 mod admission;
+mod eviction;
 pub mod guard;
 pub mod handshake;
 mod listener;
 mod throttle;
+mod turns;
+pub mod workers;
 
-pub use admission::{Admission, Entry, Permits, Turns};
+pub use admission::{Admission, Entry, Permits};
 pub use listener::{Connection, Event, Failure, Service, accept};
 pub use throttle::Throttle;
+pub use turns::Turns;

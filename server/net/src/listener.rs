@@ -1,5 +1,6 @@
 //! The accept loop, which runs each connection in its own task until it ends or is evicted.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use lockstep_flow::Flow;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +31,11 @@ pub trait Service: Send + Sync + 'static {
 
     /// Counts or logs an event.
     fn on_event(&self, event: Event<'_>);
+
+    /// The runtime for the connections. By default, it is the one that accepts them.
+    fn runtime(&self) -> Handle {
+        Handle::current()
+    }
 
     /// Runs before each connection is admitted, so that the service can enforce a limit of its own.
     fn make_room(&self) -> impl Future<Output = ()> + Send {
@@ -56,6 +63,8 @@ pub enum Failure {
     Closed,
     /// The handshake took too long.
     TimedOut,
+    /// The handshake stalled, and another needed its memory.
+    Evicted,
     /// The handshake failed, and the other end has been sent the reason.
     Rejected {
         /// Kept open until the other end has had time to read the reason.
@@ -82,8 +91,14 @@ pub enum Event<'a> {
 
 /// Accepts connections until the listener is shut down. Dropping the future leaves the accepted ones running.
 pub async fn accept<S: Service>(listener: &TcpListener, admission: &Admission, service: Arc<S>) {
+    let runtime = service.runtime();
     loop {
-        let (stream, remote) = match listener.accept().await {
+        let next = poll_fn(|context| {
+            // Registers the socket with that runtime, so that its input does not wake this thread.
+            let _entered = runtime.enter();
+            listener.poll_accept(context)
+        });
+        let (stream, remote) = match next.await {
             Ok(accepted) => accepted,
             // The listener was shut down.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
@@ -101,7 +116,7 @@ pub async fn accept<S: Service>(listener: &TcpListener, admission: &Admission, s
         };
         let (entry, eviction) = admission.register(Flow::host(remote.ip()));
         let serving = Box::pin(Arc::clone(&service).serve(Connection { stream, remote, entry, permits }));
-        tokio::spawn(supervise(serving, eviction, remote, Arc::clone(&service)));
+        runtime.spawn(supervise(serving, eviction, remote, Arc::clone(&service)));
     }
 }
 
@@ -114,10 +129,11 @@ async fn supervise(
     let result = tokio::select! {
         biased;
         result = serving => result,
-        Ok(()) = &mut eviction => return service.on_event(Event::Evicted(remote)),
+        Ok(()) = &mut eviction => Err(Failure::Evicted),
     };
     match result {
         Ok(()) | Err(Failure::Closed) => {}
+        Err(Failure::Evicted) => service.on_event(Event::Evicted(remote)),
         Err(Failure::TimedOut) => service.on_event(Event::TimedOut(remote)),
         Err(Failure::Rejected { mut connection, reason }) => {
             service.on_event(Event::Rejected(remote, &reason));

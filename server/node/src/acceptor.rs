@@ -10,25 +10,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockstep_core::hello::{Port, route};
-use lockstep_net::{Admission, Connection, Event, Failure, Permits, Service, handshake};
+use lockstep_net::{Admission, Connection, Event, Failure, Permits, Service, handshake, workers};
 use lockstep_tls::{Established, ServerState, ServerTls};
 use lockstep_wire::{NodeId, Placement};
 use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
 
-use crate::cpus::usable_cpus;
 use crate::descriptors::Descriptors;
 use crate::report::{BackupStats, Reporter};
 use crate::requirements::raise_open_files;
 use crate::shard::handoff::{Handoff, Mailboxes};
 use crate::shard::stream::Stream;
 use crate::tls::Tls;
-
-/// Limit of pending plaintext clients.
-const HANDSHAKES_MAX: usize = 1_024;
-/// Limit of pending TLS clients, which need longer.
-const TLS_HANDSHAKES_MAX: usize = 4_096;
 
 /// How a connection left the acceptor.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +53,8 @@ pub struct Ingress {
     pub(crate) tls: Option<Tls>,
     /// The division of the open file limit.
     pub descriptors: Descriptors,
+    client_admission: Admission,
+    peer_admission: Admission,
     /// How handshakes have ended.
     pub counts: HandshakeCounts,
     /// `None` if the node schedules no backups.
@@ -82,6 +78,9 @@ impl Ingress {
             placement,
             tls,
             descriptors,
+            client_admission: Admission::new(descriptors.clients, descriptors.clients, workers::count()),
+            // The shards limit established peer connections.
+            peer_admission: Admission::new(descriptors.peer_handshakes, Semaphore::MAX_PERMITS, 1),
             counts,
             backups: watch::Sender::default(),
             reporter,
@@ -100,6 +99,14 @@ impl Ingress {
     ) -> io::Result<Arc<Ingress>> {
         let tls = tls.map(|files| Tls::start(files, Mailboxes::default())).transpose()?;
         Ok(Ingress::new(node, Mailboxes::default(), placement, tls, raise_open_files()))
+    }
+
+    /// The limits of a port before Hello.
+    pub fn admission(&self, port: Port) -> &Admission {
+        match port {
+            Port::Client => &self.client_admission,
+            Port::Peer => &self.peer_admission,
+        }
     }
 
     /// Returns the latest TLS settings, or `None` for plaintext.
@@ -140,18 +147,19 @@ pub(crate) struct Acceptor {
     listener: Arc<TcpListener>,
     ingress: Arc<Ingress>,
     runtime: Runtime,
+    /// Only for clients with TLS. Peers are few, and their handshakes must not have a low priority.
+    workers: Option<Runtime>,
 }
 
 impl Acceptor {
     pub(crate) fn new(port: Port, listener: OwnedFd, ingress: Arc<Ingress>) -> io::Result<Acceptor> {
-        let spare_cores = usable_cpus().saturating_sub(ingress.mailboxes.len());
-        let (name, threads) = match port {
-            Port::Client if ingress.tls.is_some() => ("accept-clients", (spare_cores / 2).clamp(1, 8)),
-            Port::Client => ("accept-clients", 1),
-            Port::Peer => ("accept-peers", 1),
+        let workers = (port == Port::Client && ingress.tls.is_some()).then(workers::start).transpose()?;
+        let name = match port {
+            Port::Client => "accept-clients",
+            Port::Peer => "accept-peers",
         };
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(threads)
+            .worker_threads(1)
             .thread_name(name)
             .enable_all()
             .build()?;
@@ -161,14 +169,15 @@ impl Acceptor {
             let _entered = runtime.enter();
             Arc::new(TcpListener::from_std(listener)?)
         };
-        Ok(Acceptor { port, listener, ingress, runtime })
+        Ok(Acceptor { port, listener, ingress, runtime, workers })
     }
 
     /// Starts accepting. Call this once.
     pub(crate) fn start(&self) {
         let listener = Arc::clone(&self.listener);
-        let admission = admission(self.port, &self.ingress);
-        let service = Arc::new(Handshakes { port: self.port, ingress: Arc::clone(&self.ingress) });
+        let admission = self.ingress.admission(self.port).clone();
+        let runtime = self.workers.as_ref().unwrap_or(&self.runtime).handle().clone();
+        let service = Arc::new(Handshakes { port: self.port, ingress: Arc::clone(&self.ingress), runtime });
         self.runtime.spawn(async move { lockstep_net::accept(&listener, &admission, service).await });
     }
 
@@ -179,17 +188,6 @@ impl Acceptor {
     }
 }
 
-/// The limits of a port before Hello.
-pub fn admission(port: Port, ingress: &Ingress) -> Admission {
-    let Descriptors { clients, peer_handshakes, .. } = ingress.descriptors;
-    match port {
-        Port::Client if ingress.tls.is_some() => Admission::new(TLS_HANDSHAKES_MAX, clients),
-        Port::Client => Admission::new(HANDSHAKES_MAX, clients),
-        // The shards limit established peer connections.
-        Port::Peer => Admission::new(peer_handshakes, Semaphore::MAX_PERMITS),
-    }
-}
-
 /// Takes the connections of one port to their first frame, and hands them to the shards.
 #[derive(Debug)]
 pub struct Handshakes {
@@ -197,6 +195,8 @@ pub struct Handshakes {
     pub port: Port,
     /// The node's shared state.
     pub ingress: Arc<Ingress>,
+    /// Runs the handshakes.
+    pub runtime: Handle,
 }
 
 impl Handshakes {
@@ -211,7 +211,7 @@ impl Handshakes {
 
     fn hand_off(&self, connection: Connection, established: Established) {
         let Connection { stream, permits: Permits { slot, descriptor }, .. } = connection;
-        let Handshakes { port, ref ingress } = *self;
+        let Handshakes { port, ref ingress, .. } = *self;
         let fd = match stream.into_std().and_then(|socket| socket.set_nonblocking(false).map(|()| socket)) {
             Ok(socket) => socket.into(),
             Err(error) => return ingress.reporter().accept_failed(&error),
@@ -231,8 +231,12 @@ impl Service for Handshakes {
         Ok(())
     }
 
+    fn runtime(&self) -> Handle {
+        self.runtime.clone()
+    }
+
     fn on_event(&self, event: Event<'_>) {
-        let Handshakes { port, ref ingress } = *self;
+        let Handshakes { port, ref ingress, .. } = *self;
         match event {
             Event::AcceptFailed(error) => ingress.reporter().accept_failed(error),
             Event::Refused => {
@@ -241,7 +245,7 @@ impl Service for Handshakes {
             }
             Event::Evicted(remote) => {
                 ingress.count(port, Outcome::Shed);
-                ingress.reporter().handshake_timed_out(remote);
+                ingress.reporter().evicted(remote);
             }
             Event::TimedOut(remote) => {
                 ingress.count(port, Outcome::TimedOut);

@@ -8,8 +8,8 @@ use lockstep_ring::net::{self, SocketOptions};
 
 use crate::error::NodeError;
 
-/// Listen backlog.
-const BACKLOG: u32 = 4_096;
+/// The kernel lowers this to `net.core.somaxconn`, so that setting alone decides.
+const BACKLOG: u32 = u32::MAX;
 /// How long a client may leave pending data unread before the kernel closes its connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of kernel

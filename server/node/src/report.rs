@@ -30,6 +30,7 @@ enum Kind {
     ProtocolError,
     HandshakeRejected,
     HandshakeTimeout,
+    Eviction,
     ConnectionLimit,
     AcceptFailed,
     /// Split by a hash of the cause, so that one misconfigured client does not hide other failures.
@@ -105,10 +106,21 @@ impl Reporter {
         }
     }
 
-    /// Logs a connection that the acceptor closed before its first frame.
+    /// Logs a connection that did not send its first frame in time.
     pub(crate) fn handshake_timed_out(&mut self, from: SocketAddr) {
         if let Some(suppressed) = self.admit(Kind::HandshakeTimeout, Instant::now()) {
             tracing::warn!(%from, suppressed, "closed connection: timed out waiting for Hello");
+        }
+    }
+
+    /// Logs a pending connection that the acceptor closed to make room for another.
+    pub(crate) fn evicted(&mut self, from: SocketAddr) {
+        if let Some(suppressed) = self.admit(Kind::Eviction, Instant::now()) {
+            tracing::warn!(
+                %from,
+                suppressed,
+                "evicted a connection before its Hello: the port is full; check that host and the open file limit"
+            );
         }
     }
 

@@ -20,6 +20,7 @@ use lockstep_tls::Certificate;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::budget::{Account, Permit};
@@ -117,7 +118,10 @@ pub(crate) async fn serve(
         return Ok(());
     };
     let state = Arc::clone(&tls.borrow());
-    let mut accepted = Box::pin(handshake::https(accepted, Arc::clone(&state.proxy_port))).await?;
+    // The set aborts the handshake if this connection is evicted.
+    let mut task = JoinSet::new();
+    task.spawn_on(handshake::https(accepted, Arc::clone(&state.proxy_port)), &shared.workers);
+    let mut accepted = task.join_next().await.and_then(Result::ok).ok_or(Failure::Closed)??;
     let session = accepted.stream.get_mut().1;
     session.set_buffer_limit(Some(BUFFER_BYTES_MAX as usize));
     let Some((certificate, CertificateIdentity { role, name, key })) = state.identify(session) else {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use lockstep_client::Status;
+use lockstep_net::Admission;
 use lockstep_wire::Retry;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
@@ -92,6 +93,7 @@ impl Metrics {
 /// The sources of the metrics that are read at each scrape.
 #[derive(Debug)]
 pub(crate) struct State {
+    pub(crate) admission: Admission,
     pub(crate) upstream: Upstream,
     pub(crate) budget: Arc<Budget>,
     pub(crate) tls: Option<TlsState>,
@@ -111,6 +113,11 @@ impl Collector for State {
         }
         let mut gauges = vec![
             ("connections", "Open connections from callers.", self.budget.connections.load(Relaxed) as u64),
+            (
+                "handshake_backlog",
+                "Connections that wait for their TLS handshake to start.",
+                self.admission.backlog() as u64,
+            ),
             ("cells", "Cells in the cluster, or 0 if unknown.", stats.cells.into()),
             ("cells_connected", "Cells whose leader is connected.", stats.cells_connected.into()),
         ];

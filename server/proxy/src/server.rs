@@ -9,13 +9,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
 use lockstep_net::guard::Guard;
-use lockstep_net::{Admission, Event, Failure, Service, Throttle, Turns};
+use lockstep_net::{Admission, Event, Failure, Service, Throttle, Turns, workers};
 use lockstep_relay::{Caller, WATCH_BYTES};
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic_health::ServingStatus;
@@ -73,6 +73,8 @@ pub(crate) struct Shared {
     pub(crate) guard: Guard,
     pub(crate) budget: Arc<Budget>,
     admission: Admission,
+    /// Runs the TLS handshakes.
+    pub(crate) workers: Handle,
     pub(crate) scheduler: Arc<Scheduler>,
     /// Spaces out the rendering of metrics. One read can hold hundreds of scrapes, and each costs dozens of calls.
     pub(crate) scrapes: Turns,
@@ -82,6 +84,7 @@ pub(crate) struct Shared {
     pub(crate) draining: watch::Sender<bool>,
     handshake_warning: Throttle,
     eviction_warning: Throttle,
+    victim_warning: Throttle,
     is_stopping: AtomicBool,
 }
 
@@ -107,7 +110,15 @@ impl Proxy {
             (TcpListener::from_std(listener)?, Upstream::start(upstream).map_err(io::Error::other)?)
         };
         let (budget, health) = (Budget::new(memory), HealthReporter::new());
-        let state = State { upstream: upstream.clone(), budget: Arc::clone(&budget), tls: tls.clone() };
+        let workers = tls.is_some().then(workers::start).transpose()?;
+        // Any connection can be evicted, because none holds state.
+        let admission = Admission::new(connections_max, connections_max, workers::count());
+        let state = State {
+            admission: admission.clone(),
+            upstream: upstream.clone(),
+            budget: Arc::clone(&budget),
+            tls: tls.clone(),
+        };
         let metrics = Metrics::new(registry, state);
         let shared = Arc::new(Shared {
             router: Router::new(&metrics, health.clone()),
@@ -115,14 +126,15 @@ impl Proxy {
             tls,
             guard,
             budget,
-            // Any connection can be evicted, because none holds state.
-            admission: Admission::new(connections_max, connections_max),
+            admission,
+            workers: workers.as_ref().unwrap_or(&runtime).handle().clone(),
             scheduler: Scheduler::new(threads),
             scrapes: Turns::default(),
             metrics,
             draining: watch::Sender::new(false),
             handshake_warning: Throttle::default(),
             eviction_warning: Throttle::default(),
+            victim_warning: Throttle::default(),
             is_stopping: AtomicBool::new(false),
         });
         runtime.spawn(Arc::clone(&shared.scheduler).run());
@@ -145,6 +157,7 @@ impl Proxy {
                 drop(listener);
                 drain(health, &shared).await;
             });
+            drop(workers);
             runtime.shutdown_background();
             drop(stop_requests);
         })?;
@@ -182,7 +195,7 @@ impl Shared {
         while let Some(count) = self.budget.connections_to_keep(self.upstream.stats().watches * WATCH_BYTES) {
             self.warn_of_eviction(MEMORY_SETTING);
             let Some(delay) = self.admission.trim(count) else { return };
-            sleep(delay.min(RECLAIM_INTERVAL)).await;
+            sleep(delay).await;
         }
     }
 
@@ -211,7 +224,13 @@ impl Service for Shared {
     fn on_event(&self, event: Event<'_>) {
         match event {
             Event::AcceptFailed(_) => {}
-            Event::Refused | Event::Evicted(_) => self.metrics.closed(Closure::Evicted),
+            Event::Refused => self.metrics.closed(Closure::Evicted),
+            Event::Evicted(remote) => {
+                self.metrics.closed(Closure::Evicted);
+                if self.victim_warning.allow() {
+                    tracing::warn!(%remote, "the proxy evicted a connection to make room for another");
+                }
+            }
             Event::TimedOut(_) => self.metrics.closed(Closure::Handshake),
             Event::Rejected(remote, reason) => {
                 self.metrics.closed(Closure::Handshake);

@@ -99,6 +99,12 @@ impl Collector for NodeCollector {
 
 fn encode_ingress(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Result {
     let ports = Series::of(()).split("port", |()| [("client", Port::Client), ("peer", Port::Peer)]);
+    ports.encode(
+        out,
+        "handshake_backlog",
+        "Connections that wait for their TLS handshake to start.",
+        |port| gauge(ingress.admission(port).backlog() as u64),
+    )?;
     let outcomes = ports.split("outcome", |port| ingress.counts.of(port));
     outcomes.encode(out, "handshakes", "Inbound connections, up to their first frame.", ConstCounter::new)?;
     let Some(state) = ingress.tls_state() else { return Ok(()) };

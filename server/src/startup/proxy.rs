@@ -19,7 +19,8 @@ pub(crate) const DEFAULT_PORT: u16 = 7410;
 
 /// Descriptors for the connections to 64 cells, the runtime and the TLS files.
 const RESERVED_FILES: usize = 256;
-const BACKLOG: i32 = 4_096;
+/// The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: i32 = i32::MAX;
 /// Linux doubles this. Without a fixed size, it buffers megabytes for each caller that does not read.
 const SOCKET_BUFFER_BYTES: usize = 32 * 1024;
 

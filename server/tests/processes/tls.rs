@@ -1,8 +1,11 @@
 //! TLS between real processes. The `python` target tests other TLS implementations.
 
+use std::io::Read;
+use std::net::{Shutdown, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
 use lockstep_wire::CellId;
+use rustix::process::Signal;
 
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, free_port};
@@ -52,6 +55,28 @@ fn commands_and_joining_work_over_tls() {
         cli.fails(&format!("cert client {name} --force --dir certs"), 70, "name");
     }
     assert_eq!(cli.path("certs/ca.key").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn client_hello_is_answered_only_if_its_connection_is_still_open() {
+    let mut cluster = tls::format(1, SINGLE_CELL, "");
+    cluster.start_all();
+    cli_as(&cluster, "admin").eventually("health", 0, "healthy");
+    let (address, tls) = (cluster.nodes[0].client, cluster.tls.clone().unwrap());
+    cluster.process(0).freeze();
+    let clients = [true, false, true, false].map(|is_closed| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        tls.connect(&address.to_string()).unwrap().write_tls(&mut stream).unwrap();
+        if is_closed {
+            stream.shutdown(Shutdown::Write).unwrap();
+        }
+        (stream, is_closed)
+    });
+    cluster.process(0).signal(Signal::CONT);
+    for (mut stream, is_closed) in clients {
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        assert_eq!(stream.read_exact(&mut [0]).is_err(), is_closed);
+    }
 }
 
 #[test]

@@ -162,7 +162,7 @@ pub(crate) fn half_open_flood(rounds: usize, extra_config: &str) {
         cluster.await_caught_up(follower, CELL);
     }
     let log = cluster.process(leader).stderr();
-    assert!(log.contains("waiting for Hello") && !log.contains("Too many open files"), "{log}");
+    assert!(log.contains("evicted a connection") && !log.contains("Too many open files"), "{log}");
     assert!(load.verify_kept() > 0);
     assert_eq!(term(&cluster), before);
     load.finish();

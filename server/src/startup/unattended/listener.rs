@@ -10,7 +10,7 @@ use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
 use lockstep_core::provision::{Backups, Rejection, authorize, validate};
 use lockstep_net::{Connection, Event, Failure, Service};
-use lockstep_node::acceptor::{Handshakes, Ingress, admission};
+use lockstep_node::acceptor::{Handshakes, Ingress};
 use lockstep_tls::{Channel, Established};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
@@ -20,12 +20,13 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use super::Order;
 use crate::config::{NodeTable, Unattended, check_nodes};
 
-/// Maximum lifetime of a connection.
+/// Maximum lifetime of a connection after its Hello.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const FORMATTING: Rejection<'static> = (Status::Conflict, "the node is still formatting its data directory");
@@ -49,9 +50,9 @@ pub(super) async fn accept(node: &Arc<Waiting>, port: Port, listener: &OwnedFd) 
     let listener = std::net::TcpListener::from(listener.try_clone()?);
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
-    let handshakes = Handshakes { port, ingress: Arc::clone(&node.ingress) };
+    let handshakes = Handshakes { port, ingress: Arc::clone(&node.ingress), runtime: Handle::current() };
     let service = Arc::new(WaitingPort { node: Arc::clone(node), handshakes });
-    lockstep_net::accept(&listener, &admission(port, &node.ingress), service).await;
+    lockstep_net::accept(&listener, node.ingress.admission(port), service).await;
     Ok(())
 }
 
@@ -62,8 +63,8 @@ struct WaitingPort {
 
 impl Service for WaitingPort {
     async fn serve(self: Arc<Self>, connection: Connection) -> Result<(), Failure> {
+        let (mut connection, established) = self.handshakes.establish(connection).await?;
         let serving = async {
-            let (mut connection, established) = self.handshakes.establish(connection).await?;
             self.node.serve(&mut connection, established, self.handshakes.port).await;
             connection.linger().await;
             Ok(())
