@@ -380,6 +380,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'lockstep_handshake_backlog{instance="a",port="client"}', values: 0 9000 4000 0}
+      - {series: 'lockstep_handshake_backlog{instance="b",port="client"}', values: 0 9000 20 0}
+      - {series: 'lockstep_proxy_handshake_backlog{instance="c"}', values: 0 500 500 0}
+    alert_rule_test:
+      - {alertname: LockstepHandshakeBacklog, eval_time: 1m, exp_alerts: []}
+      - {alertname: LockstepHandshakeBacklog, eval_time: 3m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count by (instance) (ALERTS{alertname="LockstepHandshakeBacklog",alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'lockstep_handshakes_total{instance="a",outcome="failed"}', values: 0+120x30}
       - {series: 'lockstep_handshakes_total{instance="b",outcome="failed"}', values: 0+30x30}
       - {series: 'lockstep_handshakes_total{instance="b",outcome="completed"}', values: 0+900x30}

@@ -306,6 +306,15 @@ groups:
           summary: "Over 1 handshake per second fails on the {{ $labels.port }} port of {{ $labels.instance }}."
           runbook_url: docs/ops/runbook.md#requests-are-rejected
 
+      # A storm that the cluster is sized for drains within half a TTL, so consecutive scrapes do not see it.
+      - alert: LockstepHandshakeBacklog
+        expr: lockstep_handshake_backlog > 100 or lockstep_proxy_handshake_backlog > 100
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 100 connections are waiting for a TLS handshake with {{ $labels.instance }}."
+          runbook_url: docs/ops/runbook.md#clients-wait-to-connect
+
       - alert: LockstepAuthenticationFailing
         expr: sum by (cluster) (rate(lockstep_authentication_failures_total[5m])) > 1
         for: 10m
