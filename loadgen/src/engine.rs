@@ -265,11 +265,6 @@ fn add_totals(report: &mut Report, fleet: &Fleet, monitor: &Monitor, tally: Tall
     let done = |cell| tally.done_by_cell.get(&cell).copied().unwrap_or(0);
     report.cells = (0..fleet.cells).map(|cell| rate(done(cell), report.seconds)).collect();
     report.keep_alive_frames_per_second = rate(tally.keep_alive_frames, report.seconds);
-    if let Some(storm) = fleet.storm
-        && report.operation(Operation::Return).latency.count >= fleet.idle_clients().into()
-    {
-        report.all_recovered_ms = Some(monitor.last_return_ms().saturating_sub(storm.after_ms));
-    }
     report.pending_ms_max = tally.pending_ms_max;
     report.opens_failed = monitor.opens_failed.load(Ordering::Relaxed);
     report.reconnects = monitor.reconnects.load(Ordering::Relaxed);

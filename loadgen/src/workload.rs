@@ -10,6 +10,7 @@ mod leases;
 pub(crate) mod load;
 pub(crate) mod paced;
 pub(crate) mod pairs;
+pub(crate) mod rollout;
 pub(crate) mod soak;
 
 use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};

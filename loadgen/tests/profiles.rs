@@ -256,22 +256,24 @@ fn day_mixes_operations() {
 }
 
 #[test]
-fn deploy_recovers_and_agrees_with_the_nodes_metrics() {
+fn deploy_takes_every_lock_over_and_agrees_with_the_nodes_metrics() {
     let run = Loadgen::run(
-        "deploy --cells 2 --sessions 200 --locks 300 --writers 32 --rate 100 --surge 400 --seconds 6 \
-         --window-ms 500 --ttl-ms 6000 --svg deploy.svg --disk .",
+        "deploy --tls --cells 2 --sessions 200 --locks 300 --writers 32 --rate 100 --surge 450 --seconds 6 \
+         --ttl-ms 6000 --svg deploy.svg --disk .",
     );
-    assert!(run.report["sessions_lost"] == 0 && run.number("/operations/return/count") == 200.0);
-    assert!(run.number("/all_recovered_ms") >= 500.0);
+    let counts = ["open", "takeover", "close"].map(|write| run.number(&format!("/operations/{write}/count")));
+    assert_eq!(counts, [200.0, 300.0, 200.0]);
+    assert!(run.report["sessions_lost"] == 0 && run.number("/node_totals/sessions_expired") == 0.0);
+    assert_eq!(run.number("/safety/violations_total"), 0.0);
     assert_stable(&run);
     assert!(run.number("/node_totals/heartbeat_gap_ms_max") > 0.0);
-    let scheduled = [0, 1, 2, 3].map(|phase| run.number(&format!("/phases/{phase}/acquire/count")));
-    assert!((120.0..280.0).contains(&scheduled[2]));
-    let grants = 300.0 + scheduled.iter().sum::<f64>();
+    // The rollout has 700 writes, and the writers leave it 350 per second.
+    assert_eq!(run.number("/phases/1/seconds"), 2.0);
+    assert!((rate_floor(300.0)..520.0).contains(&run.number("/phases/1/writes_per_second")));
+    let grants = 2.0 * 300.0 + run.number("/operations/acquire/count");
     assert_eq!(run.number("/safety/grants"), grants);
-    // The nodes also count replies that were lost with a connection.
-    assert!((grants..=grants + 64.0).contains(&run.number("/node_totals/grants")));
-    assert!(run.read("deploy.svg").contains("200 sessions, 0 lost"));
+    assert_eq!(run.number("/node_totals/grants"), grants);
+    assert!(run.read("deploy.svg").contains("300 locks taken over, 0 lost"));
 }
 
 #[test]

@@ -44,8 +44,11 @@ pub(super) enum Profile {
         mut_arg("seconds", |arg| arg.default_value("60").help("Minimum duration of the confirmation run")),
     )]
     Capacity(capacity::Options),
-    /// A fleet-wide deploy: 200,000 sessions reconnect while writes surge to 33,000/s.
-    #[command(mut_arg("seconds", |arg| arg.default_value("60")))]
+    /// A rolling deploy behind proxies: 200,000 sessions hand their locks to new ones, at 33,000 writes/s.
+    #[command(
+        mut_arg("locks", |arg| arg.help("Number of locks that those sessions hold [default: one each]")),
+        mut_arg("seconds", |arg| arg.default_value("60")),
+    )]
     Deploy(deploy::Options),
     /// Closed loop: each client repeatedly acquires and releases a lock.
     #[command(mut_arg("sessions_per_connection", |arg| arg.default_value("8")))]

@@ -25,7 +25,7 @@ pub(crate) struct Fleet {
     pub(crate) options: FleetOptions,
     /// The number of cells to load, starting with the first.
     pub(crate) cells: u16,
-    pub(super) storm: Option<Storm>,
+    storm: Option<Storm>,
     pub(super) groups: Vec<(Load, Arc<Group>)>,
     cluster_cells: u16,
     run_id: u64,

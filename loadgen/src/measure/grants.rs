@@ -9,8 +9,8 @@
 //! released its own, or its lease has run out.
 //!
 //! To rule out false positives, a lease is recorded before the client uses it and removed before the client
-//! releases it. It also lapses at the deadline that the session had at grant time, because later keep-alives
-//! are not tracked. Shared holds are not checked.
+//! releases it. It also lapses at the deadline that the session had at grant time, unless the workload
+//! reports a later one. Shared holds are not checked.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -133,6 +133,17 @@ impl GrantChecker {
         entry.grants += 1;
         entry.token_max = entry.token_max.max(granted.token);
         entry.holder = Some(granted);
+    }
+
+    /// Records a later deadline of a hold.
+    ///
+    /// # Panics
+    /// Panics if `name` is out of range.
+    pub(crate) fn on_renewed(&self, name: NameIndex, renewed: Lease) {
+        let mut entry = self.entry(name);
+        if entry.holder.is_some_and(|holder| holder.token == renewed.token) {
+            entry.holder = Some(renewed);
+        }
     }
 
     /// Records that a client stopped using its hold. Call this before sending the release.

@@ -168,11 +168,6 @@ impl Monitor {
         Time(self.begin.load(Ordering::Acquire))
     }
 
-    /// Returns when a client last recovered from an outage, relative to the start of the window.
-    pub(crate) fn last_return_ms(&self) -> u64 {
-        self.recovery().returns.iter().max().map_or(0, |at| at.ms_since(self.started_at()))
-    }
-
     pub(crate) fn end(&self) -> Time {
         Time(self.end.load(Ordering::Relaxed))
     }

@@ -28,11 +28,25 @@ pub(crate) enum Operation {
     Read,
     /// Regaining the session and lock after an outage.
     Return,
+    /// Opening the session of a new process in a rollout.
+    Open,
+    /// Closing the session of an old process in a rollout.
+    Close,
+    /// The time from the scheduled start of a new process until it has the old one's locks, counted once per lock.
+    Takeover,
 }
 
 /// All operations, in display order.
-pub(crate) const OPERATIONS: [Operation; 5] =
-    [Operation::Acquire, Operation::Release, Operation::Heartbeat, Operation::Read, Operation::Return];
+pub(crate) const OPERATIONS: [Operation; 8] = [
+    Operation::Acquire,
+    Operation::Release,
+    Operation::Heartbeat,
+    Operation::Read,
+    Operation::Return,
+    Operation::Open,
+    Operation::Close,
+    Operation::Takeover,
+];
 
 impl Operation {
     /// Returns the name used in reports and logs.
@@ -43,6 +57,9 @@ impl Operation {
             Operation::Heartbeat => "heartbeat",
             Operation::Read => "read",
             Operation::Return => "return",
+            Operation::Open => "open",
+            Operation::Close => "close",
+            Operation::Takeover => "takeover",
         }
     }
 }

@@ -29,6 +29,7 @@ use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::measure::{Phase, ScheduledPhase, Timeline, format_us, grouped, rounded};
 use crate::report::Report;
+use crate::workload::load::Load;
 use crate::workload::paced::Pacing;
 
 const PASS_MS: u32 = 5_000;
@@ -120,7 +121,11 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     );
     let results = Results::new(options.writes, slo_us, population, &topology, connections);
     let pacing = Pacing { backlog_timeout_ms: 1_000.max(2 * slo_us / 1_000), ..Pacing::default() };
-    let fleet = population.populate(Fleet::new(&population.fleet)?, pacing)?;
+    let fleet = population.populate(
+        Fleet::new(&population.fleet)?,
+        Load::Idle { locks: population.locks() },
+        pacing,
+    )?;
     // The search adds its phases one at a time.
     let run = Run::start(fleet, &[Phase::unpaced(u32::MAX)])?;
     // Only the passes are capped. A scrape or a node's restart would spend the quota of the next pass.

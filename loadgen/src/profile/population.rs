@@ -25,17 +25,21 @@ pub(crate) struct Options {
     #[command(flatten)]
     pub(crate) fleet: FleetOptions,
     /// Number of locks that those sessions hold throughout.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100_000_000))]
-    pub(crate) locks: u32,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(0..=100_000_000))]
+    locks: Option<u32>,
     /// Additional sessions per cell that perform the writes, one at a time each.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) writers: u32,
 }
 
 impl Options {
-    /// Adds the idle sessions and the writers to `fleet`.
-    pub(super) fn populate(&self, fleet: Fleet, pacing: Pacing) -> anyhow::Result<Fleet> {
-        let (sessions, locks) = (self.fleet.clients, self.locks);
+    pub(super) fn locks(&self) -> u32 {
+        self.locks.unwrap_or(self.fleet.clients)
+    }
+
+    /// Adds the sessions that hold the locks, with the workload `holders`, and the writers to `fleet`.
+    pub(super) fn populate(&self, fleet: Fleet, holders: Load, pacing: Pacing) -> anyhow::Result<Fleet> {
+        let (sessions, locks) = (self.fleet.clients, self.locks());
         ensure!(
             locks.div_ceil(sessions) <= LOCKS_PER_SESSION_MAX,
             "{locks} locks over {sessions} sessions exceeds {LOCKS_PER_SESSION_MAX} per session; lower --locks"
@@ -45,7 +49,7 @@ impl Options {
         let per_connection = self.writers.div_ceil(per_cell);
         let cells = (0..fleet.cells).flat_map(|cell| std::iter::repeat_n(cell, per_cell as usize));
         let place = |(cell, at)| Placement { cell, clients: at * per_connection..(at + 1) * per_connection };
-        let mut fleet = fleet.with_clients(Load::Idle { locks });
+        let mut fleet = fleet.with_clients(holders);
         fleet.add(Load::Paced(pacing), NAMESPACE, cells.zip(0..).map(place).collect());
         Ok(fleet)
     }

@@ -220,7 +220,7 @@ impl Observed {
     }
 }
 
-pub(super) fn highlight_recovery(report: &mut Report) {
+fn highlight_recovery(report: &mut Report) {
     let us = report.all_recovered_ms.map_or(u64::MAX, |ms| ms * 1_000);
     report.highlight(format_us(us), "until all clients recovered");
 }

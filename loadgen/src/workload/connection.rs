@@ -17,7 +17,9 @@ use super::{Outage, Sessions, Storm, failure};
 use crate::measure::Recorder;
 
 /// Clients start a few at a time, to avoid flooding the cell.
-const STARTING_MAX: usize = 64;
+pub(super) const STARTING_MAX: usize = 64;
+/// Maximum ramp-up time. A longer wait for a session would count as a stall.
+const SPREAD_MS_MAX: u32 = 10_000;
 /// Retry delay after a failed start.
 const BACKOFF_MS: u64 = 100;
 
@@ -43,7 +45,7 @@ pub(crate) struct Connection {
     pub(super) group: Arc<Group>,
     pub(super) clients: Range<u32>,
     /// The earliest time for the next open.
-    pub(super) open_at: Time,
+    open_at: Time,
     pub(super) is_closing: bool,
     name_prefix: String,
     /// Clients without a session.
@@ -127,6 +129,18 @@ impl Connection {
             self.opens.insert(call, session);
             self.starting.insert(session, client);
         }
+    }
+
+    /// Spreads the group's opens over one keep-alive interval, to even out the load.
+    pub(super) fn stagger_opens(&mut self, now: Time) {
+        let spread_ns = u64::from(SPREAD_MS_MAX.min(self.group.ttl_ms / 3)) * 1_000_000;
+        let interval_ns = spread_ns / u64::from(self.group.clients);
+        self.open_at = now.plus_ns(interval_ns * u64::from(self.clients.start));
+    }
+
+    /// Makes a ready client start again. `session` stays open, and the caller must record its end.
+    pub(super) fn open_successor(&mut self, session: SessionKey) {
+        self.unopened.extend(self.ready.remove(&session));
     }
 
     /// Handles the events that open and end sessions.

@@ -13,8 +13,6 @@ use super::connection::{Connection, SessionChange};
 use super::{Outage, Sessions, Workload, exclusive};
 use crate::measure::{Admission, ClientIndex, Lease, NameIndex, Operation};
 
-/// Maximum ramp-up time. A longer wait for a session would count as a stall.
-const SPREAD_MS_MAX: u32 = 10_000;
 /// Acquire timeout. Longer than any abandoned session can survive.
 const WAIT_MS: u32 = 90_000;
 
@@ -45,10 +43,7 @@ pub(super) struct IdleClients {
 
 impl IdleClients {
     pub(super) fn new(mut connection: Connection, locks: u32, now: Time) -> IdleClients {
-        // Spread the opens over one keep-alive interval to even out the load.
-        let spread_ns = u64::from(SPREAD_MS_MAX.min(connection.group.ttl_ms / 3)) * 1_000_000;
-        let interval_ns = spread_ns / u64::from(connection.group.clients);
-        connection.open_at = now.plus_ns(interval_ns * u64::from(connection.clients.start));
+        connection.stagger_opens(now);
         IdleClients {
             connection,
             locks,

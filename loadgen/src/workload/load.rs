@@ -7,6 +7,7 @@ use super::idle::IdleClients;
 use super::leases::LeasePairs;
 use super::paced::{Paced, Pacing};
 use super::pairs::{Mix, Pairs};
+use super::rollout::{RollingClients, Rollout};
 
 use super::{Sessions, Workload};
 
@@ -21,6 +22,8 @@ pub(crate) enum Load {
     Paced(Pacing),
     /// Sessions that share `locks` locks among them, and then only send keep-alives.
     Idle { locks: u32 },
+    /// Idle sessions, each of which hands its locks over to a new one.
+    Rollout(Rollout),
 }
 
 impl Load {
@@ -31,6 +34,7 @@ impl Load {
             Load::Pairs(mix) => clients + mix.names * u32::from(cells),
             Load::Leases | Load::Paced(_) => clients,
             Load::Idle { locks } => *locks,
+            Load::Rollout(rollout) => rollout.locks,
         }
     }
 
@@ -40,6 +44,7 @@ impl Load {
             Load::Pairs(_) | Load::Idle { .. } => self.over_sessions(connection, now),
             Load::Leases => Box::new(LeasePairs::new(connection)),
             Load::Paced(pacing) => Box::new(Paced::new(connection, *pacing)),
+            Load::Rollout(rollout) => Box::new(RollingClients::new(connection, *rollout, now)),
         }
     }
 
@@ -55,7 +60,7 @@ impl Load {
         match self {
             Load::Pairs(mix) => Box::new(Pairs::new(connection, mix.clone())),
             Load::Idle { locks } => Box::new(IdleClients::new(connection, *locks, now)),
-            Load::Leases | Load::Paced(_) => panic!("{self:?} needs the client core"),
+            Load::Leases | Load::Paced(_) | Load::Rollout(_) => panic!("{self:?} needs the client core"),
         }
     }
 }

@@ -9,7 +9,7 @@ use lockstep_client::core::{CallId, ClientCore, Event, Outcome, Query, SessionKe
 use lockstep_local::cleanup::is_interrupted;
 
 use super::connection::{Connection, SessionChange};
-use super::{Outage, Workload, exclusive, failure};
+use super::{Workload, exclusive, failure};
 use crate::measure::{ClientIndex, Lease, NameIndex, Operation, ScheduledPhase};
 
 /// Acquire timeout. The locks are uncontended.
@@ -146,10 +146,6 @@ impl Paced {
             return phase.on_connection_done();
         }
         self.next = Some(self.next_arrival(arrival, &phase));
-        // Absent clients issue no requests. This hides no latency, because the outage is fixed in advance.
-        if self.outage().is_some_and(|outage| (outage.from..outage.until).contains(&due)) {
-            return;
-        }
         if self.retries > 0 {
             self.retries -= 1;
             return;
@@ -305,10 +301,6 @@ impl Workload for Paced {
             .chain(self.next_due())
             .min()
             .filter(|_| !self.connection.is_closing)
-    }
-
-    fn outage(&self) -> Option<Outage> {
-        self.connection.outage()
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {

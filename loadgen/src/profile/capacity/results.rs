@@ -61,7 +61,7 @@ impl Results {
             target_per_second,
             slo_p99_us,
             sessions: population.fleet.clients,
-            locks: population.locks,
+            locks: population.locks(),
             cells: cluster.cells,
             groups: cluster.groups,
             nodes_share_a_host: hosts.len() < cluster.members.len(),
