@@ -7,6 +7,7 @@ pub mod baseline;
 pub mod client;
 mod connections;
 pub mod large_state;
+pub mod log_writer;
 pub mod setup;
 pub mod slices;
 pub mod table;
