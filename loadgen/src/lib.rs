@@ -30,4 +30,6 @@ mod profile;
 mod report;
 mod workload;
 
+pub use host::cgroup::{CapSample, CapUsage, CpuCap};
 pub use host::limits::require_io_uring;
+pub use report::chart;

@@ -2,7 +2,7 @@
 //!
 //! The engine fills in what every run measures. A profile adds its own results and its pass criteria.
 
-pub(crate) mod chart;
+pub mod chart;
 pub(crate) mod log;
 pub(crate) mod page;
 pub(crate) mod slo;

@@ -7,18 +7,20 @@
 //! Building requires `protoc` (Debian: protobuf-compiler). Running requires `etcd` and `redis-server`
 //! (Debian: etcd-server, redis-server). `docs/contributing/testing.md` explains the results.
 //!
-//! One system runs at a time, all clients use the same runtime configuration in this process, and all servers
-//! are stopped on exit.
+//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`], all clients use the same
+//! runtime configuration in this process.
 
 mod cpu;
 mod failover;
 mod load;
 mod program;
 mod report;
+mod storm;
 mod system;
 mod workload;
 
 use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use lockstep_local::cleanup;
+use serde::Serialize;
 
 use crate::failover::Fault;
 use crate::load::{Measurement, drive};
@@ -46,17 +49,19 @@ const FAILOVER_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// Compare Lockstep with etcd and Redis on this machine, one system at a time, and print Markdown tables.
 #[derive(Debug, Parser)]
-#[command(name = "versus", version)]
+#[command(name = "versus", version, args_conflicts_with_subcommands = true)]
 #[command(after_help = "Exit status: 0 on success, 1 on any failure, 2 for invalid arguments.")]
 struct Arguments {
+    #[command(subcommand)]
+    scenario: Option<Scenario>,
     /// Path to etcd [default: `etcd` on the PATH]
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", global = true)]
     etcd: Option<PathBuf>,
     /// Path to Redis [default: `redis-server` on the PATH]
     #[arg(long, value_name = "PATH")]
     redis: Option<PathBuf>,
     /// Path to Lockstep [default: build from this source tree]
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", global = true)]
     lockstep: Option<PathBuf>,
     /// Comma-separated systems to skip
     #[arg(long, value_name = "SYSTEM", value_delimiter = ',')]
@@ -74,11 +79,38 @@ struct Arguments {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=100))]
     failovers: u32,
     /// Existing directory on the disk to test [default: next to this executable]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", global = true)]
     data: Option<PathBuf>,
     /// Print the report as JSON, including every round
-    #[arg(long)]
+    #[arg(long, global = true)]
     json: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Scenario {
+    /// Compare Lockstep with etcd in a reconnect storm, on nodes with capped CPU (needs Go, and root or --cgroup)
+    Storm(storm::Options),
+}
+
+impl Arguments {
+    fn data(&self) -> anyhow::Result<PathBuf> {
+        let data = match &self.data {
+            Some(data) => data.clone(),
+            None => {
+                std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned()
+            }
+        };
+        data.canonicalize().with_context(|| format!("cannot access directory {}", data.display()))
+    }
+
+    fn print(&self, report: &(impl Display + Serialize)) -> anyhow::Result<()> {
+        let text =
+            if self.json { serde_json::to_string_pretty(report)? + "\n" } else { format!("\n{report}") };
+        match std::io::stdout().lock().write_all(text.as_bytes()) {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error).context("standard output"),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
 }
 
 fn main() -> ExitCode {
@@ -95,6 +127,9 @@ fn main() -> ExitCode {
 /// Runs all measurements. Returns `false` if any failed.
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     cleanup::install_signal_handler();
+    if let Some(Scenario::Storm(options)) = &arguments.scenario {
+        return run_storm(arguments, options).map(|()| true);
+    }
     let is_included = |system: &System| !arguments.without.contains(system);
     let systems: Vec<System> = System::value_variants().iter().copied().filter(is_included).collect();
     ensure!(!systems.is_empty(), "--without leaves no system to measure");
@@ -106,12 +141,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let faults = schedule(&replicated, &Fault::ALL, arguments.failovers);
     ensure!(loads.len() + faults.len() > 0, "these options leave nothing to measure");
 
-    let data = match &arguments.data {
-        Some(data) => data.clone(),
-        None => std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned(),
-    };
-    let data = data.canonicalize().with_context(|| format!("cannot access directory {}", data.display()))?;
-
+    let data = arguments.data()?;
     let bench = Bench { programs: find_programs(arguments, &systems)?, data };
 
     let measured = Duration::from_secs(arguments.seconds.into());
@@ -133,13 +163,19 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         workloads: bench.run_workloads(&loads, &systems, measured),
         failovers: bench.run_failovers(&faults, &replicated),
     };
-    let text =
-        if arguments.json { serde_json::to_string_pretty(&report)? + "\n" } else { format!("\n{report}") };
-    match std::io::stdout().lock().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error).context("standard output"),
-        Ok(()) | Err(_) => {}
-    }
+    arguments.print(&report)?;
     Ok(!report.has_failures())
+}
+
+fn run_storm(arguments: &Arguments, options: &storm::Options) -> anyhow::Result<()> {
+    let data = arguments.data()?;
+    let programs = find_programs(arguments, &[System::Etcd, System::Lockstep])?;
+    let report = storm::run(options, &programs[&System::Etcd], &programs[&System::Lockstep], &data)?;
+    arguments.print(&report)?;
+    if let Some(path) = &options.svg {
+        std::fs::write(path, report.figure()).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
 }
 
 fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<HashMap<System, Program>> {

@@ -66,14 +66,14 @@ fn version_in(system: System, stdout: &str) -> Option<String> {
     rest.split_whitespace().next().map(str::to_owned)
 }
 
-/// Builds `lockstep` in release mode from this source tree.
+/// Builds `lockstep` and the load generator in release mode from this source tree.
 fn build() -> anyhow::Result<PathBuf> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let found = Command::new(&cargo).arg("--version").output();
     ensure!(found.is_ok(), "cannot build `lockstep`: cargo not found; install it or pass --lockstep PATH");
     let mut command = Command::new(cargo);
-    command.args(["build", "--release", "--locked", "-p", "lockstep", "--bin", "lockstep"]);
+    command.args(["build", "--release", "--locked", "-p", "lockstep", "-p", "lockstep-loadgen"]);
     command.arg("--message-format=json-render-diagnostics").current_dir(root);
     let mut building = Process::spawn_with_stderr(Stdio::inherit(), command);
     let status = building.wait(BUILD_TIMEOUT).context("timed out building `lockstep`")?;
@@ -83,10 +83,27 @@ fn build() -> anyhow::Result<PathBuf> {
     built_executable(&building.stdout()).context("cargo did not report the path of `lockstep`")
 }
 
-/// Extracts the executable path from cargo's JSON messages.
+/// Builds the Go program that runs etcd's clients in a storm, next to this executable.
+pub(crate) fn build_etcd_storm() -> anyhow::Result<PathBuf> {
+    let go = on_path("go").context("`go` not found on the PATH: etcd's official client needs it")?;
+    let path = env::current_exe()?.with_file_name("etcd-storm");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/etcd-storm");
+    let mut command = Command::new(go);
+    command.args(["build", "-o"]).arg(&path).current_dir(source);
+    let status = Process::spawn_with_stderr(Stdio::inherit(), command).wait(BUILD_TIMEOUT);
+    ensure!(
+        status.is_some_and(|status| status.success()),
+        "failed to build {source}; \"The reconnect storm\" in docs/contributing/testing.md lists its dependencies"
+    );
+    Ok(path)
+}
+
+/// Extracts the path of `lockstep` from cargo's JSON messages.
 fn built_executable(stdout: &str) -> Option<PathBuf> {
     let messages = stdout.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    messages.filter_map(|message| message["executable"].as_str().map(PathBuf::from)).next_back()
+    messages
+        .filter_map(|message| message["executable"].as_str().map(PathBuf::from))
+        .find(|path| path.ends_with("lockstep"))
 }
 
 #[cfg(test)]

@@ -211,7 +211,7 @@ fn spread(workload: Workload, cell: &Cell) -> Option<f64> {
 }
 
 /// Formats a number with thousands separators.
-fn grouped(value: f64) -> String {
+pub(crate) fn grouped(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -229,7 +229,7 @@ fn rounded(value: f64) -> String {
 }
 
 /// Writes a Markdown table and an empty line. A missing value becomes a dash.
-fn write_table(
+pub(crate) fn write_table(
     f: &mut fmt::Formatter<'_>,
     header: Vec<String>,
     rows: impl Iterator<Item = (String, Vec<Option<String>>)>,

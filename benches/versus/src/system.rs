@@ -76,7 +76,7 @@ impl System {
 }
 
 /// Creates an empty data directory that is removed on drop or interrupt.
-fn directory(parent_dir: &Path, system: System) -> anyhow::Result<TempDir> {
+pub(crate) fn directory(parent_dir: &Path, system: System) -> anyhow::Result<TempDir> {
     let prefix = format!("versus-{}-", system.title().to_lowercase());
     let directory = tempfile::Builder::new().prefix(&prefix).tempdir_in(parent_dir);
     let directory =

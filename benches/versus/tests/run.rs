@@ -13,7 +13,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 fn versus(data: &Path, options: &[&str]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_versus"));
-    command.arg("--data").arg(data).args(options);
+    command.args(options).arg("--data").arg(data);
     Process::spawn(command)
 }
 
@@ -71,6 +71,20 @@ fn measures_failover_of_replicated_systems() {
     // A fault that missed the leader would cause no wait for an election timeout.
     for silence in &cells[3..] {
         assert!(silence["gaps_ms"][0].as_f64().expect("a gap") > 50.0, "{report:#}");
+    }
+}
+
+#[test]
+#[ignore = "needs root, etcd 3.5, Go and etcd's client"]
+fn small_storm_costs_neither_system_a_lock() {
+    let report = report("storm --clients 40 --cpu-percent 50 --seconds 13");
+    for system in ["etcd", "lockstep"] {
+        let outcome = &report["rows"][0][system];
+        let returns: Vec<u64> =
+            serde_json::from_value(outcome["returns_ms"].clone()).expect("a list of times");
+        assert!(returns.len() == 40 && outcome["locks_lost"] == 0, "{report:#}");
+        // Every client dials again, and the last one is cut off for a second.
+        assert!(outcome["dials"].as_u64() >= Some(40) && returns.iter().any(|ms| *ms >= 1_000), "{report:#}");
     }
 }
 

@@ -21,7 +21,7 @@ const THROTTLED_MIN: f64 = 0.5;
 
 /// A cgroup with a CPU quota. Dropping it removes the cgroup, which succeeds only if its processes have exited.
 #[derive(Debug)]
-pub(crate) struct CpuCap {
+pub struct CpuCap {
     directory: PathBuf,
     is_v2: bool,
     period_us: u32,
@@ -30,7 +30,7 @@ pub(crate) struct CpuCap {
 
 /// The counters of a capped process at one time.
 #[derive(Debug)]
-pub(crate) struct CapSample {
+pub struct CapSample {
     at: Instant,
     /// The time in which the quota would have allowed the CPU time used so far.
     quota_seconds: f64,
@@ -40,11 +40,11 @@ pub(crate) struct CapSample {
 
 /// How much a cap limited its process between two samples.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct CapUsage {
+pub struct CapUsage {
     /// CPU time as a fraction of the quota.
-    pub(crate) quota_used: f64,
+    pub quota_used: f64,
     /// The fraction of periods in which the process had to wait for more quota.
-    pub(crate) throttled: f64,
+    pub throttled: f64,
 }
 
 impl CapUsage {
@@ -56,7 +56,10 @@ impl CapUsage {
 impl CpuCap {
     /// Creates a cgroup for a cap of `percent` of one core, under `parent` or the root of the hierarchy. `number`
     /// must be unique within this process.
-    pub(crate) fn create(parent: Option<&Path>, number: u16, percent: u32) -> anyhow::Result<CpuCap> {
+    ///
+    /// # Errors
+    /// Fails without permission, or without the CPU controller.
+    pub fn create(parent: Option<&Path>, number: u16, percent: u32) -> anyhow::Result<CpuCap> {
         let root = Path::new(if Path::new(V1_ROOT).is_dir() { V1_ROOT } else { V2_ROOT });
         let parent = parent.unwrap_or(root);
         ensure!(parent.join("cgroup.procs").exists(), "{} is not a cgroup", parent.display());
@@ -78,16 +81,26 @@ impl CpuCap {
     }
 
     /// Moves all threads of a process into the cgroup, including its io_uring workers.
-    pub(crate) fn attach(&self, process: u32) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn attach(&self, process: u32) -> anyhow::Result<()> {
         self.write("cgroup.procs", &process.to_string())
     }
 
-    pub(crate) fn apply(&self) -> anyhow::Result<()> {
+    /// Starts enforcing the quota.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the quota.
+    pub fn apply(&self) -> anyhow::Result<()> {
         self.set_quota(&self.quota_us.to_string())
     }
 
     /// Lets the process run at full speed until the next [`CpuCap::apply`].
-    pub(crate) fn lift(&self) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// Fails if the cgroup has been removed.
+    pub fn lift(&self) -> anyhow::Result<()> {
         self.set_quota(if self.is_v2 { "max" } else { "-1" })
     }
 
@@ -100,7 +113,10 @@ impl CpuCap {
     }
 
     /// Reads the counters of the cgroup and of `process`, which must be its only member.
-    pub(crate) fn sample(&self, process: u32) -> anyhow::Result<CapSample> {
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn sample(&self, process: u32) -> anyhow::Result<CapSample> {
         let path = self.directory.join("cpu.stat");
         let stat = fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
         let counter = |name: &str| {
@@ -130,7 +146,8 @@ impl Drop for CpuCap {
 }
 
 impl CapSample {
-    pub(crate) fn since(&self, before: &CapSample) -> CapUsage {
+    /// Returns the usage between `before` and this sample.
+    pub fn since(&self, before: &CapSample) -> CapUsage {
         CapUsage {
             quota_used: (self.quota_seconds - before.quota_seconds) / (self.at - before.at).as_secs_f64(),
             throttled: (self.throttled_periods - before.throttled_periods)

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use crate::measure::{format_count, format_ms};
 
 /// The width of a chart that stands alone.
-pub(crate) const FIGURE_WIDTH: f64 = 840.0;
+pub const FIGURE_WIDTH: f64 = 840.0;
 const HEIGHT: f64 = 240.0;
 const LEFT: f64 = 58.0;
 const RIGHT: f64 = 26.0;
@@ -16,31 +16,36 @@ const COLORS: [&str; 4] = ["#2f81f7", "#d97706", "#a371f7", "#1f9d6b"];
 
 /// One line of a chart.
 #[derive(Debug)]
-pub(crate) struct Series {
-    pub(crate) name: String,
+pub struct Series {
+    /// The label in the legend.
+    pub name: String,
     /// A missing value interrupts the line. An infinite one is drawn as a symbol at the top.
-    pub(crate) points: Vec<(f64, Option<f64>)>,
+    pub points: Vec<(f64, Option<f64>)>,
 }
 
+/// Lines that share a pair of axes.
 #[derive(Debug, Default)]
-pub(crate) struct Chart {
-    pub(crate) title: String,
+pub struct Chart {
+    /// The heading.
+    pub title: String,
     /// Whether y is milliseconds on a log scale, rather than a count on a linear scale.
-    pub(crate) is_latency: bool,
+    pub is_latency: bool,
     /// Whether x is a count, such as writes per second, rather than a time.
-    pub(crate) is_by_count: bool,
-    pub(crate) x_max: f64,
-    pub(crate) series: Vec<Series>,
+    pub is_by_count: bool,
+    /// The end of the x axis, which starts at 0.
+    pub x_max: f64,
+    /// At most four lines.
+    pub series: Vec<Series>,
     /// Vertical lines and their labels.
-    pub(crate) markers: Vec<(f64, &'static str)>,
+    pub markers: Vec<(f64, &'static str)>,
     /// A shaded x range.
-    pub(crate) band: Option<(f64, f64)>,
+    pub band: Option<(f64, f64)>,
     /// A latency objective, drawn as a horizontal line.
-    pub(crate) slo: Option<f64>,
+    pub slo: Option<f64>,
 }
 
 /// Stacks charts in an SVG document.
-pub(crate) fn document(width: f64, charts: &[Chart]) -> String {
+pub fn document(width: f64, charts: &[Chart]) -> String {
     let height = HEIGHT * charts.len() as f64;
     let label = escape(&charts.iter().map(|chart| &*chart.title).collect::<Vec<_>>().join("; "));
     let mut svg = format!(

@@ -3,7 +3,8 @@
 //! An uncontended acquire is one transaction. Contended acquires use the server-side lock service. Clients
 //! connect to the leader, because forwarding through a follower is expensive, especially for keep-alives.
 //!
-//! Members get only their names, directories and addresses, as flags that etcd 3.4 to 3.6 share.
+//! Members get only their names, directories, addresses and certificates. Without TLS, these are flags that
+//! etcd 3.4 to 3.6 share.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::Path;
@@ -26,7 +27,7 @@ use crate::failover::Replicated;
 use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
-const MEMBERS: usize = 5;
+pub(crate) const MEMBERS: usize = 5;
 /// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
 const STREAM_ENDED: &str = "keep-alive stream closed";
@@ -37,23 +38,41 @@ const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 pub(crate) struct Etcd {
     /// Declared first, so that the processes stop before the directory is removed.
-    members: Vec<Process>,
-    /// The client URL of each member.
+    pub(crate) members: Vec<Process>,
+    /// The plaintext client URL of each member.
     urls: Vec<String>,
+    /// Their client URLs with mutual TLS. Empty without certificates.
+    pub(crate) tls_urls: Vec<String>,
     /// The index of the first leader.
-    leader: usize,
+    pub(crate) leader: usize,
     _directory: TempDir,
 }
 
 impl Etcd {
     pub(crate) async fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Etcd> {
+        Etcd::start_with(program, parent_dir, None).await
+    }
+
+    /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual TLS on a
+    /// second client port. Peers stay in plaintext, in etcd's favor: followers forward every keep-alive to the leader.
+    pub(crate) async fn start_with(
+        program: &Path,
+        parent_dir: &Path,
+        certs: Option<&Path>,
+    ) -> anyhow::Result<Etcd> {
         let directory = directory(parent_dir, System::Etcd)?;
-        let url = || format!("http://{}", free_port());
-        let nodes: Vec<(String, String, String)> =
-            (1..=MEMBERS).map(|number| (format!("member-{number}"), url(), url())).collect();
-        let cluster: Vec<String> = nodes.iter().map(|(name, _, peer)| format!("{name}={peer}")).collect();
+        let new_urls = |scheme| Vec::from_iter((0..MEMBERS).map(|_| format!("{scheme}://{}", free_port())));
+        let urls = new_urls("http");
+        let tls_urls = if certs.is_some() { new_urls("https") } else { Vec::new() };
+        let peers = new_urls("http");
+        let names = Vec::from_iter((1..=MEMBERS).map(|number| format!("member-{number}")));
+        let cluster: Vec<String> =
+            names.iter().zip(&peers).map(|(name, peer)| format!("{name}={peer}")).collect();
         let cluster = cluster.join(",");
-        let start = |(name, client, peer): &(String, String, String)| {
+        let start = |index: usize| {
+            let name = &names[index];
+            let peer = &peers[index];
+            let mut client = urls[index].clone();
             let mut command = Command::new(program);
             // Ignore the user's own etcd configuration.
             for (variable, _) in std::env::vars_os() {
@@ -63,16 +82,30 @@ impl Etcd {
                 }
             }
             command.args(["--name", name]).arg("--data-dir").arg(directory.path().join(name));
-            command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
+            if let Some(certs) = certs {
+                client = format!("{client},{}", tls_urls[index]);
+                require_tls(&mut command, certs);
+            }
+            command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
             Process::spawn(command)
         };
-        let mut members: Vec<Process> = nodes.iter().map(start).collect();
-        let urls: Vec<String> = nodes.into_iter().map(|(_, client, _)| client).collect();
+        let mut members: Vec<Process> = (0..MEMBERS).map(start).collect();
         let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&urls).await).await?;
-        Ok(Etcd { members, urls, leader, _directory: directory })
+        Ok(Etcd { members, urls, tls_urls, leader, _directory: directory })
     }
+}
+
+fn require_tls(command: &mut Command, certs: &Path) {
+    command.arg("--client-cert-auth");
+    for (flag, file) in
+        [("--trusted-ca-file", "ca.crt"), ("--cert-file", "member.crt"), ("--key-file", "member.key")]
+    {
+        command.arg(flag).arg(certs.join(file));
+    }
+    // Without a separate HTTP port, etcd serves gRPC over TLS through Go's slower HTTP server, and warns about it.
+    command.arg(format!("--listen-client-http-urls=https://{}", free_port()));
 }
 
 /// Returns the leader's index once every member knows a leader.

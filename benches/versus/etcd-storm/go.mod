@@ -1,0 +1,5 @@
+module etcd-storm
+
+go 1.25.0
+
+require go.etcd.io/etcd/client/v3 v3.5.30
