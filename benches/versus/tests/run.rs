@@ -74,8 +74,8 @@ fn measures_failover_of_replicated_systems() {
     }
 }
 
+/// Also requires root, etcd 3.5, Go and etcd's Go client.
 #[test]
-#[ignore = "needs root, etcd 3.5, Go and etcd's client"]
 fn small_storm_costs_neither_system_a_lock() {
     let report = report("storm --clients 40 --cpu-percent 50 --seconds 13");
     for system in ["etcd", "lockstep"] {
