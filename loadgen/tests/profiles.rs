@@ -62,6 +62,7 @@ fn cluster_start_failure_is_a_one_line_error() {
         ("pairs --disk missing", 1, "--disk"),
         ("pairs --heartbeat-ms 900 --disk .", 1, "heartbeat_ms"),
         ("pairs --cells 60000 --disk .", 2, "cells"),
+        ("pairs --cpu-percent 5 --cgroup . --disk .", 1, "not a cgroup"),
         ("pairs --groups 9 --disk .", 2, "--cells"),
     ] {
         let run = Loadgen::run(arguments).expect_code(code);
@@ -79,6 +80,7 @@ fn failover_reports_downtime_and_no_violation() {
     {
         let cost = &run.report["results"]["faults"][at];
         assert!(cost["fault"] == *fault && cost["gaps_ms"][0].as_u64() >= Some(*ms_min));
+        assert!(cost["handshakes"][0].as_f64() >= Some(1.0));
         assert!(cost["library_gaps_ms"][0].as_u64() >= Some(*ms_min));
     }
     assert_eq!(run.report["cells"].as_array().map(Vec::len), Some(4));
@@ -224,6 +226,20 @@ fn after_a_storm_every_client_has_its_lock_again() {
 }
 
 #[test]
+fn clients_of_a_killed_leader_return_and_the_nodes_confirm_their_handshakes() {
+    let cluster = "--tls --cells 2 --group-size 3 --election-ms-min 1000 --disk .";
+    let run =
+        Loadgen::run(format!("storm --fault kill --clients 20 --ttl-ms 4000 --svg storm.svg {cluster}"));
+    assert_eq!(["/results/affected/clients", "/results/returned"].map(|it| run.number(it)), [10.0; 2]);
+    assert!(
+        (10.0..=run.number("/handshakes/started")).contains(&run.number("/handshakes/completed_by_servers"))
+    );
+    assert_eq!(run.number("/handshakes/per_connection"), run.number("/handshakes/started") / 10.0);
+    assert!(run.number("/results/locks_lost") == 0.0 || !checks_latency());
+    assert!(run.read("storm.svg").contains("clients back"));
+}
+
+#[test]
 fn peak_reaches_a_sustainable_rate() {
     let run = run_on_cluster("peak --clients 64 --seconds 3 --rate 400 --saturation 0");
     assert!((rate_floor(300.0)..500.0).contains(&run.number("/phases/0/writes_per_second")));
@@ -284,6 +300,7 @@ fn capacity_is_not_confirmed_without_a_snapshot() {
     let results = &run.report["results"];
     assert!(run.report["flaws"] == json!([]) && results["nodes_share_a_host"] == true);
     assert!(run.code != Some(0) && results["is_confirmed"] == false);
+    assert!(run.number("/results/connections/per_cluster") > 0.0);
     let node = &results["scenarios"][0]["passes"][0]["usage"]["nodes"][4];
     assert!(["memory_mib", "wal_mib_per_second"].iter().all(|key| node[key].as_f64() > Some(0.0)));
     // On a busy machine, a growing backlog can end the search early.

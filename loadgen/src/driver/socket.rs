@@ -242,3 +242,37 @@ fn resolve(endpoint: &str) -> io::Result<SocketAddr> {
     let unknown = || io::Error::new(io::ErrorKind::NotFound, "host name resolved to no address");
     endpoint.to_socket_addrs()?.next().ok_or_else(unknown)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::io::Write;
+    use std::net::TcpListener;
+
+    use lockstep_local::{WAIT_TIMEOUT, skip_unless, wait_until};
+
+    use super::*;
+
+    #[test]
+    fn input_is_noticed_while_the_executor_is_blocked() {
+        skip_unless!(crate::host::limits::require_io_uring());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        glommio::LocalExecutor::default().run(async {
+            let mut sockets = Sockets::default();
+            sockets.connect(ConnectionId(1), listener.local_addr().unwrap().to_string(), 258);
+            assert!(matches!(
+                poll_fn(|cx| sockets.poll_event(cx, &mut [0; 8])).await,
+                SocketEvent::Connected(_)
+            ));
+            let (mut server, source) = listener.accept().unwrap();
+            assert_eq!(source.ip().to_string(), "127.1.1.2");
+            assert!(!sockets.has_input());
+            server.write_all(b"reply").unwrap();
+            wait_until("the input is noticed", WAIT_TIMEOUT, || sockets.has_input().then_some(()));
+            assert!(matches!(
+                poll_fn(|cx| sockets.poll_event(cx, &mut [0; 8])).await,
+                SocketEvent::Bytes(_, 5)
+            ));
+        });
+    }
+}

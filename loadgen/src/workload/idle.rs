@@ -205,3 +205,46 @@ impl<C: Sessions> Workload<C> for IdleClients {
         self.connection.close(core, now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::measure::Recovery;
+    use crate::workload::connection::testing::{START, connection, core, expired, finish_opens, granted};
+
+    const CONFIRMED: Event = Event::Confirmed { sessions: 1, sent_at: START };
+
+    fn jeopardy(session: SessionKey) -> Event {
+        Event::SessionChanged { session, condition: Condition::Jeopardy }
+    }
+
+    /// Delivers events to a lock holder whose outage has just ended.
+    fn after_outage(events: impl Fn(SessionKey) -> Vec<Event>) -> Recovery {
+        let mut core = core();
+        let mut clients = IdleClients::new(connection(1), 1, START);
+        clients.on_tick(&mut core, START);
+        for event in finish_opens(&clients.connection, &Outcome::Opened { ttl_ms: 10_000 }) {
+            clients.on_event(event, &mut core, START);
+        }
+        let (&call, &Starting { session, .. }) =
+            clients.acquires.iter().next().expect("an acquire is pending");
+        clients.on_event(Event::Finished { call, outcome: granted(1) }, &mut core, START);
+        clients.on_outage_end(&mut core, START);
+        events(session).into_iter().for_each(|event| clients.on_event(event, &mut core, START));
+        clients.connection.recorder.monitor.recovery().clone()
+    }
+
+    #[test]
+    fn passed_deadline_loses_the_lock_even_if_the_session_survives() {
+        let late = after_outage(|session| vec![jeopardy(session), CONFIRMED]);
+        assert_eq!([late.returns.len(), late.losses.len(), late.losses_while_connected], [1, 1, 0]);
+        let starved = after_outage(|session| vec![CONFIRMED, jeopardy(session)]);
+        assert_eq!(starved.losses_while_connected, 1);
+    }
+
+    #[test]
+    fn expired_client_is_admitted_but_not_back_without_its_lock() {
+        let recovery = after_outage(|session| vec![jeopardy(session), expired(session), CONFIRMED]);
+        assert_eq!([recovery.admissions.len(), recovery.returns.len(), recovery.losses.len()], [1, 0, 1]);
+    }
+}

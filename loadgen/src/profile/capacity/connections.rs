@@ -53,8 +53,7 @@ mod tests {
 
     #[test]
     fn a_group_carries_a_quarter_of_the_handshakes_in_a_ttl() {
-        let mut rate = HandshakeRate::default();
-        rate.per_second = 1_500.0;
+        let rate = HandshakeRate { per_second: 1_500.0, ..HandshakeRate::default() };
         let text = Connections::new(rate, true, 12_000, 2).to_string();
         assert!(text.ends_with("1,500 x 12 x 0.5 / 2 = 4,500 per group, 9,000 in the cluster"), "{text}");
     }

@@ -33,7 +33,8 @@ impl Pass {
         let writers_needed = u64::from(phase.target_per_second) * phase.release.p90_us / 1_000_000;
         let lacks_writers =
             writers_needed > writers.into() && phase.release.p99_us <= slo_us && !usage.is_shard_saturated();
-        let has_high_lag = phase.send_lag.p99_us > LAG_US_MAX.min(slo_us / 2);
+        // Lag that is small beside the objective cannot explain a miss.
+        let has_high_lag = phase.send_lag.p99_us > LAG_US_MAX.clamp(slo_us / 10, slo_us / 2);
         let overlaps_snapshot = usage.nodes.iter().any(|node| node.snapshot_mib_per_second > 0.0);
         let pass = Pass { phase, is_met: false, has_high_lag, lacks_writers, overlaps_snapshot, usage };
         Pass { is_met: pass.p99_us() <= slo_us && !pass.phase.is_backlog_growing, ..pass }
@@ -230,6 +231,16 @@ mod tests {
             "\"five\" missed the SLO at 16,000 writes/s, but met it at 32,000"
         );
         assert_eq!([quiet, stalled].map(|it| it.describe_limit()), ["32,000 to 34,900 writes/s"; 2]);
+    }
+
+    #[test]
+    fn lag_is_judged_against_the_objective() {
+        let is_high = |lag_us, slo_us| {
+            let mut phase = ScheduledPhase::new(Phase::paced("all", 1, 1_000), Time(0), 0).summarize();
+            phase.send_lag.p99_us = lag_us;
+            Pass::new(phase, Usage::default(), slo_us, 1).is_generator_bound()
+        };
+        assert!(is_high(3_000, 5_000) && is_high(8_000, 50_000) && !is_high(8_000, 250_000));
     }
 
     #[test]

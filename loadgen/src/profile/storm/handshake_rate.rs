@@ -27,8 +27,8 @@ pub(crate) struct HandshakeRate {
     /// Whether the generator may have been the limit.
     pub(crate) is_lower_bound: bool,
     /// The size of the last storm.
-    connections: usize,
-    caps: Option<Throttling>,
+    pub(crate) connections: usize,
+    pub(crate) caps: Option<Throttling>,
 }
 
 impl HandshakeRate {

@@ -13,6 +13,8 @@ use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 const HANDSHAKES_MAX: f64 = 1.5;
 /// The same, if the client must first ask another member.
 const REDIRECTED_HANDSHAKES_MAX: f64 = 2.5;
+/// The same, for a new process, which may also have to find the group.
+const RESTARTED_HANDSHAKES_MAX: f64 = 3.0;
 /// The fraction of the handshake rate that an overloaded server must sustain.
 const RATE_RATIO_MIN: f64 = 0.8;
 const STEP_MS_MIN: u64 = 100;
@@ -90,6 +92,9 @@ impl<'r> Results<'r> {
         report.caps.clone_from(caps);
         report.handshakes.divide_among(connections);
         report.results = serde_json::json!(self);
+        if let changes @ 1.. = report.timeline.leader_changes.len() {
+            report.notes.push(format!("The clients saw {changes} leader changes."));
+        }
         report.figure = Some(self.figure());
 
         let handshakes = report.handshakes.per_connection;
@@ -105,8 +110,11 @@ impl<'r> Results<'r> {
             return self.check_overload(rate, report);
         }
         report.check("locks", locks_lost == 0, format!("{locks_lost} ended or passed their local deadline"));
-        let max =
-            if self.is_restart || self.fault.is_some() { REDIRECTED_HANDSHAKES_MAX } else { HANDSHAKES_MAX };
+        let max = match self.fault {
+            Some(_) => REDIRECTED_HANDSHAKES_MAX,
+            None if self.is_restart => RESTARTED_HANDSHAKES_MAX,
+            None => HANDSHAKES_MAX,
+        };
         let detail = format!("{handshakes:.2} per affected connection; the limit is {max}");
         report.check("handshakes", handshakes <= max, detail);
     }
@@ -139,5 +147,67 @@ impl<'r> Results<'r> {
             ..Chart::default()
         };
         document(FIGURE_WIDTH, &[chart])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::options::FleetOptions;
+    use crate::measure::Admission;
+
+    /// One node admits 100 clients in 10 s, of which the last 20 are late. Another admits 10 in 1 s.
+    fn observed() -> Observed {
+        let admit = |cell, count| (1..=count).map(move |n| Admission { at: Time(0).plus_ms(n * 100), cell });
+        let admissions = Vec::from_iter(admit(0, 100).chain(admit(1, 10)));
+        let returns = admissions.iter().map(|admission| admission.at).collect();
+        Observed {
+            from: Time(0),
+            until: Time(0).plus_ms(20_000),
+            affected: Affected { clients: 110, connections: 110 },
+            recovery: Recovery {
+                admissions,
+                returns,
+                losses: vec![Time(0).plus_ms(8_000); 20],
+                losses_while_connected: 0,
+            },
+            leaders: [(0, "a".to_owned()), (1, "b".to_owned())].into(),
+            caps: None,
+            was_generator_busy: false,
+        }
+    }
+
+    fn failed_checks(observed: &Observed, handshakes: u64, handshake_rate: Option<f64>) -> Vec<String> {
+        let fleet = FleetOptions {
+            endpoints: Vec::new(),
+            clients: 110,
+            sessions_per_connection: 1,
+            seconds: 30,
+            cores: 1,
+            ttl_ms: 12_000,
+        };
+        let options =
+            Options { fleet, window_ms: 1, restart: false, fault: None, overload: handshake_rate.is_some() };
+        let rate = handshake_rate.map(|per_second| HandshakeRate { per_second, ..HandshakeRate::default() });
+        let mut report = Report::default();
+        report.handshakes.started = handshakes;
+        Results::new(&options, observed, rate).add_to(&mut report);
+        report.checks.into_iter().filter(|check| !check.passed).map(|check| check.name).collect()
+    }
+
+    #[test]
+    fn lost_locks_and_repeated_handshakes_fail_a_storm() {
+        assert_eq!(failed_checks(&observed(), 165, None), ["locks"]);
+        assert_eq!(failed_checks(&observed(), 166, None), ["locks", "handshakes"]);
+    }
+
+    #[test]
+    fn overload_excuses_only_the_losses_of_late_clients() {
+        let mut observed = observed();
+        assert!(failed_checks(&observed, 110, Some(12.0)).is_empty());
+        assert_eq!(failed_checks(&observed, 110, Some(13.0)), ["admission rate"]);
+        observed.recovery.losses_while_connected = 1;
+        observed.recovery.returns.pop();
+        assert_eq!(failed_checks(&observed, 110, Some(12.0)), ["recovery", "locks"]);
     }
 }
