@@ -89,8 +89,13 @@ impl Cell {
         let seed = self.0.next_client();
         let config = Config { client_id: format!("client-{seed}"), ttl, ..Config::from(replica::ENDPOINT) };
         let host = self.0.host_of(&config.client_id);
-        let discovery =
-            Discovery { cluster: replica::CLUSTER, cells: 1, endpoints: config.endpoints.clone(), first: 0 };
+        let discovery = Discovery {
+            cluster: replica::CLUSTER,
+            cells: 1,
+            endpoints: config.endpoints.clone(),
+            first: 0,
+            spare: None,
+        };
         let client = Client::new(host, config);
         client.start(discovery, seed);
         client

@@ -238,6 +238,7 @@ class Members:
     def mark_healthy(self):
         """Marks the current member as healthy. If it fails, the others are tried first, without delay."""
         self.tried, self.backoff = {self.last}, 0.02
+        self.timeouts = {}  # by address, for those whose handshake has timed out
 
     def connect(self, timeout, to_leader=True):
         """Connects to the next member. After an OSError, call it again.
@@ -257,7 +258,12 @@ class Members:
         address, self.last, self.hint = left[0], left[0], ""
         self.tried.add(address)
         awaits_leader = to_leader and self.cell is not None
-        connection = Connection(address, self.cell or 0, self.cluster, timeout, awaits_leader, self.was_accepted)
+        timeout = self.timeouts.get(address, timeout)
+        try:
+            connection = Connection(address, self.cell or 0, self.cluster, timeout, awaits_leader, self.was_accepted)
+        except TimeoutError:  # the member may only have a long queue of handshakes (7.4)
+            self.timeouts[address] = min(2 * timeout, 20.0)
+            raise
         if self.cell is None:  # routing needs the cell count from the first handshake
             self.cell = zlib.crc32(self.namespace.encode()) % connection.cells
             connection.close()

@@ -147,7 +147,7 @@ fn unresponsive_cluster_times_out_with_a_reason() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let endpoint = silent.local_addr().expect("an address");
     let run = Loadgen::run(format!("pairs --seconds 1 --clients 4 --endpoints {endpoint}")).expect_code(1);
-    assert!(run.has_line(&[&format!("connecting to the cluster at {endpoint}"), "handshake timed out"]));
+    assert!(run.has_line(&[&format!("connecting to the cluster at {endpoint}"), "no reply"]));
 }
 
 #[test]

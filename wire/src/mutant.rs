@@ -92,10 +92,14 @@ mutants! {
     SkipDirectorySync = "skip-directory-sync",
     /// The client measures its lease from the reply instead of the request (guarantee 2).
     DeadlineFromReceipt = "deadline-from-receipt",
-    /// A link waits for its attempt timeout when its member goes silent.
+    /// A link asks no other member when its own goes silent.
     LinkNeverProbes = "link-never-probes",
     /// A link leaves a slow leader after any reply to its probe.
     ProbeIgnoresTerm = "probe-ignores-term",
+    /// A link gives up a connection attempt after 1 s (`docs/design/client.md`).
+    FixedAttemptTimeout = "fixed-attempt-timeout",
+    /// A link turns to the followers when the leader is slow to admit it (`docs/design/client.md`).
+    SlowLeaderAvoided = "slow-leader-avoided",
     /// A retried acquire is reported as granted after its hold has ended (guarantee 5).
     ReplayIgnoresHold = "replay-ignores-hold",
     /// A retried release ends the session's newer hold on the same lock (guarantee 5).

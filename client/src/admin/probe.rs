@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
-use crate::api::client::call_timeout_ms;
-use crate::api::discovery::{Prober, pinned_config};
+use crate::api::discovery::{Finder, pinned_config};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
 use crate::core::{
@@ -31,8 +30,6 @@ pub async fn status_of(
 ) -> Result<StatusInfo, Error> {
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
-    // Abandoning a slow handshake for a new one would only add to the member's load.
-    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::Status, &operation, credentials).await? {
         Outcome::Status(status) => Ok(*status),
         other => Err(unexpected_outcome(&operation, &other)),
@@ -73,14 +70,15 @@ pub async fn change_members(
 ) -> Result<(), Error> {
     let operation = format!("changing the members of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
-    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    // A second connection could not repeat the request.
+    let config = ClientConfig { silence_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::ChangeMembers(change), &operation, credentials).await? {
         Outcome::MembersChanged => Ok(()),
         other => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-/// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count, the node's
+/// Queries the endpoints, with staggered starts, and returns the first response: the cluster id, the cell count, the node's
 /// own cells, and the members of a cell that has accepted the credentials.
 ///
 /// # Errors
@@ -92,8 +90,8 @@ pub async fn cluster_at(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
-    let prober = Prober { host: &system()?, timeout, credentials };
-    prober.discover(endpoints, &prober.start(endpoints)?).await.map(|(_, node)| node)
+    let finder = Finder { host: &system()?, timeout, credentials };
+    finder.discover(endpoints, &finder.start(endpoints)?).await.map(|(_, node)| node)
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.
@@ -115,8 +113,8 @@ pub async fn transfer_leader(
     };
     let to = to.unwrap_or_default();
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
-    // A failed transfer takes an election timeout to report, so use the whole timeout for one attempt.
-    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    // A second connection could not repeat the request.
+    let config = ClientConfig { silence_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::TransferLeader { to }, &operation, credentials).await? {
         Outcome::Transferred { leader, term } => Ok((leader, term)),
         other => Err(unexpected_outcome(&operation, &other)),
@@ -152,7 +150,6 @@ impl SnapshotDownload {
             is_pinned: false,
             endpoints,
             first_endpoint: Some(0),
-            attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
             ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
         let mut handles = start(&system()?, vec![config], None, credentials);

@@ -11,8 +11,8 @@ use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
 use tokio::sync::{Mutex, watch};
 
 use crate::api::claim::Owners;
-use crate::api::discovery::Prober;
-use crate::api::driver::{Command, Handle, start};
+use crate::api::discovery::Finder;
+use crate::api::driver::{Command, Handle, Spare, start};
 use crate::api::election::{Shutdown, unless};
 use crate::api::lock::{BACKOFF_MAX, Lock};
 use crate::api::route::{Router, SharedRoutes};
@@ -140,6 +140,8 @@ pub(crate) struct Discovery {
     pub(crate) endpoints: Vec<String>,
     /// Index of that member in the endpoint list.
     pub(crate) first: usize,
+    /// The connection to that member, for the first cell.
+    pub(crate) spare: Option<Spare>,
 }
 
 #[derive(Debug)]
@@ -153,8 +155,9 @@ struct Shared {
     router: Router,
     /// Held during discovery. Stores the latest failure, which callers that were waiting for it share.
     discovery: Mutex<Option<(Time, Error)>>,
-    /// The drivers of an unfinished discovery. A caller that times out reads their errors.
-    probes: watch::Sender<Vec<Handle>>,
+    /// The drivers of an unfinished discovery. A caller that times out reads their errors, and the next one
+    /// continues their attempts.
+    discovery_drivers: watch::Sender<Vec<Handle>>,
     closed: Shutdown,
 }
 
@@ -209,8 +212,8 @@ impl Client {
     }
 
     pub(crate) fn new(host: Arc<dyn Host>, config: Config) -> Client {
-        let (owners, cells, router, discovery, probes, closed) = Default::default();
-        Client(Arc::new(Shared { host, owners, config, cells, router, discovery, probes, closed }))
+        let (owners, cells, router, discovery, discovery_drivers, closed) = Default::default();
+        Client(Arc::new(Shared { host, owners, config, cells, router, discovery, discovery_drivers, closed }))
     }
 
     /// Returns the cells, discovering the cluster first if necessary.
@@ -234,28 +237,32 @@ impl Client {
         }
         let mut endpoints = self.0.config.endpoints.clone();
         let Config { call_timeout, credentials, .. } = &self.0.config;
-        let prober = Prober { host: self.host(), timeout: *call_timeout, credentials };
-        let mut probes = self.0.probes.borrow().clone();
-        if probes.is_empty() {
-            probes = prober.start(&endpoints)?;
-            self.0.probes.send_replace(probes.clone());
+        let finder = Finder { host: self.host(), timeout: *call_timeout, credentials };
+        let mut drivers = self.0.discovery_drivers.borrow().clone();
+        if drivers.is_empty() {
+            drivers = finder.start(&endpoints)?;
+            self.0.discovery_drivers.send_replace(drivers.clone());
         }
-        let found = prober.discover(&endpoints, &probes).await;
-        self.0.probes.send_replace(Vec::new());
+        let found = finder.discover(&endpoints, &drivers).await;
         let (first, info) = found.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
+        let spare = drivers[first].request("connecting", |reply| Command::TakeConnection { reply }).await?;
+        self.0.discovery_drivers.send_replace(Vec::new());
         // Remember all members, in case this one fails before the first request.
         for address in info.members {
             if is_endpoint(&address) && !endpoints.contains(&address) {
                 endpoints.push(address);
             }
         }
-        self.start(Discovery { cluster: info.cluster, cells: info.cells, endpoints, first }, random_seed()?);
+        self.start(
+            Discovery { cluster: info.cluster, cells: info.cells, endpoints, first, spare },
+            random_seed()?,
+        );
         Ok(self.0.cells.get().expect("the drivers were started"))
     }
 
     /// Starts one driver per cell.
     pub(crate) fn start(&self, discovery: Discovery, seed: u64) {
-        let (Discovery { cluster, cells, endpoints, first }, config) = (discovery, &self.0.config);
+        let (Discovery { cluster, cells, endpoints, first, spare }, config) = (discovery, &self.0.config);
         let book = AddressBook::default();
         let configs = (0..cells).map(|cell| ClientConfig {
             book: book.clone(),
@@ -269,6 +276,9 @@ impl Client {
         self.0.cells.get_or_init(|| {
             let routes = SharedRoutes::new(cells);
             let handles = start(self.host(), configs.collect(), Some(&routes), &config.credentials);
+            if let Some(spare) = spare {
+                handles[0].notify(Command::UseConnection(spare));
+            }
             self.0.router.get_or_init(|| (routes, handles.iter().map(Handle::commands).collect()));
             handles.into_iter().map(cell).collect()
         });
@@ -354,7 +364,7 @@ impl Client {
     pub async fn last_error(&self, name: &str) -> Result<String, Error> {
         let drivers = match self.driver_of(parse_name(name)?) {
             Some(handle) => vec![handle.clone()],
-            None => self.0.probes.borrow().clone(),
+            None => self.0.discovery_drivers.borrow().clone(),
         };
         if drivers.is_empty() {
             return Ok(format!("still connecting to {}", self.0.config.endpoints.join(", ")));

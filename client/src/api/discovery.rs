@@ -1,4 +1,4 @@
-//! Finds a cluster by asking all configured endpoints at once.
+//! Finds a cluster by asking the configured endpoints, with staggered starts (RFC 8305).
 //!
 //! Discovery needs no particular cell. It succeeds only once a replica has accepted the credentials, because a node
 //! that redirects does not check them.
@@ -14,7 +14,7 @@ use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellId, ClusterId, Status};
 
 use crate::api::client::{call_timeout_ms, random_seed};
-use crate::api::driver::{Handle, start};
+use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
 use crate::core::{ClientConfig, NodeInfo, Outcome, Query, Time};
 use crate::error::Error;
@@ -28,19 +28,25 @@ const FIRST_CELL: CellId = CellId(0);
 /// How long the members of the first cell have to answer for a node without cells, before the others are asked.
 const HEAD_START: Duration = Duration::from_millis(250);
 
+/// How long a node has to answer before the next is asked too. It is the connection attempt delay of RFC 8305.
+const STAGGER: Duration = Duration::from_millis(250);
+
 /// Sends the queries of a discovery.
-pub(crate) struct Prober<'a> {
+pub(crate) struct Finder<'a> {
     pub(crate) host: &'a Arc<dyn Host>,
     /// The timeout of the whole discovery.
     pub(crate) timeout: Duration,
     pub(crate) credentials: &'a Credentials,
 }
 
-impl Prober<'_> {
-    /// Starts one driver per endpoint, for [`Prober::discover`].
+impl Finder<'_> {
+    /// Starts one driver per endpoint, for [`Finder::discover`].
     pub(crate) fn start(&self, endpoints: &[String]) -> Result<Vec<Handle>, Error> {
-        let any = (ClusterId::default(), FIRST_CELL);
-        let configs = endpoints.iter().map(|endpoint| pinned_config(endpoint, any, self.timeout));
+        self.start_for(endpoints, (ClusterId::default(), FIRST_CELL))
+    }
+
+    fn start_for(&self, endpoints: &[String], cell: (ClusterId, CellId)) -> Result<Vec<Handle>, Error> {
+        let configs = endpoints.iter().map(|endpoint| pinned_config(endpoint, cell, self.timeout));
         Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials))
     }
 
@@ -48,33 +54,71 @@ impl Prober<'_> {
     pub(crate) async fn discover(
         &self,
         endpoints: &[String],
-        probes: &[Handle],
+        drivers: &[Handle],
     ) -> Result<(usize, NodeInfo), Error> {
         let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
         if endpoints.is_empty() {
             return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
         }
         let (deadline, asked) = (self.host.after(self.timeout), Mutex::default());
-        let search = Search { prober: self, operation: &operation, deadline, asked };
-        let requests = endpoints.iter().zip(probes).map(|(at, probe)| Box::pin(search.describe(at, probe)));
-        first_success(requests.collect())
-            .await
-            .map_err(|errors| all_unavailable(&operation, endpoints, errors))
+        let search = Search { finder: self, operation: &operation, deadline, asked, seed: random_seed()? };
+        let first = search.race(drivers, |index| search.describe(&endpoints[index], &drivers[index])).await;
+        first.map_err(|errors| all_unavailable(&operation, endpoints, errors))
     }
 }
 
 /// One discovery.
 struct Search<'a> {
-    prober: &'a Prober<'a>,
+    finder: &'a Finder<'a>,
     operation: &'a str,
     deadline: Time,
     /// The members that nodes without cells have named. Each is asked once.
     asked: Mutex<BTreeSet<String>>,
+    /// Selects the node to ask first, so that the clients of one configuration spread over its endpoints.
+    seed: u64,
 }
 
 impl Search<'_> {
-    async fn describe(&self, endpoint: &str, probe: &Handle) -> Result<NodeInfo, Error> {
-        let node = match self.ask_replica(endpoint, self.query(probe).await).await {
+    /// Like [`first_success`], for one request per driver. Each starts when the previous one has failed or is slow.
+    async fn race<T, F>(
+        &self,
+        drivers: &[Handle],
+        request: impl Fn(usize) -> F,
+    ) -> Result<(usize, T), Vec<Error>>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let host = self.finder.host;
+        let count = u32::try_from(drivers.len()).unwrap_or(u32::MAX).max(1);
+        let first = usize::try_from(self.seed % u64::from(count)).expect("it is below a length");
+        // The last one still gets three quarters of the time.
+        let stagger = STAGGER.min(host.until(self.deadline) / 4 / count);
+        let turns = &tokio::sync::Mutex::new(());
+        let requests = (first..drivers.len()).chain(0..first).map(|index| {
+            let mut request = Box::pin(request(index));
+            Box::pin(async move {
+                let turn = turns.lock().await;
+                tokio::select! {
+                    biased;
+                    _ = drivers[index].request(self.operation, |reply| Command::AwaitDisconnect { reply }) => {}
+                    result = &mut request => return result,
+                    () = host.sleep(stagger) => {}
+                }
+                drop(turn);
+                request.await
+            })
+        });
+        match first_success(requests.collect()).await {
+            Ok((position, output)) => Ok(((first + position) % drivers.len(), output)),
+            Err(mut errors) => {
+                errors.rotate_right(first);
+                Err(errors)
+            }
+        }
+    }
+
+    async fn describe(&self, endpoint: &str, driver: &Handle) -> Result<NodeInfo, Error> {
+        let node = match self.ask_replica(endpoint, self.query(driver).await).await {
             Err(Error::NotHosted { node, .. }) => *node,
             result => return result,
         };
@@ -94,23 +138,24 @@ impl Search<'_> {
         cell: (ClusterId, CellId),
     ) -> Result<Result<NodeInfo, Error>, Error> {
         if cell.1 != FIRST_CELL {
-            self.prober.host.sleep(HEAD_START).await;
+            self.finder.host.sleep(HEAD_START).await;
         }
         let mut members = match self.ask(endpoint, cell).await {
             Err(Error::NotHosted { node, .. }) => node.members,
             result => return result.map(Ok),
         };
         members.retain(|it| self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(it.clone()));
-        let verdicts = members.iter().map(|member| {
-            Box::pin(async move {
-                match self.ask_replica(member, self.ask(member, cell).await).await {
-                    Err(error @ Error::Rejected { status: Status::Unauthenticated, .. }) => Ok(Err(error)),
-                    result => result.map(Ok),
-                }
-            })
-        });
-        let first = first_success(verdicts.collect()).await;
+        let drivers = self.finder.start_for(&members, cell)?;
+        let verdict = |index: usize| self.verdict_of(&members[index], &drivers[index]);
+        let first = self.race(&drivers, verdict).await;
         first.map(|(_, verdict)| verdict).map_err(|_| self.unavailable(String::new()))
+    }
+
+    async fn verdict_of(&self, member: &str, driver: &Handle) -> Result<Result<NodeInfo, Error>, Error> {
+        match self.ask_replica(member, self.query(driver).await).await {
+            Err(error @ Error::Rejected { status: Status::Unauthenticated, .. }) => Ok(Err(error)),
+            result => result.map(Ok),
+        }
     }
 
     /// If `reply` is a redirect, asks the same node about a cell that it hosts.
@@ -129,13 +174,20 @@ impl Search<'_> {
     }
 
     async fn ask(&self, endpoint: &str, cell: (ClusterId, CellId)) -> Result<NodeInfo, Error> {
-        let Prober { host, credentials, .. } = self.prober;
-        let config = pinned_config(endpoint, cell, host.until(self.deadline))?;
-        self.query(&start(host, vec![config], None, credentials)[0]).await
+        self.query(&self.finder.start_for(&[endpoint.to_owned()], cell)?[0]).await
     }
 
-    async fn query(&self, probe: &Handle) -> Result<NodeInfo, Error> {
-        match probe.query(Query::Members, self.operation).await? {
+    async fn query(&self, driver: &Handle) -> Result<NodeInfo, Error> {
+        let host = self.finder.host;
+        let outcome = tokio::select! {
+            biased;
+            outcome = driver.query(Query::Members, self.operation) => outcome?,
+            () = host.sleep(host.until(self.deadline)) => {
+                let last_error = driver.request(self.operation, |reply| Command::LastError { reply }).await?;
+                return Err(self.unavailable(last_error));
+            }
+        };
+        match outcome {
             Outcome::Members(members) => Ok(members.into()),
             other => Err(unexpected_outcome(self.operation, &other)),
         }
@@ -199,6 +251,6 @@ pub(crate) fn pinned_config(
         cluster,
         is_pinned: true,
         call_timeout_ms: call_timeout_ms(timeout),
-        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "probe", random_seed()?)
+        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "query", random_seed()?)
     })
 }

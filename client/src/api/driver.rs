@@ -15,7 +15,7 @@ use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot};
 
 use self::handle::HandleInner;
-pub(crate) use self::handle::{Command, Handle, ReplySender};
+pub(crate) use self::handle::{Command, Handle, ReplySender, Spare};
 use crate::api::hold::{Hold, HoldState, LossNotifier};
 use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
@@ -23,11 +23,11 @@ use crate::api::session::{Session, SessionState};
 use crate::api::watch::Publishers;
 use crate::core::{
     Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
-    Outcome, SessionKey, Time,
+    Outcome, SessionKey, Time, TokenSource,
 };
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
-use crate::runtime::host::Host;
+use crate::runtime::host::{Connecting, Host};
 use crate::runtime::socket::{SocketEvent, Sockets};
 
 /// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
@@ -39,6 +39,8 @@ const READ_BYTES: usize = 64 * 1024;
 const COMMANDS_MAX: usize = 256;
 /// How long the driver keeps retrying releases after the last handle is dropped.
 const LINGER: Duration = crate::api::exit::STALL_TIMEOUT;
+/// How long the connection of a discovery waits for a first call to its cell.
+const SPARE_MS: u64 = 1_000;
 
 /// Spawns one driver per configuration. Each runs until its handles are dropped.
 pub(crate) fn start(
@@ -75,6 +77,9 @@ struct Driver {
     /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
     inner: Weak<HandleInner>,
     sockets: Sockets,
+    spare: Option<Spare>,
+    /// See [`Command::AwaitDisconnect`].
+    disconnected: Option<ReplySender<()>>,
     watches: Publishers,
     buffer: Vec<u8>,
     /// Completion signal of a pending `Shutdown`.
@@ -101,6 +106,8 @@ impl Driver {
             inbox,
             inner: Arc::downgrade(inner),
             sockets: Sockets::default(),
+            spare: None,
+            disconnected: None,
             watches: Publishers::default(),
             buffer: vec![0; READ_BYTES],
             flushed: None,
@@ -124,7 +131,9 @@ impl Driver {
             }
             // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it on every
             // reply.
-            let (now, deadline) = (self.host.now(), self.core.deadline().unwrap_or(Time::NEVER));
+            let now = self.host.now();
+            let spare_deadline = self.spare.as_ref().map_or(Time::NEVER, |spare| spare.expires_at);
+            let deadline = self.core.deadline().unwrap_or(Time::NEVER).min(spare_deadline);
             if deadline < sleeps_until || sleeps_until <= now {
                 let length =
                     self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
@@ -142,15 +151,44 @@ impl Driver {
                     }
                     None => ends_at = Some(tokio::time::Instant::now() + LINGER),
                 },
-                (connection, event) = self.sockets.next(&mut self.buffer) => self.on_socket_event(connection, event),
+                (connection, event) = self.sockets.next(&mut self.buffer) => {
+                    on_socket_event(&mut self.core, connection, event, &self.buffer, self.host.now());
+                }
                 () = sleep.as_mut() => {
                     sleeps_until = Time(0);
-                    self.core.on_tick(self.host.now());
+                    self.on_timer().await;
                 }
             }
-            if ends_at.is_some_and(|at| self.core.is_idle() || tokio::time::Instant::now() >= at) {
+            let has_holds = self.core.has_sessions() || self.core.has_lease_calls();
+            if ends_at.is_some_and(|at| !has_holds || tokio::time::Instant::now() >= at) {
                 return self.drain_core();
             }
+        }
+    }
+
+    async fn on_timer(&mut self) {
+        let handle =
+            |id, event, bytes: &[u8]| on_socket_event(&mut self.core, id, event, bytes, self.host.now());
+        self.sockets.drain(&mut self.buffer, handle).await;
+        let now = self.host.now();
+        self.spare.take_if(|spare| spare.expires_at <= now);
+        self.core.on_tick(now);
+    }
+
+    fn take_connection(&mut self, now: Time) -> Option<Spare> {
+        let token = self.credentials.token.as_ref().map(TokenSource::current);
+        let connection = self.core.idle_connection()?;
+        let endpoint = self.core.leader_endpoint()?.to_owned();
+        self.core.on_disconnected(connection, "handed over", now);
+        let stream = self.sockets.take(connection)?;
+        Some(Spare { endpoint, stream, token, expires_at: now.plus_ms(SPARE_MS) })
+    }
+
+    fn connect(&mut self, endpoint: String) -> Connecting {
+        let token = self.credentials.token.as_ref().map(TokenSource::current);
+        match self.spare.take_if(|spare| spare.endpoint == endpoint && spare.token == token) {
+            Some(spare) => Box::pin(std::future::ready(Ok(spare.stream))),
+            None => self.host.connect(endpoint, &self.credentials),
         }
     }
 
@@ -158,16 +196,6 @@ impl Driver {
     fn is_flushed(&self) -> bool {
         !self.core.has_lease_calls()
             && (!self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed()))
-    }
-
-    fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent) {
-        let now = self.host.now();
-        match event {
-            SocketEvent::Connected => self.core.on_connected(connection, now),
-            SocketEvent::Received(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
-            SocketEvent::TlsFailed(reason) => self.core.on_tls_failed(connection, &reason, now),
-            SocketEvent::Closed(reason) => self.core.on_disconnected(connection, &reason, now),
-        }
     }
 
     fn on_command(&mut self, command: Command) {
@@ -213,6 +241,9 @@ impl Driver {
             Command::Close { session, reply } => self.close(session, reply),
             Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
             Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
+            Command::AwaitDisconnect { reply } => self.disconnected = Some(reply),
+            Command::TakeConnection { reply } => drop(reply.send(Ok(self.take_connection(now)))),
+            Command::UseConnection(spare) => self.spare = Some(spare),
             Command::CloseAll { reply } => {
                 self.watches.close(&mut self.core, now);
                 self.is_closed = true;
@@ -270,7 +301,8 @@ impl Driver {
             match action {
                 Action::Connect { connection, endpoint } => {
                     tracing::debug!(%endpoint, "connecting");
-                    self.sockets.connect(connection, self.host.connect(endpoint, &self.credentials));
+                    let connecting = self.connect(endpoint);
+                    self.sockets.connect(connection, connecting);
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
                 Action::Disconnect { connection } => {
@@ -280,6 +312,7 @@ impl Driver {
                         "disconnecting from member"
                     );
                     self.sockets.disconnect(connection);
+                    self.disconnected = None;
                 }
             }
         }
@@ -423,5 +456,20 @@ impl Driver {
                 Err(Error::from_acquire(&name, Failure::OutcomeUnknown { last_error }))
             }
         }
+    }
+}
+
+fn on_socket_event(
+    core: &mut ClientCore,
+    connection: ConnectionId,
+    event: SocketEvent,
+    buffer: &[u8],
+    now: Time,
+) {
+    match event {
+        SocketEvent::Connected => core.on_connected(connection, now),
+        SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
+        SocketEvent::TlsFailed(reason) => core.on_tls_failed(connection, &reason, now),
+        SocketEvent::Closed(reason) => core.on_disconnected(connection, &reason, now),
     }
 }

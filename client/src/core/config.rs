@@ -23,8 +23,9 @@ pub struct ClientConfig {
     pub token: Option<TokenSource>,
     /// Seed for jitter. Should differ between clients.
     pub seed: u64,
-    /// Timeout for one request to one member. Capped at a quarter of the shortest session TTL.
-    pub attempt_timeout_ms: u64,
+    /// How long a connection may leave requests unanswered before the client opens another to the same member. Capped
+    /// at a quarter of the shortest TTL.
+    pub silence_timeout_ms: u64,
     /// Timeout for a call, excluding the time an acquire may wait in the queue.
     pub call_timeout_ms: u64,
     /// How long a session may stay in jeopardy before the client abandons it.
@@ -53,7 +54,7 @@ impl ClientConfig {
             client_id: client_id.to_owned(),
             token: None,
             seed,
-            attempt_timeout_ms: 1_000,
+            silence_timeout_ms: 2_500,
             call_timeout_ms: 10_000,
             grace_ms: 45_000,
             is_pinned: false,

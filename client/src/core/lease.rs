@@ -29,6 +29,8 @@ use crate::core::time::{LazyTimers, Time};
 pub const LEASE_CALLS_MAX: usize = 65_536;
 /// Distinct from the numbers of the session link and the watch links.
 const LINK_NUMBER: u16 = u16::MAX;
+/// A queued acquire is repeated if it has no final reply this long after the end of its wait.
+const OVERDUE_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -105,8 +107,6 @@ pub struct Leases {
     unsent: SortedSet<CallId>,
     /// Each call's next attempt or deadline.
     timers: LazyTimers<CallId>,
-    /// When the leader last executed a request.
-    progress_at: Time,
     refusals: u64,
     events: VecDeque<Event>,
 }
@@ -124,7 +124,6 @@ impl Leases {
             calls: IdMap::default(),
             unsent: SortedSet::new(),
             timers: LazyTimers::default(),
-            progress_at: Time(0),
             refusals: 0,
             events: VecDeque::new(),
         }
@@ -181,18 +180,6 @@ impl Leases {
                 self.time_out(id, now);
             }
         }
-        while let Some(correlation) = self.link.poll_timed_out(now) {
-            // A leader that is still executing earlier requests is busy, not unresponsive.
-            let until = self.progress_at.plus_ms(self.link.attempt_timeout_ms);
-            if now < until {
-                self.link.set_timeout(correlation, until);
-                continue;
-            }
-            if let Some(pending) = self.link.tag_mut(correlation).and_then(|id| self.calls.get_mut(id)) {
-                pending.attempts.on_attempt_timeout();
-            }
-            self.link.fail_over_unresponsive("request timed out", now);
-        }
         self.link.on_tick(now);
     }
 
@@ -200,7 +187,7 @@ impl Leases {
     pub fn flush(&mut self, now: Time) {
         while let Some(event) = self.link.poll_event() {
             match event {
-                LinkEvent::Ready => {}
+                LinkEvent::Ready | LinkEvent::Retrying(_) => {}
                 LinkEvent::Lost(calls) => calls.into_iter().for_each(|id| self.resend(id)),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
@@ -210,8 +197,7 @@ impl Leases {
             && let Some(id) = self.unsent.pop_first()
         {
             let Some(pending) = self.calls.get_mut(&id) else { continue };
-            let timeout_at = now.plus_ms(pending.attempts.attempt_timeout_ms(self.link.attempt_timeout_ms));
-            pending.in_flight = Some(self.link.send(&pending.request(now), id, timeout_at));
+            pending.in_flight = Some(self.link.send(&pending.request(now), id));
             pending.sent_at = now;
         }
         self.link.expect_replies(now);
@@ -234,7 +220,7 @@ impl Leases {
 
     /// Returns the leader's address, if the connection is ready.
     pub fn leader_endpoint(&self) -> Option<&str> {
-        self.link.is_ready().then(|| self.link.endpoint())
+        self.link.endpoint()
     }
 
     /// Returns the number of pending calls, including background releases.
@@ -249,6 +235,9 @@ impl Leases {
 
     fn insert(&mut self, id: CallId, call: LeaseCall, is_background: bool, now: Time) {
         let wait_until = now.plus_ms(call.options().map_or(0, |options| options.wait_ms.into()));
+        if let LeaseOperation::Renew { ttl_ms: ttl_ms @ 1.. } = call.operation {
+            self.link.on_ttl(ttl_ms);
+        }
         let effect = if call.options().is_some() { Effect::Acquire } else { Effect::Write };
         let pending = Pending {
             call,
@@ -279,7 +268,7 @@ impl Leases {
     fn back_off(&mut self, id: CallId, retry_after_ms: u32, now: Time) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         let ms = pending.attempts.next_delay_ms(retry_after_ms, now);
-        self.timers.set(id, now.plus_ms(ms + self.link.rng.below(ms / 2)).min(pending.deadline));
+        self.timers.set(id, now.plus_ms(ms + self.link.rng().below(ms / 2)).min(pending.deadline));
     }
 
     fn on_reply(&mut self, correlation: Correlation, reply: &Reply<'_>, now: Time) {
@@ -287,7 +276,6 @@ impl Leases {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         if !matches!(reply, Reply::Rejected(_)) {
             pending.attempts.on_accepted();
-            self.progress_at = now;
             self.link.on_progress();
         }
         if let (Reply::Queued { position }, Some(options)) = (reply, pending.call.options()) {
@@ -295,7 +283,7 @@ impl Leases {
             // A refresh also detects a failed leader. A grant from the queue lasts at most one TTL, so short
             // leases refresh more often.
             let interval_ms = (options.ttl_ms / 3).clamp(LEASE_MS_MIN, QUEUED_LEASE_MS / 3);
-            let overdue_at = pending.wait_until.max(now).plus_ms(self.link.attempt_timeout_ms);
+            let overdue_at = pending.wait_until.max(now).plus_ms(OVERDUE_MS);
             self.timers.set(id, now.plus_ms(interval_ms.into()).min(overdue_at).min(pending.deadline));
             if std::mem::replace(&mut pending.phase, Phase::Queued) != Phase::Queued {
                 self.events.push_back(Event::Queued { call: id, position: *position });

@@ -1,42 +1,46 @@
 //! The link layer: one connection to a cell, without sessions.
 //!
-//! A [`Link`] finds a suitable member, performs the handshake, batches outgoing frames, matches replies to
-//! requests and fails over, also when its member goes silent. It never resends a request, because only its owner knows whether that is safe.
+//! A [`Link`] batches outgoing frames, matches replies to requests and measures its member's silence. Its dialer finds
+//! the member. A link never resends a request, because only its owner knows whether that is safe.
 //!
 //! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
 //! connection and never causes a panic.
 
 mod address_book;
-mod endpoints;
+mod attempts;
+mod candidates;
+mod dialer;
+mod handshake;
+mod history;
 mod known_cell;
-mod probe;
+mod pacing;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 
-use lockstep_wire::frame::{self, Assembler, Frame, Header};
-use lockstep_wire::hello::{self, Endpoint, Hello, HelloReply, Role};
+use lockstep_wire::frame::{Assembler, Frame, Header};
+use lockstep_wire::hello::HelloReply;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
-use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Lineage, NodeId, Rows, Status, Term};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation};
 
 pub use self::address_book::AddressBook;
-use self::endpoints::Endpoints;
-pub(crate) use self::endpoints::truncate_utf8;
+pub use self::dialer::Target;
+use self::dialer::{Dialer, DialerEvent};
+use self::handshake::HELLO_CORRELATION;
+pub use self::handshake::describe_rejection;
+pub(crate) use self::history::truncate_utf8;
 pub use self::known_cell::KnownCell;
-use self::probe::Probes;
 use crate::core::collections::IdMap;
 use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
-use crate::core::time::{LazyTimers, Time};
-use crate::core::token_source::TokenSource;
-use crate::core::view::NodeInfo;
+use crate::core::time::Time;
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
-const NOT_A_CLIENT_PORT: &str = "expected a Hello reply; this may not be a Lockstep node's client port";
 
 /// A proxy connects to all cells, so its connection ids contain the cell, in eight bits at this offset.
 const CELL_SHIFT: u32 = 40;
@@ -48,17 +52,6 @@ impl ConnectionId {
     }
 }
 
-/// The member that a link connects to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
-    /// The cell's leader.
-    Leader,
-    /// Any member that knows a leader.
-    AnyMember,
-    /// A configured endpoint, whatever its role.
-    Pinned,
-}
-
 /// A change of a link's state.
 #[derive(Debug)]
 pub enum LinkEvent<T> {
@@ -66,6 +59,8 @@ pub enum LinkEvent<T> {
     Ready,
     /// The connection ended. The requests with these tags were in flight and may have executed.
     Lost(Vec<T>),
+    /// The link has no connection, and retries for this many times since a member last served a request.
+    Retrying(u32),
     /// Reconnecting will not help: the cluster was replaced, or a pinned member rejected the handshake.
     Failed(Failure),
 }
@@ -88,17 +83,13 @@ pub struct ReadBuffer {
     assembler: Assembler,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// No connection is needed.
-    Idle,
-    /// Waiting until the given time to try the next member.
-    Backoff(Time),
-    /// The driver is connecting, with a deadline.
-    Connecting(Time),
-    /// Waiting for the Hello reply, with a deadline.
-    Handshaking(Time),
-    Ready,
+/// The next step in testing whether a silent connection still works.
+#[derive(Clone, Copy, Debug)]
+enum PathTest {
+    /// Repeat the Hello. A node answers it at once, even while requests wait for its disks or its peers.
+    Ping(Time),
+    /// Open another connection, because the ping has had no reply either.
+    Redial(Time),
 }
 
 /// A request in flight.
@@ -112,45 +103,16 @@ struct Pending<T> {
 /// A reconnecting connection to a cell. Each request in flight carries a tag of type `T`.
 #[derive(Debug)]
 pub struct Link<T> {
-    cell: CellId,
-    cluster: ClusterId,
-    known: KnownCell,
-    /// The lineage of the connected member.
-    lineage: Lineage,
-    /// The connected member, or 0 until the link is ready.
-    member: NodeId,
-    /// The term of the leader that the link last learned of, or 0.
-    term: Term,
-    token: Option<TokenSource>,
-    /// The token in the last Hello.
-    sent_token: Option<BearerToken>,
-    /// See [`super::ClientCore::poll_denial`].
-    pub(super) was_denied: bool,
-    /// See [`super::ClientCore::poll_retry`].
-    pub(super) has_retry_to_log: bool,
-    role: Role,
-    /// The cell count from the last Hello reply, or 0.
-    cells: u16,
-    /// The cells that the connected member hosts.
-    pub(super) hosted: CellSet,
-    target: Target,
-    /// Timeout for connecting, and for the handshake.
-    pub(super) attempt_timeout_ms: u64,
-    pub(super) rng: Rng,
-    endpoints: Endpoints,
-    phase: Phase,
-    /// The current or most recent connection.
-    connection: ConnectionId,
-    /// The highest id used so far, by a connection or a probe.
-    last_connection: ConnectionId,
-    probes: Probes,
+    dialer: Dialer,
+    is_needed: bool,
     out: Vec<u8>,
-    last_correlation: u64,
+    last_correlation: Correlation,
     in_flight: IdMap<Correlation, Pending<T>>,
     /// The number of requests in flight that await their first reply.
     unanswered: usize,
-    timeouts: LazyTimers<Correlation>,
-    actions: VecDeque<Action>,
+    /// Since when input is due. The reply to a ping does not count, because a deposed leader sends one too.
+    silent_since: Option<Time>,
+    path_test: Option<PathTest>,
     events: VecDeque<LinkEvent<T>>,
 }
 
@@ -162,97 +124,44 @@ impl<T> Link<T> {
     pub fn new(config: &ClientConfig, known: &KnownCell, target: Target, number: u16) -> Link<T> {
         let cell = if config.is_proxy { config.cell.0 } else { 0 };
         let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
-        let mut rng = Rng::new(config.seed ^ id_base);
-        let book = if target == Target::Pinned { AddressBook::default() } else { config.book.clone() };
         Link {
-            cell: config.cell,
-            cluster: config.cluster,
-            known: known.clone(),
-            lineage: Lineage::default(),
-            member: NodeId(0),
-            term: Term(0),
-            token: config.token.clone(),
-            sent_token: None,
-            was_denied: false,
-            has_retry_to_log: false,
-            role: if config.is_proxy { Role::Proxy } else { Role::Client },
-            cells: 0,
-            hosted: CellSet::default(),
-            target,
-            attempt_timeout_ms: config.attempt_timeout_ms.max(1),
-            endpoints: Endpoints::new(config, book, &mut rng),
-            rng,
-            phase: Phase::Idle,
-            connection: ConnectionId(id_base),
-            last_connection: ConnectionId(id_base),
-            probes: Probes::new(),
+            dialer: Dialer::new(config, known, target, id_base),
+            is_needed: false,
             out: Vec::new(),
-            last_correlation: 0,
+            last_correlation: HELLO_CORRELATION,
             in_flight: IdMap::default(),
             unanswered: 0,
-            timeouts: LazyTimers::default(),
-            actions: VecDeque::new(),
+            silent_since: None,
+            path_test: None,
             events: VecDeque::new(),
         }
     }
 
     /// Starts connecting if a connection is needed and the backoff has passed. Call after every input.
     pub fn connect_if(&mut self, is_needed: bool, now: Time) {
-        if matches!(self.phase, Phase::Backoff(at) if at <= now) {
-            self.phase = Phase::Idle;
+        self.is_needed = is_needed;
+        self.dialer.follow_other_links(now);
+        if !self.is_ready() {
+            self.dialer.on_tick(is_needed, now);
         }
-        if self.phase == Phase::Idle && is_needed {
-            self.connection = self.next_connection();
-            self.phase = Phase::Connecting(now.plus_ms(self.attempt_timeout_ms));
-            let endpoint = self.endpoints.select(now);
-            self.actions.push_back(Action::Connect { connection: self.connection, endpoint });
-            self.expect_input(now);
-        }
-        if self.is_ready() && self.known.advance_lineage(self.lineage).is_err() {
-            self.fail_over("another connection has reached the cell in a higher epoch", "", now);
-        }
-        if self.is_ready()
-            && self.target != Target::Pinned
-            && let Some(leader_address) = self.known.successor_of(self.member, self.term)
-        {
-            self.leave_for(&leader_address, now);
-        }
+        self.handle_dialer_events();
     }
 
-    /// Handles an established connection. Like all inputs, it is ignored for any other connection.
+    /// Handles an established connection. Like all inputs, it is ignored for other links' connections.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        if self.probes.owns(connection) {
-            return self.on_probe_connected(connection);
-        }
-        if connection != self.connection || !matches!(self.phase, Phase::Connecting(_)) {
-            return;
-        }
-        self.phase = Phase::Handshaking(now.plus_ms(self.attempt_timeout_ms));
-        let token = self.token.as_ref().map(TokenSource::current);
-        let awaits_leader =
-            self.target == Target::Leader && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX;
-        self.out = self.encode_hello(token.as_ref(), awaits_leader);
-        self.sent_token = token;
+        self.dialer.on_connected(connection, now);
     }
 
     /// Handles a lost connection or a failed connection attempt.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        if self.probes.owns(connection) {
-            self.on_probe_ended(now);
-        } else if connection == self.connection && self.is_open() {
-            self.drop_connection();
-            self.back_off(reason, "", now);
-        }
+        self.dialer.on_disconnected(connection, reason, now);
+        self.handle_dialer_events();
     }
 
     /// Handles a TLS error. During the handshake, it counts as a rejected Hello.
     pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        let is_rejection = connection == self.connection && self.is_open() && !self.is_ready();
-        self.on_disconnected(connection, reason, now);
-        if is_rejection && self.target == Target::Pinned {
-            let failure = Failure::Rejected { status: Status::Denied, detail: reason.to_owned() };
-            self.events.push_back(LinkEvent::Failed(failure));
-        }
+        self.dialer.on_tls_failed(connection, reason, now);
+        self.handle_dialer_events();
     }
 
     /// Consumes the next frame of `bytes`. Call until it returns `None`.
@@ -263,18 +172,21 @@ impl<T> Link<T> {
         bytes: &mut &'i [u8],
         now: Time,
     ) -> Option<Incoming<'f>> {
-        if self.probes.owns(connection) {
-            self.on_probe_bytes(std::mem::take(bytes), now);
-        }
-        if connection != self.connection || !matches!(self.phase, Phase::Handshaking(_) | Phase::Ready) {
-            return None;
+        if !self.dialer.is_current(connection) {
+            let has_frame = self.dialer.read(connection, bytes, now);
+            self.handle_dialer_events();
+            return has_frame.then_some(Incoming::Handled);
         }
         if buffer.connection.replace(connection) != Some(connection) {
             buffer.assembler = Assembler::default();
         }
         let result = match buffer.assembler.next(bytes, REPLY_FRAME_BYTES_MAX) {
-            Ok(frame) => self.on_frame(&frame?, now),
-            Err(_) if !self.is_ready() => Err(NOT_A_CLIENT_PORT.to_owned()),
+            Ok(Some(frame)) => self.on_frame(&frame, now),
+            Ok(None) => {
+                // A large frame on a slow network can hold up the reply to a ping.
+                self.on_path_confirmed(now);
+                return None;
+            }
             Err(error) => Err(error.to_string()),
         };
         Some(result.unwrap_or_else(|violation| {
@@ -283,38 +195,72 @@ impl<T> Link<T> {
         }))
     }
 
-    /// Times out a connection attempt, and probes after a silence. Call no later than [`Link::deadline`].
+    /// Reacts to a silent member. Call no later than [`Link::deadline`], after passing on the input that has arrived.
     pub fn on_tick(&mut self, now: Time) {
-        match self.phase {
-            Phase::Connecting(at) if at <= now => self.fail_over_unresponsive("connect timed out", now),
-            Phase::Handshaking(at) if at <= now => self.fail_over_unresponsive("handshake timed out", now),
-            _ => {}
+        if !self.is_ready() {
+            return;
         }
-        self.tick_probe(now);
+        if self.probe_time().is_some_and(|at| at <= now) {
+            self.dialer.start_probing(now);
+        }
+        match self.path_test {
+            Some(PathTest::Ping(at)) if at <= now => self.ping(now),
+            Some(PathTest::Redial(at)) if at <= now => {
+                self.dialer.redial(now);
+                self.path_test = Some(PathTest::Redial(now.plus_ms(self.dialer.pacing.stagger_ms_max())));
+            }
+            Some(_) | None => {}
+        }
+        self.dialer.on_tick(true, now);
+        self.handle_dialer_events();
     }
 
-    /// Returns a time no later than the next timeout, the next probe or the end of the backoff.
+    /// Returns when [`Link::on_tick`] and [`Link::connect_if`] must be called next.
     pub fn deadline(&self) -> Option<Time> {
-        let own = match self.phase {
-            Phase::Backoff(at) | Phase::Connecting(at) | Phase::Handshaking(at) => Some(at),
-            Phase::Idle | Phase::Ready => self.timeouts.first(),
-        };
-        own.into_iter().chain(self.probes.deadline()).min()
+        let path_test = self.path_test.map(|(PathTest::Ping(at) | PathTest::Redial(at))| at);
+        let dialer = self.dialer.deadline(self.is_needed || self.is_ready());
+        [path_test, self.probe_time(), dialer].into_iter().flatten().min()
     }
 
     /// Queues a request. All requests queued before the next [`Link::poll_action`] are written together.
     ///
     /// # Panics
     /// Panics unless the link [is ready](Link::is_ready).
-    pub fn send(&mut self, request: &Request<'_>, tag: T, timeout_at: Time) -> Correlation {
+    pub fn send(&mut self, request: &Request<'_>, tag: T) -> Correlation {
         assert!(self.is_ready(), "requests need a ready link");
-        let correlation = self.next_correlation();
+        self.last_correlation.0 += 1;
+        let correlation = self.last_correlation;
         self.out.reserve(REQUEST_BYTES_TYPICAL);
-        request.encode(self.cell, correlation, &mut self.out);
+        request.encode(self.dialer.handshake.cell, correlation, &mut self.out);
         self.in_flight.insert(correlation, Pending { kind: request.reply_kind(), tag, is_answered: false });
         self.unanswered += 1;
-        self.timeouts.set(correlation, timeout_at);
         correlation
+    }
+
+    /// Starts measuring silence if a request has no reply yet. Call after every input, once requests are sent.
+    pub fn expect_replies(&mut self, now: Time) {
+        if self.unanswered > 0 {
+            self.expect_input(now, now);
+        }
+    }
+
+    /// Counts the time from `since` as silence, until the next frame arrives.
+    pub(crate) fn expect_input(&mut self, since: Time, now: Time) {
+        if self.is_ready() && self.silent_since.is_none_or(|earlier| since < earlier) {
+            self.silent_since = Some(since);
+            if !matches!(self.path_test, Some(PathTest::Redial(_))) {
+                self.path_test = Some(PathTest::Ping(self.after_half_timeout(since.max(now))));
+            }
+        }
+    }
+
+    /// Tests the connection, even if no reply is due. It is replaced if it has failed, or its member no longer leads.
+    pub fn ping(&mut self, now: Time) {
+        if self.is_ready() && !matches!(self.path_test, Some(PathTest::Redial(_))) {
+            self.out.extend(self.dialer.handshake.encode(None, false));
+            self.silent_since.get_or_insert(now);
+            self.path_test = Some(PathTest::Redial(self.after_half_timeout(now)));
+        }
     }
 
     /// Returns the tag of a request in flight.
@@ -324,26 +270,15 @@ impl<T> Link<T> {
 
     /// Forgets a request and returns its tag. Further replies to it are ignored.
     pub fn finish(&mut self, correlation: Correlation) -> Option<T> {
-        self.timeouts.clear(correlation);
         let pending = self.in_flight.remove(&correlation)?;
         self.unanswered -= usize::from(!pending.is_answered);
         Some(pending.tag)
     }
 
-    /// Replaces the timeout of a request in flight. Any reply cancels the timeout.
-    pub fn set_timeout(&mut self, correlation: Correlation, at: Time) {
-        self.timeouts.set(correlation, at);
-    }
-
-    /// Returns the next request whose timeout has expired. It stays in flight.
-    pub fn poll_timed_out(&mut self, now: Time) -> Option<Correlation> {
-        self.timeouts.take_due(now)
-    }
-
     /// Returns the next action for the driver.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.actions.pop_front().or_else(|| {
-            let connection = self.connection;
+        self.dialer.poll_action().or_else(|| {
+            let connection = self.dialer.member.as_ref()?.connection;
             (!self.out.is_empty()).then(|| Action::Send { connection, bytes: std::mem::take(&mut self.out) })
         })
     }
@@ -355,152 +290,139 @@ impl<T> Link<T> {
 
     /// Closes the connection and moves on to another member. `hint` is the leader's address, or empty.
     pub fn fail_over(&mut self, reason: &str, hint: &str, now: Time) {
-        if self.is_open() {
-            self.close();
-            self.back_off(reason, hint, now);
-        }
+        self.dialer.fail_over(reason, hint, now);
+        self.handle_dialer_events();
     }
 
-    /// Fails over after a timeout, and avoids this member for a while.
-    pub fn fail_over_unresponsive(&mut self, reason: &str, now: Time) {
-        self.avoid_member(now);
-        self.fail_over(reason, "", now);
-    }
-
-    /// Closes the connection without recording a failure.
+    /// Closes all connections without recording a failure.
     pub fn close(&mut self) {
-        if self.is_open() {
-            self.actions.push_back(Action::Disconnect { connection: self.connection });
-            self.drop_connection();
-        }
-    }
-
-    /// Like [`Link::close`], and also ends a backoff.
-    pub fn stop(&mut self) {
-        self.close();
-        self.phase = Phase::Idle;
+        self.dialer.close();
+        self.handle_dialer_events();
     }
 
     /// Resets the backoff and the recorded errors, because the member served a request.
     pub fn on_progress(&mut self) {
-        self.endpoints.reset();
+        self.dialer.on_progress();
     }
 
     /// Records an error of the current member without failing over.
     pub fn record_error(&mut self, reason: &str) {
-        self.endpoints.record_error(reason);
+        self.dialer.record_error(reason);
     }
 
     /// Describes each endpoint's latest failure since the last progress, starting with the leader's.
     pub fn last_error(&self) -> String {
-        self.endpoints.describe_errors(match self.phase {
-            Phase::Idle | Phase::Backoff(_) => "not connected",
-            Phase::Connecting(_) => "still connecting",
-            Phase::Handshaking(_) | Phase::Ready => "no reply",
-        })
+        self.dialer.last_error()
     }
 
     /// Returns the cluster id, which is zero until it is configured or learned.
     pub fn cluster(&self) -> ClusterId {
-        self.cluster
+        self.dialer.handshake.cluster
     }
 
-    /// Returns the address of the current or most recent connection.
-    pub fn endpoint(&self) -> &str {
-        &self.endpoints.address
+    /// Returns the address of the connected member.
+    pub fn endpoint(&self) -> Option<&str> {
+        self.dialer.member.as_ref().map(|member| member.address.as_str())
     }
 
     /// Returns the number of cells, which is 0 until a node has accepted or redirected a Hello.
     pub fn cells(&self) -> u16 {
-        self.cells
+        self.dialer.handshake.cells
     }
 
     /// Returns whether requests can be sent.
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.dialer.member.is_some()
     }
 
-    /// Whether a new connection would send another token.
-    pub(super) fn has_new_token(&self) -> bool {
-        self.token.as_ref().map(TokenSource::current) != self.sent_token
+    /// The cells that the connected member hosts.
+    pub(super) fn hosted(&self) -> CellSet {
+        self.dialer.member.as_ref().map(|member| member.hosted).unwrap_or_default()
     }
 
-    fn is_open(&self) -> bool {
-        !matches!(self.phase, Phase::Idle | Phase::Backoff(_))
+    /// The connected member's connection, unless a new one would send another token.
+    pub(super) fn connection_with_current_token(&self) -> Option<ConnectionId> {
+        let member = self.dialer.member.as_ref()?;
+        (member.token == self.dialer.handshake.token()).then_some(member.connection)
     }
 
-    fn avoid_member(&mut self, now: Time) {
-        self.endpoints.mark_unresponsive(now.plus_ms(self.attempt_timeout_ms.saturating_mul(2)));
+    /// Lowers the silence timeout to a quarter of a TTL that depends on this link.
+    pub(super) fn on_ttl(&mut self, ttl_ms: u32) {
+        let silence_ms = &mut self.dialer.pacing.silence_ms;
+        *silence_ms = u64::from(ttl_ms / 4).clamp(1, *silence_ms);
     }
 
-    fn encode_hello(&mut self, token: Option<&BearerToken>, awaits_leader: bool) -> Vec<u8> {
-        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
-        let hello = Hello {
-            protocol_min: hello::PROTOCOL.0,
-            protocol_max: hello::PROTOCOL.1,
-            cluster: self.cluster,
-            role: self.role,
-            awaits_leader: awaits_leader.then_some(self.term),
-            peer_address: "",
-            credentials: token.map_or("", BearerToken::expose).as_bytes(),
-        };
-        let mut bytes = Vec::new();
-        frame::encode(&mut bytes, head, |out| hello.put(out));
-        bytes
+    /// The source of jitter.
+    pub(super) fn rng(&mut self) -> &mut Rng {
+        &mut self.dialer.pacing.rng
     }
 
-    fn next_connection(&mut self) -> ConnectionId {
-        self.last_connection.0 += 1;
-        self.last_connection
+    fn probe_time(&self) -> Option<Time> {
+        self.dialer.probe_time(self.silent_since?)
     }
 
-    fn next_correlation(&mut self) -> Correlation {
-        self.last_correlation += 1;
-        Correlation(self.last_correlation)
+    fn after_half_timeout(&self, time: Time) -> Time {
+        time.plus_ms(self.dialer.pacing.silence_ms.div_ceil(2))
     }
 
-    fn drop_connection(&mut self) {
-        self.phase = Phase::Idle;
-        self.member = NodeId(0);
-        self.end_silence();
-        self.out.clear();
-        self.unanswered = 0;
-        self.timeouts = LazyTimers::default();
-        let tags = self.in_flight.take_sorted().into_iter().map(|(_, pending)| pending.tag);
-        self.events.push_back(LinkEvent::Lost(tags.collect()));
+    fn handle_dialer_events(&mut self) {
+        while let Some(event) = self.dialer.events.pop_front() {
+            let event = match event {
+                DialerEvent::Connected => LinkEvent::Ready,
+                DialerEvent::Disconnected => {
+                    self.out.clear();
+                    self.unanswered = 0;
+                    self.silent_since = None;
+                    self.path_test = None;
+                    LinkEvent::Lost(self.in_flight.take_sorted().into_iter().map(|(_, it)| it.tag).collect())
+                }
+                DialerEvent::Retrying(count) => LinkEvent::Retrying(count),
+                DialerEvent::Failed(failure) => LinkEvent::Failed(failure),
+            };
+            self.events.push_back(event);
+        }
     }
 
-    fn back_off(&mut self, reason: &str, hint: &str, now: Time) {
-        let hint = if self.target == Target::Leader { hint } else { "" };
-        let before = self.endpoints.failures;
-        self.phase = Phase::Backoff(self.endpoints.fail_over(now, reason, hint, &mut self.rng));
-        // One failure is routine, and so is a pinned member that is down.
-        let failures = self.endpoints.failures;
-        self.has_retry_to_log |=
-            self.target == Target::Leader && failures > before.max(1) && failures.is_power_of_two();
-        if let Some(found) = self.endpoints.take_replacement() {
-            let failure = Failure::ClusterChanged { expected: self.cluster, found };
-            self.events.push_back(LinkEvent::Failed(failure));
+    fn end_silence(&mut self) {
+        if self.silent_since.take().is_some() {
+            self.path_test = None;
+            self.dialer.stop_probing();
+        }
+    }
+
+    fn on_path_confirmed(&mut self, now: Time) {
+        if matches!(self.path_test, Some(PathTest::Redial(_))) {
+            self.path_test = Some(PathTest::Ping(self.after_half_timeout(now)));
+            self.dialer.cancel_redial();
+        }
+    }
+
+    fn on_ping_reply(&mut self, reply: &HelloReply<'_>, now: Time) {
+        if !self.dialer.target.accepts(reply) {
+            self.fail_over("not the leader", reply.leader_address, now);
+        } else if self.unanswered == 0 {
+            self.end_silence();
+        } else {
+            self.on_path_confirmed(now);
         }
     }
 
     /// Returns a protocol violation as an error.
     fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
         let Header { kind, cell, correlation } = frame.header;
+        if kind == kind::HELLO | kind::REPLY {
+            self.on_ping_reply(&HelloReply::decode(frame.body).map_err(|error| error.to_string())?, now);
+            return Ok(Incoming::Handled);
+        }
         self.end_silence();
-        if !self.is_ready() {
-            if kind != kind::HELLO | kind::REPLY {
-                return Err(NOT_A_CLIENT_PORT.to_owned());
-            }
-            self.on_hello(&HelloReply::decode(frame.body).map_err(|error| error.to_string())?, now);
-        } else if cell != self.cell {
+        if cell != self.dialer.handshake.cell {
             return Err("received a frame for another cell".to_owned());
         } else if kind == kind::EVENT {
             match ServerEvent::decode(frame).map_err(|error| error.to_string())? {
                 ServerEvent::ShuttingDown { leader_address, .. } => {
                     self.fail_over("shutting down", leader_address, now);
                 }
-                ServerEvent::MembersChanged { members } => self.on_members(&members),
+                ServerEvent::MembersChanged { members } => self.dialer.on_members(&members),
                 event => return Ok(Incoming::Event(event)),
             }
         } else if let Some(pending) = self.in_flight.get_mut(&correlation) {
@@ -509,7 +431,6 @@ impl<T> Link<T> {
             }
             self.unanswered -= usize::from(!pending.is_answered);
             pending.is_answered = true;
-            self.timeouts.clear(correlation);
             return Ok(Incoming::Reply(
                 correlation,
                 Reply::decode(frame).map_err(|error| error.to_string())?,
@@ -517,97 +438,4 @@ impl<T> Link<T> {
         }
         Ok(Incoming::Handled)
     }
-
-    fn on_hello(&mut self, hello: &HelloReply<'_>, now: Time) {
-        let HelloReply { status, detail, cluster, .. } = *hello;
-        if !matches!(status, Status::Ok | Status::NoQuorum | Status::NotHosted)
-            && self.target == Target::Pinned
-        {
-            self.fail_over(&describe_rejection(status, detail), "", now);
-            let failure = Failure::Rejected { status, detail: detail.to_owned() };
-            return self.events.push_back(LinkEvent::Failed(failure));
-        }
-        if status != Status::Ok && cluster == ClusterId::default() {
-            // The node withheld its identity, so it is not known to be foreign.
-            return self.fail_over(&describe_rejection(status, detail), "", now);
-        }
-        if self.cluster != ClusterId::default() && self.cluster != cluster {
-            self.endpoints.on_foreign_node(cluster, hello.node);
-            let reason = format!("belongs to cluster {cluster}, expected {}", self.cluster);
-            return self.fail_over(&reason, "", now);
-        }
-        if status == Status::NotHosted {
-            return self.on_not_hosted(hello, now);
-        }
-        if let Err(known) = self.known.advance_lineage(hello.lineage) {
-            self.endpoints.on_foreign_node(cluster, hello.node);
-            let reason = format!(
-                "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
-                 with an epoch above {}",
-                known.epoch
-            );
-            return self.fail_over(&reason, "", now);
-        }
-        self.lineage = hello.lineage;
-        self.endpoints.on_own_node();
-        if status != Status::Ok {
-            return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);
-        }
-        self.hosted = hello.hosted;
-        self.on_located(hello);
-        self.probes.set_election_timeout(hello.timing.election_ms_min, &mut self.rng);
-        if hello.leader != NodeId(0) && hello.term != self.term {
-            if self.term != Term(0) && hello.term > self.term {
-                self.endpoints.on_elected(hello.leader_address);
-            }
-            self.term = hello.term;
-            self.probes.reset_pause();
-        }
-        if self.target != Target::Pinned && hello.leader == NodeId(0) {
-            return self.fail_over("no known leader", hello.leader_address, now);
-        }
-        if self.target == Target::Leader && hello.leader != hello.node {
-            return self.fail_over("not the leader", hello.leader_address, now);
-        }
-        if hello.leader == hello.node {
-            self.endpoints.on_leader(hello.leader_address);
-        }
-        self.member = hello.node;
-        self.probes.forget_unanswered();
-        self.phase = Phase::Ready;
-        self.events.push_back(LinkEvent::Ready);
-    }
-
-    /// Follows a node's directory to the cell's members.
-    fn on_not_hosted(&mut self, hello: &HelloReply<'_>, now: Time) {
-        let HelloReply { cluster, node, cells, hosted, detail, .. } = *hello;
-        self.endpoints.on_own_node();
-        if self.target == Target::Pinned {
-            self.fail_over(detail, "", now);
-            let members = hello.members.iter().map(|member| member.0.to_owned()).collect();
-            let node = Box::new(NodeInfo { cluster, node, cells, hosted, members });
-            return self.events.push_back(LinkEvent::Failed(Failure::NotHosted(node)));
-        }
-        self.endpoints.end_pass_at_other_node();
-        self.on_located(hello);
-        self.fail_over(detail, "", now);
-    }
-
-    /// Learns from a node of the expected cluster, whether or not it hosts the cell.
-    fn on_located(&mut self, hello: &HelloReply<'_>) {
-        self.cluster = hello.cluster;
-        self.cells = hello.cells;
-        self.on_members(&hello.members);
-    }
-
-    fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {
-        if self.target != Target::Pinned {
-            self.endpoints.learn(members.iter().map(|member| member.0));
-        }
-    }
-}
-
-/// Formats a rejection for an error message.
-pub fn describe_rejection(status: Status, detail: &str) -> String {
-    if detail.is_empty() { status.name().to_owned() } else { format!("{}: {detail}", status.name()) }
 }

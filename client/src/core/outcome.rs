@@ -42,7 +42,7 @@ pub enum Action {
         /// Complete frames.
         bytes: Vec<u8>,
     },
-    /// Close the connection or abort connecting. No callback is expected.
+    /// Close the connection or abort connecting, unless it has already ended. No callback is expected.
     Disconnect {
         /// The connection to close.
         connection: ConnectionId,

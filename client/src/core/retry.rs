@@ -18,7 +18,6 @@ const DELAY_MS_MIN: u64 = 20;
 /// Upper bound on a retry delay that the cell requests.
 const DELAY_MS_MAX: u64 = 5_000;
 const DELAY_DOUBLINGS_MAX: u32 = 5;
-const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
 /// How long a client retries `NO_SPACE`. Recycling a segment takes about 1 s; a longer shortage needs an operator.
 const NO_SPACE_MS_MAX: u64 = 3_000;
 /// How long a client retries `MOVING`. This covers a move with short holds.
@@ -80,7 +79,6 @@ pub struct Attempts {
     effect: Effect,
     is_in_doubt: bool,
     retries: u32,
-    timeouts: u32,
     /// Boxed, because few calls are ever rejected.
     rejections: Option<Box<Rejections>>,
 }
@@ -98,7 +96,7 @@ struct Rejections {
 impl Attempts {
     /// Creates the state of a call that has not been sent.
     pub fn new(sender: Sender, effect: Effect) -> Attempts {
-        Attempts { sender, effect, is_in_doubt: false, retries: 0, timeouts: 0, rejections: None }
+        Attempts { sender, effect, is_in_doubt: false, retries: 0, rejections: None }
     }
 
     /// Records an attempt that may have executed, but did not complete the call.
@@ -167,19 +165,6 @@ impl Attempts {
     /// Sets the cause that a timeout reports.
     pub(super) fn record_error(&mut self, error: String) {
         self.rejections.get_or_insert_default().last_error = Some(error);
-    }
-
-    pub(super) fn on_attempt_timeout(&mut self) {
-        self.timeouts += 1;
-    }
-
-    pub(super) fn has_timed_out(&self) -> bool {
-        self.timeouts > 0
-    }
-
-    /// Doubles the attempt timeout after each one that expired, so that a call can complete on slow disks.
-    pub(super) fn attempt_timeout_ms(&self, first_ms: u64) -> u64 {
-        first_ms.saturating_mul(1 << self.timeouts.min(TIMEOUT_DOUBLINGS_MAX))
     }
 
     /// Returns the failure of a call that ends without a final reply.

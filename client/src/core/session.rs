@@ -45,8 +45,10 @@ pub struct ClientCore {
     revision_read: Option<CallId>,
     refusals: u64,
     events: VecDeque<Event>,
-    /// When the member last proved its leadership with a reply that requires a ReadIndex round.
-    leader_confirmed_at: Option<Time>,
+    /// See [`ClientCore::poll_denial`].
+    was_denied: bool,
+    /// See [`ClientCore::poll_retry`].
+    has_retry_to_log: bool,
     calls: IdMap<CallId, Call>,
     /// Sessionless calls waiting to be sent.
     unsent: SortedSet<CallId>,
@@ -86,7 +88,8 @@ impl ClientCore {
             config,
             now,
             events: VecDeque::new(),
-            leader_confirmed_at: None,
+            was_denied: false,
+            has_retry_to_log: false,
             calls: IdMap::default(),
             unsent: SortedSet::new(),
             sessions: IdMap::default(),
@@ -149,14 +152,11 @@ impl ClientCore {
         self.flush();
     }
 
-    /// Fires expired timers. Call no later than [`ClientCore::deadline`].
+    /// Fires expired timers. Call no later than [`ClientCore::deadline`], after passing on the input that has arrived.
     pub fn on_tick(&mut self, now: Time) {
         self.advance_time(now);
         while let Some(call) = self.timers.take_due(self.now) {
             self.on_call_due(call);
-        }
-        while let Some(correlation) = self.link.poll_timed_out(self.now) {
-            self.on_attempt_timeout(correlation);
         }
         self.link.on_tick(self.now);
         self.watches.on_tick(self.now);
@@ -232,12 +232,12 @@ impl ClientCore {
 
     /// Returns whether a keep-alive was denied since the last call. The driver should then reload the token.
     pub fn poll_denial(&mut self) -> bool {
-        std::mem::take(&mut self.link.was_denied)
+        std::mem::take(&mut self.was_denied)
     }
 
     /// Returns whether the driver should log that reconnecting keeps failing. This gets rarer during an outage.
     pub fn poll_retry(&mut self) -> bool {
-        std::mem::take(&mut self.link.has_retry_to_log)
+        std::mem::take(&mut self.has_retry_to_log)
     }
 
     /// Returns the number of pending calls, including cancelled ones that await a reply.
@@ -267,7 +267,12 @@ impl ClientCore {
 
     /// Returns the leader's address, if the connection for sessions or the one for leases is ready.
     pub fn leader_endpoint(&self) -> Option<&str> {
-        if self.link.is_ready() { Some(self.link.endpoint()) } else { self.leases.leader_endpoint() }
+        self.link.endpoint().or_else(|| self.leases.leader_endpoint())
+    }
+
+    /// Returns the connection if another core could take it over: it is idle, and its token is current.
+    pub(crate) fn idle_connection(&self) -> Option<ConnectionId> {
+        self.link.connection_with_current_token().filter(|_| self.is_idle())
     }
 
     /// Returns whether there are no sessions and no pending calls.
@@ -297,6 +302,7 @@ impl ClientCore {
             self.requeue(call);
         }
         self.link.connect_if(self.has_sessions() || !self.calls.is_empty(), self.now);
+        self.handle_link_events();
         if self.link.is_ready() {
             self.send_due();
         }
@@ -312,6 +318,11 @@ impl ClientCore {
                     }
                 }
                 LinkEvent::Lost(requests) => self.on_connection_lost(requests),
+                // A failover takes a few retries, and a pinned member may well be down.
+                LinkEvent::Retrying(count) => {
+                    self.has_retry_to_log |=
+                        !self.config.is_pinned && count > 2 && (count - 1).is_power_of_two();
+                }
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
         }
@@ -325,7 +336,6 @@ impl ClientCore {
 
     /// Marks in-flight calls as in doubt and queues them for the next connection.
     fn on_connection_lost(&mut self, requests: Vec<InFlight>) {
-        self.leader_confirmed_at = None;
         for request in requests {
             if let Purpose::Call(call) = request.purpose
                 && let Some(state) = self.calls.get_mut(&call)

@@ -269,7 +269,7 @@ impl Watches {
         for shared in &mut self.links {
             shared.link.on_tick(now);
             if shared.silence_deadline().is_some_and(|at| at <= now) {
-                shared.link.fail_over_unresponsive("no watch progress", now);
+                shared.link.fail_over("no watch progress", "", now);
             }
         }
     }
@@ -287,13 +287,14 @@ impl Watches {
             while let Some(event) = self.links[index].link.poll_event() {
                 match event {
                     LinkEvent::Ready => {}
-                    LinkEvent::Lost(ids) => self.on_lost(index, ids),
+                    LinkEvent::Lost(ids) => self.on_lost(ids),
+                    LinkEvent::Retrying(_) => self.on_retry(index),
                     LinkEvent::Failed(failure) => self.fail_all(&failure),
                 }
             }
         }
         for shared in &mut self.links {
-            shared.link.connect_if(!shared.unsent.is_empty(), now);
+            shared.link.connect_if(shared.active > 0 || !shared.unsent.is_empty(), now);
             if shared.active == 0 {
                 shared.last_contact = now;
                 if shared.unsent.is_empty() {
@@ -304,13 +305,13 @@ impl Watches {
                 && let Some(id) = shared.unsent.pop_first()
                 && let Some(entry) = self.entries.get_mut(&id)
             {
-                let send = |request: &Request<'_>| shared.link.send(request, Some(id), Time::NEVER);
+                let send = |request: &Request<'_>| shared.link.send(request, Some(id));
                 entry.correlation = Some(entry.state.with_request(send));
                 shared.active += 1;
             }
             shared.link.expect_replies(now);
             if shared.active > 0 {
-                shared.link.expect_input(shared.last_contact.plus_ms(SILENCE_MS_MAX / 2));
+                shared.link.expect_input(shared.last_contact.plus_ms(SILENCE_MS_MAX / 2), now);
             }
         }
     }
@@ -344,11 +345,14 @@ impl Watches {
         index
     }
 
-    fn on_lost(&mut self, index: usize, ids: Vec<Option<WatchId>>) {
+    fn on_lost(&mut self, ids: Vec<Option<WatchId>>) {
         for id in ids.into_iter().flatten() {
             self.deactivate(id);
             self.enqueue(id);
         }
+    }
+
+    fn on_retry(&mut self, index: usize) {
         let shared = &mut self.links[index];
         shared.failures = if shared.unsent.is_empty() { 0 } else { shared.failures.saturating_add(1) };
         if shared.failures == STALLED_FAILURES {
@@ -454,7 +458,7 @@ impl Watches {
         let Some((index, _)) = self.deactivate(id) else { return };
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let ms = (RETRY_MS_MIN << entry.restarts.min(10)).max(after_ms.into()).min(RETRY_MS_MAX);
-        self.retries.set(id, now.plus_ms(ms + self.links[index].link.rng.below(ms / 2)));
+        self.retries.set(id, now.plus_ms(ms + self.links[index].link.rng().below(ms / 2)));
         entry.restarts = entry.restarts.saturating_add(1);
         if entry.restarts == STALLED_FAILURES {
             self.events.push_back(WatchEvent::Stalled(reason.to_owned()));
@@ -481,7 +485,7 @@ impl Watches {
         if let Some((index, watch)) = self.deactivate(id)
             && self.links[index].link.is_ready()
         {
-            self.links[index].link.send(&Request::Unwatch { watch }, None, Time::NEVER);
+            self.links[index].link.send(&Request::Unwatch { watch }, None);
         }
     }
 

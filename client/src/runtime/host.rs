@@ -23,6 +23,9 @@ use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};
 use crate::runtime::process::Process;
 use crate::runtime::tls::handshake;
 
+/// How often an unanswered TCP connect is repeated.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A connection to a member.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -121,7 +124,7 @@ impl Host for SystemHost {
     fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
         let credentials = credentials.clone();
         Box::pin(async move {
-            let stream = TcpStream::connect(&endpoint).await?;
+            let stream = connect_tcp(&endpoint).await?;
             stream.set_nodelay(true)?;
             credentials.check_destination(stream.peer_addr()?)?;
             if let Some(reload) = credentials.reload_token() {
@@ -136,5 +139,25 @@ impl Host for SystemHost {
 
     fn runs_on_other_thread(&self) -> bool {
         !self.process.is_forked() && self.thread != thread::current().id()
+    }
+}
+
+/// Connects, and repeats the lookup and the connect while they are unanswered.
+///
+/// The kernel doubles the interval between its SYNs, which would prolong a partition. A dropped SYN has no place in any
+/// queue, so a new one loses nothing. The first connect continues, in case the resolver or the network is only slow.
+async fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
+    let repeated = async {
+        tokio::time::sleep(CONNECT_INTERVAL).await;
+        loop {
+            if let Ok(result) = tokio::time::timeout(CONNECT_INTERVAL, TcpStream::connect(endpoint)).await {
+                return result;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = TcpStream::connect(endpoint) => result,
+        result = repeated => result,
     }
 }

@@ -12,6 +12,9 @@ use crate::core::ConnectionId;
 use crate::runtime::host::{Connecting, Stream};
 use crate::runtime::tls;
 
+/// Bounds the reads that precede a timer, so that a busy connection cannot postpone it.
+const READS_BEFORE_TIMER_MAX: usize = 16;
+
 /// What happened on a connection.
 #[derive(Debug)]
 pub enum SocketEvent {
@@ -45,6 +48,15 @@ impl Sockets {
         self.0.retain(|socket| socket.connection != connection);
     }
 
+    /// Removes an established connection without closing it.
+    pub(crate) fn take(&mut self, connection: ConnectionId) -> Option<Box<dyn Stream>> {
+        let index = self.0.iter().position(|socket| socket.connection == connection)?;
+        match self.0.remove(index)?.state {
+            State::Open(stream) => Some(stream),
+            State::Connecting(_) => None,
+        }
+    }
+
     /// Writes `bytes`, or queues them until the socket accepts them.
     pub fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         let socket = self.0.iter_mut().find(|socket| socket.connection == connection);
@@ -61,6 +73,24 @@ impl Sockets {
     /// Whether all output has been written to the sockets.
     pub(crate) fn is_flushed(&self) -> bool {
         self.0.iter().all(|socket| socket.outgoing.is_empty() && !socket.needs_flush)
+    }
+
+    /// Handles the events that have already occurred. A driver calls this before it fires a timer: if the process was
+    /// paused or busy, the awaited reply may have arrived long ago.
+    pub async fn drain(
+        &mut self,
+        buffer: &mut [u8],
+        mut handle: impl FnMut(ConnectionId, SocketEvent, &[u8]),
+    ) {
+        // Lets the runtime poll the sockets.
+        tokio::task::yield_now().await;
+        for _ in 0..self.0.len() + READS_BEFORE_TIMER_MAX {
+            tokio::select! {
+                biased;
+                (connection, event) = self.next(buffer) => handle(connection, event, buffer),
+                () = std::future::ready(()) => return,
+            }
+        }
     }
 
     /// Waits for the next event. Cancel-safe.
@@ -135,6 +165,22 @@ mod tests {
     use tokio::io::{AsyncReadExt, BufWriter, duplex};
 
     use super::*;
+
+    #[tokio::test]
+    async fn drain_finds_input_that_arrived_while_the_thread_was_busy() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream: Box<dyn Stream> =
+            Box::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let (mut sockets, mut buffer) = (Sockets::default(), [0; 8]);
+        sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
+        sockets.next(&mut buffer).await;
+        let (mut remote, _) = listener.accept().unwrap();
+        std::io::Write::write_all(&mut remote, b"reply").unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(50));
+        let mut events = Vec::new();
+        sockets.drain(&mut buffer, |_, event, _| events.push(event)).await;
+        assert!(matches!(events[..], [SocketEvent::Received(5)]), "{events:?}");
+    }
 
     /// Like TLS, `BufWriter` accepts bytes that the socket has no space for.
     #[tokio::test(start_paused = true)]

@@ -145,8 +145,11 @@ impl Replica {
                 self.step(Input::Connected { connection, caller: &caller });
             }
             let mut reply = Vec::new();
-            let hosting =
-                hello::Hosting { hosted: IDENTITY.placement.cells, replica: Some(&self.cell), members: &[] };
+            let hosting = hello::Hosting {
+                hosted: IDENTITY.placement.cells,
+                replica: Some(&self.cell),
+                ..Default::default()
+            };
             hello::encode_reply(&IDENTITY, hosting, frame.header, (Status::Ok, ""), &mut reply);
             return self.send(connection, Output::Frame(reply));
         }

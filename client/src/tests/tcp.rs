@@ -157,11 +157,43 @@ async fn unresponsive_endpoints_do_not_delay_connect() {
     let unresponsive = unresponsive.local_addr().map(|address| (unresponsive, address.to_string())).unwrap();
     for _ in 0..6 {
         let mut config = Config::new([&unresponsive.1, &server.address, &unresponsive.1]);
-        // Shorter than one attempt timeout.
+        // Shorter than a link's wait for a silent endpoint.
         config.call_timeout = latency_limit(Duration::from_millis(800));
         let client = Client::connect(config).await.unwrap();
         assert!(client.get(NAME).await.is_ok());
     }
+}
+
+#[tokio::test]
+async fn first_lock_uses_the_connection_of_the_discovery() {
+    let server = Server::start().await;
+    let mut counts = Vec::new();
+    for _ in 0..5 {
+        let (before, started) = (server.shared.lock().unwrap().last, Instant::now());
+        let endpoints = ["127.0.0.1:1", &server.address, &server.address, "127.0.0.1:2"];
+        let client = Client::connect(Config::new(endpoints)).await.unwrap();
+        hold(&client, NAME).await.unwrap().release().await.unwrap();
+        counts.push((
+            server.shared.lock().unwrap().last - before,
+            started.elapsed() < latency_limit(Duration::from_millis(250)),
+        ));
+    }
+    // A refusal starts the next endpoint at once. On a busy machine, a slow reply does too.
+    assert!(counts.iter().filter(|count| **count == (1, true)).count() >= 4, "{counts:?}");
+}
+
+#[tokio::test]
+async fn discovery_keeps_its_attempt_when_a_call_times_out() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = Config::from(listener.local_addr().unwrap().to_string());
+    let client = Client::connect_lazy(Config { call_timeout: Duration::from_millis(50), ..config }).unwrap();
+    assert_eq!(client.get(NAME).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    let (mut stream, _) = listener.accept().unwrap();
+    stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    assert!(stream.read_to_end(&mut Vec::new()).is_err(), "the connection is still open");
+    drop(client);
+    stream.set_read_timeout(Some(latency_limit(Duration::from_millis(900)))).unwrap();
+    assert!(stream.read_to_end(&mut Vec::new()).is_ok(), "the node is spared the handshake");
 }
 
 #[tokio::test]

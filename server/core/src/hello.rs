@@ -59,6 +59,8 @@ pub struct Hosting<'a> {
     pub hosted: CellSet,
     /// The replica of the Hello's cell, if the connection may learn about it.
     pub replica: Option<&'a Cell>,
+    /// The replica has lost contact with its leader, and therefore sends no client there.
+    pub expects_election: bool,
     /// The members to list without a replica.
     pub members: &'a [Member],
 }
@@ -126,13 +128,14 @@ pub fn encode_peer_hello(local: &Identity, peer_address: &str, role: Role, cell:
 /// Encodes the reply to the Hello with header `head`.
 pub fn encode_reply(
     local: &Identity,
-    Hosting { hosted, replica: cell, members }: Hosting<'_>,
+    Hosting { hosted, replica: cell, expects_election, members }: Hosting<'_>,
     head: Header,
     (status, detail): (Status, &str),
     out: &mut Vec<u8>,
 ) {
     let (leader, leader_address) = match cell {
         Some(cell) if cell.raft().is_leader() => cell.leader(),
+        Some(cell) if expects_election && cell.raft().leader().is_some() => (NodeId(0), ""),
         Some(cell) => cell.redirect(),
         None => (NodeId(0), ""),
     };

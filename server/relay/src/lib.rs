@@ -61,8 +61,8 @@ pub struct RelayConfig {
     pub endpoints: Vec<String>,
     /// Seed for jitter. Should differ between proxies.
     pub seed: u64,
-    /// Timeout for connecting to a member, and for a batch of keep-alives.
-    pub attempt_timeout_ms: u64,
+    /// See [`ClientConfig::silence_timeout_ms`]. A proxy serves sessions of any TTL, so its default is shorter.
+    pub silence_timeout_ms: u64,
     /// Minimum time between a cell's keep-alive batches.
     pub keep_alive_interval_ms: u64,
     /// Duration of a long poll, capped at [`POLL_MS_MAX`].
@@ -81,7 +81,7 @@ impl RelayConfig {
         RelayConfig {
             endpoints,
             seed,
-            attempt_timeout_ms: 1_000,
+            silence_timeout_ms: 1_000,
             keep_alive_interval_ms: 100,
             poll_timeout_ms: POLL_MS_MAX,
             call_timeout_ms: 10_000,
@@ -301,8 +301,7 @@ impl Relay {
     pub fn deadline(&self) -> Option<Time> {
         let cells = self.cells.iter().flat_map(|links| {
             let batch = links.uplinks[KEEP_ALIVES].can_send().then_some(links.next_batch_at);
-            let uplinks =
-                links.uplinks.iter().flat_map(|uplink| [uplink.link.deadline(), uplink.silence_deadline()]);
+            let uplinks = links.uplinks.iter().map(|uplink| uplink.link.deadline());
             uplinks.chain([batch, links.watches.deadline()])
         });
         cells.chain([self.discovery.deadline(), self.timers.first()]).flatten().min()
@@ -442,7 +441,7 @@ impl Relay {
         if self.stats.cells == 0 {
             return;
         }
-        self.discovery.stop();
+        self.discovery.close();
         self.routes = Routes::new(self.stats.cells);
         for cell in (0..self.stats.cells).map(CellId) {
             let config = ClientConfig {
@@ -452,13 +451,9 @@ impl Relay {
                 watches_bytes_max: usize::MAX,
                 ..link_config(&self.config, &self.book, cell)
             };
-            // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
-            let timeout_ms = config.attempt_timeout_ms;
             let known = KnownCell::default();
-            let uplinks = [
-                Uplink::new(&config, &known, 0, 3 * timeout_ms),
-                Uplink::new(&config, &known, u16::MAX - 1, timeout_ms),
-            ];
+            // Watches number their links from 1.
+            let uplinks = [0, u16::MAX - 1].map(|number| Uplink::new(&config, &known, number));
             self.cells.push(CellLinks {
                 uplinks,
                 next_batch_at: now,
@@ -470,27 +465,21 @@ impl Relay {
 
     /// Replaces failed connections, and queues their calls again.
     fn maintain(&mut self, cell: CellId, now: Time) {
-        let timeout_ms = self.config.attempt_timeout_ms;
-        let uplinks = &mut self.links(cell).uplinks;
-        let is_silent = |uplink: &Uplink| uplink.silence_deadline().is_some_and(|at| at <= now);
-        // Long polls expect no reply, so only keep-alives reveal that their leader is gone.
-        let is_leader_gone = is_silent(&uplinks[KEEP_ALIVES])
-            && uplinks[REQUESTS].link.endpoint() == uplinks[KEEP_ALIVES].link.endpoint()
-            && now.ms_since(uplinks[REQUESTS].last_reply) >= timeout_ms;
-        for uplink in uplinks {
-            uplink.link.on_tick(now);
-            if uplink.link.is_ready() && (is_leader_gone || is_silent(uplink)) {
-                uplink.link.fail_over_unresponsive("no reply", now);
-            }
-        }
         for uplink in [REQUESTS, KEEP_ALIVES] {
+            self.links(cell).uplinks[uplink].link.on_tick(now);
+            self.links(cell).uplinks[uplink].link.connect_if(true, now);
             while let Some(event) = self.links(cell).uplinks[uplink].link.poll_event() {
                 match event {
-                    LinkEvent::Ready => self.links(cell).uplinks[uplink].was_ready = true,
+                    LinkEvent::Ready | LinkEvent::Retrying(_) => {}
                     // Tokens may decrease in another cluster or lineage, so following it takes a restart.
                     LinkEvent::Failed(_) => {}
                     LinkEvent::Lost(sent) => {
-                        self.stats.connections_lost += u64::from(self.links(cell).uplinks[uplink].on_lost());
+                        self.stats.connections_lost += 1;
+                        self.links(cell).uplinks[uplink].on_lost();
+                        if uplink == KEEP_ALIVES {
+                            // Long polls expect no reply, so they cannot reveal that their connection has failed too.
+                            self.links(cell).uplinks[REQUESTS].link.ping(now);
+                        }
                         for id in sent.into_iter().flat_map(|sent| sent.calls) {
                             if let Some(call) = self.calls.get_mut(&id) {
                                 call.attempts.mark_in_doubt();
@@ -500,7 +489,6 @@ impl Relay {
                     }
                 }
             }
-            self.links(cell).uplinks[uplink].link.connect_if(true, now);
             self.links(cell).uplinks[uplink].link.expect_replies(now);
         }
     }
@@ -560,7 +548,7 @@ fn link_config(config: &RelayConfig, book: &AddressBook, cell: CellId) -> Client
     ClientConfig {
         book: book.clone(),
         is_proxy: true,
-        attempt_timeout_ms: config.attempt_timeout_ms,
+        silence_timeout_ms: config.silence_timeout_ms,
         ..ClientConfig::new(cell, config.endpoints.clone(), "", config.seed)
     }
 }

@@ -23,7 +23,7 @@ impl Relay {
     ) {
         let (is_batch, is_queued) = (uplink == KEEP_ALIVES, matches!(reply, Reply::Queued { .. }));
         let uplink = &mut self.cells[usize::from(cell.0)].uplinks[uplink];
-        let calls = uplink.on_reply(correlation, !is_queued, now);
+        let calls = uplink.on_reply(correlation, !is_queued);
         match reply {
             Reply::Rejected(Rejection {
                 status: status @ (Status::NotLeader | Status::ShuttingDown),

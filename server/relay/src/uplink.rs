@@ -29,27 +29,18 @@ pub(crate) struct Sent {
 pub(crate) struct Uplink {
     pub(crate) link: Link<Sent>,
     pub(crate) buffer: ReadBuffer,
-    pub(crate) was_ready: bool,
     /// The calls to send. May contain calls that have ended.
     backlog: FairQueue<CallId>,
     load: usize,
-    /// When the load last rose from 0.
-    busy_since: Time,
-    pub(crate) last_reply: Time,
-    silence_ms_max: u64,
 }
 
 impl Uplink {
-    pub(crate) fn new(config: &ClientConfig, known: &KnownCell, number: u16, silence_ms_max: u64) -> Uplink {
+    pub(crate) fn new(config: &ClientConfig, known: &KnownCell, number: u16) -> Uplink {
         Uplink {
             link: Link::new(config, known, Target::Leader, number),
             buffer: ReadBuffer::default(),
-            was_ready: false,
             backlog: FairQueue::new(QUANTUM),
             load: 0,
-            busy_since: Time(0),
-            last_reply: Time(0),
-            silence_ms_max,
         }
     }
 
@@ -78,25 +69,16 @@ impl Uplink {
     }
 
     pub(crate) fn send(&mut self, request: &Request<'_>, sent: Sent, now: Time) -> Correlation {
-        if self.load == 0 {
-            self.busy_since = now;
-        }
         self.load += sent.cost;
-        let correlation = self.link.send(request, sent, Time::NEVER);
+        let correlation = self.link.send(request, sent);
         self.link.expect_replies(now);
         correlation
     }
 
     /// Frees the request's share of the window, and returns its calls.
-    pub(crate) fn on_reply(
-        &mut self,
-        correlation: Correlation,
-        is_last: bool,
-        now: Time,
-    ) -> SmallVec<[CallId; 1]> {
+    pub(crate) fn on_reply(&mut self, correlation: Correlation, is_last: bool) -> SmallVec<[CallId; 1]> {
         let Some(sent) = self.link.tag_mut(correlation) else { return SmallVec::new() };
         self.load -= std::mem::take(&mut sent.cost);
-        self.last_reply = now;
         if is_last {
             self.link.finish(correlation).map(|sent| sent.calls).unwrap_or_default()
         } else {
@@ -104,15 +86,9 @@ impl Uplink {
         }
     }
 
-    /// Returns whether the connection had been established.
-    pub(crate) fn on_lost(&mut self) -> bool {
+    /// Frees the whole window.
+    pub(crate) fn on_lost(&mut self) {
         self.load = 0;
-        std::mem::take(&mut self.was_ready)
-    }
-
-    /// When to give up on a leader that answers nothing. A single slow request never closes the connection.
-    pub(crate) fn silence_deadline(&self) -> Option<Time> {
-        (self.load > 0).then(|| self.busy_since.max(self.last_reply).plus_ms(self.silence_ms_max))
     }
 }
 
@@ -125,7 +101,7 @@ mod tests {
     #[test]
     fn flood_from_one_host_takes_one_turn_per_round() {
         let config = ClientConfig::new(CellId(0), vec!["node:7400".to_owned()], "", 0);
-        let mut uplink = Uplink::new(&config, &KnownCell::default(), 0, 1_000);
+        let mut uplink = Uplink::new(&config, &KnownCell::default(), 0);
         (0..10_000).for_each(|id| uplink.push(Flow::host([10, 0, 0, 1].into()), CallId(id)));
         (10_000..10_010).for_each(|id| uplink.push(Flow::Credential(1), CallId(id)));
         assert_eq!(std::iter::from_fn(|| uplink.pop()).position(|id| id == CallId(10_009)), Some(19));

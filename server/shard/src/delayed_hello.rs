@@ -22,29 +22,37 @@ const DELAY_MAX: Span = Span::from_ms(LEADER_WAIT_MS_MAX);
 
 #[derive(Debug, Default)]
 pub(crate) struct DelayedHellos {
-    headers: BTreeMap<ConnectionId, Header>,
+    /// The connections in the queues, each at most once, with the header of the Hello until it is answered.
+    headers: BTreeMap<ConnectionId, Option<Header>>,
     /// Non-empty queues of arrival times, oldest first. Closed and answered connections stay until their turn.
     queues: BTreeMap<CellId, VecDeque<(Time, ConnectionId)>>,
 }
 
 impl<S: Copy + Debug> Shard<S> {
-    /// Delays the reply to an accepted Hello unless the cell has a leader of a term after `doubted`. Returns
-    /// whether it did.
-    pub(crate) fn delay_hello(&mut self, id: ConnectionId, head: Header, doubted: Term) -> bool {
-        let is_doubted = self.cells.get(&head.cell).is_some_and(|cell| cell.raft().term() <= doubted);
-        let is_delayed = self.awaits_leader(head.cell, if is_doubted { self.now } else { Time(0) })
-            && self.delayed_hellos.queues.values().map(VecDeque::len).sum::<usize>() < DELAYED_MAX;
-        if is_delayed {
-            self.delayed_hellos.queues.entry(head.cell).or_default().push_back((self.now, id));
-            self.delayed_hellos.headers.insert(id, head);
-            self.metrics.delayed_hellos += 1;
+    /// Replies to an accepted Hello. If it names a `doubted` term, the reply waits for a leader of a later one.
+    pub(crate) fn answer_hello(
+        &mut self,
+        id: ConnectionId,
+        head: Header,
+        doubted: Option<Term>,
+        host: &mut impl Host<Socket = S>,
+    ) {
+        let is_doubted = self.cells.get(&head.cell).is_some_and(|cell| Some(cell.raft().term()) <= doubted);
+        let is_delayed = doubted.is_some()
+            && self.awaits_leader(head.cell, if is_doubted { self.now } else { Time(0) })
+            && self.delayed_hellos.headers.len() < DELAYED_MAX
+            && !self.delayed_hellos.headers.contains_key(&id);
+        if !is_delayed {
+            return self.reply_to_hello(id, head, (Status::Ok, ""), host);
         }
-        is_delayed
+        self.delayed_hellos.queues.entry(head.cell).or_default().push_back((self.now, id));
+        self.delayed_hellos.headers.insert(id, Some(head));
+        self.metrics.delayed_hellos += 1;
     }
 
     /// Sends the connection's delayed reply, if it has one.
     pub(crate) fn release_hello(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
-        if let Some(head) = self.delayed_hellos.headers.remove(&id)
+        if let Some(head) = self.delayed_hellos.headers.get_mut(&id).and_then(Option::take)
             && self.connections.get(id).is_some_and(|connection| !connection.is_closing())
         {
             self.reply_to_hello(id, head, (Status::Ok, ""), host);
@@ -60,6 +68,7 @@ impl<S: Copy + Debug> Shard<S> {
                 queue.partition_point(|(arrived_at, _)| self.reply_time(*cell, *arrived_at) <= self.now);
             for (_, id) in queue.drain(..due.min(budget)) {
                 self.release_hello(id, host);
+                self.delayed_hellos.headers.remove(&id);
                 budget -= 1;
             }
             !queue.is_empty()
@@ -77,7 +86,7 @@ impl<S: Copy + Debug> Shard<S> {
         if self.awaits_leader(cell, arrived_at) { arrived_at + DELAY_MAX } else { self.now }
     }
 
-    fn awaits_leader(&self, cell: CellId, since: Time) -> bool {
+    pub(crate) fn awaits_leader(&self, cell: CellId, since: Time) -> bool {
         self.cells.get(&cell).is_some_and(|cell| cell.raft().awaits_leader(since, self.now))
     }
 }

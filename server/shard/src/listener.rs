@@ -9,12 +9,12 @@ use std::fmt::Debug;
 use lockstep_core::hello::{self, Accepted, HelloRejection, Hosting, Identity, Port, accept};
 use lockstep_core::{ConnectionId, Input, Span, Time};
 use lockstep_flow::Flow;
-use lockstep_wire::frame::{Assembler, Header};
+use lockstep_wire::frame::{Assembler, Frame, Header};
 use lockstep_wire::hello::{Hello, Role};
 use lockstep_wire::limit::{FIRST_FRAME_BYTES_MAX, MEMBERS_MAX};
 use lockstep_wire::request::kind;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellSet, Status};
+use lockstep_wire::{CellId, CellSet, Status};
 
 use crate::connections::{CONNECTIONS_MAX, PeerActivity, Stage};
 use crate::host::{Host, LogEvent, ReadMode};
@@ -168,9 +168,7 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
         }
-        if !hello.awaits_leader.is_some_and(|term| self.delay_hello(id, head, term)) {
-            self.reply_to_hello(id, head, (Status::Ok, ""), host);
-        }
+        self.answer_hello(id, head, hello.awaits_leader, host);
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         connection.stage = match accepted {
             Accepted::Client(cell) => {
@@ -199,6 +197,25 @@ impl<S: Copy + Debug> Shard<S> {
         self.on_bytes(id, rest, host)
     }
 
+    /// Tells a connected client again who leads. The connection keeps its cell, role and credentials.
+    pub(crate) fn on_repeated_hello(
+        &mut self,
+        id: ConnectionId,
+        cell: CellId,
+        frame: &Frame<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), String> {
+        let hello = Hello::decode(frame.body).map_err(|error| error.to_string())?;
+        let accepted =
+            accept(&self.config.identity, self.cells.values(), Port::Client, frame.header.cell, &hello);
+        if accepted.map_err(|rejection| rejection.detail)? != Accepted::Client(cell) {
+            return Err("a repeated Hello names another cell".to_owned());
+        }
+        self.release_hello(id, host);
+        self.answer_hello(id, frame.header, hello.awaits_leader, host);
+        Ok(())
+    }
+
     /// Points the connection to the last known members of its cell. That needs no credentials, because only the
     /// cell could check them.
     fn on_hello_for_other_cell(
@@ -214,7 +231,7 @@ impl<S: Copy + Debug> Shard<S> {
         }
         let mut members = host.directory().members(head.cell).to_vec();
         members.retain(|member| member.node != node);
-        let hosting = Hosting { hosted: host.directory().hosted(), replica: None, members: &members };
+        let hosting = Hosting { hosted: host.directory().hosted(), members: &members, ..Hosting::default() };
         let detail = format!("node {node} does not host cell {}", head.cell);
         self.scratch.clear();
         hello::encode_reply(
@@ -237,7 +254,8 @@ impl<S: Copy + Debug> Shard<S> {
     ) {
         // A rejected connection learns nothing about the members.
         let replica = self.cells.get(&head.cell).filter(|_| status == Status::Ok);
-        let hosting = Hosting { hosted: host.directory().hosted(), replica, members: &[] };
+        let expects_election = self.awaits_leader(head.cell, Time(0));
+        let hosting = Hosting { hosted: host.directory().hosted(), replica, expects_election, members: &[] };
         self.scratch.clear();
         hello::encode_reply(&self.config.identity, hosting, head, (status, detail), &mut self.scratch);
         self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);

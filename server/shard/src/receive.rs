@@ -115,8 +115,8 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<Result<(), String>, ShardExit> {
         match sender {
-            Sender::Client(_) if frame.header.kind == kind::HELLO => {
-                Ok(Err("unexpected second Hello".to_owned()))
+            Sender::Client(cell) if frame.header.kind == kind::HELLO => {
+                Ok(self.on_repeated_hello(id, cell, frame, host))
             }
             Sender::Client(cell) => {
                 let input = match Request::decode(frame) {

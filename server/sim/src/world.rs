@@ -14,6 +14,7 @@ mod dispatch;
 pub mod failover;
 pub mod fault;
 mod groups;
+mod handshakes;
 mod host;
 mod injection;
 mod lease;
@@ -34,6 +35,7 @@ mod renewal;
 mod restore;
 pub mod schedule;
 mod shard_io;
+pub mod storm;
 mod tap;
 pub(crate) mod tenants;
 mod timed;
@@ -59,6 +61,7 @@ use client::Client;
 use clock::Clock;
 use fault::{Fault, Nemesis};
 use groups::Groups;
+use handshakes::Handshakes;
 use moves::Moves;
 use network::{Fabric, Network};
 use node::Node;
@@ -111,6 +114,7 @@ pub struct World {
     /// Their client indexes follow those of `adversaries`.
     watchers: Vec<Watcher>,
     proxies: Proxies,
+    handshakes: Handshakes,
     nemesis: Nemesis,
     moves: Moves,
     groups: Groups,
@@ -189,6 +193,7 @@ impl World {
             clients,
             adversaries,
             watchers,
+            handshakes: Handshakes::default(),
             nemesis,
             operator,
             faults_stopped: false,

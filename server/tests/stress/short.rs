@@ -47,7 +47,7 @@ fn rolling_restart_fails_no_call_and_loses_no_session() {
 }
 
 #[test]
-fn clients_leave_a_frozen_leader_before_their_attempt_timeout() {
+fn clients_leave_a_frozen_leader_before_their_silence_timeout() {
     // The margin is wide, because other tests share the machine.
     Trial { rounds: 3, margin: Duration::from_millis(450), ..Trial::default() }.freeze(3);
 }

@@ -37,7 +37,7 @@ const FAST_ELECTION_MS_MIN: u64 = 100;
 pub(crate) struct Trial {
     pub(crate) timing: Timing,
     pub(crate) rounds: usize,
-    /// How long the leader stays silent. The default exceeds the clients' attempt timeout.
+    /// How long the leader stays silent.
     pub(crate) silence: Duration,
     /// How far the median gap may exceed `election_ms_min`. An idle machine needs less than 50 ms.
     pub(crate) margin: Duration,
@@ -88,8 +88,7 @@ fn frozen_leader_with_ten_thousand_connections_loses_no_session() {
     let trial =
         Trial { rounds: 3, silence: TTL + TTL / 4, margin: Duration::from_millis(250), ..Trial::default() };
     let mut cluster = trial.start_on_loopback(NODES);
-    // A new client asks all its endpoints at once, and learns the other members from the first reply.
-    let config = client_config(&[cluster.nodes[cluster.leader(CELL)].client]);
+    let config = client_config(&cluster.endpoints());
     let open = async |_| {
         let client = Client::connect(config.clone()).await.expect("a client connects");
         client.open_session("/ls/idle/anything", TTL).await.expect("a session opens")

@@ -5,18 +5,16 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use lockstep_tls::{Certificate, ClientTls};
-use lockstep_wire::hello::Role;
-use lockstep_wire::{CellId, ClusterId};
+use futures_util::future::try_join_all;
+use lockstep_client::{Client, Config};
+use lockstep_tls::Certificate;
+use lockstep_wire::CellId;
 use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::JoinSet;
-use tokio_rustls::TlsConnector;
 
 use crate::cli::await_stderr;
 use crate::cluster::{Cluster, free_port};
-use crate::connection::{Connection, hello};
+use crate::connection::Connection;
 use crate::load::{Load, client_config};
 use crate::process::{Layout, SINGLE_CELL, layout};
 use crate::support::tls::{cli_as, format, read, replace};
@@ -28,8 +26,9 @@ const CELL: CellId = CellId(0);
 #[test]
 fn five_thousand_handshakes_cost_no_session_or_election() {
     let Some(_files) = reserve_files() else { return };
-    if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < 8_192) {
-        return lockstep_local::skip("the open file limit is below 8,192");
+    // A client that waits for long opens a second connection.
+    if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < 12_000) {
+        return lockstep_local::skip("the open file limit is below 12,000");
     }
     handshake_storm(5_000, "");
 }
@@ -104,33 +103,22 @@ pub(crate) fn rotate_under_load(nodes: u16, layout: Layout, operations: usize) {
     load.finish();
 }
 
-/// Opens `count` connections to the leader at once. All must get through, retrying like a client if shed.
+/// Starts `count` clients with default settings at once. Each must get a lock, and keep it.
 pub(crate) fn handshake_storm(count: usize, extra_config: &str) {
     let mut cluster = format(3, SINGLE_CELL, extra_config);
     cluster.start_all();
     let load = start_load(&cluster);
     let (before, leader) = (term(&cluster), cluster.nodes[cluster.leader(CELL)].client);
-    let connect = async move |tls: &ClientTls| {
-        let name = tls.server_name(&leader.to_string()).expect("an IP address");
-        let socket = tokio::net::TcpStream::connect(leader).await?;
-        let mut stream = TlsConnector::from(tls.config()).connect(name, socket).await?;
-        stream.write_all(&hello(CELL, ClusterId::default(), Role::Client)).await?;
-        stream.read_u32().await.map(|_| stream)
+    let mut config = Config::from(leader.to_string());
+    config.credentials.tls.clone_from(&cluster.tls);
+    let acquire = |number| {
+        let client = Client::connect_lazy(config.clone()).expect("a valid configuration");
+        async move { client.lock(format!("/ls/storm/{number}")).wait(3 * WAIT_TIMEOUT).acquire().await }
     };
     let started = Instant::now();
-    let streams = block_on(async {
-        let client = |tls: ClientTls| async move {
-            for retries in 0..20 {
-                if let Ok(Ok(stream)) = tokio::time::timeout(WAIT_TIMEOUT, connect(&tls)).await {
-                    return (stream, retries);
-                }
-            }
-            panic!("a client did not get through");
-        };
-        cluster.tls.iter().cycle().take(count).cloned().map(client).collect::<JoinSet<_>>().join_all().await
-    });
-    let retries: usize = streams.iter().map(|(_, retries)| retries).sum();
-    println!("{} handshakes with {retries} retries took {:?}", streams.len(), started.elapsed());
+    let guards = block_on(try_join_all((0..count).map(acquire))).expect("every client gets its lock");
+    println!("{count} clients took {:?}", started.elapsed());
+    assert_eq!(guards.iter().filter(|guard| guard.fence().is_err()).count(), 0);
     load.await_successes(50);
     assert!(load.verify_kept() > 0);
     assert_eq!(term(&cluster), before);

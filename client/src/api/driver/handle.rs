@@ -6,6 +6,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use lockstep_wire::Nonce;
+use lockstep_wire::policy::BearerToken;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::hold::{Hold, HoldState};
@@ -13,15 +14,24 @@ use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
 use crate::api::session::Session;
 use crate::api::watch::WatchCommand;
-use crate::core::{AcquireOptions, CallId, LeaseCall, Outcome, Query, SessionKey, WatchId};
+use crate::core::{AcquireOptions, CallId, LeaseCall, Outcome, Query, SessionKey, Time, WatchId};
 use crate::error::Error;
-use crate::runtime::host::Host;
+use crate::runtime::host::{Host, Stream};
 use crate::runtime::process::Process;
 
 /// How long a drop blocks until pending releases are written to the socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
+
+/// An established connection that passes between two drivers of one cell, which saves a handshake.
+pub(crate) struct Spare {
+    pub(super) endpoint: String,
+    pub(super) stream: Box<dyn Stream>,
+    /// The token that authenticated it.
+    pub(super) token: Option<BearerToken>,
+    pub(super) expires_at: Time,
+}
 
 /// A request to the driver. The channel is unbounded, because each command corresponds to a user's future or
 /// guard, and the core limits its own backlog.
@@ -78,6 +88,16 @@ pub(crate) enum Command {
     LastError {
         reply: ReplySender<String>,
     },
+    /// Drops `reply` when a connection or an attempt next ends.
+    AwaitDisconnect {
+        reply: ReplySender<()>,
+    },
+    /// Gives up the driver's connection, if it is idle.
+    TakeConnection {
+        reply: ReplySender<Option<Spare>>,
+    },
+    /// Offers a connection for the driver's next attempt on the same endpoint.
+    UseConnection(Spare),
     /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session.
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,

@@ -43,8 +43,11 @@ impl Script {
                     let header =
                         assembler.next(&mut &*bytes, CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header;
                     if header.kind == kind::HELLO {
-                        let reply = Faults::default().hello_reply(header, Status::Ok);
-                        self.leases.on_bytes(connection, &reply, self.now);
+                        // A connection whose request gets no reply ignores pings too.
+                        if self.sent.iter().all(|(used, _)| *used != connection) {
+                            let reply = Faults::default().hello_reply(header, Status::Ok);
+                            self.leases.on_bytes(connection, &reply, self.now);
+                        }
                     } else {
                         self.sent.push((connection, header));
                     }
@@ -108,7 +111,6 @@ fn validity_counts_from_the_answered_attempt() {
     let mut script = Script::start(LeaseOperation::Acquire(options(LEASE_MS_MAX)));
     script.await_retry();
     let sent_at = script.now;
-    // The second attempt has twice the timeout of the first.
     script.advance_ms(1_900);
     let Some(Outcome::Leased(grant)) = script.reply(&granted(LEASE_MS_MAX)) else { panic!("no grant") };
     assert_eq!(grant.safe_until, sent_at.plus_ms(86_400_000 - 86_400 - 5));

@@ -81,11 +81,6 @@ impl Body {
         }
     }
 
-    /// Whether the reply waits for a log entry, and thus for disk writes.
-    pub(super) fn is_logged(&self) -> bool {
-        self.is_mutation() || matches!(self, Body::Open | Body::Close)
-    }
-
     pub(super) fn effect(&self) -> Effect {
         match self {
             Body::Query(query) => query.effect(),
@@ -142,8 +137,6 @@ impl Call {
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) sent_at: Time,
-    /// Start of the current attempt timeout. Reset when the member proves that it is still the leader.
-    pub(super) attempt_started: Time,
     pub(super) purpose: Purpose,
 }
 

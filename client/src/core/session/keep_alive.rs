@@ -52,7 +52,6 @@ impl ClientCore {
     }
 
     pub(super) fn on_attached(&mut self, rows: Rows<'_, Attached>, keys: &[SessionKey], sent_at: Time) {
-        self.leader_confirmed_at = Some(self.now);
         let mut confirmed = 0;
         for (position, row) in rows.iter().enumerate() {
             let Some(key) = self.key_in_batch(row.session, keys, position) else { continue };
@@ -79,7 +78,6 @@ impl ClientCore {
     }
 
     pub(super) fn on_kept_alive(&mut self, rows: Rows<'_, KeptAlive>, keys: &[SessionKey], sent_at: Time) {
-        self.leader_confirmed_at = Some(self.now);
         let mut confirmed = 0;
         for (position, row) in rows.iter().enumerate() {
             let Some(key) = self.key_in_batch(row.session, keys, position) else { continue };
@@ -140,7 +138,7 @@ impl ClientCore {
         session.is_attached = false;
         // If a keep-alive is in flight, its reply schedules the next one.
         if !session.is_keep_alive_pending {
-            let delay_ms = RETRY_MS + self.link.rng.below(RETRY_MS);
+            let delay_ms = RETRY_MS + self.link.rng().below(RETRY_MS);
             self.keep_alives.set(key, self.now.plus_ms(delay_ms));
         }
     }
@@ -168,17 +166,6 @@ impl ClientCore {
         }
     }
 
-    /// Makes one keep-alive due now, to test whether the member is still the leader.
-    pub(super) fn send_keep_alive_early(&mut self) {
-        let mut open = self.by_id.values().filter_map(|key| Some((key, self.sessions.get(key)?)));
-        let attached = open.find(|(_, session)| session.is_attached && !session.is_closing);
-        if let Some((key, session)) = attached
-            && !session.is_keep_alive_pending
-        {
-            self.keep_alives.set(*key, self.now);
-        }
-    }
-
     /// Schedules the next keep-alive at `sent_at + ttl / 3`, up to 10% early for jitter.
     pub(super) fn schedule_keep_alive(&mut self, key: SessionKey, sent_at: Time, ttl_ms: u32) {
         if self.sessions.get(&key).is_some_and(|session| !session.is_attached) {
@@ -186,7 +173,7 @@ impl ClientCore {
             return;
         }
         let third_ns = u64::from(ttl_ms) * 1_000_000 / 3;
-        let jitter_ns = self.link.rng.below(third_ns / 10);
+        let jitter_ns = self.link.rng().below(third_ns / 10);
         self.keep_alives.set(key, sent_at.plus_ns(third_ns - jitter_ns));
     }
 

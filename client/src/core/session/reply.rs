@@ -54,14 +54,14 @@ impl ClientCore {
             (Reply::Rejected(rejection), InFlight { purpose: Purpose::KeepAlive(keys), .. }) => {
                 self.on_batch_rejected(&rejection, &keys);
             }
-            (Reply::Attached(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at, .. }) => {
+            (Reply::Attached(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at }) => {
                 self.on_attached(rows, &keys, sent_at);
             }
-            (Reply::KeptAlive(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at, .. }) => {
+            (Reply::KeptAlive(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at }) => {
                 self.on_kept_alive(rows, &keys, sent_at);
             }
             (_, InFlight { purpose: Purpose::KeepAlive(_), .. }) => self.fail_over("unexpected reply", ""),
-            (reply, InFlight { purpose: Purpose::Call(call), sent_at, .. }) => {
+            (reply, InFlight { purpose: Purpose::Call(call), sent_at }) => {
                 let Some(state) = self.calls.get_mut(&call) else { return };
                 state.in_flight = None;
                 match reply {
@@ -75,8 +75,7 @@ impl ClientCore {
                             opened.skip_to(next_request_id);
                             self.by_id.insert(session, key);
                             self.dirty.insert(key);
-                            self.link.attempt_timeout_ms =
-                                self.link.attempt_timeout_ms.min(u64::from(ttl_ms / 4).max(1));
+                            self.link.on_ttl(ttl_ms);
                         }
                         self.confirm(key, sent_at, ttl_ms);
                         self.schedule_keep_alive(key, sent_at, ttl_ms);
@@ -119,7 +118,7 @@ impl ClientCore {
         }
         if let Body::Query(query) = &body
             && let Some(outcome) =
-                query.outcome((self.link.cluster(), self.link.hosted), self.config.cell, reply)
+                query.outcome((self.link.cluster(), self.link.hosted()), self.config.cell, reply)
         {
             return self.finish(call, outcome);
         }
@@ -273,8 +272,8 @@ impl ClientCore {
     fn on_batch_rejected(&mut self, rejection: &Rejection<'_>, keys: &[SessionKey]) {
         match rejection.status {
             // Keep the connection: it can still release, and a new one would be refused.
-            Status::Denied if !self.link.has_new_token() => {
-                self.link.was_denied = true;
+            Status::Denied if self.link.connection_with_current_token().is_some() => {
+                self.was_denied = true;
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, DENIED_RETRY_MS);
             }

@@ -4,7 +4,7 @@
 //! window (see `docs/design/lock-table.md`). Releases and cancels never queue behind acquires.
 
 use lockstep_wire::request::{Acquire, Mutation, Request};
-use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
+use lockstep_wire::{RequestId, Rows, SessionId};
 
 use super::ClientCore;
 use super::call::{Body, Call, InFlight, Purpose, Seen};
@@ -50,7 +50,7 @@ impl ClientCore {
     pub(super) fn back_off(&mut self, call: CallId, retry_after_ms: u32) {
         let Some(state) = self.calls.get_mut(&call).filter(|state| !state.is_cancelled) else { return };
         let ms = state.attempts.next_delay_ms(retry_after_ms, self.now);
-        state.not_before = self.now.plus_ms(ms + self.link.rng.below(ms / 2 + 1));
+        state.not_before = self.now.plus_ms(ms + self.link.rng().below(ms / 2 + 1));
         self.arm_call_timer(call);
     }
 
@@ -138,55 +138,16 @@ impl ClientCore {
             (Body::Acquire { .. }, _) => Request::Acquire(acquire(state, id, self.now)),
             (body, _) => simple_request(body, id, mutation(state, id)),
         };
-        let timeout_ms = match state.body {
-            // There may be no session whose keep-alive could tell slow disks from a dead leader.
-            Body::Open if state.attempts.has_timed_out() => {
-                state.attempts.attempt_timeout_ms(self.link.attempt_timeout_ms)
-            }
-            _ if state.body.is_logged() => self.link.attempt_timeout_ms / 2,
-            _ => self.link.attempt_timeout_ms,
-        };
-        let tag = InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::Call(call) };
-        state.in_flight = Some(self.link.send(&request, tag, self.now.plus_ms(timeout_ms)));
+        let tag = InFlight { sent_at: self.now, purpose: Purpose::Call(call) };
+        state.in_flight = Some(self.link.send(&request, tag));
         state.was_queued = false;
         self.arm_call_timer(call);
     }
 
-    /// Handles a request that has no reply yet.
-    ///
-    /// A logged request may just be waiting for slow disks, in which case failing over would not help. So a
-    /// keep-alive probes the leader halfway through the timeout, and the client fails over only if leadership
-    /// has not been confirmed since.
-    pub(super) fn on_attempt_timeout(&mut self, correlation: Correlation) {
-        let timeout_ms = self.link.attempt_timeout_ms;
-        let Some(request) = self.link.tag_mut(correlation) else { return };
-        let end = request.attempt_started.plus_ms(timeout_ms);
-        let half_ms = timeout_ms / 2;
-        let is_logged = match &request.purpose {
-            Purpose::Call(call) => self.calls.get(call).is_some_and(|state| state.body.is_logged()),
-            Purpose::KeepAlive(_) => false,
-        };
-        if is_logged && self.now < end {
-            self.link.set_timeout(correlation, end);
-            self.send_keep_alive_early();
-        } else if is_logged && self.leader_confirmed_at >= Some(request.attempt_started.plus_ms(half_ms)) {
-            request.attempt_started = self.now;
-            self.link.set_timeout(correlation, self.now.plus_ms(half_ms));
-        } else {
-            if let Purpose::Call(call) = request.purpose
-                && let Some(state) = self.calls.get_mut(&call)
-            {
-                state.attempts.on_attempt_timeout();
-            }
-            self.link.fail_over_unresponsive("request timed out", self.now);
-        }
-    }
-
     /// Sends a batch of attaches or keep-alives.
     pub(super) fn send_batch(&mut self, request: &Request<'_>, keys: Vec<SessionKey>) {
-        let tag =
-            InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::KeepAlive(keys) };
-        self.link.send(request, tag, self.now.plus_ms(self.link.attempt_timeout_ms));
+        let tag = InFlight { sent_at: self.now, purpose: Purpose::KeepAlive(keys) };
+        self.link.send(request, tag);
     }
 }
 

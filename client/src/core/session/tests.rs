@@ -60,8 +60,8 @@ impl Harness {
     fn drain_outputs(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
-                // Probes get no answer here. `link::probe` tests them.
-                Action::Connect { .. } if self.connection.is_some() || !self.connecting.is_empty() => {}
+                // Probes get no answer here. `link::tests` covers them.
+                Action::Connect { .. } if self.core.is_connected() => {}
                 Action::Connect { connection, endpoint } => {
                     self.tried.push(endpoint.clone());
                     self.connecting.push_back((connection, endpoint));
@@ -107,7 +107,10 @@ impl Harness {
             if self.is_refusing {
                 self.core.on_connect_failed(connection, "connection refused", self.now);
             } else {
-                self.connection = Some(connection);
+                // The cell plays one member at a time.
+                if let Some(follower) = self.connection.replace(connection) {
+                    self.cell.disconnect(follower.0);
+                }
                 self.core.on_connected(connection, self.now);
             }
         } else if let (Some(connection), Some(bytes)) = (self.connection, self.to_cell.pop_front()) {

@@ -57,6 +57,10 @@ impl Script {
                 Some(Action::Send { connection, bytes }) => {
                     let (mut assembler, mut bytes) = (Assembler::default(), &bytes[..]);
                     while let Some(frame) = assembler.next(&mut bytes, 4_096).unwrap() {
+                        if frame.header.kind == lockstep_wire::request::kind::HELLO {
+                            log.push("ping".to_owned());
+                            continue;
+                        }
                         log.push(match Request::decode(&frame).unwrap() {
                             Request::Watch(watch) => {
                                 self.requests
@@ -145,7 +149,7 @@ fn compaction_or_overload_restarts_only_that_watch() {
 fn liveness_is_judged_per_connection() {
     let mut script = Script::new();
     for is_complete in [false, false, false, true] {
-        assert!(script.advance_ms(11_000).is_empty());
+        assert_eq!(script.advance_ms(11_000), ["ping"]);
         script.reply(A, &state(8, is_complete, &[]));
     }
     assert_eq!(script.watches.deadline(), Some(script.now.plus_ms(12_000)));

@@ -197,8 +197,17 @@ impl Driver {
                     let now = self.host.now();
                     commands.drain(..).for_each(|command| self.on_command(command, now));
                 }
-                (connection, event) = self.sockets.next(&mut buffer) => self.on_socket_event(connection, event, &buffer),
-                () = sleep.as_mut(), if sleeps_until < Time::NEVER => sleeps_until = Time::NEVER,
+                (connection, event) = self.sockets.next(&mut buffer) => {
+                    on_socket_event(&mut self.core, connection, event, &buffer, self.host.now());
+                }
+                () = sleep.as_mut(), if sleeps_until < Time::NEVER => sleeps_until = Time(0),
+            }
+            if sleeps_until <= self.host.now() {
+                sleeps_until = Time::NEVER;
+                let handle = |id, event, bytes: &[u8]| {
+                    on_socket_event(&mut self.core, id, event, bytes, self.host.now())
+                };
+                self.sockets.drain(&mut buffer, handle).await;
             }
         }
     }
@@ -215,17 +224,6 @@ impl Driver {
             }
             Command::Consumed(id, bytes) => self.core.on_consumed(id, bytes),
             Command::Drain => self.core.drain(),
-        }
-    }
-
-    fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent, buffer: &[u8]) {
-        let now = self.host.now();
-        match event {
-            SocketEvent::Connected => self.core.on_connected(connection, now),
-            SocketEvent::Received(count) => self.core.on_bytes(connection, &buffer[..count], now),
-            SocketEvent::TlsFailed(reason) | SocketEvent::Closed(reason) => {
-                self.core.on_disconnected(connection, &reason, now);
-            }
         }
     }
 
@@ -264,6 +262,16 @@ impl Driver {
         } else if *self.warn_at.get_or_insert(now.plus_ms(WARNING_MS.0)) <= now {
             self.warn_at = Some(now.plus_ms(WARNING_MS.1));
             tracing::warn!(error = self.core.last_error(), "the proxy cannot reach a cell's leader");
+        }
+    }
+}
+
+fn on_socket_event(core: &mut Relay, connection: ConnectionId, event: SocketEvent, buffer: &[u8], now: Time) {
+    match event {
+        SocketEvent::Connected => core.on_connected(connection, now),
+        SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
+        SocketEvent::TlsFailed(reason) | SocketEvent::Closed(reason) => {
+            core.on_disconnected(connection, &reason, now);
         }
     }
 }

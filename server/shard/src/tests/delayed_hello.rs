@@ -74,3 +74,26 @@ fn delayed_hellos_are_bounded_and_answered_in_batches() {
     assert!(harness.host.sent.iter().all(|(_, reply)| reported_leader(reply) == NodeId(1)));
     assert_eq!(harness.shard.hello_deadline(), Time::NEVER);
 }
+
+#[test]
+fn repeated_hello_waits_for_the_leader_again() {
+    let mut harness = electing();
+    let client = await_leader(&mut harness);
+    harness.advance(LEADER_WAIT_MS_MAX);
+    assert_eq!(reported_leader(&harness.take_sent(client)), NodeId(0));
+    harness.send(client, &encode_hello(superblock().cluster, true));
+    assert_eq!(harness.host.sent, []);
+    harness.host.is_disk_paused = false;
+    harness.advance(20);
+    assert_eq!(reported_leader(&harness.take_sent(client)), NodeId(1));
+    harness.send(client, &encode_hello(lockstep_wire::ClusterId([0xee; 16]), true));
+    assert_eq!(harness.host.closed, [client], "it is checked like the first");
+}
+
+#[test]
+fn one_connection_takes_one_place_among_the_delayed_hellos() {
+    let mut harness = electing();
+    let client = await_leader(&mut harness);
+    harness.send(client, &encode_hello(superblock().cluster, true).repeat(10));
+    assert_eq!(harness.shard.metrics.delayed_hellos, 1);
+}

@@ -147,8 +147,14 @@ impl Harness {
                         self.core.on_connect_failed(connection, "refused", self.now);
                     }
                 }
-                Some(Action::Send { bytes, .. }) => self.on_sent(&bytes),
-                Some(Action::Disconnect { .. }) => self.reset_connection(),
+                Some(Action::Send { connection, bytes }) if self.connection == Some(connection) => {
+                    self.on_sent(&bytes)
+                }
+                Some(Action::Disconnect { connection }) if self.connection == Some(connection) => {
+                    self.reset_connection()
+                }
+                // Only the newest connection gets replies.
+                Some(Action::Send { .. } | Action::Disconnect { .. }) => {}
                 None => {
                     while let Some(event) = self.core.poll_event() {
                         if let Event::Finished { call, outcome } = event {

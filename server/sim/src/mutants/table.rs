@@ -12,6 +12,7 @@ use crate::oracle::{
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
 use crate::world::failover::{silent_leader, slow_leader};
+use crate::world::storm::reconnect_storm;
 use crate::world::tenants::{policy_changes, policy_changes_with_proxies};
 
 const fn product(mutant: Mutant, trial: Trial, seeds: u64) -> Case {
@@ -67,6 +68,8 @@ pub const TABLE: &[Case] = &[
     product(Mutant::DeadlineFromReceipt, Trial::Random, 300).with_first_seed(9),
     product(Mutant::LinkNeverProbes, Trial::Scenario(silent_leader), 5),
     product(Mutant::ProbeIgnoresTerm, Trial::Scenario(slow_leader), 5),
+    product(Mutant::FixedAttemptTimeout, Trial::Scenario(reconnect_storm), 4),
+    product(Mutant::SlowLeaderAvoided, Trial::Scenario(reconnect_storm), 4),
     product(Mutant::ReplayIgnoresHold, Trial::Commands(300), 300).with_first_seed(2),
     product(Mutant::ReleaseRunsTwice, Trial::Random, 300).with_first_seed(4),
     product(

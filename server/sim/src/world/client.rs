@@ -62,7 +62,7 @@ impl Client {
         let number = (index as u64) << 32 | incarnation | 1 << 62;
         let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
         let mut config = ClientConfig::new(cell, endpoints, &format!("client-{index}"), identity.next_u64());
-        config.attempt_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
+        config.silence_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
         config.grace_ms = 15_000;
         let local = Time(clock.read(now));
         Client {

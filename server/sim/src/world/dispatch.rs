@@ -17,6 +17,8 @@ use crate::oracle::violated;
 
 /// Delay from an arrival to the iteration that handles it, in ns.
 const LOOP_LATENCY: u64 = 8_000;
+/// How often the client's runtime repeats an unanswered TCP connect.
+const CONNECT_INTERVAL: u64 = 1_000 * MS;
 /// More events than this in one simulated second indicate a livelock.
 const EVENTS_PER_SECOND_MAX: u64 = 3_000_000;
 
@@ -26,7 +28,11 @@ impl World {
         self.checkers.now = self.fabric.now();
         match event {
             Event::Arrive { wire, end, bytes } => self.on_arrive(wire, end, bytes),
-            Event::Dial { wire } => self.on_dial(wire),
+            Event::Dial { wire } => self.on_dial(wire, self.plan.handshake_cost > 0),
+            Event::HandshakeDone { node } => {
+                let wire = self.finish_handshake(node);
+                self.on_dial(wire, false);
+            }
             Event::DialResult { wire, is_refused } => self.on_dial_result(wire, is_refused),
             Event::Closed { wire, end } => self.on_closed(wire, end),
             Event::DiskDone { node, incarnation, shard, ticket } => {
@@ -155,7 +161,7 @@ impl World {
         }
     }
 
-    fn on_dial(&mut self, wire: WireId) {
+    fn on_dial(&mut self, wire: WireId, needs_handshake: bool) {
         let Some((Site::Node(node), listener)) = self.fabric.network.site(wire, End::Acceptor) else {
             return;
         };
@@ -166,9 +172,16 @@ impl World {
             // The target does not exist, so the dial times out.
             return;
         }
+        let is_cut = [End::Dialer, End::Acceptor].iter().any(|end| self.fabric.is_cut_towards(wire, *end));
+        if listener == Listener::Client && (is_cut || self.nodes[node].is_powered_off) {
+            return self.fabric.schedule.after(CONNECT_INTERVAL, Event::Dial { wire });
+        }
         let process = self.nodes[node].process.as_ref();
         let is_listening = process.is_some_and(|process| process.host_state.is_accepting);
         if is_listening && !(self.nodes[node].is_outdated && listener == Listener::Client) {
+            if needs_handshake && listener == Listener::Client {
+                return self.queue_handshake(node, wire);
+            }
             self.fabric.complete_dial(wire, true);
             self.deliver_to_node(node, Arrival::Accepted { wire, listener });
         } else if !self.nodes[node].is_powered_off {

@@ -25,7 +25,7 @@ const CELL: CellId = CellId(0);
 const ROUNDS: usize = 3;
 /// The default and the fast setting: heartbeat interval, and minimum and maximum election timeout.
 const TIMINGS_MS: [(u64, u64, u64); 2] = [(50, 250, 1_000), (20, 100, 1_000)];
-/// Makes the attempt timeout 2.5 s, so that it cannot explain a failover.
+/// Makes the silence timeout 2.5 s, so that it cannot explain a failover.
 const TTL_MS: u32 = 10_000;
 /// Time for a node to rejoin, and for the clients to connect.
 const SETTLE: SimTime = 1_000 * MS;

@@ -227,7 +227,7 @@ impl Fabric {
         self.schedule.now()
     }
 
-    /// Starts connecting to a node. The caller must time out if there is no response.
+    /// Starts connecting to a node. A client's connect is repeated until it gets through, but a peer must time out.
     pub fn dial(&mut self, from: Site, to: usize, listener: Listener) -> WireId {
         let network = &mut self.network;
         network.dialed += 1;
@@ -243,7 +243,7 @@ impl Fabric {
             is_reset: false,
         };
         network.wires.insert(id, wire);
-        if !network.is_cut(from, acceptor) {
+        if listener == Listener::Client || !network.is_cut(from, acceptor) {
             let latency = network.latency_between(from, acceptor, self.schedule.now());
             self.schedule.after(latency, Event::Dial { wire: id });
         }
@@ -438,7 +438,8 @@ impl Fabric {
         self.forget_if_closed(wire);
     }
 
-    fn is_cut_towards(&self, wire: WireId, to: End) -> bool {
+    /// Whether packets to this end are blocked.
+    pub fn is_cut_towards(&self, wire: WireId, to: End) -> bool {
         let state = self.network.wires.get(&wire);
         state.is_some_and(|state| self.network.is_cut(state.site(to.other()), state.site(to)))
     }

@@ -141,6 +141,8 @@ pub struct Plan {
     pub latency_mean: u64,
     /// Packets per thousand that are delayed by a retransmission.
     pub late_permille: u64,
+    /// The time that a node needs for a client's handshake, in ns.
+    pub handshake_cost: u64,
     /// Mean disk latency, in ns.
     pub disk_latency_mean: u64,
     /// Disk operations per million that fail.
@@ -243,6 +245,7 @@ impl Plan {
             plan.movers = 2;
         }
         plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
+        plan.handshake_cost = RngStream::new(seed, Purpose::Plan, 12).one_of(&[0, 0, MS, 20 * MS]);
         plan.shards_max = RngStream::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
         if seed >= FIRST_SEED_WITH_GROUPS && seed % 8 == 2 {
             plan.draw_groups(&mut RngStream::new(seed, Purpose::Groups, u64::MAX));
@@ -328,6 +331,7 @@ impl Plan {
             seed,
             nodes: 3,
             spares: 0,
+            handshake_cost: 0,
             early_spares: 0,
             operator_gap_mean: 1_000 * MS,
             cells: 1,

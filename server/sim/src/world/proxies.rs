@@ -100,7 +100,7 @@ impl Proxies {
     pub(super) fn new(plan: &Plan) -> Proxies {
         let mut rng = RngStream::new(plan.seed, Purpose::Proxies, 0);
         let config = RelayConfig {
-            attempt_timeout_ms: u64::from(plan.workload.ttl_ms.0) / 4,
+            silence_timeout_ms: u64::from(plan.workload.ttl_ms.0) / 4,
             keep_alive_interval_ms: rng.one_of(&[0, 20, 100]),
             poll_timeout_ms: rng.one_of(&[50, 300, 10_000]),
             call_timeout_ms: rng.one_of(&[500, 10_000]),

@@ -52,6 +52,11 @@ pub enum Event {
         /// The connection.
         wire: WireId,
     },
+    /// A node has computed a client's handshake.
+    HandshakeDone {
+        /// The node index.
+        node: usize,
+    },
     /// The result of a connection attempt reaches the dialer.
     DialResult {
         /// The connection.

@@ -1,8 +1,9 @@
-//! The failover gap after a leader goes silent, and the stability of a slow leader.
+//! The failover gap after a leader goes silent, the stability of a slow leader, and reconnect storms.
 
 use lockstep_sim::oracle::Verdict;
 use lockstep_sim::world::failover::{silent_leader, slow_leader};
 use lockstep_sim::world::plan::Plan;
+use lockstep_sim::world::storm::reconnect_storm;
 
 /// Runs a scenario with many seeds, and reports all that fail.
 fn search(scenario: fn(Plan) -> Verdict, seeds: u64) {
@@ -19,4 +20,9 @@ fn clients_leave_a_silent_leader_within_the_minimum_election_timeout() {
 #[test]
 fn slow_leader_keeps_its_term_and_its_clients() {
     search(slow_leader, 12);
+}
+
+#[test]
+fn reconnect_storm_drains_at_the_handshake_rate() {
+    search(reconnect_storm, 8);
 }

@@ -102,9 +102,8 @@ fn session_recovers_from_jeopardy_with_its_holds() {
 
 #[test]
 fn late_acknowledgement_does_not_restore_the_lease() {
-    let mut harness = Harness::with(|config| config.attempt_timeout_ms = 60_000);
+    let mut harness = Harness::new();
     let key = harness.open(10_000);
-    harness.core.link.attempt_timeout_ms = 60_000;
     let call = harness.hold(key, NAME);
     while harness.to_cell.is_empty() {
         let deadline = harness.core.deadline().unwrap();
@@ -148,7 +147,6 @@ fn grant_is_withheld_during_jeopardy() {
     let key = harness.open(2_000);
     let call = harness.acquire(key, NAME, 60_000);
     harness.settle();
-    harness.core.link.attempt_timeout_ms = 60_000;
     harness.cell.faults.ignores_keep_alives = true;
     harness.advance_ms(2_500);
     assert_eq!(harness.conditions(key).last(), Some(&Condition::Jeopardy));

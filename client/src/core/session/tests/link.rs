@@ -43,22 +43,6 @@ fn rejected_hello_is_final_only_when_pinned() {
     }
 }
 
-#[test]
-fn keep_alive_timeout_triggers_failover() {
-    let mut harness = Harness::new();
-    let key = harness.open(10_000);
-    let first = harness.tried.last().cloned();
-    harness.cell.faults.ignores_keep_alives = true;
-    harness.advance_ms(3_334);
-    assert_eq!(harness.tried.len(), 1);
-    harness.advance_ms(1_000);
-    assert!(harness.tried.len() >= 2, "the keep-alive timed out");
-    assert_ne!(harness.tried.get(1), first.as_ref());
-    harness.cell.faults.ignores_keep_alives = false;
-    harness.advance_ms(20_000);
-    assert_eq!(harness.conditions(key), [Condition::Safe]);
-}
-
 /// Failing over would not help, and the new attach would queue behind the backlog.
 #[test]
 fn slow_disks_do_not_trigger_failover() {
@@ -92,16 +76,18 @@ fn unconfirmed_keep_alives_back_off_without_failover() {
 }
 
 #[test]
-fn unresponsive_leader_triggers_failover_within_one_timeout() {
+fn silence_timeout_is_a_quarter_of_the_ttl() {
     let mut harness = Harness::new();
     let key = harness.open(3_000);
-    harness.cell.faults.is_slow = true;
-    harness.cell.faults.ignores_keep_alives = true;
     harness.acquire(key, NAME, 0);
-    harness.advance_ms(749);
-    assert_eq!(harness.tried.len(), 1);
-    harness.advance_ms(2);
-    assert_eq!(harness.tried.len(), 2, "the attempt timeout is a quarter of the TTL");
+    let redial_at = (0..20).find_map(|_| {
+        let now = harness.core.deadline()?;
+        harness.core.on_tick(now);
+        let is_redial =
+            |action| matches!(action, Action::Connect { endpoint, .. } if endpoint == harness.tried[0]);
+        std::iter::from_fn(|| harness.core.poll_action()).any(is_redial).then_some(now)
+    });
+    assert_eq!(redial_at, Some(harness.now.plus_ms(750)));
 }
 
 #[test]
@@ -133,13 +119,13 @@ fn discovered_members_are_tried_first() {
     harness.cell.faults.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
     harness.open(60_000);
     harness.is_refusing = true;
-    let before = harness.tried.len();
+    // The member that was connected is tried again first.
+    let before = harness.tried.len() + 1;
     harness.disconnect();
     harness.advance_ms(2_000);
-    let mut next: Vec<&str> = harness.tried[before..].iter().take(5).map(String::as_str).collect();
+    let mut next: Vec<&str> = harness.tried[before..].iter().take(4).map(String::as_str).collect();
     next[..3].sort_unstable();
-    next[3..].sort_unstable();
-    assert_eq!(next, ["b:1", "d:1", "e:1", "a:1", "c:1"], "members first, then configured endpoints");
+    assert_eq!(next, ["b:1", "d:1", "e:1", "c:1"], "members first, then configured endpoints");
 }
 
 #[test]
@@ -156,7 +142,8 @@ fn membership_updates_keep_configured_endpoints() {
         harness.settle();
     }
     harness.is_refusing = true;
-    let before = harness.tried.len();
+    // The member that was connected is tried again first.
+    let before = harness.tried.len() + 1;
     harness.disconnect();
     harness.advance_ms(60_000);
     assert_eq!(harness.tried[before], "new-99:1");
@@ -220,7 +207,8 @@ fn member_of_another_cluster_is_rejected() {
     let call = harness.core.query(Query::Lock { name: NAME.to_owned() }, harness.now);
     harness.settle();
     assert!(harness.core.last_error().contains("belongs to cluster 0101"), "{}", harness.core.last_error());
-    assert_eq!(harness.outcome(call), None);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Failed(Failure::ClusterChanged { .. }))));
+    assert_eq!(harness.cell.received, ["Hello"; 3]);
 }
 
 #[test]
@@ -268,12 +256,12 @@ fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
 }
 
 #[test]
-fn first_session_opens_although_a_commit_outlasts_the_attempt_timeout() {
+fn first_session_opens_on_its_first_connection_despite_slow_disks() {
     let mut harness = Harness::new();
     harness.cell.faults.is_slow = true;
     let (_, call) = harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
     harness.advance_ms(6_500);
-    assert_eq!(harness.tried.len(), 3, "the attempts last 1, 2 and 4 s");
+    assert_eq!(harness.tried.len(), 1);
     harness.cell.flush_delayed();
     harness.settle();
     assert_eq!(harness.outcome(call), Some(Outcome::Opened { ttl_ms: 10_000 }));

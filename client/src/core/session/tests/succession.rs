@@ -9,14 +9,9 @@ use lockstep_wire::request::kind;
 use super::*;
 
 #[test]
-fn only_a_leader_link_with_a_long_enough_timeout_awaits_the_leader() {
-    for (target, timeout_ms, expected) in [
-        (Target::Leader, 250, true),
-        (Target::Leader, 100, false),
-        (Target::AnyMember, 1_000, false),
-        (Target::Pinned, 1_000, false),
-    ] {
-        let config = Harness::with(|config| config.attempt_timeout_ms = timeout_ms).core.config;
+fn only_a_leader_link_awaits_the_leader() {
+    for (target, expected) in [(Target::Leader, true), (Target::AnyMember, false), (Target::Pinned, false)] {
+        let config = Harness::new().core.config;
         let mut link = Link::<()>::new(&config, &KnownCell::default(), target, 0);
         link.connect_if(true, Time(0));
         let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };

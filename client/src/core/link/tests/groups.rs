@@ -1,7 +1,6 @@
 //! Links that look for their cell among several node groups. An address starts with the letter of its group.
 
 use super::*;
-use crate::core::link::AddressBook;
 
 /// How a node reacts to a connection.
 enum Node {
@@ -26,8 +25,7 @@ fn leading(members: [&'static str; 3]) -> Node {
 fn link_to(cell: u16, endpoints: &[&str], book: &AddressBook, seed: u64) -> Script {
     let config =
         ClientConfig::new(CellId(cell), endpoints.iter().map(|it| (*it).to_owned()).collect(), "", seed);
-    let config = ClientConfig { book: book.clone(), first_endpoint: Some(0), ..config };
-    Script { link: Link::new(&config, &KnownCell::default(), Target::Leader, 0), now: Time(0) }
+    Script::new(ClientConfig { book: book.clone(), ..config }, &KnownCell::default(), Target::Leader)
 }
 
 impl Script {
@@ -35,7 +33,7 @@ impl Script {
     fn find_leader(&mut self, network: impl Fn(&str, u64) -> Node) -> u64 {
         let started = self.now;
         for _ in 0..200 {
-            let (connection, address) = self.next_connect(60_000).expect("the link keeps trying");
+            let (connection, address) = self.next_hello(60_000).expect("the link keeps trying");
             let elapsed_ms = self.now.ms_since(started);
             let (status, members, leader) = match network(&address, elapsed_ms) {
                 Node::PoweredOff => continue,
@@ -49,7 +47,7 @@ impl Script {
             let rows: Vec<Endpoint<'_>> = members.iter().copied().map(Endpoint).collect();
             let node = address[1..].parse().unwrap();
             let leader_address = if leader { members[0] } else { "" };
-            let plain = reply(node, leader.into(), self.now.0 + 1);
+            let plain = reply(node, leader.into(), 1);
             self.answer(
                 connection,
                 &HelloReply { status, members: Rows::Slice(&rows), leader_address, ..plain },
@@ -59,11 +57,6 @@ impl Script {
             }
         }
         panic!("no leader found: {}", self.link.last_error());
-    }
-
-    fn lose_connection(&mut self) {
-        self.link.on_progress();
-        self.link.on_disconnected(self.link.connection, "reset", self.now);
     }
 }
 
@@ -75,7 +68,7 @@ fn redirects_are_followed_without_delay() {
         "b" => Node::Redirects(&C),
         _ => leading(C),
     });
-    assert_eq!((elapsed_ms, script.link.endpoint()), (0, "c1"));
+    assert_eq!((elapsed_ms, script.link.endpoint()), (0, Some("c1")));
 }
 
 #[test]
@@ -84,7 +77,7 @@ fn idle_link_finds_a_moved_cell_through_the_nodes_of_another() {
         let book = AddressBook::default();
         let mut idle = link_to(0, &A, &book, seed);
         idle.find_leader(|_, _| leading(A));
-        idle.lose_connection();
+        idle.link.close();
         let moved = |address: &str, _| if address < "b" { Node::Redirects(&B) } else { leading(B) };
         link_to(1, &A, &book, seed).find_leader(moved);
         let elapsed_ms = idle.find_leader(|address, _| match &address[..1] {
@@ -93,7 +86,7 @@ fn idle_link_finds_a_moved_cell_through_the_nodes_of_another() {
             "b" => Node::Redirects(&C),
             _ => leading(C),
         });
-        assert!(elapsed_ms <= if is_silent { 1_250 } else { 10 + 20 + 40 }, "seed {seed}: {elapsed_ms} ms");
+        assert!(elapsed_ms <= if is_silent { 2_000 } else { 10 + 20 + 40 }, "seed {seed}: {elapsed_ms} ms");
     }
 }
 
