@@ -125,7 +125,13 @@ impl Dialer {
             self.on_attempt_failed(attempt.connection, "handshake timed out", now);
         }
         if !is_needed {
-            return self.attempts.close_if(Attempt::is_idle);
+            self.attempts.close_if(Attempt::is_idle);
+            if let Some(dial) = self.next_dial.as_mut().filter(|_| self.attempts.list.is_empty()) {
+                // Much may change before the next call.
+                dial.at = dial.at.min(now.plus_ms(self.pacing.stagger_ms(0)));
+                dial.cause = Cause::Search;
+            }
+            return;
         }
         let is_due = |it: &&Attempt| matches!(it.stage, Stage::Idle(at) if at <= now);
         while let Some(follower) = self.attempts.list.iter().find(is_due) {

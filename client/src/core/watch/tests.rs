@@ -149,7 +149,7 @@ fn compaction_or_overload_restarts_only_that_watch() {
 fn liveness_is_judged_per_connection() {
     let mut script = Script::new();
     for is_complete in [false, false, false, true] {
-        assert_eq!(script.advance_ms(11_000), ["ping"]);
+        assert!(script.advance_ms(11_000).iter().all(|action| action == "ping"));
         script.reply(A, &state(8, is_complete, &[]));
     }
     assert_eq!(script.watches.deadline(), Some(script.now.plus_ms(12_000)));

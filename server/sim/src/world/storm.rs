@@ -90,10 +90,12 @@ pub fn reconnect_storm(mut plan: Plan) -> Verdict {
         return violated(DRAINS, "a healthy cell has no leader".to_owned());
     };
     world.plan.handshake_cost = trigger.backlog() / CLIENTS;
-    match trigger {
-        Trigger::Overload | Trigger::Reset => world.fabric.reset_clients(leader),
-        Trigger::LeaderKilled => world.inject(&Fault::Kill(leader)),
-        Trigger::LeaderFrozen => world.inject(&Fault::Pause { node: leader, stops_clock: false }),
+    if trigger == Trigger::LeaderKilled {
+        world.inject(&Fault::Kill(leader));
+    } else if trigger == Trigger::LeaderFrozen {
+        world.inject(&Fault::Pause { node: leader, stops_clock: false });
+    } else {
+        world.fabric.reset_clients(leader);
     }
     world.check_storm(trigger)
 }
