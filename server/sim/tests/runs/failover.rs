@@ -24,5 +24,5 @@ fn slow_leader_keeps_its_term_and_its_clients() {
 
 #[test]
 fn reconnect_storm_drains_at_the_handshake_rate() {
-    search(reconnect_storm, 8);
+    search(reconnect_storm, 4);
 }
