@@ -20,7 +20,7 @@ use crate::{Connection, Failure};
 
 /// The client's time for its first message: a ClientHello, or the first frame in plaintext.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The client's time for the rest of a TLS handshake. Clients give up sooner.
+/// The client's time for the rest of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 4_096;
 

@@ -35,7 +35,8 @@ use crate::router;
 use crate::scheduler::Meter;
 use crate::server::Shared;
 
-const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How late a certificate's expiry is noticed if the wall clock jumps past it.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the requests of one connection share.
 pub(crate) struct Connection {
@@ -133,7 +134,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         () = Box::pin(serve_established(accepted, peer, account, &shared, draining)) => {}
-        () = invalidated(&certificate, tls) => shared.metrics.closed(Closure::Certificate),
+        () = invalidated(&certificate, tls.clone()) => shared.metrics.closed(Closure::Certificate),
     }
     Ok(())
 }
@@ -164,12 +165,16 @@ async fn serve_established(
     result.unwrap_or_else(|closure| shared.metrics.closed(closure));
 }
 
-/// Completes once the certificate has expired or is denied.
-async fn invalidated(certificate: &Certificate, tls: &crate::TlsState) {
-    while UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() <= certificate.not_after)
-        && !tls.borrow().denied.contains(&certificate.fingerprint)
+/// Completes once the certificate has expired or is denied. It rarely wakes, because that polls the whole connection.
+async fn invalidated(certificate: &Certificate, mut tls: crate::TlsState) {
+    let expiry = Duration::from_secs(certificate.not_after.saturating_add(1));
+    while let Some(time_left) = UNIX_EPOCH.elapsed().ok().and_then(|now| expiry.checked_sub(now))
+        && !tls.borrow_and_update().denied.contains(&certificate.fingerprint)
     {
-        sleep(CERTIFICATE_INTERVAL).await;
+        tokio::select! {
+            Ok(()) = tls.changed() => {}
+            () = sleep(time_left.min(CLOCK_CHECK_INTERVAL)) => {}
+        }
     }
 }
 
