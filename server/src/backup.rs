@@ -1,5 +1,6 @@
-//! Backups: their format, the files and buckets that hold them, and their schedule (`docs/design/snapshots.md`).
+//! Backups: their format, the files and stores that hold them, and their schedule (`docs/design/snapshots.md`).
 
+mod directory;
 pub(crate) mod file;
 pub(crate) mod format;
 pub(crate) mod listing;
@@ -8,7 +9,6 @@ mod s3;
 #[cfg(target_os = "linux")]
 pub(crate) mod schedule;
 pub(crate) mod series;
-#[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "S3 is the only store"))]
 pub(crate) mod store;
 pub(crate) mod transfer;
 pub(crate) mod url;
@@ -19,8 +19,11 @@ use self::url::ObjectUrl;
 #[cfg(any(target_os = "linux", not(feature = "s3")))]
 const NO_S3: &str = "this build has no S3 support; use a packaged build, or rebuild with `--features s3`";
 
-/// Returns a client for the bucket of `url`.
+/// Returns a client for the bucket or file system of `url`.
 pub(crate) fn open_store(url: &ObjectUrl) -> Result<Box<dyn Store>, StoreError> {
+    if url.is_local() {
+        return Ok(Box::new(directory::Directory { root: url.clone() }));
+    }
     #[cfg(feature = "s3")]
     return s3::open(url);
     #[cfg(not(feature = "s3"))]

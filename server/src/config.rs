@@ -363,8 +363,13 @@ fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig
         http_hosts.push(split_address("proxy.listen", &proxy.listen)?.0.to_owned());
     }
     let backup = file.backup.map(|table| BackupConfig::parse(table, &own.client, file.tls.as_ref()));
+    let backup = backup.transpose().or_else(|reason| invalid("backup", reason))?;
+    let directory = backup.as_ref().map(BackupConfig::prefix).filter(|prefix| prefix.is_local());
+    if directory.is_some_and(|directory| Path::new(&directory.key).starts_with(&node.data)) {
+        return invalid("backup.url", "must be outside `data`, or the backups would be lost with it");
+    }
     Ok(ServeConfig {
-        backup: backup.transpose().or_else(|reason| invalid("backup", reason))?,
+        backup,
         node,
         io,
         client,

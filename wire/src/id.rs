@@ -166,6 +166,24 @@ random!(
     /// A random 128-bit cluster id, generated when the first node is formatted.
     ClusterId
 );
+
+impl ClusterId {
+    /// Starts the id of every drill. Any node or tool can therefore recognize one, with no other state.
+    const DRILL_PREFIX: [u8; 8] = [0xd1, 0x11, 0, 0, 0, 0, 0, 0];
+
+    /// Returns the id of a restore drill of this cluster. All nodes derive the same one, and it differs from `self`.
+    pub fn for_drill(self) -> ClusterId {
+        let mut id = self.0.map(|byte| !byte);
+        id[..Self::DRILL_PREFIX.len()].copy_from_slice(&Self::DRILL_PREFIX);
+        ClusterId(id)
+    }
+
+    /// Whether the cluster was created by `lockstep restore --drill`.
+    pub fn is_drill(self) -> bool {
+        self.0.starts_with(&Self::DRILL_PREFIX)
+    }
+}
+
 random!(
     /// A random 128-bit id, generated each time a data directory is formatted (`docs/design/membership.md`).
     Incarnation

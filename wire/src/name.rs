@@ -104,7 +104,8 @@ pub fn routing_name(path: &str) -> String {
     match Name::parse(path) {
         // The error about a long path must state its own length.
         Ok(_) | Err(NameError::TooLong { .. }) => path.to_owned(),
-        Err(_) => format!("{path}/x"),
+        Err(_) if path.starts_with("/ls/") => format!("{path}/x"),
+        Err(_) => path.to_owned(),
     }
 }
 

@@ -45,6 +45,8 @@ structs! {
         /// Whether to create a cluster even if the node's backup prefix may hold the backups of an earlier
         /// one.
         pub ignores_backups: bool,
+        /// Whether to create a cluster even if a peer of another one has dialed the node.
+        pub ignores_peers: bool,
     }
 }
 
@@ -132,6 +134,7 @@ mod tests {
             hosted: CellSet(0xf0),
             contacts,
             ignores_backups: true,
+            ignores_peers: false,
         };
         let mut bytes = Vec::new();
         assignment.put(&mut bytes);

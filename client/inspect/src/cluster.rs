@@ -61,12 +61,23 @@ impl Cluster {
     /// Fails if no endpoint responds, the endpoints span several clusters, or cell `only` does not exist.
     pub async fn discover_unique(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
         let cells = self.discover(only).await?;
+        match self.describe_stranger(SHORT_TIMEOUT).await {
+            None => Ok(cells),
+            Some(stranger) => Err(Error::Invalid {
+                operation: "the endpoints belong to more than one cluster".to_owned(),
+                detail: format!("{stranger}; pass endpoints of a single cluster"),
+            }),
+        }
+    }
+
+    /// Names an endpoint that answers for another cluster than the discovered one, if there is any.
+    pub(crate) async fn describe_stranger(&self, timeout: Duration) -> Option<String> {
         let mut queries = JoinSet::new();
         for endpoint in self.endpoints.clone() {
             let credentials = self.credentials.clone();
             queries.spawn(async move {
                 let any = (ClusterId::default(), CellId(0));
-                match members_of(&endpoint, any, SHORT_TIMEOUT, &credentials).await {
+                match members_of(&endpoint, any, timeout, &credentials).await {
                     Ok(members) => Some((members.cluster, endpoint)),
                     Err(Error::NotHosted { node, .. }) => Some((node.cluster, endpoint)),
                     Err(_) => None,
@@ -77,15 +88,10 @@ impl Cluster {
             if let Ok(Some((other, endpoint))) = reply
                 && other != self.id
             {
-                let operation = "the endpoints belong to more than one cluster".to_owned();
-                let detail = format!(
-                    "{endpoint} is in cluster {other}, others are in {}; pass endpoints of a single cluster",
-                    self.id
-                );
-                return Err(Error::Invalid { operation, detail });
+                return Some(format!("{endpoint} is in cluster {other}, others are in {}", self.id));
             }
         }
-        Ok(cells)
+        None
     }
 
     /// Connects a client.

@@ -57,10 +57,16 @@ struct Finding {
     kind: &'static str,
     /// The affected node, if any.
     node: Option<NodeId>,
-    /// The affected cells in ascending order. Empty if the cluster was unreachable.
+    /// The affected cells in ascending order. Empty if the finding concerns the whole cluster.
     cells: Vec<CellId>,
     /// Description and suggested fix.
     text: String,
+}
+
+impl Finding {
+    fn of_cluster(kind: &'static str, text: String) -> Finding {
+        Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text }
+    }
 }
 
 /// The result of a health check.
@@ -68,6 +74,8 @@ struct Finding {
 pub struct Health {
     /// Number of cells checked.
     cells: usize,
+    /// Whether the cluster was created by `restore --drill`.
+    is_drill: bool,
     /// Most severe first.
     findings: Vec<Finding>,
 }
@@ -83,8 +91,7 @@ impl Health {
         } else {
             ("no response", format!("no response from {} ({last_error})", endpoints.join(", ")))
         };
-        let finding = Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text };
-        Health { cells: 0, findings: vec![finding] }
+        Health { cells: 0, is_drill: false, findings: vec![Finding::of_cluster(kind, text)] }
     }
 
     /// Returns the state of the most severe finding.
@@ -112,14 +119,15 @@ impl Health {
         } else {
             format!("all {} cells available", self.cells)
         };
-        match self.state() {
+        let summary = match self.state() {
             HealthState::Healthy => format!("{state}: {all}"),
             HealthState::Degraded => format!("{state}: {all}; {kinds}"),
             HealthState::Unavailable if unavailable.is_empty() => format!("{state}: {kinds}"),
             HealthState::Unavailable => {
                 format!("{state}: {} of {}; {kinds}", unavailable.len(), pluralize(self.cells as u64, "cell"))
             }
-        }
+        };
+        if self.is_drill { summary + " (this cluster is a restore drill)" } else { summary }
     }
 
     /// Returns the summary, then one line per finding.
@@ -149,6 +157,7 @@ impl Health {
         json!({
             "state": self.state().name(),
             "summary": self.summary(),
+            "drill": self.is_drill,
             "findings": findings.collect::<Vec<_>>(),
         })
     }
@@ -171,7 +180,38 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
         let cluster = cluster.clone();
         async move { (cell, timeout_at(end, status::query_with_retry(&cluster, cell)).await.unwrap_or_default()) }
     };
-    Ok(evaluate(&query_cells(&cells, query).await))
+    let (replies, stranger) = tokio::join!(
+        query_cells(&cells, query),
+        cluster.describe_stranger(cluster.timeout.min(status::MEMBER_TIMEOUT))
+    );
+    let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies) };
+    if let Some(stranger) = stranger {
+        let text = format!(
+            "{stranger}. Clients with these endpoints can hold the same lock at once. Correct the endpoints, or stop \
+             the cluster that was created by mistake"
+        );
+        health.findings.insert(0, Finding::of_cluster("several clusters", text));
+    }
+    Ok(health)
+}
+
+/// Reports the nodes that have outlived a restore.
+fn check_epochs(cells: &[(CellId, StatusReplies)]) -> Option<Finding> {
+    let replies = cells.iter().flat_map(|(_, members)| members);
+    let lineages =
+        replies.filter_map(|(address, reply)| Some((address.as_str(), reply.as_ref().ok()?.lineage)));
+    let lineages = lineages.filter(|(_, lineage)| lineage.is_bootstrapped());
+    let highest = lineages.clone().map(|(_, lineage)| lineage.epoch).max()?;
+    let older: BTreeSet<&str> =
+        lineages.filter(|(_, lineage)| lineage.epoch < highest).map(|(address, _)| address).collect();
+    (!older.is_empty()).then(|| {
+        let text = format!(
+            "the cluster was restored with epoch {highest}, but a lower epoch is still running at {}, and can grant \
+             the same locks. Stop the nodes of one epoch, and keep their data; see docs/ops/restore.md",
+            Vec::from_iter(older).join(", ")
+        );
+        Finding::of_cluster("several epochs", text)
+    })
 }
 
 /// Derives findings from the members' replies.
@@ -181,7 +221,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
     // Use the same value for all cells so that their findings merge.
     let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
-    let mut findings: Vec<Finding> = Vec::new();
+    let mut findings = Vec::from_iter(check_epochs(cells));
     for (cell, members) in cells {
         let mut cell_findings = CellFindings::default();
         match status::leader(members) {
@@ -210,7 +250,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         }
     }
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
-    Health { cells: cells.len(), findings }
+    Health { cells: cells.len(), is_drill: false, findings }
 }
 
 #[derive(Default)]
@@ -277,7 +317,7 @@ impl CellFindings {
             if members.get(&member.address).is_some_and(is_empty_node) {
                 let text = format!(
                     "node {} has an empty data directory; if a majority has lost its data, follow \"Recover \
-                     from quorum loss\" in the operations guide",
+                     from quorum loss\" in docs/ops/restore.md",
                     member.node
                 );
                 self.degraded("member state lost", Some(member.node), text);
@@ -330,9 +370,29 @@ impl CellFindings {
             self.unavailable("grace period", text);
         }
         for member in &leader.members {
+            self.check_entry(member);
             self.check_member(leader, member, members);
         }
         self.check_joining(members);
+    }
+
+    /// Checks a member's entry in the leader's list.
+    fn check_entry(&mut self, member: &MemberInfo) {
+        let node = member.node;
+        if !member.is_voter {
+            let text = format!(
+                "node {node} is a learner, so it adds no fault tolerance. If a `cells move` or `members replace` \
+                 has stopped, rerun it. After `members add`, run `lockstep members promote {node}`"
+            );
+            self.degraded("change unfinished", Some(node), text);
+        }
+        if member.address.is_empty() {
+            let text = format!(
+                "the leader does not know the address of node {node}; record its current addresses with `lockstep \
+                 members move {node} --client HOST:PORT --peer HOST:PORT`"
+            );
+            self.degraded("address unknown", Some(node), text);
+        }
     }
 
     /// Checks one member against the leader's view and its own reply.

@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, SHORT_TIMEOUT, TIMEOUT_MIN};
 use crate::text::pluralize;
 
 /// Upper bound on one member's status query, regardless of `--timeout`.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lag in entries that still counts as healthy. Members reply at different times while a busy cell keeps
 /// committing.
@@ -217,7 +217,28 @@ async fn query_until(
             break;
         }
     }
-    without_other_groups(replies)
+    without_other_groups(without_removed_replicas(replies))
+}
+
+/// Drops the replies of replicas that have missed their own removal, whose members would pass for the cell's. Such a
+/// replica lists a member that has since retired, and whose directory no longer names the replica.
+fn without_removed_replicas(mut replies: StatusReplies) -> StatusReplies {
+    let is_removed = |status: &StatusInfo| {
+        let Some(own) = status.members.iter().find(|member| member.node == status.node) else { return false };
+        status.leader == NodeId(0)
+            && status.members.iter().any(|member| match replies.get(&member.address) {
+                Some(Err(Error::NotHosted { node, .. })) => {
+                    node.node == member.node
+                        && !node.members.is_empty()
+                        && !node.members.contains(&own.address)
+                }
+                Some(_) | None => false,
+            })
+    };
+    let removed = replies.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(is_removed));
+    let removed: Vec<String> = removed.map(|(address, _)| address.clone()).collect();
+    replies.retain(|address, _| !removed.contains(address));
+    replies
 }
 
 /// Returns the client addresses of the members that a reply names, also if it is a redirect.

@@ -12,7 +12,8 @@ use crate::runtime::host::Stream;
 pub enum Tls {}
 
 pub(crate) fn from_env() -> Result<Option<Tls>, Error> {
-    let mut names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    let variables = std::env::vars_os().filter(|(_, value)| !value.is_empty());
+    let mut names = variables.map(|(name, _)| name.to_string_lossy().into_owned());
     let Some(name) = names.find(|name| name.starts_with("LOCKSTEP_TLS_")) else { return Ok(None) };
     Err(Error::Invalid {
         operation: "loading the TLS files".to_owned(),

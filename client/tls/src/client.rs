@@ -15,6 +15,7 @@ use crate::{Error, describe};
 /// The files and names that a client uses for TLS. The default is plaintext.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
+#[cfg_attr(feature = "clap", command(mut_args(ignore_empty_variable)))]
 pub struct ClientOptions {
     /// PEM bundle of trusted CAs. Enables TLS.
     #[cfg_attr(feature = "clap", arg(long = "tls-ca", id = "tls-ca", env = "LOCKSTEP_TLS_CA"))]
@@ -45,10 +46,21 @@ pub struct ClientOptions {
     pub node_names: Vec<String>,
 }
 
+/// Templates and unit files often define a variable as empty to leave it out.
+#[cfg(feature = "clap")]
+fn ignore_empty_variable(arg: clap::Arg) -> clap::Arg {
+    let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    if is_empty && arg.get_id().as_str().starts_with("tls-") { arg.env(None) } else { arg }
+}
+
 impl ClientOptions {
-    /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`.
+    /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`. Empty ones are ignored.
     pub fn from_env() -> ClientOptions {
-        let path = |name: &str| std::env::var_os(format!("LOCKSTEP_TLS_{name}")).map(PathBuf::from);
+        let path = |name: &str| {
+            std::env::var_os(format!("LOCKSTEP_TLS_{name}"))
+                .filter(|value| !value.is_empty())
+                .map(PathBuf::from)
+        };
         let text = |name| path(name).map(|value| value.display().to_string());
         ClientOptions {
             ca: path("CA"),

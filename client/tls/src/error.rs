@@ -95,6 +95,10 @@ pub(crate) fn describe_certificate(error: &CertificateError) -> String {
             format!("is not valid for host {}; reissue it or set the TLS server name", expected.to_str())
         }
         CertificateError::Other(other) if other.0.is::<Error>() => other.0.to_string(),
+        // rustls passes this error of its verifier on without a variant.
+        CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
+            "is marked as a CA; reissue it with `basicConstraints = CA:FALSE`".to_owned()
+        }
         other => format!("is invalid: {other}"),
     }
 }

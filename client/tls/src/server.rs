@@ -110,6 +110,8 @@ struct Material {
     own: Arc<CertifiedKey>,
     fingerprint: Fingerprint,
     expiries: [(&'static str, u64); 2],
+    /// The subjects of the certificates that cause `expiries`.
+    expiring: [String; 2],
 }
 
 impl Material {
@@ -134,10 +136,15 @@ impl Material {
         let chain = cert.parsed()?;
         let ends = chain.iter().map(|certificate| certificate.not_after);
         let cert_expiry = ends.filter(|end| *end >= now && verify_at(end + 1).is_err()).min();
-        let ca_expiry = ca.parsed()?.iter().map(|certificate| certificate.not_after).min();
+        let roots = ca.parsed()?;
+        let ca_expiry = roots.iter().map(|certificate| certificate.not_after).min();
         let expiries = [("cert", cert_expiry.unwrap_or(0)), ("ca", ca_expiry.unwrap_or(0))];
         let fingerprint = chain[0].fingerprint;
-        Ok(Material { files, verifier, own, fingerprint, expiries })
+        let expiring = [(&chain, cert_expiry), (&roots, ca_expiry)].map(|(certificates, expiry)| {
+            let first = certificates.iter().find(|certificate| Some(certificate.not_after) == expiry);
+            first.map(|certificate| certificate.subject.clone()).unwrap_or_default()
+        });
+        Ok(Material { files, verifier, own, fingerprint, expiries, expiring })
     }
 
     fn covers(&self, host: &ServerName<'_>) -> bool {
@@ -300,10 +307,13 @@ impl ServerTls {
         let mut warnings = Vec::new();
         let now = UnixTime::now().as_secs();
         let days = self.options.expiry_warning_days.unwrap_or(DEFAULT_EXPIRY_WARNING_DAYS);
-        for (key, expiry) in self.material.expiries {
+        for ((key, expiry), subject) in self.material.expiries.into_iter().zip(&self.material.expiring) {
             if expiry < now + u64::from(days) * 86_400 {
                 let verb = if expiry < now { "expired" } else { "expires" };
-                warnings.push(format!("a certificate in `tls.{key}` {verb} at {}", format_time(expiry)));
+                warnings.push(format!(
+                    "a certificate in `tls.{key}` {verb} at {}: {subject:?}",
+                    format_time(expiry)
+                ));
             }
         }
         if self.denied.contains(&self.material.fingerprint) {

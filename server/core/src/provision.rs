@@ -4,7 +4,7 @@
 //!
 //! - Only an administrator's request gives it those ids.
 //! - It gets an initial member's id only if no initial member has bootstrapped or been restored, and, unless
-//!   the administrator overrides this, only if its backup prefix is known to be empty.
+//!   the administrator overrides this, only if its backup prefix is known to be empty and no other cluster has dialed it.
 //! - A new cluster id goes to the first member alone, and the others copy it from a running node. Concurrent
 //!   runs of `lockstep init` therefore agree.
 
@@ -58,6 +58,53 @@ pub enum Backups {
     Absent,
     /// The prefix has backups or cannot be listed, as the text explains.
     Possible(String),
+}
+
+/// How long an empty node listens for the peers of an earlier cluster, each of which dials one node per second.
+pub const LISTEN_MS: u64 = 5_000;
+
+/// The clusters whose nodes have dialed an empty node. One of them may have lost this node's group, and still grant locks.
+#[derive(Clone, Debug, Default)]
+pub struct Peers {
+    /// Each cluster with its explanation. Two are enough, because one of them differs from any assigned id.
+    clusters: Vec<(ClusterId, String)>,
+}
+
+impl Peers {
+    /// Records a peer's Hello.
+    pub fn on_hello(&mut self, cluster: ClusterId, peer_address: &str) {
+        if self.clusters.len() < 2 && self.clusters.iter().all(|(known, _)| *known != cluster) {
+            let text = format!(
+                "the peer {peer_address:?} of cluster {cluster} has dialed this node, and may still grant locks. Run \
+                 `lockstep health` against that cluster, and restore it if it has lost a group. Only if it is \
+                 unrelated, run `lockstep init --ignore-peers`"
+            );
+            self.clusters.push((cluster, text));
+        }
+    }
+
+    /// Describes a peer of another cluster than `own`.
+    pub fn describe_stranger(&self, own: ClusterId) -> Option<&str> {
+        self.clusters.iter().find(|(cluster, _)| *cluster != own).map(|(_, text)| text.as_str())
+    }
+
+    /// Checks that an assignment starts no second history, after the node has listened for `listened_ms`.
+    ///
+    /// # Errors
+    ///
+    /// Fails for an initial member that another cluster has dialed, or that has listened for less than [`LISTEN_MS`].
+    pub fn validate(&self, assignment: &Assignment<'_>, listened_ms: u64) -> Result<(), Rejection<'_>> {
+        if assignment.contacts.iter().next().is_some() || assignment.ignores_peers {
+            return Ok(());
+        }
+        match self.describe_stranger(assignment.cluster) {
+            Some(text) => Err((Status::Invalid, text)),
+            None if listened_ms < LISTEN_MS => {
+                Err((Status::Overloaded, "the node is still listening for the peers of an earlier cluster"))
+            }
+            None => Ok(()),
+        }
+    }
 }
 
 /// Checks an assignment against the node that received it.
@@ -197,6 +244,7 @@ mod tests {
                 hosted: CellSet::all(1),
                 contacts: Rows::Slice(contacts),
                 ignores_backups: false,
+                ignores_peers: false,
             };
             validate(&empty, &Backups::Absent, &assignment).map_err(|(status, _)| status)
         };
@@ -220,6 +268,7 @@ mod tests {
             hosted: CellSet::all(1),
             contacts: Rows::Slice(&[]),
             ignores_backups: false,
+            ignores_peers: false,
         };
         let contacts = [own];
         let join = Assignment { node: NodeId(2), contacts: Rows::Slice(&contacts), ..create };

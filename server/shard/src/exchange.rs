@@ -77,8 +77,9 @@ impl Exchanges {
         let Some(epoch) = cell.epoch().filter(|epoch| *epoch < self.epoch) else { return Ok(()) };
         Err(ShardExit::Halted(format!(
             "cell {id} is in epoch {epoch} on this node, but the cluster has been restored with epoch {}, so \
-             this replica must not grant locks again. Keep this node stopped; to reuse it, move its data \
-             directory aside and add it as a new node",
+             this replica must not grant locks again. Keep this node stopped, and keep its data. To check \
+             the evidence, or to resume if the restore was a mistake, follow \"A node has halted\" in \
+             docs/ops/restore.md",
             self.epoch
         )))
     }

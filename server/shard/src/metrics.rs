@@ -146,6 +146,8 @@ impl CellMetrics {
 pub struct MemberStatus {
     /// The follower.
     pub node: NodeId,
+    /// Whether it counts towards the quorum.
+    pub is_voter: bool,
     /// Whether it responded within an election timeout.
     pub is_reachable: bool,
     /// See [`Stall::Member`].
@@ -217,6 +219,7 @@ impl CellStatus {
             let lag = last.0.saturating_sub(raft.progress(node).unwrap_or_default().0);
             MemberStatus {
                 node,
+                is_voter: raft.membership().is_voter(node),
                 is_reachable: raft.is_reachable(node, now),
                 is_stalled: raft.is_stalled(Stall::Member(node)),
                 lag,

@@ -38,6 +38,13 @@ fn spool_error(error: io::Error) -> io::Error {
     ))
 }
 
+/// Creates a hidden file that only its owner can read. Dropping the path deletes it.
+pub(super) fn create_partial(directory: &Path) -> io::Result<(File, TempPath)> {
+    let file = tempfile::Builder::new().prefix(".lockstep-").suffix(".partial").tempfile_in(directory);
+    // Drop the original message, which names the temporary file.
+    Ok(file.map_err(|error| io::Error::from(error.kind()))?.into_parts())
+}
+
 /// Where a finished backup goes. Each constructor also returns the file to write to.
 #[derive(Debug)]
 enum Destination {
@@ -56,9 +63,7 @@ impl Destination {
         }
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let directory = parent.unwrap_or(Path::new(".")).to_owned();
-        let file = tempfile::Builder::new().prefix(".lockstep-").suffix(".partial").tempfile_in(&directory);
-        // Drop the original message, which names the temporary file.
-        let (file, temporary) = file.map_err(|error| io::Error::from(error.kind()))?.into_parts();
+        let (file, temporary) = create_partial(&directory)?;
         Ok((file, Destination::File { temporary, path: path.to_owned(), directory, is_forced }))
     }
 

@@ -1,4 +1,4 @@
-//! Finds the complete backups in a bucket.
+//! Finds the complete backups in a store.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -41,7 +41,7 @@ impl Entry {
     }
 }
 
-/// A complete backup in a bucket.
+/// A complete backup in a store.
 pub(crate) struct Backup {
     pub(crate) url: ObjectUrl,
     /// Start time in Unix milliseconds, or the upload time if the name has none.
@@ -58,7 +58,7 @@ pub(crate) async fn find(store: &dyn Store, prefix: &ObjectUrl) -> Result<Vec<Ba
 }
 
 /// Like [`find`], for the objects of an earlier listing.
-pub(super) async fn identify(store: &dyn Store, objects: &[Object]) -> Result<Vec<Backup>, StoreError> {
+pub(crate) async fn identify(store: &dyn Store, objects: &[Object]) -> Result<Vec<Backup>, StoreError> {
     let verified: BTreeSet<&str> =
         objects.iter().filter_map(|object| object.url.key.strip_suffix(VERIFIED)).collect();
     let probe = async |object: &Object| {

@@ -1,7 +1,7 @@
-//! Scheduled backups to object storage (`docs/design/snapshots.md`).
+//! Scheduled backups to a bucket or a directory (`docs/design/snapshots.md`).
 //!
 //! In each group, the leader of the lowest cell runs `lockstep snapshot save` as a child process, so a backup uses none
-//! of the node's threads, memory or file descriptors. The bucket records when the last backup started, so the schedule
+//! of the node's threads, memory or file descriptors. The store records when the last backup started, so the schedule
 //! survives restarts, leader changes and moves. A higher cell waits longer, so it saves only if the lower ones have not.
 
 use std::collections::BTreeSet;
@@ -99,7 +99,7 @@ impl BackupConfig {
         }
         let timeout = duration("timeout", table.timeout.as_deref())?;
         // Otherwise the node would run, and every backup would fail.
-        if !cfg!(feature = "s3") {
+        if !cfg!(feature = "s3") && !prefix.is_local() {
             return Err(NO_S3.to_owned());
         }
         Ok(BackupConfig { prefix, interval, timeout, arguments })

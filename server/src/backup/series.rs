@@ -88,7 +88,7 @@ impl Series {
         let refuse = |found: String| {
             let message = format!(
                 "no backup was added or deleted: this cluster is in epoch {epoch}, but {} has its backups {found}. \
-                 If a drill saved those, delete them. Otherwise this cluster was reformatted or restored with an \
+                 Unless a copy of this cluster saved those, it was reformatted or restored with an \
                  old epoch, and its fences went back: restore it with an epoch above {highest}",
                 self.prefix
             );

@@ -1,4 +1,4 @@
-//! The operations that backups need from an object store.
+//! The operations that backups need from an object store or a directory.
 
 use std::ops::Range;
 
@@ -41,10 +41,10 @@ pub(crate) struct Object {
     pub(super) e_tag: Option<String>,
 }
 
-/// A client for one bucket. Every request has a timeout and a bounded number of retries.
+/// A client for one bucket or directory. Every request to a bucket has a timeout and a bounded number of retries.
 #[async_trait]
 pub(crate) trait Store: Sync {
-    /// Lists the objects below a prefix, at any depth.
+    /// Lists the objects below a prefix, at least to the depth of a series.
     async fn list(&self, prefix: &ObjectUrl) -> Result<Vec<Object>, StoreError>;
 
     async fn head(&self, url: &ObjectUrl) -> Result<Object, StoreError>;
@@ -71,6 +71,7 @@ pub(crate) trait Store: Sync {
 /// A multipart upload. The object appears only when the upload completes.
 #[async_trait]
 pub(crate) trait Parts {
+    /// The previous part must have completed.
     fn append(&mut self, part: Vec<u8>) -> BoxFuture<'static, Result<(), StoreError>>;
 
     async fn complete(&mut self) -> Result<(), StoreError>;

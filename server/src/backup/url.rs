@@ -1,28 +1,46 @@
-//! The location of a backup in object storage.
+//! The location of a backup in a store.
 
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-/// An `s3://BUCKET/KEY` URL. As in the AWS CLI, the key is literal and not percent-encoded.
+/// An `s3://BUCKET/KEY` URL, or an absolute path. As in the AWS CLI, the key is literal and not percent-encoded.
 ///
 /// Parse errors omit the text, in case it contains credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectUrl {
-    /// The bucket name.
+    /// The bucket name, or empty for the file system.
     pub(crate) bucket: String,
-    /// The key, without a leading slash.
+    /// The key, without a leading slash, or the absolute path.
     pub(crate) key: String,
 }
 
 impl ObjectUrl {
-    /// Parses a command-line argument. Returns `None` for a local path.
+    /// Parses a command-line argument. Returns `None` for a file or a stream.
     ///
     /// Fails if the argument is a URL, but not a valid `s3://` one.
     pub(crate) fn from_path(path: &Path) -> Result<Option<ObjectUrl>, String> {
         let text = path.to_string_lossy();
         let is_url = text.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('/'));
-        is_url.then(|| text.parse()).transpose()
+        if is_url {
+            text.parse().map(Some)
+        } else if text.ends_with('/') || (text != "-" && path.is_dir()) {
+            Ok(Some(ObjectUrl::local(path)?.join("")))
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Returns the location of a file or directory, which need not exist.
+    pub(crate) fn local(path: &Path) -> Result<ObjectUrl, String> {
+        let absolute = std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let key =
+            absolute.to_str().ok_or_else(|| format!("{}: the path must be valid UTF-8", path.display()))?;
+        Ok(ObjectUrl { bucket: String::new(), key: key.to_owned() })
+    }
+
+    pub(crate) fn is_local(&self) -> bool {
+        self.bucket.is_empty()
     }
 
     /// Whether the URL names a bucket or ends with a slash.
@@ -41,7 +59,12 @@ impl FromStr for ObjectUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ObjectUrl, String> {
-        let rest = text.strip_prefix("s3://").ok_or("unsupported URL: expected s3://BUCKET/KEY")?;
+        if text.starts_with('/') {
+            return ObjectUrl::local(Path::new(text));
+        }
+        let rest = text
+            .strip_prefix("s3://")
+            .ok_or("unsupported URL: expected s3://BUCKET/KEY or an absolute path")?;
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         if !bucket.starts_with(|it: char| it.is_ascii_alphanumeric())
             || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
@@ -63,7 +86,7 @@ impl FromStr for ObjectUrl {
 
 impl fmt::Display for ObjectUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s3://{}/{}", self.bucket, self.key)
+        if self.is_local() { f.write_str(&self.key) } else { write!(f, "s3://{}/{}", self.bucket, self.key) }
     }
 }
 
@@ -80,6 +103,7 @@ mod tests {
             ("s3://b/a b/", Some("s3://b/a b/x")),
             ("./s3://b", None),
             ("-", None),
+            ("/mnt//backups/", Some("/mnt/backups/x")),
         ] {
             assert_eq!(joined(text).unwrap().as_deref(), expected);
         }

@@ -7,7 +7,8 @@ mod source;
 mod survivors;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
@@ -44,8 +45,8 @@ use crate::config::{self, ServeConfig};
 /// invalid configuration.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// Files or s3:// URLs written by `lockstep snapshot save`, or - for standard input. s3://BUCKET/PREFIX/ means
-    /// the newest verified backup of its highest epoch.
+    /// Files or s3:// URLs written by `lockstep snapshot save`, or - for standard input. A directory or
+    /// s3://BUCKET/PREFIX/ means the newest verified backup of its highest epoch.
     #[arg(value_name = "BACKUP", required = true)]
     backups: Vec<PathBuf>,
     /// The node's configuration file, as for `lockstep serve`.
@@ -65,8 +66,12 @@ pub(crate) struct RestoreArgs {
     /// Start these cells empty, such as `3` or `0,4-7`. They must be exactly the cells that are in no backup.
     #[arg(long, value_name = "CELLS")]
     empty_cells: Option<CellSet>,
-    /// Restore although nodes of the cluster are running, as in a drill. Both clusters then grant the same locks.
+    /// Rehearse the restore, as a separate cluster that cannot halt the original and saves no scheduled backup.
     #[arg(long)]
+    drill: bool,
+    /// Restore although nodes of the cluster are running. They halt if they reach a restored node, and grant the same
+    /// locks until then.
+    #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
     /// Number of shards. May differ between nodes (default: `unattended.shards`, or else as for `lockstep format`).
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -163,6 +168,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         message: format!("{:#}", anyhow::Error::from(error)),
         code: exit::PERMANENT,
     })?;
+    check_user(&settings.node.data)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_else(|error| fail(format!("cannot start the async runtime: {error}")))?;
     let prefix = settings.backup.as_ref().map(BackupConfig::prefix);
@@ -207,6 +213,18 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         is_unattended: settings.unattended.is_some(),
         was_already_restored: outcome.was_already_restored,
     })
+}
+
+/// Keeps root from filling another user's directory with files that only root can read.
+fn check_user(data: &Path) -> Result<(), Failure> {
+    match data.metadata().map(|metadata| metadata.uid()) {
+        Ok(owner @ 1..) if rustix::process::geteuid().is_root() => fail(format!(
+            "nothing was changed: {} belongs to uid {owner}, who could not read files that root writes; run this \
+             command as the user of `lockstep serve`",
+            data.display()
+        )),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Builds the initial state of every cell, and describes what was restored.
@@ -294,7 +312,7 @@ fn format_options(
         cpus: settings.node.shard_cpus.clone(),
     };
     Ok(FormatOptions {
-        cluster: header.cluster,
+        cluster: if args.drill { header.cluster.for_drill() } else { header.cluster },
         node: settings.node.node,
         cells: header.cells(),
         hosted: CellSet::all(header.cells()),
@@ -322,6 +340,9 @@ async fn check_survivors(
     settings: &ServeConfig,
     sources: &Sources,
 ) -> Result<Survivors, Failure> {
+    if args.drill {
+        return Ok(Survivors::default());
+    }
     let credentials = match &settings.tls {
         Some(tls) if args.credentials.tls.is_none() => Credentials::with_tls(tls.to_client())?,
         Some(_) | None => args.credentials.clone(),
@@ -333,14 +354,14 @@ async fn check_survivors(
     match survivors.running() {
         Some(nodes) if args.ignore_running_nodes => {
             print_stderr(&format!(
-                "warning: keep the restored cluster and its clients away from these nodes:\n{nodes}"
+                "warning: these nodes grant the same locks, and halt if they reach a restored node:\n{nodes}"
             ));
         }
         Some(nodes) => {
             return fail(format!(
                 "nothing was changed: these nodes may grant the same locks as the restored cluster:\n{nodes}\n\
                  If the cluster must be restored, stop them all and move their data directories elsewhere. For a \
-                 drill, pass --ignore-running-nodes"
+                 rehearsal, leave them running and pass --drill"
             ));
         }
         None => {}
@@ -359,11 +380,9 @@ fn choose_epoch(
         let epoch = suggest_epoch(SystemTime::now(), used.epoch);
         let message = format!(
             "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
-             If this is the cluster's first restore today, run this on every node:\n  {}\n\
-             Otherwise add 1 for each earlier restore today (--epoch {} for the second). Use the same epoch on \
-             all nodes.\n{}",
+             If no earlier restore used epoch {epoch} or higher, run this on every node:\n  {}\n\
+             Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes.\n{}",
             args.command_line(Epoch(epoch), backups),
-            epoch + 1,
             grace_advice(safe_grace_ms)
         );
         return Err(Failure::usage(message));
@@ -397,6 +416,9 @@ impl RestoreArgs {
         };
         line += &format!(" --epoch {epoch} --grace {grace}");
         line.extend(self.empty_cells.map(|cells| format!(" --empty-cells {cells}")));
+        if self.drill {
+            line += " --drill";
+        }
         if self.ignore_running_nodes {
             line += " --ignore-running-nodes";
         }

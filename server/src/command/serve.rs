@@ -129,6 +129,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     };
     let (node, has_tls) = (settings.node.node, tls.is_some());
     let (cells, shards) = (directory.cells(), directory.placement().shards);
+    let is_drill = directory.cluster().is_drill();
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -138,7 +139,11 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
-    if let Some(config) = settings.backup {
+    if is_drill {
+        tracing::warn!(
+            "this cluster is a restore drill: it saves no scheduled backup, and no real client may use it"
+        );
+    } else if let Some(config) = settings.backup {
         schedule::start(config, cells, running.status_handle())?;
     }
     let proxy =

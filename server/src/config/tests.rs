@@ -107,7 +107,7 @@ fn unattended_node_is_identified_by_its_name() {
 fn backup_errors_name_the_key_but_no_secret() {
     for (table, key) in [
         ("keep = 3", "`url`"),
-        ("url = '/backup'", "`url`"),
+        ("url = 'relative'", "`url`"),
         ("url = 's3://key:hunter2@bucket'", "`url`"),
         ("url = 's3://bucket'\nsecret_key = 'hunter2'", "`secret_key`"),
         ("url = 's3://bucket'\nkeep = 0", "`keep`"),

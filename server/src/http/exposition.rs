@@ -248,6 +248,7 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "sessions", "Open sessions.", |it| gauge(it.sessions))?;
 
     let members = cells.split("member", |cell| cell.members.iter().map(|it| (it.node, it)));
+    members.encode(out, "raft_member_voter", "Whether the member votes.", |it| gauge(it.is_voter))?;
     members.encode(out, "raft_member_reachable", "Whether the leader can reach the member.", |it| {
         gauge(it.is_reachable)
     })?;

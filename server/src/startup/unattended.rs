@@ -12,10 +12,10 @@ use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lockstep_core::hello::Port;
-use lockstep_core::provision::Backups;
+use lockstep_core::provision::{Backups, Peers};
 use lockstep_node::acceptor::Ingress;
 use lockstep_node::format::{FormatOptions, JOIN_FILE};
 use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
@@ -121,6 +121,8 @@ pub(crate) async fn wait(
         admins: settings.node.admins.clone(),
         nonce: random()?,
         backups: backups.clone(),
+        peers: watch::Sender::new(Peers::default()),
+        started_at: Instant::now(),
         order: Some(order_sender).into(),
     });
     let (advice_sender, advice) = watch::channel(WAITING.to_owned());
@@ -131,7 +133,7 @@ pub(crate) async fn wait(
     let format = async {
         let order = tokio::select! {
             order = order => order.expect("the listeners keep the sender"),
-            error = advice::publish(settings, unattended, backups, advice_sender) => return Err(error),
+            error = advice::publish(settings, unattended, backups, node.peers.subscribe(), advice_sender) => return Err(error),
             never = list_backups(settings.backup.as_ref(), backups_sender) => match never {},
             () = restored(&settings.node.data) => return Ok(()),
         };

@@ -5,6 +5,7 @@
 
 mod backends;
 mod backup;
+mod backup_directory;
 mod checks;
 mod commands;
 mod corruption;

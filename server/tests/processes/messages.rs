@@ -95,3 +95,22 @@ fn range_errors_state_the_value_and_its_unit() {
         Cli::of(&cluster).fails(&format!("lock /ls/demo/job {option} {value} -- true"), 2, expected);
     }
 }
+
+#[test]
+fn names_cannot_reorder_the_output() {
+    let cluster = Cluster::start(1);
+    let (cli, name, escaped) = (Cli::of(&cluster), "/ls/demo/\u{202e}boj", r"/ls/demo/\u{202e}boj");
+    let _contenders = [(); 2].map(|()| cli.spawn(&format!("lock {name} -- sleep 60")));
+    for line in ["blocked", "list", &format!("get {name}"), &format!("history {name}")] {
+        cli.eventually(line, 0, escaped);
+    }
+    crate::cli::await_stdout(&cli.spawn("watch /ls/demo"), escaped);
+}
+
+#[test]
+fn empty_tls_variables_are_unset_and_a_bad_path_is_quoted_as_given() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster).with_env("LOCKSTEP_TLS_CA", "").with_env("LOCKSTEP_TLS_NODE_NAMES", "");
+    cli.ok("list");
+    assert!(!cli.fails("list shop", 2, "shop").contains("shop/x"));
+}

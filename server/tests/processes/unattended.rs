@@ -240,6 +240,7 @@ fn interrupted_init_resumes_with_the_same_id() {
         contacts: Rows::Slice(&[]),
         hosted: lockstep_wire::CellSet::all(2),
         ignores_backups: false,
+        ignores_peers: true,
     };
     send(Some(Assignment { nonce: !empty.nonce, ..assignment })).unwrap_err();
     send(Some(assignment)).unwrap();

@@ -79,6 +79,13 @@ tests:
       - {series: 'lockstep_raft_member_reachable{cell="0",member="3"}', values: 0+0x30}
       - {series: 'lockstep_raft_member_reachable{cell="0",member="4"}', values: 1+0x30}
       - {series: 'lockstep_raft_member_reachable{cell="0",member="5"}', values: 1+0x30}
+      # Learners neither mask the alert nor cause it.
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="6"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_voter{cell="0",member="6"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="7"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_voter{cell="0",member="7"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="1",member="6"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_voter{cell="1",member="6"}', values: 0+0x30}
       - {series: 'lockstep_raft_member_reachable{cell="1",member="2"}', values: 0+0x30}
       - {series: 'lockstep_raft_member_reachable{cell="1",member="3"}', values: 1+0x30}
       - {series: 'lockstep_raft_member_reachable{cell="1",member="4"}', values: 1+0x30}

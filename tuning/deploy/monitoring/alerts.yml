@@ -6,6 +6,8 @@ groups:
       # Only leaders report members. Dropping `instance` lets the alerts survive a failover.
       - record: member:lockstep_raft_member_reachable:max
         expr: max by (cluster, cell, member) (lockstep_raft_member_reachable)
+      - record: voter:lockstep_raft_member_reachable:max
+        expr: max by (cluster, cell, member) (lockstep_raft_member_reachable unless lockstep_raft_member_voter == 0)
 
       - alert: LockstepNoLeader
         expr: max by (cluster, cell) (lockstep_raft_has_leader) == 0
@@ -48,11 +50,11 @@ groups:
           summary: "Cell {{ $labels.cell }} commits nothing and grants no locks."
           runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
-      # A leader reports every member but itself. Learners count as voters here.
+      # A leader reports every member but itself.
       - alert: LockstepQuorumAtRisk
         expr: |
-          count by (cluster, cell) (member:lockstep_raft_member_reachable:max == 0)
-            >= floor(count by (cluster, cell) (member:lockstep_raft_member_reachable:max) / 2)
+          count by (cluster, cell) (voter:lockstep_raft_member_reachable:max == 0)
+            >= floor(count by (cluster, cell) (voter:lockstep_raft_member_reachable:max) / 2)
         for: 5m
         labels: {severity: critical}
         annotations:

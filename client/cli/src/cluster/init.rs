@@ -28,8 +28,8 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// for all initial members, and gives the cluster a random id. It is safe to rerun while any member has data.
 ///
 /// After the loss of all data, use `lockstep restore` instead: a new cluster's fencing tokens start from zero.
-/// The command refuses if a member has been restored, or if the nodes' `[backup]` prefix has backups or cannot
-/// be listed.
+/// The command refuses if a member has been restored, if the nodes' `[backup]` prefix has backups or cannot be
+/// listed, or if another cluster has dialed a member. To notice that, each member first listens for 5 s.
 ///
 /// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused; 77 not an admin.
 #[derive(Args, Debug)]
@@ -38,6 +38,9 @@ pub struct InitArgs {
     /// from zero.
     #[arg(long)]
     ignore_backups: bool,
+    /// Create a cluster even if a node of another cluster has dialed a member. Both then grant locks independently.
+    #[arg(long)]
+    ignore_peers: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -59,7 +62,9 @@ struct Observed {
     layout: Layout,
 }
 
-pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> Result<u8, Error> {
+pub(crate) async fn run(
+    InitArgs { ignore_backups, ignore_peers, mut cluster }: InitArgs,
+) -> Result<u8, Error> {
     let deadline = Instant::now() + cluster.timeout;
     let (mut layout, mut is_new, mut reported) = (None::<Layout>, false, String::new());
     loop {
@@ -133,6 +138,7 @@ pub(crate) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> R
                 node,
                 contacts: Rows::Slice(&[]),
                 ignores_backups: ignore_backups,
+                ignores_peers: ignore_peers,
             };
             match provision(&addresses[index], Some(assignment), ATTEMPT_TIMEOUT, &cluster.credentials).await
             {

@@ -4,6 +4,7 @@
 //! leader's view. The core's membership rules are checked for every affected cell before any cell is changed.
 
 pub(crate) mod apply;
+pub(crate) mod disposal;
 pub(crate) mod name;
 mod replace;
 mod show;
@@ -25,6 +26,7 @@ use lockstep_wire::{CellId, CellSet, NodeId, Status};
 use serde_json::json;
 
 use self::apply::apply_to_cell;
+use self::disposal::{Disposal, Subject};
 use self::name::Listed;
 use self::survey::Survey;
 use self::target::{Target, assign_ids, format_empty};
@@ -167,7 +169,7 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
     };
     args.cluster.discover_unique(args.cell).await?;
     let only = args.cell.map(|cell| CellSet::of(CellId(cell)));
-    let Prepared { request, cells, is_partial } = match prepare(&args.cluster, &change, only).await {
+    let Prepared { request, cells } = match prepare(&args.cluster, &change, only).await {
         Ok(prepared) => prepared,
         Err(failure) => return Ok(failure.report_unchanged()),
     };
@@ -182,7 +184,12 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
         let skipped: Vec<u16> = skipped.iter().map(|cell| cell.0).collect();
         print(&json!({ "cells": done, "skipped": skipped }).to_string());
     } else {
-        print(&describe_results(&request, &done, &skipped, is_partial));
+        print(&describe_results(&request, &done, &skipped));
+        if let MembershipChange::Remove { node } = request
+            && let Some(member) = done.iter().find_map(|view| view.member(node))
+        {
+            print(&Disposal::check(&args.cluster, [Subject::from(member)]).await.describe());
+        }
     }
     Ok(0)
 }
@@ -191,25 +198,23 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
 struct Prepared {
     request: MembershipChange,
     cells: Vec<CellView>,
-    /// Whether other cells list the node too.
-    is_partial: bool,
 }
 
 async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> Result<Prepared, Failure> {
     let mut survey = Survey::take(cluster).await;
     let find = |node: &NodeArg| node.find(&survey, only.unwrap_or(CellSet::ALL));
-    let (request, listed, affected) = match change {
+    let (request, affected) = match change {
         Change::Add { node, group } => {
             return prepare_addition(cluster, survey, node, group.as_ref(), only).await;
         }
         Change::Promote { node, .. } => {
             let Listed { node, cells } = find(node)?;
-            (MembershipChange::Promote { node, replaces: NodeId(0) }, cells, cells)
+            (MembershipChange::Promote { node, replaces: NodeId(0) }, cells)
         }
         Change::Remove { node } => {
             let Listed { node, cells } = find(node)?;
             // The group's other cells may have an uncommitted addition or removal of the node.
-            (MembershipChange::Remove { node }, cells, survey.group_of(cells))
+            (MembershipChange::Remove { node }, survey.group_of(cells))
         }
         Change::Move { node, peer, client } => {
             let Listed { node, cells } = find(node)?;
@@ -217,13 +222,13 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
                 return Err(format!("node {node} needs different peer and client addresses").into());
             }
             let (peer_address, client_address) = (peer.clone(), client.clone());
-            (MembershipChange::SetAddresses { node, peer_address, client_address }, cells, cells)
+            (MembershipChange::SetAddresses { node, peer_address, client_address }, cells)
         }
     };
     // Only all leaders together can tell that a node is not a member.
     let selected = only.unwrap_or(if affected.is_empty() { CellSet::ALL } else { affected });
     let cells = survey.leaders(cluster, selected).await?;
-    Ok(Prepared { request, cells, is_partial: !listed.without(selected).is_empty() })
+    Ok(Prepared { request, cells })
 }
 
 /// Selects the group that a node joins, and formats the node if it is empty.
@@ -258,7 +263,7 @@ async fn prepare_addition(
     targets[0].check(cluster, &changed).await?;
     check_skipped_ids(cluster, &survey, survey.views(), &changed, targets[0].node).await?;
     format_empty(cluster, &mut targets, &cells, Instant::now() + cluster.timeout).await?;
-    Ok(Prepared { request: targets[0].addition(), cells: changed, is_partial: false })
+    Ok(Prepared { request: targets[0].addition(), cells: changed })
 }
 
 /// Explains that a node was formatted for other cells than those it should join.
@@ -351,14 +356,9 @@ fn is_not_member_error(error: &Error, request: &MembershipChange) -> bool {
         && matches!(error, Error::Rejected { status: Status::Invalid, .. })
 }
 
-fn describe_results(
-    request: &MembershipChange,
-    done: &[CellView],
-    skipped: &[CellId],
-    is_partial: bool,
-) -> String {
+fn describe_results(request: &MembershipChange, done: &[CellView], skipped: &[CellId]) -> String {
     let mut messages: Vec<(CellId, String)> =
-        done.iter().map(|view| (view.cell, describe_result(request, view, is_partial))).collect();
+        done.iter().map(|view| (view.cell, describe_result(request, view))).collect();
     if let MembershipChange::Remove { node } = request {
         let never = format!("node {node} was never a member; skipped");
         messages.extend(skipped.iter().map(|cell| (*cell, never.clone())));
@@ -367,9 +367,8 @@ fn describe_results(
     group_by_message(messages).join("\n")
 }
 
-/// Describes a confirmed change to one cell, given its previous membership. `is_partial` means that other
-/// cells list the node too.
-fn describe_result(request: &MembershipChange, before: &CellView, is_partial: bool) -> String {
+/// Describes a confirmed change to one cell, given its previous membership.
+fn describe_result(request: &MembershipChange, before: &CellView) -> String {
     let members = &before.members;
     match request {
         MembershipChange::AddLearner { node, .. } => {
@@ -390,14 +389,7 @@ fn describe_result(request: &MembershipChange, before: &CellView, is_partial: bo
         MembershipChange::Remove { node } if before.member(*node).is_none() && !members.is_changing => {
             format!("node {node} is not a member and its id is retired; nothing to do")
         }
-        MembershipChange::Remove { node } if is_partial => {
-            format!(
-                "node {node} permanently removed from this cell; keep it running until it has left all cells"
-            )
-        }
-        MembershipChange::Remove { node } => {
-            format!("node {node} permanently removed; stop it and delete its data directory")
-        }
+        MembershipChange::Remove { node } => format!("node {node} permanently removed"),
         MembershipChange::SetAddresses { node, peer_address, client_address } => {
             format!("node {node} updated: client address {client_address}, peer address {peer_address}")
         }

@@ -13,7 +13,7 @@ use lockstep_wire::diagnosis::{BlockedRow, Findings, Topic};
 
 use crate::connection::ClusterArgs;
 use crate::exit::exit_code;
-use crate::output::{format_client, print, print_stderr};
+use crate::output::{escape, format_client, print, print_stderr};
 
 /// Show who waits for whom, longest wait first.
 ///
@@ -106,7 +106,7 @@ fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 7] {
     [
         age(row.since_ms),
         waiter,
-        lock.name.to_owned(),
+        escape(lock.name),
         lock.waiters.to_string(),
         holder,
         token,

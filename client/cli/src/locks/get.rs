@@ -9,7 +9,7 @@ use lockstep_inspect::timestamp::{ago, left, rfc3339};
 use lockstep_wire::request::Mode;
 
 use crate::connection::ClusterArgs;
-use crate::output::{GRACE_PERIOD_NOTICE, format_claimant, format_client, print};
+use crate::output::{GRACE_PERIOD_NOTICE, escape, format_claimant, format_client, print};
 
 /// Show the holders, waiters and delays of a lock.
 #[derive(Args, Debug)]
@@ -35,7 +35,11 @@ pub(crate) async fn run(args: GetArgs) -> Result<u8, Error> {
     if args.all {
         fetch_remaining(&args, &mut lock).await?;
     }
-    print(&if args.json { lock_json(&args.name, &lock).to_string() } else { describe(&args.name, &lock) });
+    print(&if args.json {
+        lock_json(&args.name, &lock).to_string()
+    } else {
+        describe(&escape(&args.name), &lock)
+    });
     Ok(0)
 }
 

@@ -11,7 +11,7 @@ use lockstep_inspect::table;
 use lockstep_inspect::timestamp::{ago, format_duration, rfc3339};
 
 use crate::connection::ClusterArgs;
-use crate::output::{format_claimant, format_label, print};
+use crate::output::{escape, format_claimant, format_label, print};
 
 /// Show the recent holders of a lock, newest first.
 ///
@@ -40,7 +40,7 @@ pub(crate) async fn run(args: HistoryArgs) -> Result<u8, Error> {
     print(&if args.json {
         as_json(&args.name, &lock, &history).to_string()
     } else {
-        describe(&args.name, &lock, &history)
+        describe(&escape(&args.name), &lock, &history)
     });
     Ok(0)
 }

@@ -227,10 +227,8 @@ async fn run_once(
             } else if let (Some(client), Some(hold)) =
                 (client.get(), holds.iter().min_by_key(|it| it.safe_until()))
                 && clock::until(hold.session().safe_until()) <= 2 * task.margin
-                // The reason has been printed already.
-                && hold.session().condition() != Condition::Ended(LossReason::Ended(EndReason::Revoked))
             {
-                report_missed_renewal(client, hold.name()).await;
+                report_missed_renewal(client, hold).await;
             }
             if args.options.lock_delay.is_some() {
                 holds.iter().for_each(Hold::abandon);
@@ -261,8 +259,13 @@ async fn run_once(
 }
 
 /// Blames the cell only if it fails a probe, because a pause of this process also looks like a missing reply.
-async fn report_missed_renewal(client: &Client, name: &str) {
+async fn report_missed_renewal(client: &Client, hold: &Hold) {
+    let name = hold.name();
     let Ok(cause) = client.last_error(name).await else { return };
+    // The driver has answered, so it has also published why the session ended.
+    if hold.session().condition() == Condition::Ended(LossReason::Ended(EndReason::Revoked)) {
+        return;
+    }
     if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, client.get(name)).await {
         print_stderr(
             "the session was not renewed in time, but the cluster responds now; this process was paused, or \

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;
 use crate::exit;
-use crate::output::{format_client, print, print_stderr};
+use crate::output::{escape, format_client, print, print_stderr};
 
 /// List, inspect or end client sessions.
 #[derive(Args, Debug)]
@@ -121,6 +121,7 @@ async fn show(client: &Client, session: SessionName, is_json: bool) -> Result<u8
 
 fn describe_claim(claim: &ClaimInfo) -> String {
     let ClaimInfo { mode, token, since_ms, name, .. } = claim;
+    let name = escape(name);
     let since = match ago(*since_ms) {
         Some(ago) => format!(" since {} ({ago})", rfc3339(*since_ms)),
         None => String::new(),

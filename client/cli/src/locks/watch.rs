@@ -173,11 +173,13 @@ fn describe(change: &Change) -> String {
                 Mode::Permits(permits) => format!("semaphore, {permits} permits"),
                 Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
             };
+            let name = escape(name);
             format!("{name} is held ({mode}) by {client}{value}, token {token}, {id}\n")
         }
         Change::Ended { name, token, reason, session, acquire_id, delay_ms } => {
             let id = format_claimant(*session, *acquire_id);
             let delay = if *delay_ms > 0 { format!("; delayed, {}", left(*delay_ms)) } else { String::new() };
+            let name = escape(name);
             format!("{name} hold ended: {}, token {token}, {id}{delay}\n", reason.name())
         }
     }

@@ -33,10 +33,12 @@ use crate::output::print_stderr;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to connect.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the client to report why a lock was lost.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The lock under which a command runs.
 pub(crate) trait Lease {
-    /// Returns the time until which the lock is held without further renewals.
+    /// Returns the time until which the lock is held without further renewals, or 0 once it is lost.
     fn safe_until(&self) -> Time;
     /// Resolves when the lock is permanently lost.
     fn lost(&self) -> impl Future<Output = LossReason>;
@@ -154,7 +156,9 @@ async fn monitor(
         let until = lease.safe_until();
         if until != sent_deadline {
             sent_deadline = until;
-            request(&mut requests, Request::Deadline(until)).await;
+            // The supervisor would blame a deadline of 0 on a missed renewal.
+            request(&mut requests, if until == Time(0) { Request::Kill } else { Request::Deadline(until) })
+                .await;
         }
         if !has_yielded && lease.is_release_requested() {
             has_yielded = true;
@@ -172,6 +176,14 @@ async fn monitor(
                 Some(Report::Ended { code, is_interrupted, is_stopped }) => {
                     if let Some(terminal) = &terminal {
                         terminal.reclaim().await;
+                    }
+                    // A loss clears the deadline before its reason is known.
+                    if is_stopped
+                        && !is_lost
+                        && sent_deadline == Time(0)
+                        && let Ok(reason) = tokio::time::timeout(REASON_TIMEOUT, lost).await
+                    {
+                        print_stderr(&format!("lock lost ({reason}); the command was killed"));
                     }
                     return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
                 }

@@ -324,3 +324,9 @@ fn groups_are_compared_with_each_other() {
     assert!(alone(3, "other:1", 0).contains(expected));
     assert!(alone(4, "other:1", 7).contains("differs between nodes {1, 2, 3} and {4}"));
 }
+
+#[test]
+fn member_without_an_address_degrades_the_cluster() {
+    let text = report(healthy_except(1, |leader| leader.members[2].address.clear()), 1);
+    assert!(text.contains("does not know the address of node 3"), "{text}");
+}

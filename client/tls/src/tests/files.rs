@@ -115,3 +115,22 @@ fn unsupported_algorithms_are_named_with_alternatives() {
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
     }
 }
+
+#[test]
+fn expired_root_is_named_and_a_leaf_must_not_be_a_ca() {
+    let key = || KeyPair::generate().unwrap();
+    let root = CertifiedIssuer::self_signed(authority("root", 2400), key()).unwrap();
+    let old_root = CertifiedIssuer::self_signed(authority("old root", 2001), key()).unwrap();
+    let (ca, leaf_key, mut leaf) = (Ca::new("prod"), key(), node());
+    let options = ca.server_options();
+    fs::write(&options.ca, root.pem() + &old_root.pem()).unwrap();
+    fs::write(&options.key, leaf_key.serialize_pem()).unwrap();
+    fs::write(&options.cert, leaf.signed_by(&leaf_key, &root).unwrap().pem()).unwrap();
+    let warning = ServerTls::load(options.clone()).unwrap().warning();
+    assert!(warning.ends_with("expired at 2001-01-01T00:00:00Z: \"CN=old root\""), "{warning}");
+
+    leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    fs::write(&options.cert, leaf.signed_by(&leaf_key, &root).unwrap().pem()).unwrap();
+    let error = ServerTls::load(options).map(drop).unwrap_err().to_string();
+    assert!(error.contains("is marked as a CA"), "{error}");
+}

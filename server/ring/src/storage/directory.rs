@@ -40,10 +40,21 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if `path` is not an accessible directory.
+    /// Fails if `path` is not an accessible directory, or its files belong to another user.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty())?;
+        // Recovery would take an unreadable superblock for a damaged one.
+        let superblock = FileName::Superblock.to_string();
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        if let Err(Errno::ACCESS) = rustix::fs::openat(&directory, &superblock, flags, Mode::empty()) {
+            let owner = rustix::fs::statat(&directory, &superblock, AtFlags::empty())?.st_uid;
+            let message = format!(
+                "permission denied: the files belong to uid {owner}. If the server should run as the current user, \
+                 change their owner with `chown -R`"
+            );
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        }
         let bounce = AlignedBuf::zeroed(BOUNCE_BYTES);
         Ok(Self { path: path.to_owned(), directory, is_locked: false, files: BTreeMap::new(), bounce })
     }

@@ -1,4 +1,4 @@
-//! Finds the backups to restore, and the highest epoch that the buckets have seen.
+//! Finds the backups to restore, and the highest epoch that the stores have seen.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -54,20 +54,26 @@ impl Sources {
         let mut prefixes = Vec::from_iter(configured.cloned());
         let mut backups = Vec::new();
         for path in paths {
-            let path = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
+            let (path, url) = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
                 Some(url) => {
                     let url = runtime.block_on(resolve(url))?;
-                    prefixes.extend(prefix_of(&url).filter(|prefix| !prefixes.contains(prefix)));
-                    url.to_string().into()
+                    (url.to_string().into(), Some(url))
                 }
-                None => path.clone(),
+                None => (path.clone(), ObjectUrl::local(path).ok()),
             };
+            prefixes.extend(url.as_ref().and_then(prefix_of).filter(|prefix| !prefixes.contains(prefix)));
             backups.push(Source { file: open_backup(&path)?, path });
         }
         check_compatible(&backups)?;
         let mut used = UsedEpoch::default();
         for Source { path, file } in &backups {
             used = used.max(UsedEpoch { epoch: file.header().epoch(), evidence: path.display().to_string() });
+        }
+        if prefixes.is_empty() {
+            print_stderr(
+                "warning: without a `[backup]` location, this command cannot see the epochs of earlier restores. \
+                 Unless the new epoch is above all of them, fences will fall",
+            );
         }
         for prefix in prefixes {
             // The node's clients may remember the fences of any cluster that has used its prefix.
@@ -179,7 +185,9 @@ async fn epoch_in(prefix: &ObjectUrl, cluster: Option<ClusterId>) -> Result<Epoc
     let listing = async { highest_epoch(&*open_store(prefix)?, prefix, cluster).await };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
         Ok(epoch) => epoch.map_err(|error| error.message),
-        Err(_) => Err(format!("{prefix}: no reply within {LIST_TIMEOUT:?}; check the AWS_* variables")),
+        Err(_) => Err(format!(
+            "{prefix}: no reply within {LIST_TIMEOUT:?}; check the mount, or the AWS_* variables"
+        )),
     }
 }
 

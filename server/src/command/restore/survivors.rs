@@ -40,7 +40,7 @@ enum Finding {
 }
 
 /// The findings by client address.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Survivors(BTreeMap<String, Finding>);
 
 impl Survivors {

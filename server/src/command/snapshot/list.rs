@@ -1,4 +1,6 @@
-//! `lockstep snapshot list`: shows the complete backups in a bucket.
+//! `lockstep snapshot list`: shows the complete backups in a bucket or directory.
+
+use std::path::PathBuf;
 
 use clap::Args;
 use lockstep_cli::{block_on, print};
@@ -12,15 +14,16 @@ use crate::backup::open_store;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 
-/// List the backups in a bucket, oldest first.
+/// List the backups in a bucket or directory, oldest first.
 ///
 /// Shows the objects that start and end like a complete backup; `lockstep snapshot verify` checks the rest.
 /// The AWS_* environment variables select the endpoint, region and credentials.
 #[derive(Args, Debug)]
 pub(super) struct ListArgs {
-    /// s3://BUCKET or s3://BUCKET/PREFIX.
+    /// A directory, s3://BUCKET or s3://BUCKET/PREFIX.
     // Parsed later, because clap quotes an invalid value.
-    url: String,
+    #[arg(value_name = "DIR|URL")]
+    location: PathBuf,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
@@ -31,7 +34,8 @@ pub(super) fn run(args: &ListArgs) -> u8 {
 }
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let prefix: ObjectUrl = args.url.parse().map_err(Failure::usage)?;
+    let url = ObjectUrl::from_path(&args.location).transpose();
+    let prefix = url.unwrap_or_else(|| ObjectUrl::local(&args.location)).map_err(Failure::usage)?;
     let backups = find(&*open_store(&prefix)?, &prefix).await?;
     print(&if args.json { as_json(&backups) } else { describe(&backups) });
     Ok(())

@@ -51,14 +51,16 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// fails, the output is incomplete and cannot be restored.
 ///
 /// A backup to S3 is streamed and then read back. The AWS_* environment variables select the endpoint, region
-/// and credentials. If the URL ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup below it.
+/// and credentials.
+///
+/// Below a directory, or a URL that ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup.
 /// The command then refuses if the prefix shows that the cluster was reformatted or restored with an old epoch.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
-    /// Output file, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.
-    #[arg(value_name = "FILE|URL")]
+    /// Output file, existing directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.
+    #[arg(value_name = "FILE|DIR|URL")]
     file: PathBuf,
-    /// After saving to s3://BUCKET/PREFIX/, delete all but the newest N backups of this cluster and epoch.
+    /// After saving to a directory or prefix, delete all but the newest N backups of this cluster and epoch.
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
     /// Run as a node's background job, and save nothing if the newest backup is younger than this.
@@ -72,7 +74,7 @@ pub(super) struct SaveArgs {
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
-    /// Overwrite the file if it exists.
+    /// Overwrite the file, unless it is a backup of another cluster or of a higher epoch.
     #[arg(long)]
     force: bool,
     /// Print JSON (64-bit integers as strings).
@@ -146,12 +148,16 @@ async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
         #[cfg(not(target_os = "linux"))]
         let is_partial = args.cell.is_some();
         if is_partial {
-            return Err(Failure::usage("--cell and --data need a full object name, such as s3://BUCKET/KEY"));
+            return Err(Failure::usage(
+                "--cell and --data need a full object name, such as DIR/FILE or s3://BUCKET/KEY",
+            ));
         }
         return save_to_series(args, prefix).await;
     }
     if args.keep.is_some() {
-        return Err(Failure::usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
+        return Err(Failure::usage(
+            "--keep needs a directory, or a URL that ends with a slash, such as s3://BUCKET/PREFIX/",
+        ));
     }
     let file = args.file.display().to_string();
     let saved = |(header, summaries)| Saved { header, file, summaries, entry: None, deleted: Vec::new() };

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lockstep_client::admin::{StatusInfo, provision, status_of};
+use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
+use lockstep_client::core::NodeInfo;
 use lockstep_client::{Credentials, Error};
-use lockstep_core::provision::Backups;
+use lockstep_core::provision::{Backups, Peers};
 use lockstep_node::{NodeAddress, NodeError};
-use lockstep_wire::{CellId, ClusterId, Epoch, NodeId};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
 
 use crate::config::{ServeConfig, Unattended};
@@ -16,24 +17,39 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The address of a node with data, and its status in one of its cells.
+type Reply<'a> = (&'a str, Result<StatusInfo, Error>);
+
 /// Keeps querying the initial members, and logs and publishes the advice. Returns only on failure.
 pub(super) async fn publish(
     settings: &ServeConfig,
     unattended: &Unattended,
     mut backups: watch::Receiver<Backups>,
+    peers: watch::Receiver<Peers>,
     advice: watch::Sender<String>,
 ) -> NodeError {
     let credentials = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
         Ok(tls) => Credentials { tls: tls.flatten(), token: None },
         Err(error) => return error.into(),
     };
-    let others =
-        settings.node.nodes.iter().map(|node| &*node.client).filter(|it| *it != unattended.own.client);
+    let own = &unattended.own;
+    let initial: Vec<String> = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let mut logged_at = Instant::now();
     loop {
-        let replies = join_all(others.clone().map(|address| query(address, &credentials))).await;
-        let replies: Vec<_> = replies.into_iter().flatten().collect();
-        let text = advise(&unattended.own, &replies, &backups.borrow_and_update());
+        let replies = query_others(&initial, own, &credentials).await;
+        let text = match find_group(&replies, own, &credentials).await {
+            Some(group) => {
+                let members = query_others(&group, own, &credentials).await;
+                advise_member(own, &members).unwrap_or_else(|| {
+                    format!(
+                        "the data directory is empty, but a member had this address, and no other node of its group \
+                         confirms that; run `lockstep health --endpoints {}`",
+                        endpoints(&replies)
+                    )
+                })
+            }
+            None => advise(own, &replies, &backups.borrow_and_update(), &peers.borrow()),
+        };
         if advice.send_replace(text.clone()) != text || logged_at.elapsed() >= REPEAT_INTERVAL {
             tracing::warn!("{text}");
             logged_at = Instant::now();
@@ -42,11 +58,46 @@ pub(super) async fn publish(
     }
 }
 
-/// Returns `None` unless a node with data is at `address`. It may refuse to report its status.
-async fn query<'a>(
-    address: &'a str,
+async fn query_others<'a>(
+    addresses: &'a [String],
+    own: &NodeAddress,
     credentials: &Credentials,
-) -> Option<(&'a str, Result<StatusInfo, Error>)> {
+) -> Vec<Reply<'a>> {
+    let others = addresses.iter().filter(|address| **address != own.client);
+    join_all(others.map(|address| query(address, credentials))).await.into_iter().flatten().collect()
+}
+
+/// Asks a node for the cells that it does not host, and returns the members of one that lists this node's address.
+async fn find_group(
+    replies: &[Reply<'_>],
+    own: &NodeAddress,
+    credentials: &Credentials,
+) -> Option<Vec<String>> {
+    let (address, _) = replies.first()?;
+    let describe = async |cell| match members_of(
+        address,
+        (ClusterId::default(), cell),
+        QUERY_TIMEOUT,
+        credentials,
+    )
+    .await
+    {
+        Ok(members) => Some(NodeInfo::from(members)),
+        Err(Error::NotHosted { node, .. }) => Some(*node),
+        Err(_) => None,
+    };
+    let NodeInfo { cells, hosted, .. } = describe(CellId(0)).await?;
+    for cell in CellSet::all(cells).without(hosted).iter() {
+        let members = describe(cell).await?.members;
+        if members.contains(&own.client) {
+            return Some(members);
+        }
+    }
+    None
+}
+
+/// Returns `None` unless a node with data is at `address`. It may refuse to report its status.
+async fn query<'a>(address: &'a str, credentials: &Credentials) -> Option<Reply<'a>> {
     let None = provision(address, None, QUERY_TIMEOUT, credentials).await.ok()? else { return None };
     let status = |cell| status_of(address, (ClusterId::default(), cell), QUERY_TIMEOUT, credentials);
     let mut reply = status(CellId(0)).await;
@@ -58,28 +109,47 @@ async fn query<'a>(
     Some((address, reply))
 }
 
-fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)], backups: &Backups) -> String {
-    let address = &own.client;
-    let endpoints = replies.iter().map(|(address, _)| *address).collect::<Vec<_>>().join(",");
-    let statuses = replies.iter().filter_map(|(_, status)| status.as_ref().ok());
-    let restored = statuses.clone().find(|it| it.role == "bootstrapping" && it.lineage.epoch > Epoch(0));
-    let newest = statuses.filter(|it| it.role != "bootstrapping").max_by_key(|it| it.committed);
-    let caveat = match newest {
-        Some(status) if status.leader == NodeId(0) => {
-            ". That needs a leader, and there is none now. If a majority has lost its data, follow \"Recover \
-             from quorum loss\" in the operations guide instead"
-        }
-        _ => "",
+fn endpoints(replies: &[Reply<'_>]) -> String {
+    replies.iter().map(|(address, _)| *address).collect::<Vec<_>>().join(",")
+}
+
+fn newest<'a>(replies: &'a [Reply<'_>]) -> Option<&'a StatusInfo> {
+    let statuses = replies.iter().flat_map(|(_, status)| status);
+    statuses.filter(|status| status.role != "bootstrapping").max_by_key(|status| status.committed)
+}
+
+/// Returns `None` unless the replies list a member at this node's address.
+fn advise_member(own: &NodeAddress, replies: &[Reply<'_>]) -> Option<String> {
+    let status = newest(replies)?;
+    let node = status.members.iter().find(|member| member.address == own.client)?.node;
+    let caveat = if status.leader == NodeId(0) {
+        ". That needs a leader, and there is none now. If a majority has lost its data, follow \"Recover from quorum \
+         loss\" in docs/ops/restore.md instead"
+    } else {
+        ""
     };
-    match newest.map(|status| status.members.iter().find(|member| member.address == *address)) {
-        Some(Some(member)) => format!(
-            "the data directory is empty, but node {0} had this address. If its data is lost, run `lockstep \
-             members replace {0} {address} --endpoints {endpoints}`{caveat}",
-            member.node
-        ),
-        Some(None) => format!(
+    Some(format!(
+        "the data directory is empty, but node {node} had this address. If its data is lost, run `lockstep members \
+         replace {node} {} --endpoints {}`{caveat}",
+        own.client,
+        endpoints(replies)
+    ))
+}
+
+fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups, peers: &Peers) -> String {
+    let address = &own.client;
+    let endpoints = endpoints(replies);
+    let mut statuses = replies.iter().flat_map(|(_, status)| status);
+    let restored = statuses.find(|it| it.role == "bootstrapping" && it.lineage.epoch > Epoch(0));
+    // An initial member that `init` has just formatted dials too.
+    let stranger = peers.describe_stranger(ClusterId::default()).filter(|_| replies.is_empty());
+    match advise_member(own, replies).or(stranger.map(|it| format!("the data directory is empty, but {it}")))
+    {
+        Some(text) => text,
+        None if newest(replies).is_some() => format!(
             "the data directory is empty and this node is not a member; run `lockstep members add {address} \
-             --endpoints {endpoints}`. For a new group, list it in `lockstep cells move` instead"
+             --endpoints {endpoints}`, with --group if there are several. For a new group, list it in `lockstep \
+             cells move` instead"
         ),
         None if restored.is_some() => {
             "the data directory is empty, and another member was restored from a backup; \

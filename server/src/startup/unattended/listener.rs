@@ -4,11 +4,11 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
-use lockstep_core::provision::{Backups, Rejection, authorize, validate};
+use lockstep_core::provision::{Backups, Peers, Rejection, authorize, validate};
 use lockstep_net::{Connection, Event, Failure, Service};
 use lockstep_node::acceptor::{Handshakes, Ingress};
 use lockstep_tls::{Channel, Established};
@@ -41,6 +41,8 @@ pub(super) struct Waiting {
     pub(super) admins: Vec<NodeAdmin>,
     pub(super) nonce: u64,
     pub(super) backups: watch::Receiver<Backups>,
+    pub(super) peers: watch::Sender<Peers>,
+    pub(super) started_at: Instant,
     /// The first valid assignment takes this.
     pub(super) order: Mutex<Option<oneshot::Sender<Order>>>,
 }
@@ -84,6 +86,9 @@ impl Waiting {
         let (mut assembler, mut rest) = (Assembler::default(), &plaintext[..]);
         let first = assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX).ok()??;
         let hello = Hello::decode(first.body).ok().filter(|_| first.header.kind == kind::HELLO)?;
+        if port == Port::Peer && !hello.peer_address.is_empty() {
+            self.peers.send_modify(|peers| peers.on_hello(hello.cluster, hello.peer_address));
+        }
         let access = authorize(&self.admins, &transport, hello.credentials);
         let (cluster, incarnation, timing) = (ClusterId::default(), Incarnation([0; 16]), Timing::default());
         let nobody = Identity {
@@ -111,8 +116,9 @@ impl Waiting {
             members: Rows::Slice(&members),
         };
         let backups = self.backups.borrow().clone();
+        let peers = self.peers.borrow().clone();
         let reply = match access.and_then(|()| {
-            if body.is_empty() { self.check_empty() } else { self.assign(&node, &backups, &body) }
+            if body.is_empty() { self.check_empty() } else { self.assign(&node, &backups, &peers, &body) }
         }) {
             Ok(()) => ProvisionReply::Accepted(node),
             Err((status, detail)) => ProvisionReply::Rejected(status, detail),
@@ -137,11 +143,13 @@ impl Waiting {
         &self,
         node: &EmptyNode<'_>,
         backups: &'a Backups,
+        peers: &'a Peers,
         body: &[u8],
     ) -> Result<(), Rejection<'a>> {
         const MALFORMED: Rejection<'_> = (Status::Invalid, "the assignment is malformed");
         let assignment = Assignment::decode(body).map_err(|_| MALFORMED)?;
         validate(node, backups, &assignment)?;
+        peers.validate(&assignment, self.started_at.elapsed().as_millis().try_into().unwrap_or(u64::MAX))?;
         let contacts = assignment.contacts.iter().map(|contact| NodeTable {
             id: contact.node.0,
             client: contact.client_address.to_owned(),

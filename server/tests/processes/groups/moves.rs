@@ -31,7 +31,7 @@ fn move_keeps_holds_waits_and_watches_and_deletes_the_old_replica() {
     cli.ok("snapshot save backup");
     assert!(has_snapshot(&fleet, 1, 0) && has_snapshot(&fleet, 1, 1));
 
-    fleet.move_cells(1, "1", &[2]);
+    assert!(fleet.move_cells(1, "1", &[2]).contains("it is in use by cell 0; keep it running"));
     wait_until("the snapshot is deleted", WAIT_TIMEOUT, || (!has_snapshot(&fleet, 1, 1)).then_some(()));
     assert!(has_snapshot(&fleet, 1, 0));
     let groups = cli.json("cells")["groups"].take();
@@ -60,7 +60,7 @@ fn move_finishes_although_the_command_is_killed_at_every_step() {
     let is_finished = (0..=18).any(|_| {
         targets.rotate_left(1);
         let mut command = fleet.run_until_step(1, &fleet.move_line("0-1", &targets), 2);
-        !command.is_running() && expect_exit(command, 0, "these nodes host no cell").code == Some(0)
+        !command.is_running() && expect_exit(command, 0, "no cell needs it").code == Some(0)
     });
     assert!(is_finished);
     (0..2).for_each(|cell| fleet.assert_members(cell, &targets));
@@ -76,6 +76,7 @@ fn move_is_aborted_or_finished_with_other_targets() {
     fleet.start_nodes(&[3, 4]);
     add_targets(&fleet, &line);
     cli.prints("cells", "a move or membership change of cell 1 is in progress");
+    cli.eventually("health", 1, "cell 1: node 3 is a learner");
     let other_cell = fleet.move_line("0", &[3, 4]);
     cli.fails(&format!("{other_cell} --abort"), 70, "is in use by cell 1");
     fleet.wipe(4);
@@ -96,7 +97,7 @@ fn move_is_aborted_or_finished_with_other_targets() {
     fleet.kill(4);
     fleet.start_nodes(&[3, 5]);
     cli.fails(&format!("{line} --timeout 2s"), 69, &format!("{} is unreachable", fleet.client(4)));
-    cli.prints(&fleet.move_line("1", &[3, 5]), "cell 1: moved to nodes 7 and 8");
+    cli.prints(&(fleet.move_line("1", &[3, 5]) + " --allow-fewer-voters"), "cell 1: moved to nodes 7 and 8");
     fleet.assert_members(1, &[3, 5]);
 }
 
@@ -105,8 +106,10 @@ fn invalid_move_names_its_cause_and_changes_nothing() {
     let (mut fleet, foreign) = (Fleet::start(2, 2), Cluster::start(1));
     fleet.start_nodes(&[3]);
     let (cli, member, empty) = (fleet.cli(1), fleet.client(2), fleet.client(3));
-    let plan =
-        cli.prints(&format!("cells move 1 --to {empty} --dry-run"), &format!("format {empty} as node 3"));
+    let plan = cli.prints(
+        &format!("cells move 1 --to {empty} --allow-fewer-voters --dry-run"),
+        &format!("format {empty} as node 3"),
+    );
     assert!(plan.contains("cell 1: 4 steps\n  add node 3 as a learner\n"), "{plan}");
     let mapped = format!("[::ffff:{}]:{}", empty.ip(), empty.port());
     for (arguments, code, cause) in [
@@ -120,6 +123,7 @@ fn invalid_move_names_its_cause_and_changes_nothing() {
         (format!("1 --to {empty},{} --timeout 1s", free_port()), 69, "is unreachable"),
         (format!("1 --to {empty},{empty}"), 2, "listed twice"),
         (format!("1 --to {empty},{mapped}"), 70, "listed twice"),
+        (format!("1 --to {empty}"), 70, "has 2 voters, but would have only 1"),
         (format!("1-2 --to {empty}"), 2, "cell 2 does not exist"),
     ] {
         cli.fails(&format!("cells move {arguments}"), code, cause);
@@ -195,4 +199,46 @@ fn secured_cells_move_to_unattended_and_hand_formatted_nodes() {
         70,
         "pass --host-cells",
     );
+}
+
+#[test]
+fn learner_does_not_let_a_move_drop_voters() {
+    let mut fleet = Fleet::start(2, 1);
+    fleet.start_nodes(&[3]);
+    fleet.cli(1).ok(&format!("members add {}", fleet.client(3)));
+    fleet.cli(1).fails(&fleet.move_line("0", &[1]), 70, "has 2 voters, but would have only 1");
+}
+
+#[test]
+fn replica_that_missed_a_move_does_not_make_its_target_disposable() {
+    let mut fleet = Fleet::start(3, 2);
+    let cli = fleet.cli(1).at(&[1, 2, 3].map(|node| fleet.client(node)));
+    cli.eventually("health", 0, "healthy");
+    fleet.kill(3);
+    fleet.start_nodes(&[4]);
+    add_targets(&fleet, &(fleet.move_line("0-1", &[4]) + " --allow-fewer-voters"));
+    for change in ["promote 4", "remove 3", "remove 2", "remove 1"] {
+        assert!(!cli.ok(&format!("members --cell 0 {change}")).contains("delete"));
+    }
+    (1..=2).for_each(|node| await_retired(fleet.process(node), 1));
+    fleet.kill(4);
+    fleet.start_nodes(&[3]);
+    await_stderr(fleet.process(3), "serving");
+
+    let target = fleet.client(4);
+    cli.eventually("cells --timeout 1s", 69, &format!("{target}  unreachable\n  CELL  LEADER     SESSIONS"));
+    let output = cli.fails(&(fleet.move_line("1", &[4]) + " --abort"), 70, "is in use by cell 0");
+    assert!(!output.contains("delete"), "{output:?}");
+}
+
+#[test]
+fn wiped_node_of_a_later_group_gives_the_same_advice_as_health() {
+    let mut fleet = Fleet::start(1, 2);
+    fleet.move_cells(1, "1", &[2, 3, 4]);
+    fleet.wipe(4);
+    fleet.start_nodes(&[4]);
+    let command = format!("members replace 4 {}", fleet.client(4));
+    assert!(!await_stderr(fleet.process(4), &command).contains("members add"));
+    fleet.cli(1).eventually("health", 1, &command);
+    fleet.cli(1).prints(&command, "node 5 replaced node 4");
 }

@@ -111,6 +111,11 @@ fn survivor_halts_once_it_has_reached_a_restored_node() {
     fleet.kill(1);
     offline.fails(&serve, 78, "the cluster has been restored with epoch 1");
     offline.fails(&format!("snapshot save stale --data {}", fleet.name(2)), 70, "restored with epoch 1");
+
+    // "A node has halted" in docs/ops/restore.md.
+    std::fs::rename(fleet.data(2).join("directory"), offline.path("evidence")).unwrap();
+    fleet.start_nodes(&[2]);
+    fleet.cli(2).eventually("health --cell 1", 0, "healthy");
 }
 
 #[test]
@@ -127,6 +132,8 @@ fn survivor_is_never_accepted_as_a_new_node() {
     fleet.cli(2).eventually("members --cell 1", 0, "leader");
 
     let survivor = fleet.client(2);
+    let both = fleet.cli(3).at(&[survivor, fleet.client(3)]);
+    both.expect("health", 2, &format!("a lower epoch is still running at {survivor}"));
     for line in [
         fleet.move_line("1", &[2]),
         format!("members add {survivor}"),

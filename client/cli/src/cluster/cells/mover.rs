@@ -3,7 +3,6 @@
 //! The command keeps no state. Before each step it reads the cell's committed members and plans again, so a rerun
 //! resumes. Every target is a learner of every cell, and has caught up, before the first one is promoted.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -14,9 +13,10 @@ use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::{CellId, CellSet, NodeId};
 use serde_json::json;
 
-use super::validate::{explain, validate};
+use super::validate::{validate, validate_voter_count};
 use super::{format_nodes, plan};
 use crate::cluster::members::apply::apply_to_cell;
+use crate::cluster::members::disposal::{Disposal, Subject};
 use crate::cluster::members::survey::Survey;
 use crate::cluster::members::target::{Target, assign_ids, format_empty};
 use crate::cluster::members::validate::check_skipped_ids;
@@ -40,6 +40,9 @@ pub(super) struct MoveArgs {
     /// Comma-separated client addresses of the targets, which become the only members of these cells.
     #[arg(long, required = true, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = parse_endpoint)]
     to: Vec<String>,
+    /// Allow fewer targets than a cell has voters. The cell then tolerates fewer failures.
+    #[arg(long)]
+    allow_fewer_voters: bool,
     /// Check the move and print its steps, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -81,14 +84,16 @@ pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool
     }
     if let Err(failure) = checked.execute(cluster, Instant::now() + options.wait).await {
         let code = failure.report();
+        let flag = if options.allow_fewer_voters { " --allow-fewer-voters" } else { "" };
         print_stderr(&format!(
-            "move incomplete; to resume, run `lockstep cells move {cells} --to {}`. If a target is lost, list \
+            "move incomplete; to resume, run `lockstep cells move {cells} --to {}{flag}`. If a target is lost, list \
              an empty node in its place",
             to.join(",")
         ));
         return Ok(code);
     }
-    print(&checked.describe_result(is_json));
+    let disposal = Disposal::check(cluster, checked.former_members()).await;
+    print(&checked.describe_result(&disposal, is_json));
     Ok(0)
 }
 
@@ -112,18 +117,13 @@ impl Move {
         let staying = survey.views().filter(|view| !options.cells.contains(view.cell));
         let highest = targets.iter().map(|target| target.node).max().unwrap_or_default();
         check_skipped_ids(cluster, &survey, staying, &cells, highest).await?;
+        if !options.allow_fewer_voters {
+            validate_voter_count(&cells, &targets)?;
+        }
         Ok(Move { survey, cells, targets })
     }
 
     fn warn(&self) {
-        let count = self.targets.len();
-        let shrinking =
-            self.cells.iter().filter(|view| !view.is_unfinished() && view.members.members.len() > count);
-        let shrinking: CellSet = shrinking.map(|view| view.cell).collect();
-        if !shrinking.is_empty() {
-            let voters = pluralize(count as u64, "voter");
-            print_stderr(&format!("warning: {} will have only {voters}", describe_cells(shrinking)));
-        }
         let silent: CellSet =
             self.survey.cells.iter().filter(|it| it.view.is_err()).map(|it| it.cell).collect();
         if !silent.is_empty() && self.targets.iter().any(|target| target.hosted().is_none()) {
@@ -163,8 +163,7 @@ impl Move {
     ) -> Result<(), Failure> {
         loop {
             let view = query_settled(cluster, cell).await?;
-            let steps =
-                plan::steps(&view, &self.targets).map_err(|error| explain(&view, &self.targets, error))?;
+            let steps = plan::steps(&view, &self.targets).map_err(|error| format!("cell {cell}: {error}"))?;
             if !should_continue(&steps) {
                 return Ok(());
             }
@@ -202,60 +201,43 @@ impl Move {
         lines.join("\n")
     }
 
-    /// Returns the former members that no cell lists any more. One that an earlier run removed is known only by id.
-    fn idle_nodes(&self) -> BTreeMap<NodeId, Option<&str>> {
-        let mut former = BTreeMap::new();
-        for member in self.cells.iter().flat_map(|view| &view.members.members) {
+    /// Returns the members that have left, except those whose address a target has taken.
+    fn former_members(&self) -> Vec<Subject> {
+        let members = self.cells.iter().flat_map(|view| &view.members.members);
+        let mut former = Vec::new();
+        for member in members.clone() {
             if !plan::is_target(&self.targets, member.node) {
-                former.insert(member.node, Some(member.client_address.as_str()));
-            } else if member.replaces != NodeId(0) {
-                former.entry(member.replaces).or_default();
+                former.push(Subject::from(member));
+            } else if member.replaces != NodeId(0) && members.clone().all(|it| it.node != member.replaces) {
+                former.push(Subject { node: member.replaces, incarnation: None, address: String::new() });
             }
         }
-        let moved = self.moved();
-        former.retain(|node, address| match address {
-            Some(address) => {
-                let is_reused = self.targets.iter().any(|target| target.has_address(address));
-                !is_reused && self.survey.cells_at(address).without(moved).is_empty()
-            }
-            None => self
-                .survey
-                .cells
-                .iter()
-                .all(|located| located.view.as_ref().is_ok_and(|view| view.member(*node).is_none())),
-        });
+        former.retain(|subject| !self.targets.iter().any(|target| target.has_address(&subject.address)));
         former
     }
 
-    fn describe_result(&self, is_json: bool) -> String {
-        let (moved, idle) = (self.moved(), self.idle_nodes());
+    fn describe_result(&self, disposal: &Disposal, is_json: bool) -> String {
+        let moved = self.moved();
         let is_changed = self.cells.iter().any(|view| {
             view.members.members.len() != self.targets.len()
                 || self.targets.iter().any(|it| !view.is_voter(it.node))
         });
         if is_json {
             let cells: Vec<u16> = moved.iter().map(|cell| cell.0).collect();
-            let idle: Vec<_> =
-                idle.iter().map(|(node, client)| json!({ "node": node.0, "client": client })).collect();
+            let as_json = |Subject { node, address, .. }: &Subject| json!({ "node": node.0, "client": (!address.is_empty()).then_some(address) });
+            let idle: Vec<_> = disposal.disposable().map(as_json).collect();
             return json!({ "cells": cells, "targets": self.targets_json(), "idle": idle, "changed": is_changed })
                 .to_string();
         }
         let nodes = format_nodes(self.targets.iter().map(|target| target.node));
         let outcome = if is_changed { format!("moved to {nodes}") } else { format!("already on {nodes}") };
         let addresses: Vec<&str> = self.targets.iter().map(|target| &*target.client_address).collect();
-        let mut text = format!(
-            "{}: {outcome}\nadd the new nodes to your clients' endpoints: {}\n",
+        format!(
+            "{}: {outcome}\nadd the new nodes to your clients' endpoints: {}\n{}",
             describe_cells(moved),
-            addresses.join(",")
-        );
-        if idle.is_empty() {
-            return text + "keep the other nodes running: they still host cells";
-        }
-        text += "these nodes host no cell; once no client lists them, stop them and delete their data directories:";
-        for (node, address) in idle {
-            text += format!("\n  node {node}  {}", address.unwrap_or_default()).trim_end();
-        }
-        text
+            addresses.join(","),
+            disposal.describe()
+        )
     }
 }
 
@@ -299,14 +281,9 @@ async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
     } else if removals.is_empty() {
         print(&format!("{}: no target is a member; nothing was changed", describe_cells(options.cells)));
     } else {
-        // Any other target may be in use elsewhere.
         let removed = removals.iter().filter_map(|(view, node)| view.member(*node));
-        let removed: BTreeSet<&str> = removed.map(|member| &*member.client_address).collect();
-        print(&format!(
-            "{}: move aborted\nbefore you reuse these nodes, stop them and delete their data directories: {}",
-            describe_cells(options.cells),
-            Vec::from_iter(removed).join(", ")
-        ));
+        let disposal = Disposal::check(cluster, removed.map(Subject::from)).await;
+        print(&format!("{}: move aborted\n{}", describe_cells(options.cells), disposal.describe()));
     }
     0
 }
@@ -320,7 +297,6 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellVi
             addresses.push(target.client_address);
         }
     }
-    // The targets are wiped afterwards, so no cell may need them.
     for address in &addresses {
         let others = survey.cells_at(address).without(options.cells);
         if !others.is_empty() {

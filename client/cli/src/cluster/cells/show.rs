@@ -1,6 +1,5 @@
 //! Output of `lockstep cells`: each group's nodes, and the leader and load of its cells.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
@@ -42,6 +41,7 @@ struct CellRow<'a> {
 
 /// A node of a group.
 struct NodeRow<'a> {
+    /// Empty if the responding member does not know it.
     address: &'a str,
     /// `None` if no member of the group responded.
     member: Option<&'a MemberDetailInfo>,
@@ -103,17 +103,23 @@ impl CellRow<'_> {
 /// Returns a group's nodes in id order.
 fn nodes<'a>(group: &'a Group, cells: &[CellRow<'a>]) -> Vec<NodeRow<'a>> {
     let unknown = |address| NodeRow { address, member: None, is_reachable: false, learning: Vec::new() };
-    let mut nodes: BTreeMap<&str, NodeRow<'a>> =
-        group.addresses.iter().map(|it| (&**it, unknown(it))).collect();
+    let mut nodes: Vec<NodeRow<'a>> = Vec::new();
     for view in cells.iter().filter_map(|row| row.view) {
         for member in &view.members.members {
-            let Some(row) = nodes.get_mut(&*member.client_address) else { continue };
-            row.member = Some(member);
-            row.is_reachable |= member.is_reachable;
-            row.learning.extend((!member.is_voter).then_some(view.cell));
+            let is_same = |row: &NodeRow<'_>| {
+                row.address == member.client_address && row.member.is_some_and(|it| it.node == member.node)
+            };
+            let index = nodes.iter().position(is_same).unwrap_or_else(|| {
+                nodes.push(NodeRow { member: Some(member), ..unknown(&*member.client_address) });
+                nodes.len() - 1
+            });
+            nodes[index].is_reachable |= member.is_reachable;
+            nodes[index].learning.extend((!member.is_voter).then_some(view.cell));
         }
     }
-    let mut nodes: Vec<NodeRow<'a>> = nodes.into_values().collect();
+    if nodes.is_empty() {
+        nodes.extend(group.addresses.iter().map(|address| unknown(address)));
+    }
     nodes.sort_by_key(|row| row.member.map(|member| member.node));
     nodes
 }
@@ -126,7 +132,8 @@ fn describe(group: &Group, cells: &[CellRow<'_>]) -> String {
         states.extend(
             (!row.learning.is_empty()).then(|| format!("learner of {}", format_cells(&row.learning))),
         );
-        [node, row.address.to_owned(), states.join("; ")]
+        let address = if row.address.is_empty() { "address unknown" } else { row.address };
+        [node, address.to_owned(), states.join("; ")]
     });
     let cell_rows = cells.iter().map(|row| {
         let leader = row.leader().map_or("no leader".to_owned(), |leader| format!("node {leader}"));

@@ -4,7 +4,7 @@ use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
 use lockstep_wire::{CellSet, NodeId};
 
 use super::plan::{describe, steps};
-use super::validate::validate;
+use super::validate::{validate, validate_voter_count};
 use crate::cluster::members::target::{State, Target};
 use crate::cluster::members::tests::{groups_with_one_id, member, survey, view};
 use crate::cluster::members::view::CellView;
@@ -62,6 +62,10 @@ fn rerun_continues_the_plan_and_keeps_enough_voters() {
             for (index, step) in all.iter().enumerate() {
                 assert_eq!(steps(&view, &targets).as_deref(), Ok(&all[index..]));
                 assert_eq!((check(&view, &targets), view.is_unfinished()), (Ok(()), index > 0));
+                if count >= voters || index <= usize::from(count) {
+                    let checked = validate_voter_count(std::slice::from_ref(&view), &targets);
+                    assert_eq!(checked.is_ok(), count >= voters, "step {index} of {all:?}");
+                }
                 apply(&mut view, step);
                 let left = view.members.members.iter().filter(|member| member.is_voter).count();
                 assert!(left >= usize::from(voters.min(count)), "{all:?}");
@@ -131,4 +135,14 @@ fn groups_with_the_same_id_move_only_separately() {
     assert!(validate(&survey, &cells, &[empty(6)]).unwrap_err().contains("both have the id 4"));
     assert_eq!(validate(&survey, &cells[..1], &[empty(6)]), Ok(()));
     assert!(validate(&survey, &cells[..1], &[formatted(5)]).is_err(), "a member of the other group");
+}
+
+#[test]
+fn unusable_target_is_not_wiped_while_a_cell_may_need_it() {
+    let mut cells = [view(0, 5, &[1, 2, 3]), view(1, 5, &[1, 2, 3])];
+    let advice =
+        |cells: &[CellView]| validate(&survey(cells.to_vec()), &cells[..1], &[formatted(4)]).unwrap_err();
+    assert!(advice(&cells).contains("delete its data"));
+    cells[1].members.leader = NodeId(0);
+    assert!(advice(&cells).contains("the members of cell 1; keep its data"));
 }

@@ -8,7 +8,7 @@ use lockstep_wire::{CellSet, NodeId};
 use super::plan;
 use crate::cluster::members::describe_cells;
 use crate::cluster::members::survey::Survey;
-use crate::cluster::members::target::{Target, WIPE};
+use crate::cluster::members::target::Target;
 use crate::cluster::members::view::CellView;
 
 /// Checks that `cells` can move to `targets`, whose ids must have been assigned.
@@ -22,7 +22,7 @@ pub(super) fn validate(survey: &Survey, cells: &[CellView], targets: &[Target]) 
     validate_source_ids(cells)?;
     let mut is_finished = true;
     for view in cells {
-        let steps = plan::steps(view, targets).map_err(|error| explain(view, targets, error))?;
+        let steps = plan::steps(view, targets).map_err(|error| explain(survey, view, targets, error))?;
         is_finished &= steps.is_empty();
     }
     if is_finished { Ok(()) } else { validate_voters(cells, targets) }
@@ -54,7 +54,11 @@ fn validate_hosted(survey: &Survey, moved: CellSet, target: &Target) -> Result<(
              the cells that it was started with"
         )
     } else {
-        format!("{endpoint} was formatted for {hosted}, not {}; {WIPE}", describe_cells(moved))
+        format!(
+            "{endpoint} was formatted for {hosted}, not {}; {}",
+            describe_cells(moved),
+            target.reuse_advice(survey)
+        )
     })
 }
 
@@ -95,15 +99,35 @@ fn validate_voters(cells: &[CellView], targets: &[Target]) -> Result<(), String>
     Ok(())
 }
 
+/// Refuses a move that would leave a cell with fewer voters, and so with fewer copies of its data.
+pub(super) fn validate_voter_count(cells: &[CellView], targets: &[Target]) -> Result<(), String> {
+    for view in cells {
+        let members = &view.members.members;
+        // A voter that awaits its removal is counted as its replacement.
+        let is_replaced = |node| members.iter().any(|member| member.replaces == node);
+        let voters = members.iter().filter(|member| member.is_voter && !is_replaced(member.node)).count();
+        if targets.len() < voters {
+            return Err(format!(
+                "cell {} has {voters} voters, but would have only {}, and all other members would delete their \
+                 replicas. List more targets. If you accept the lower fault tolerance, pass --allow-fewer-voters",
+                view.cell,
+                targets.len()
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Explains why a cell has no plan.
-pub(super) fn explain(view: &CellView, targets: &[Target], error: MembershipError) -> String {
+fn explain(survey: &Survey, view: &CellView, targets: &[Target], error: MembershipError) -> String {
     let cell = view.cell;
-    let unusable = |node| targets.iter().find(|target| target.node == node).map_or("", |it| &it.endpoint);
     match error {
         MembershipError::IdTaken { node, .. } => {
+            let target = targets.iter().find(|target| target.node == node).expect("only targets are added");
             format!(
-                "{} is node {node}, an id that cell {cell} has already used or skipped; {WIPE}",
-                unusable(node)
+                "{} is node {node}, an id that cell {cell} has already used or skipped; {}",
+                target.endpoint,
+                target.reuse_advice(survey)
             )
         }
         MembershipError::Full => format!(

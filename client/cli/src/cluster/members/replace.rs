@@ -14,6 +14,7 @@ use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, CellSet, NodeId};
 use serde_json::json;
 
+use super::disposal::{Disposal, Subject};
 use super::survey::Survey;
 use super::target::{Target, assign_ids, format_empty};
 use super::validate::{check_skipped_ids, to_membership};
@@ -97,13 +98,9 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"));
     } else {
         // A new node at the same address may also use the same directory.
-        let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
-        let advice = if is_elsewhere {
-            format!("; stop node {old} and delete its data directory")
-        } else {
-            String::new()
-        };
-        print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
+        let removed = cells.iter().filter_map(|view| view.member(old)).filter(|_| steps == DEFAULT_ORDER);
+        let advice = Disposal::check(&args.cluster, removed.map(Subject::from)).await.describe();
+        print(&format!("{}: node {new} replaced node {old}\n{advice}", format_cells(&all)));
     }
     Ok(0)
 }

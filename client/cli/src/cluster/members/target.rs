@@ -13,14 +13,15 @@ use lockstep_wire::provision::{Assignment, Contact};
 use lockstep_wire::{CellId, CellSet, ClusterId, Incarnation, NodeId, Rows, Status};
 
 use super::Failure;
+use super::disposal::Subject;
 use super::survey::{Survey, contacts};
 use super::validate::join_error;
 use super::view::{CellView, Located};
 use crate::cluster::init::ATTEMPT_TIMEOUT;
 use crate::output::print_stderr;
 
-/// The advice for a node that cannot join as it is formatted.
-pub(crate) const WIPE: &str = "delete its data directory and prepare it again";
+/// The advice for a [disposable](super::disposal) node that cannot join as it is formatted.
+const WIPE: &str = "delete its data directory and prepare it again";
 
 /// What a node said about itself.
 #[derive(Clone, Debug)]
@@ -128,6 +129,19 @@ impl Target {
         survey.views().filter_map(|view| view.member(self.node)).any(|it| it.incarnation == self.incarnation)
     }
 
+    /// Returns the advice for a formatted node that cannot join as it is.
+    pub(crate) fn reuse_advice(&self, survey: &Survey) -> String {
+        let subject = Subject {
+            node: self.node,
+            incarnation: Some(self.incarnation),
+            address: self.client_address.clone(),
+        };
+        match subject.usage(survey).objection() {
+            Some(objection) => format!("pass an empty node instead: {objection}"),
+            None => WIPE.to_owned(),
+        }
+    }
+
     /// Checks that no member of a cell other than `own` has the node's address or id.
     pub(crate) fn check_unused(&self, survey: &Survey, own: CellSet) -> Result<(), String> {
         let Target { endpoint, node, .. } = self;
@@ -143,8 +157,9 @@ impl Target {
                 && !self.is_member(survey)
             {
                 return Err(format!(
-                    "{endpoint} was formatted as node {node}, which is the id of {}; {WIPE}",
-                    other.client_address
+                    "{endpoint} was formatted as node {node}, which is the id of {}; {}",
+                    other.client_address,
+                    self.reuse_advice(survey)
                 ));
             }
         }
@@ -251,6 +266,7 @@ pub(crate) async fn format_empty(
             hosted,
             contacts: Rows::Slice(&contacts),
             ignores_backups: false,
+            ignores_peers: false,
         };
         provision(endpoint, Some(assignment), cluster.timeout, &cluster.credentials).await?;
         print_stderr(&format!("formatting {endpoint} as node {node}"));

@@ -253,25 +253,20 @@ fn not_bootstrapped_cell_is_reported() {
 fn add_reports_only_committed_roles() {
     let learner = "node 4 added as a learner; run `lockstep members promote 4` to make it a voter";
     let mut before = view(0, 3, &[1, 2, 3]);
-    assert_eq!(describe_result(&add(4), &before, false), learner);
-    assert_eq!(describe_result(&add(3), &before, false), "node 3 is already a voter");
+    assert_eq!(describe_result(&add(4), &before), learner);
+    assert_eq!(describe_result(&add(3), &before), "node 3 is already a voter");
     before.members.is_changing = true;
     let unsure = "node 3 is already a member; run `lockstep members` to see its role";
-    assert_eq!(describe_result(&add(3), &before, false), unsure, "the promotion may be rolled back");
+    assert_eq!(describe_result(&add(3), &before), unsure, "the promotion may be rolled back");
 }
 
 #[test]
 fn removal_is_reported_per_cell() {
     let before = [view(0, 4, &[1, 2, 3, 4]), view(2, 4, &[1, 2, 3])];
-    let expected = "cell 0: node 4 permanently removed; stop it and delete its data directory
+    let expected = "cell 0: node 4 permanently removed
 cell 1: node 4 was never a member; skipped
 cell 2: node 4 is not a member and its id is retired; nothing to do";
-    assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)], false), expected);
-    let alone = describe_results(&remove(4), &before[..1], &[], true);
-    assert_eq!(
-        alone,
-        "cell 0: node 4 permanently removed from this cell; keep it running until it has left all cells"
-    );
+    assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)]), expected);
 }
 
 #[test]

@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use lockstep_wire::{CellId, SnapshotId};
 
 use super::SaveArgs;
-use crate::backup::file::BackupWriter;
+use crate::backup::file::{BackupWriter, is_stream};
 use crate::backup::format::{BackupEncoder, BackupHeader};
+use crate::backup::listing::identify;
 use crate::backup::open_store;
+use crate::backup::store::ErrorKind;
 use crate::backup::transfer::Upload;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
@@ -30,6 +32,11 @@ impl Output {
         url: Option<ObjectUrl>,
         header: &BackupHeader,
     ) -> Result<Output, Failure> {
+        if args.force && !is_stream(&args.file) {
+            let existing =
+                url.clone().map_or_else(|| ObjectUrl::local(&args.file), Ok).map_err(Failure::usage)?;
+            check_replaceable(&existing, header).await?;
+        }
         let Some(url) = url else {
             let writer = BackupWriter::create(&args.file, header, args.force);
             return Ok(Output::Local(Some(writer.map_err(write_error(&args.file))?), args.file.clone()));
@@ -84,6 +91,30 @@ impl Output {
             upload.discard().await;
         }
     }
+}
+
+/// Refuses to replace a complete backup that `header` does not continue. A job that runs against a recreated cluster
+/// would otherwise destroy the backup that should have been restored.
+async fn check_replaceable(url: &ObjectUrl, header: &BackupHeader) -> Result<(), Failure> {
+    let store = open_store(url)?;
+    let object = match store.head(url).await {
+        Err(error) if error.kind == ErrorKind::Gone => return Ok(()),
+        result => result?,
+    };
+    let Some(old) = identify(&*store, &[object]).await?.pop().map(|backup| backup.header) else {
+        return Ok(());
+    };
+    if old.cluster == header.cluster && old.epoch() <= header.epoch() && !old.conflicts_with(header) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "nothing was saved: {url} is a backup of cluster {} in epoch {}, which the source (cluster {} in epoch {}) \
+         does not continue; check the endpoints, or choose another name",
+        old.cluster,
+        old.epoch(),
+        header.cluster,
+        header.epoch()
+    )))
 }
 
 fn write_error(file: &Path) -> impl Fn(io::Error) -> Failure {

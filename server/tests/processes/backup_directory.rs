@@ -1,0 +1,168 @@
+//! Backups in a directory, and the ways in which a restore or `init` could start a second history.
+
+use std::os::unix::fs::{MetadataExt, chown};
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cli::{Cli, await_stderr, number};
+use crate::cluster::Cluster;
+use crate::support::groups::Fleet;
+use crate::{WAIT_TIMEOUT, wait_until};
+
+const NOBODY: u32 = 65_534;
+
+/// One node that saves a backup every second, and keeps two.
+fn start_with_schedule() -> Fleet {
+    let mut fleet = Fleet::configure(1, 2, "backup = { url = 'ROOT/backups', interval = '1s', keep = 2 }");
+    std::fs::create_dir(fleet.offline().path("backups")).unwrap();
+    fleet.init(1);
+    fleet
+}
+
+fn list(cli: &Cli) -> Vec<Value> {
+    cli.json("snapshot list backups")["backups"].as_array().unwrap().clone()
+}
+
+fn await_backup(cli: &Cli, epoch: u16) -> Value {
+    let is_wanted = |backup: &Value| backup["epoch"] == epoch && backup["verified"] == true;
+    wait_until("a verified backup", WAIT_TIMEOUT, || list(cli).into_iter().find(is_wanted))
+}
+
+fn fence(cli: &Cli) -> u64 {
+    cli.eventually("lock /ls/demo/job -- sh -c echo $LOCKSTEP_FENCE", 0, "").stdout.trim().parse().unwrap()
+}
+
+fn restore_line(fleet: &Fleet, arguments: &str) -> String {
+    format!("restore --config config --name {} --grace 0s {arguments}", fleet.name(1))
+}
+
+#[test]
+fn directory_has_the_schedule_retention_and_guards_of_a_bucket() {
+    let mut fleet = start_with_schedule();
+    let cli = fleet.cli(1);
+    let first = await_backup(&cli, 0);
+    wait_until("retention", WAIT_TIMEOUT, || {
+        list(&cli).iter().all(|it| it["url"] != first["url"]).then_some(())
+    });
+    let before = fence(&cli);
+    fleet.wipe(1);
+    fleet.start_nodes(&[1]);
+    cli.fails("init", 70, "has backups");
+
+    let old = await_backup(&cli, 0);
+    cli.ok(&restore_line(&fleet, "--epoch 5 backups"));
+    assert!(fence(&cli) > before);
+    await_backup(&cli, 5);
+    fleet.wipe(1);
+    // The file's own path leads to the later epoch.
+    cli.write("config", &cli.read("config").replace("backup = ", "# "));
+    let again = restore_line(&fleet, &format!("--epoch 5 {}", old["url"].as_str().unwrap()));
+    cli.fails(&again, 70, "epoch 5 is not above epoch 5");
+
+    std::fs::copy(old["url"].as_str().unwrap(), cli.path("copy")).unwrap();
+    cli.fails(&restore_line(&fleet, "--epoch 4 copy"), 0, "cannot see the epochs of earlier restores");
+    fleet.start_nodes(&[1]);
+    cli.eventually("snapshot save backups --keep 1", 70, "fences went back");
+}
+
+#[test]
+fn missing_directory_is_neither_created_nor_taken_for_an_empty_one() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.fails("snapshot save backups/", 70, "is mounted");
+    cli.fails("snapshot list backups", 70, "is mounted");
+    assert!(!cli.path("backups").exists());
+}
+
+#[test]
+fn force_does_not_replace_the_backup_of_another_cluster() {
+    let (first, second) = (Cluster::start(1), Cluster::start(1));
+    let cli = Cli::of(&first);
+    cli.ok("snapshot save backup");
+    cli.at(&second.endpoints()).fails(
+        "snapshot save --force backup",
+        70,
+        &format!("of cluster {}", first.id),
+    );
+    cli.prints("snapshot inspect backup", &first.id);
+}
+
+#[test]
+fn root_leaves_no_files_that_the_service_cannot_read() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    std::fs::create_dir(cli.path("backups")).unwrap();
+    if chown(cli.path("backups"), Some(NOBODY), None).is_err() {
+        return lockstep_local::skip("needs root");
+    }
+    let saved = cli.json("snapshot save backups");
+    assert!(number(&saved["bytes"]) > 0);
+    let file = cli.path(saved["file"].as_str().unwrap());
+    assert!(file.ancestors().take(3).all(|path| path.metadata().unwrap().uid() == NOBODY));
+
+    // Without these capabilities, root is denied like any other user.
+    cluster.kill(0);
+    chown(cli.path("data-1/superblock"), Some(NOBODY), None).unwrap();
+    let mut serve = cli.command("setpriv");
+    serve.arg("--bounding-set=-dac_override,-dac_read_search").arg(lockstep_local::program());
+    let stderr = serve.args(["serve", "--check", "--config", "node-1.toml"]).output().unwrap().stderr;
+    let stderr = String::from_utf8_lossy(&stderr);
+    assert!(stderr.contains("belong to uid 65534") && !stderr.contains("damaged"), "{stderr}");
+
+    cluster.wipe();
+    std::fs::create_dir(cli.path("data-1")).unwrap();
+    chown(cli.path("data-1"), Some(NOBODY), None).unwrap();
+    cli.fails("restore --config node-1.toml --epoch 1 --grace 0s backups", 70, "belongs to uid 65534");
+}
+
+/// Follows "Restore from volume snapshots" in docs/ops/restore.md.
+#[test]
+fn volume_snapshots_are_restored_with_higher_fences() {
+    let mut fleet = Fleet::start(1, 1);
+    let cli = fleet.cli(1);
+    fleet.kill(1);
+    assert!(
+        Command::new("cp").arg("-a").arg(fleet.data(1)).arg(cli.path("volume")).status().unwrap().success()
+    );
+    fleet.start_nodes(&[1]);
+    let latest = fence(&cli);
+    fleet.wipe(1);
+    cli.ok("snapshot save --data volume saved");
+    cli.ok(&restore_line(&fleet, "--epoch 1 saved"));
+    fleet.start_nodes(&[1]);
+    assert!(fence(&cli) > latest);
+}
+
+#[test]
+fn drill_on_a_decommissioned_machine_leaves_production_running() {
+    let mut fleet = start_with_schedule();
+    fleet.move_cells(1, "0", &[2]);
+    fleet.move_cells(1, "1", &[3]);
+    fleet.wipe(1);
+    let (drill, production) = (fleet.cli(1), fleet.cli(2));
+    production.ok("snapshot save backup");
+    drill.fails(&restore_line(&fleet, "--epoch 1 backup"), 70, "pass --drill");
+    drill.prints(&restore_line(&fleet, "--epoch 1 --drill backup"), "--drill backup");
+    fleet.start_nodes(&[1]);
+    drill.eventually("health", 0, "restore drill");
+    assert_eq!(fence(&drill) >> 48, 1);
+
+    // Each production node dials its former contact within three exchanges.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    production.eventually("health", 0, "healthy");
+    assert!(list(&production).iter().all(|backup| backup["epoch"] == 0));
+}
+
+#[test]
+fn init_refuses_while_a_group_of_an_earlier_cluster_dials() {
+    let mut fleet = Fleet::start(1, 2);
+    fleet.move_cells(1, "1", &[2]);
+    fleet.wipe(1);
+    fleet.start_nodes(&[1]);
+    let (cli, peer) = (fleet.cli(1), format!("the peer \"{}:", fleet.name(2)));
+    cli.fails("init", 70, &peer);
+    await_stderr(fleet.process(1), &peer);
+    cli.prints("init --ignore-peers", "initialized");
+    cli.at(&[fleet.client(1), fleet.client(2)]).expect("health", 2, "several clusters");
+}
