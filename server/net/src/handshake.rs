@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_tls::{ChannelError, Established, Inbound, ServerState};
-use tokio::io::{AsyncWriteExt, Interest};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -126,9 +127,9 @@ async fn exchange_in_turns(
     let steps = async {
         let mut has_replied = false;
         loop {
-            // This also sees a FIN behind unread input. After the reply, that input may be an alert to log, or a
+            // After the reply, the input before a FIN may be an alert to log, or a
             // request from a client that has closed only its own direction.
-            if !has_replied && stream.ready(Interest::READABLE).await?.is_read_closed() {
+            if !has_replied && has_hung_up(stream) {
                 return Err(Failure::Closed);
             }
             let (progress, output) = read_and_step(stream, &mut step);
@@ -150,6 +151,11 @@ async fn exchange_in_turns(
         outcome = steps => outcome,
         _ = &mut place.eviction => Err(Failure::Evicted),
     }
+}
+
+/// Whether a FIN or a reset has arrived, even behind unread input. The runtime's readiness can lag behind the socket.
+fn has_hung_up(stream: &TcpStream) -> bool {
+    poll(&mut [PollFd::new(stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
 }
 
 /// Deducts the duration of `io` from `time_left`, and fails if that runs out.
