@@ -113,6 +113,8 @@ pub struct Link<T> {
     /// Since when input is due. The reply to a ping does not count, because a deposed leader sends one too.
     silent_since: Option<Time>,
     path_test: Option<PathTest>,
+    /// Whether a ping is overdue.
+    is_unresponsive: bool,
     events: VecDeque<LinkEvent<T>>,
 }
 
@@ -133,6 +135,7 @@ impl<T> Link<T> {
             unanswered: 0,
             silent_since: None,
             path_test: None,
+            is_unresponsive: false,
             events: VecDeque::new(),
         }
     }
@@ -206,6 +209,7 @@ impl<T> Link<T> {
         match self.path_test {
             Some(PathTest::Ping(at)) if at <= now => self.ping(now),
             Some(PathTest::Redial(at)) if at <= now => {
+                self.is_unresponsive = true;
                 self.dialer.redial(now);
                 self.path_test = Some(PathTest::Redial(now.plus_ms(self.dialer.pacing.stagger_ms_max())));
             }
@@ -335,6 +339,12 @@ impl<T> Link<T> {
         self.dialer.member.is_some()
     }
 
+    /// Returns whether the link is ready, and its member has not missed a ping. A link keeps a silent connection until
+    /// it has a better one.
+    pub fn is_responsive(&self) -> bool {
+        self.is_ready() && !self.is_unresponsive
+    }
+
     /// The cells that the connected member hosts.
     pub(super) fn hosted(&self) -> CellSet {
         self.dialer.member.as_ref().map(|member| member.hosted).unwrap_or_default()
@@ -374,6 +384,7 @@ impl<T> Link<T> {
                     self.unanswered = 0;
                     self.silent_since = None;
                     self.path_test = None;
+                    self.is_unresponsive = false;
                     LinkEvent::Lost(self.in_flight.take_sorted().into_iter().map(|(_, it)| it.tag).collect())
                 }
                 DialerEvent::Retrying(count) => LinkEvent::Retrying(count),
@@ -386,6 +397,7 @@ impl<T> Link<T> {
     fn end_silence(&mut self) {
         if self.silent_since.take().is_some() {
             self.path_test = None;
+            self.is_unresponsive = false;
             self.dialer.stop_probing();
         }
     }
@@ -393,6 +405,7 @@ impl<T> Link<T> {
     fn on_path_confirmed(&mut self, now: Time) {
         if matches!(self.path_test, Some(PathTest::Redial(_))) {
             self.path_test = Some(PathTest::Ping(self.after_half_timeout(now)));
+            self.is_unresponsive = false;
             self.dialer.cancel_redial();
         }
     }

@@ -327,7 +327,7 @@ impl Relay {
     /// Returns the current counters.
     pub fn stats(&self) -> Stats {
         let connected =
-            self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_ready()));
+            self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_responsive()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
         Stats { is_ready: cells_connected > 0, cells_connected, ..self.stats }
     }
@@ -338,7 +338,7 @@ impl Relay {
             return Some(self.discovery.last_error());
         }
         self.cells.iter().enumerate().find_map(|(cell, links)| {
-            let uplink = links.uplinks.iter().find(|uplink| !uplink.link.is_ready())?;
+            let uplink = links.uplinks.iter().find(|uplink| !uplink.link.is_responsive())?;
             Some(format!("cell {cell}: {}", uplink.link.last_error()))
         })
     }
