@@ -97,6 +97,12 @@ impl OpenAttempts {
         }
     }
 
+    /// Drops the Hellos that are still queued for a connection that has closed.
+    pub(super) fn cancel_sends(&mut self, closed: ConnectionId) {
+        self.actions
+            .retain(|action| !matches!(action, Action::Send { connection, .. } if *connection == closed));
+    }
+
     /// Removes an attempt without closing its connection.
     pub(super) fn take(&mut self, connection: ConnectionId) -> Option<Attempt> {
         let index = self.list.iter().position(|it| it.connection == connection)?;

@@ -254,6 +254,7 @@ impl Dialer {
     }
 
     pub(super) fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.attempts.cancel_sends(connection);
         if !self.is_current(connection) {
             self.on_attempt_failed(connection, reason, now);
         } else if self.pacing.retries > 0 {

@@ -325,7 +325,9 @@ fn connection_that_answers_before_its_replacement_is_kept() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
     let (connection, request) = (script.current(), script.send());
     script.run(20_000, |_, address| address != "1:1");
+    assert!(script.link.is_ready() && !script.link.is_responsive());
     script.reply_to(request);
+    assert!(script.link.is_responsive());
     assert_eq!((script.current(), script.open.len()), (connection, 1));
 }
 
