@@ -7,8 +7,6 @@ mod check_host;
 mod dev;
 mod failure;
 #[cfg(target_os = "linux")]
-mod format;
-#[cfg(target_os = "linux")]
 mod logging;
 #[cfg(target_os = "linux")]
 mod proxy;
@@ -58,8 +56,6 @@ pub(crate) enum Command {
     #[cfg(target_os = "linux")]
     CheckHost(check_host::CheckHostArgs),
     #[cfg(target_os = "linux")]
-    Format(format::FormatArgs),
-    #[cfg(target_os = "linux")]
     Restore(restore::RestoreArgs),
     #[cfg(target_os = "linux")]
     Serve(serve::ServeArgs),
@@ -77,8 +73,6 @@ impl Command {
             Command::Client(command) => command.run(),
             #[cfg(target_os = "linux")]
             Command::Dev(args) => report_server_exit(dev::run(&args)),
-            #[cfg(target_os = "linux")]
-            Command::Format(args) => format::run(&args),
             #[cfg(target_os = "linux")]
             Command::Serve(args) => serve::run(&args),
             #[cfg(target_os = "linux")]

@@ -1,21 +1,19 @@
 //! Parses and validates the TOML configuration of `lockstep serve` into a [`NodeConfig`].
 //!
-//! Every validation error names the key and the expected value. Only an unattended node's name depends on the
-//! host.
+//! Every validation error names the key and the expected value. All nodes can share one file.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+mod cluster;
+
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
-use lockstep_node::format::{DEFAULT_CELLS, Sizing};
-use lockstep_node::{NodeAddress, NodeConfig, ShardCount, ShardCpus, Timing};
+use lockstep_node::{NodeAddress, NodeConfig, ShardCpus, Timing};
 use lockstep_ring::IoMode;
 use lockstep_tls::ServerOptions;
-use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::{NodeId, Placement};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
+use self::cluster::ClusterTable;
+pub(crate) use self::cluster::{LocalNode, NodeArgs, NodeTable, check_nodes};
 use crate::backup::schedule::BackupConfig;
 
 /// An error loading the configuration.
@@ -49,26 +47,6 @@ pub(crate) enum ConfigError {
     },
 }
 
-/// The `[unattended]` settings of one node.
-#[derive(Clone, Debug)]
-pub(crate) struct Unattended {
-    /// The node's name.
-    pub(crate) name: String,
-    /// Its addresses, and its id as an initial member or else 0.
-    pub(crate) own: NodeAddress,
-    /// The cell count to format with.
-    pub(crate) cells: u16,
-    /// The shard count and segment size to format with.
-    pub(crate) sizing: Sizing,
-}
-
-impl Unattended {
-    /// The placement that formatting `data` would choose now.
-    pub(crate) fn placement(&self, data: &Path) -> Placement {
-        Placement::new(self.cells, ShardCount::choose(data, self.cells, &self.sizing).count)
-    }
-}
-
 /// A node's configuration and listen addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct ServeConfig {
@@ -92,8 +70,8 @@ pub(crate) struct ServeConfig {
     pub(crate) backup: Option<BackupConfig>,
     /// The embedded proxy, if any.
     pub(crate) proxy: Option<ProxyTable>,
-    /// The settings for an unattended start, if enabled. `node` then describes the initial members.
-    pub(crate) unattended: Option<Unattended>,
+    /// This node's name and addresses. Until its directory is open, `node` describes the initial members.
+    pub(crate) local: LocalNode,
 }
 
 /// The `[proxy]` table.
@@ -115,11 +93,9 @@ pub(crate) struct ProxyTable {
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
     data: PathBuf,
-    node: Option<u16>,
+    name: Option<String>,
     io: Option<String>,
     shard_cpus: Option<String>,
-    #[serde(default)]
-    join: bool,
     #[serde(default)]
     admins: Vec<String>,
     cell_memory_mib: Option<u32>,
@@ -133,20 +109,7 @@ struct ConfigFile {
     /// Parsed separately, because a parser error quotes its line, which may be a misplaced secret.
     backup: Option<toml::Table>,
     proxy: Option<ProxyTable>,
-    #[serde(default)]
-    nodes: Vec<NodeTable>,
-    unattended: Option<UnattendedTable>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct UnattendedTable {
-    members: Vec<String>,
-    client: String,
-    peer: String,
-    cells: Option<u16>,
-    shards: Option<u16>,
-    segment_mib: Option<u16>,
+    cluster: ClusterTable,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -188,133 +151,41 @@ impl Default for TimingTable {
     }
 }
 
-#[derive(Debug, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NodeTable {
-    pub(crate) id: u16,
-    pub(crate) client: String,
-    pub(crate) peer: String,
-}
-
-/// Stands for an unattended node's name in the strings of its configuration.
+/// Stands for the node's name in the strings of its configuration.
 const NAME: &str = "{name}";
 
 type InvalidKey = (String, String);
 
-/// Former settings, removed because they could differ between nodes.
-const REMOVED_KEYS: [(&str, &str); 2] = [
-    ("routes", "no longer supported: namespaces are mapped to cells by hash; remove `routes`"),
-    ("cells", "no longer supported: the cell count is fixed by `lockstep format --cells`; remove `cells`"),
-];
-
-/// Reads and validates a configuration file. `name` identifies an unattended node, and defaults to the host
-/// name.
+/// Reads and validates a configuration file.
 ///
 /// Fails if the file is unreadable or malformed, or contains an invalid value.
-pub(crate) fn load(path: &Path, name: Option<&str>) -> Result<ServeConfig, ConfigError> {
+pub(crate) fn load(path: &Path, arguments: &NodeArgs) -> Result<ServeConfig, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-    let host = rustix::system::uname();
-    parse(path, &text, name.unwrap_or(&host.nodename().to_string_lossy()))
+    parse(path, &text, arguments, &rustix::system::uname().nodename().to_string_lossy())
 }
 
-fn parse(path: &Path, text: &str, name: &str) -> Result<ServeConfig, ConfigError> {
-    // Syntax errors are reported below, with their location.
-    let keys: toml::Table = toml::from_str(text).unwrap_or_default();
-    if let Some((key, reason)) = REMOVED_KEYS.iter().find(|(key, _)| keys.contains_key(*key)) {
-        let (path, key, reason) = (path.to_owned(), (*key).to_owned(), (*reason).to_owned());
-        return Err(ConfigError::Invalid { path, key, reason });
-    }
+fn parse(path: &Path, text: &str, arguments: &NodeArgs, host: &str) -> Result<ServeConfig, ConfigError> {
     let read = |text: &str| {
         toml::from_str::<ConfigFile>(text)
             .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: error.to_string() })
     };
     let invalid = |(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason };
-    let mut file = read(text)?;
-    let Some(table) = file.unattended.take() else { return check(file, None).map_err(invalid) };
-    let (unattended, nodes) = check_unattended(&file, &table, name).map_err(invalid)?;
-    check(ConfigFile { nodes, ..read(&text.replace(NAME, name))? }, Some(unattended)).map_err(invalid)
-}
-
-/// Returns the settings of the node `name`, and the initial members.
-fn check_unattended(
-    file: &ConfigFile,
-    table: &UnattendedTable,
-    name: &str,
-) -> Result<(Unattended, Vec<NodeTable>), InvalidKey> {
-    if file.node.is_some() || file.join || !file.nodes.is_empty() {
-        return invalid("unattended", "cannot be combined with `node`, `join` or `nodes`; remove them");
-    }
-    let is_name = |name: &str| {
-        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-    };
-    if let Some(name) = table.members.iter().map(String::as_str).chain([name]).find(|name| !is_name(name)) {
-        return invalid(
-            "unattended",
-            format!("invalid node name {name:?}: use letters, digits, `.`, `_` and `-`"),
-        );
-    }
-    for (key, template) in [("unattended.client", &table.client), ("unattended.peer", &table.peer)] {
-        if !template.contains(NAME) {
-            return invalid(key, format!("must contain {NAME}, as in \"{NAME}.example.com:7400\""));
-        }
-        split_address(key, &template.replace(NAME, name))?;
-    }
-    let cells = table.cells.unwrap_or(DEFAULT_CELLS);
-    for (key, value, max) in [
-        ("cells", table.cells, 64),
-        ("shards", table.shards, cells),
-        ("segment_mib", table.segment_mib, 1024),
-    ] {
-        if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
-            let unit = if key == "segment_mib" { " MiB" } else { "" };
-            return invalid(
-                format!("unattended.{key}"),
-                format!("must be between 1 and {max}{unit}, got {value}{unit}"),
-            );
-        }
-    }
-    let node = |(id, name): (u16, &str)| NodeTable {
-        id,
-        client: table.client.replace(NAME, name),
-        peer: table.peer.replace(NAME, name),
-    };
-    let members = (1..=u16::MAX).zip(table.members.iter().map(String::as_str));
-    let nodes: Vec<NodeTable> = members.clone().map(node).collect();
-    check_nodes(&nodes).or_else(|(_, reason)| invalid("unattended.members", reason))?;
-    let NodeTable { id, client, peer } = node(members.clone().find(|it| it.1 == name).unwrap_or((0, name)));
-    let own = NodeAddress { node: NodeId(id), client, peer };
-    let segment_bytes = table.segment_mib.map(|mib| u64::from(mib) << 20);
-    let sizing = Sizing { shards: table.shards, segment_bytes, cpus: check_shard_cpus(file)? };
-    Ok((Unattended { name: name.to_owned(), own, cells, sizing }, nodes))
-}
-
-fn check_shard_cpus(file: &ConfigFile) -> Result<Option<ShardCpus>, InvalidKey> {
+    let file = read(text)?;
+    let name = arguments.name.as_deref().or(file.name.as_deref()).unwrap_or(host);
     let cpus = file.shard_cpus.as_deref().map(str::parse::<ShardCpus>).transpose();
-    cpus.or_else(|error| invalid("shard_cpus", error.to_string()))
+    let cpus = cpus.map_err(|error| invalid(("shard_cpus".to_owned(), error.to_string())))?;
+    let (local, nodes) = file.cluster.check(name, arguments, cpus).map_err(invalid)?;
+    check(read(&text.replace(NAME, name))?, local, nodes).map_err(invalid)
 }
 
 fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, InvalidKey> {
     Err((key.into(), reason.into()))
 }
 
-fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig, InvalidKey> {
+fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
-    let nodes = check_nodes(&file.nodes)?;
-    let shard_cpus = check_shard_cpus(&file)?;
-    let own = match (&unattended, file.node) {
-        (Some(unattended), _) => unattended.own.clone(),
-        (None, None) => return invalid("node", "missing; set this node's id"),
-        (None, Some(id)) => match nodes.iter().find(|node| node.node.0 == id) {
-            Some(own) => own.clone(),
-            None => {
-                return invalid(
-                    "node",
-                    format!("node {id} is not listed in `nodes`; add it or correct the id"),
-                );
-            }
-        },
-    };
+    let own = &local.own;
     let client = file.listen.client.unwrap_or_else(|| own.client.clone());
     let peer = file.listen.peer.unwrap_or_else(|| own.peer.clone());
     let (_, port) = split_address("listen.client", &client)?;
@@ -335,9 +206,9 @@ fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig
         data: file.data,
         node: own.node,
         nodes,
-        is_joining: file.join,
+        is_joining: false,
         has_proxy: file.proxy.is_some(),
-        shard_cpus,
+        shard_cpus: local.sizing.cpus.clone(),
         admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,
@@ -379,7 +250,7 @@ fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig
         tls: file.tls,
         is_insecure: file.insecure,
         proxy: file.proxy,
-        unattended,
+        local,
     })
 }
 
@@ -441,45 +312,6 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
         );
     }
     Ok(Timing { heartbeat_ms, election_ms_min, election_ms_max, read_index_interval_ms, rebalance_delay_ms })
-}
-
-pub(crate) fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, InvalidKey> {
-    if tables.is_empty() || tables.len() > MEMBERS_MAX {
-        return invalid(
-            "nodes",
-            format!("expected 1 to {MEMBERS_MAX} nodes (typically 5), found {}", tables.len()),
-        );
-    }
-    let mut nodes: Vec<NodeAddress> = Vec::new();
-    let mut addresses = BTreeSet::new();
-    for (index, table) in tables.iter().enumerate() {
-        let key = |field: &str| format!("nodes[{index}].{field}");
-        if table.id == 0 {
-            return invalid(key("id"), "must be at least 1, got 0");
-        }
-        if nodes.iter().any(|node| node.node.0 == table.id) {
-            return invalid(key("id"), format!("duplicate node id {}", table.id));
-        }
-        for (field, address) in [("client", &table.client), ("peer", &table.peer)] {
-            let (host, port) = split_address(&key(field), address)?;
-            if port == 0 || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-                return invalid(
-                    key(field),
-                    format!(
-                        "cannot advertise {address}; use a reachable address here and put the bind \
-                         address in `listen`"
-                    ),
-                );
-            }
-            if !addresses.insert(address) {
-                return invalid(key(field), format!("duplicate address {address}"));
-            }
-        }
-        let (client, peer) = (table.client.clone(), table.peer.clone());
-        nodes.push(NodeAddress { node: NodeId(table.id), client, peer });
-    }
-    nodes.sort_by_key(|node| node.node);
-    Ok(nodes)
 }
 
 /// Splits `host:port`, stripping the brackets from an IPv6 host.

@@ -1,5 +1,4 @@
 //! The steps between a configuration file and a running node.
 
-pub(crate) mod origin;
+pub(crate) mod empty;
 pub(crate) mod proxy;
-pub(crate) mod unattended;

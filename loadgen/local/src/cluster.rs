@@ -2,7 +2,6 @@
 //!
 //! Ports are chosen outside the ephemeral range, so that a restarted node finds its ports free.
 
-use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -85,7 +84,7 @@ impl Cluster {
     /// Fallible version of [`Cluster::format_at`].
     ///
     /// # Errors
-    /// Fails if `lockstep format` fails or a configuration file cannot be written.
+    /// Fails if a data directory or a configuration file cannot be written.
     pub fn try_format_at(
         directory: TempDir,
         addresses: &[(SocketAddr, SocketAddr)],
@@ -118,20 +117,18 @@ impl Cluster {
         cluster
     }
 
-    /// Formats an additional node and starts it with `join = true`. Returns its index.
+    /// Starts an additional node that waits to join, as after an interrupted `members add`. Returns its index.
     pub fn add_node(&mut self, extra_config: &str) -> usize {
         self.add_node_at(free_port(), free_port(), extra_config)
     }
 
-    /// Like [`Cluster::add_node`], at the given addresses. A previous node at that client address is left out
-    /// of the new configuration.
+    /// Like [`Cluster::add_node`], at the given addresses.
     pub fn add_node_at(&mut self, client: SocketAddr, peer: SocketAddr, extra_config: &str) -> usize {
         let id = self.nodes.last().expect("a cluster has nodes").id + 1;
         let node = NodeSpec::new(self.directory.path(), id, client, peer);
         format(&node.data, id, Some(&self.id), self.layout, SEGMENT_MIB);
-        let others = self.nodes.iter().filter(|other| other.client != client).cloned();
-        let listed: Vec<NodeSpec> = others.chain([node.clone()]).collect();
-        std::fs::write(&node.config, config(&node, &listed, &format!("join = true\n{extra_config}")))
+        mark_joining(&node, &self.nodes);
+        std::fs::write(&node.config, config(&node, std::slice::from_ref(&node), extra_config))
             .expect("failed to write the config");
         self.nodes.push(node);
         self.processes.push(None);
@@ -263,14 +260,25 @@ impl Cluster {
     }
 }
 
-/// Renders a node's configuration file.
+/// Renders a node's configuration file. `nodes` are the initial members, in id order.
 pub fn config(node: &NodeSpec, nodes: &[NodeSpec], extra_config: &str) -> String {
-    let mut text = format!("data = {:?}\nnode = {}\n{extra_config}\n", node.data, node.id);
-    for NodeSpec { id, client, peer, .. } in nodes {
-        write!(text, "[[nodes]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\n")
-            .expect("writing to a String cannot fail");
-    }
-    text
+    let members = nodes.iter().map(|NodeSpec { id, client, peer, .. }| {
+        format!("  {{ name = 'n{id}', client = '{client}', peer = '{peer}' }},\n")
+    });
+    let members: String = members.collect();
+    format!(
+        "data = {:?}\nname = 'n{}'\ncluster.members = [\n{members}]\n{extra_config}\n",
+        node.data, node.id
+    )
+}
+
+/// Records in a formatted directory that its node joins `contacts`, as `lockstep members add` would.
+pub fn mark_joining(node: &NodeSpec, contacts: &[NodeSpec]) {
+    let contacts = contacts.iter().map(|NodeSpec { id, client, peer, .. }| {
+        format!("{{ id = {id}, client = '{client}', peer = '{peer}' }},")
+    });
+    let text = format!("name = 'n{0}'\nnode = {0}\nnodes = [{1}]\n", node.id, contacts.collect::<String>());
+    std::fs::write(node.data.join("join.toml"), text).expect("failed to write the contacts");
 }
 
 /// Returns a loopback address with an unused port.

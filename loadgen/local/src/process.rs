@@ -7,6 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lockstep_ring::storage::DataDirectory;
+use lockstep_wal::Superblock;
+use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
@@ -191,13 +194,13 @@ pub const fn layout(cells: u16, shards: u16) -> Layout {
     Layout { cells, shards }
 }
 
-/// Formats a data directory and returns the cluster id.
+/// Prepares a data directory as `lockstep init` would, but without a running node. Returns the cluster id.
 #[track_caller]
 pub fn format(data: &Path, node: u16, cluster: Option<&str>, layout: Layout, segment_mib: u64) -> String {
     try_format(data, node, cluster, layout, segment_mib).expect("the directory can be formatted")
 }
 
-/// Fallible version of [`format`]. The error carries the message from `lockstep format`.
+/// Fallible version of [`format`].
 pub(crate) fn try_format(
     data: &Path,
     node: u16,
@@ -205,24 +208,25 @@ pub(crate) fn try_format(
     layout: Layout,
     segment_mib: u64,
 ) -> io::Result<String> {
-    let mut arguments = vec!["format".to_owned(), "--data".to_owned(), data.display().to_string()];
-    let Layout { cells, shards } = layout;
-    let numbers = [
-        ("--node", node.into()),
-        ("--cells", cells.into()),
-        ("--shards", shards.into()),
-        ("--segment-mib", segment_mib),
-    ];
-    arguments.extend(numbers.iter().flat_map(|(option, value)| [(*option).to_owned(), value.to_string()]));
-    if let Some(cluster) = cluster {
-        arguments.extend(["--cluster".to_owned(), cluster.to_owned()]);
-    }
-    let (status, stdout, stderr) = run(arguments);
-    if !status.success() {
-        return Err(io::Error::other(error_message(&stderr).to_owned()));
-    }
-    let first = stdout.lines().next().expect("`lockstep format` printed nothing");
-    Ok(first.rsplit(' ').next().expect("the cluster's id comes last").to_owned())
+    let random = || {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes).map(|()| bytes).map_err(|error| io::Error::other(error.to_string()))
+    };
+    let cluster = ClusterId(match cluster {
+        Some(hex) => u128::from_str_radix(hex, 16).map_err(io::Error::other)?.to_be_bytes(),
+        None => random()?,
+    });
+    let superblock = Superblock {
+        cluster,
+        node: NodeId(node),
+        incarnation: Incarnation(random()?),
+        shards: layout.shards,
+        cells: layout.cells,
+        hosted: CellSet::all(layout.cells),
+        segment_bytes: segment_mib << 20,
+    };
+    lockstep_wal::format(&mut DataDirectory::create(data)?, &superblock).map_err(io::Error::other)?;
+    Ok(cluster.to_string())
 }
 
 /// Extracts the error message from the stderr of a failed `lockstep` command.

@@ -18,11 +18,16 @@ impl Cluster {
         fs::copy(ca, &bundle).expect("failed to copy the CA");
         for node in &self.nodes {
             let config = fs::read_to_string(&node.config).expect("failed to read the config");
-            let [cert, key] = ["crt", "key"].map(|kind| self.tls_file(&format!("node-{}.{kind}", node.id)));
-            let table = format!("[tls]\nca = {bundle:?}\ncert = {cert:?}\nkey = {key:?}\n{extra_config}\n");
+            let table = format!("{}{extra_config}\n", self.tls_table(node.id));
             fs::write(&node.config, config + &table).expect("failed to write the config");
         }
         self.tls = self.tls_options("admin").load().expect("the client's files are valid");
+    }
+
+    /// Returns the `[tls]` table of node `id`.
+    pub fn tls_table(&self, id: u16) -> String {
+        let [cert, key] = ["crt", "key"].map(|kind| self.tls_file(&format!("node-{id}.{kind}")));
+        format!("[tls]\nca = {:?}\ncert = {cert:?}\nkey = {key:?}\n", self.tls_file("bundle.crt"))
     }
 
     /// Issues or replaces the certificates of the nodes and of `admin`. See [`Cluster::cert`] for `ca`.

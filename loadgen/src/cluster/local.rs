@@ -22,7 +22,7 @@ use crate::console::progress;
 
 /// The size of a typical production group.
 const GROUP_SIZE: u16 = 5;
-/// The default cell count of `lockstep format`.
+/// The server's default cell count.
 const CELLS: u16 = 8;
 /// The server's default WAL segment size.
 const SEGMENT_MIB: u64 = 64;

@@ -243,8 +243,7 @@ pub fn accept<'c>(
         return reject(
             Status::Denied,
             format!(
-                "node {} belongs to cluster {}, not cluster {}: an address points to another cluster, \
-                 or a data directory was formatted without --cluster",
+                "node {} belongs to cluster {}, not cluster {}: an address points to another cluster",
                 local.node, local.cluster, hello.cluster
             ),
         );
@@ -303,8 +302,8 @@ fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
 fn cells_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     (peer.cells != local.cells).then(|| {
         format!(
-            "node {} was formatted with --cells {}, node {} with --cells {}; all nodes must use the same \
-             value, so reformat the new node",
+            "node {} was formatted with {} cells, node {} with {}; all nodes must have the same \
+             `cluster.cells`",
             local.node, local.cells, peer.node, peer.cells
         )
     })
@@ -405,10 +404,7 @@ mod tests {
             accept(&local_identity(), [], Port::Peer, CellId(0), &hello).expect_err("layout mismatch").detail
         };
         let cells = rejection(PeerIdentity { cells: 8, ..identity(1, 2, 0) });
-        assert!(
-            cells.starts_with("node 2 was formatted with --cells 2, node 1 with --cells 8; all nodes"),
-            "{cells}"
-        );
+        assert!(cells.starts_with("node 2 was formatted with 2 cells, node 1 with 8; all nodes"), "{cells}");
     }
 
     #[test]

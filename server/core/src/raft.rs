@@ -296,7 +296,7 @@ impl Raft {
             missing_snapshot.filter(|_| is_alone && !config.is_joining).map(|missing| {
                 format!(
                     "cell {}: snapshot {missing} is corrupt, and this node knows no other member to fetch \
-                 it from. If the cell has other members, list them under `nodes` and restart; \
+                 it from. If the cell has other members, list them in `cluster.members` and restart; \
                  otherwise restore the cell from a backup",
                     config.cell
                 )

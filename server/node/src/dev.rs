@@ -189,7 +189,7 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
                         sizing: Sizing { shards: Some(1), segment_bytes: Some(segment_bytes), cpus: None },
                     };
                     // Ignore the disk space warning, which each node logs on startup.
-                    format(&node_data(data, NodeId(id)), &plan).map(drop)
+                    format(&node_data(data, NodeId(id)), &plan, &[]).map(drop)
                 })
             })
             .collect();

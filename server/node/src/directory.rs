@@ -43,12 +43,7 @@ impl LockedDirectory {
     /// a newer version.
     pub fn open(data: &Path, node: NodeId) -> Result<LockedDirectory, NodeError> {
         let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-        let mut directory = DataDirectory::open(data).map_err(|error| match error.kind() {
-            std::io::ErrorKind::NotFound => {
-                data_error("directory does not exist; mount its disk or run `lockstep format`".to_owned())
-            }
-            _ => data_error(error.to_string()),
-        })?;
+        let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
         let unusable = |reason: String| NodeError::Unusable { path: data.to_owned(), reason };
         let classify = |error: RecoveryError| match error {
             RecoveryError::Disk { error: DiskError::Locked, .. } => NodeError::Locked(data.to_owned()),
@@ -86,7 +81,8 @@ pub fn check_owner(data: &Path, superblock: &Superblock, node: NodeId) -> Result
         return Ok(());
     }
     let reason = format!(
-        "directory belongs to node {}, but the configuration specifies node {node}; correct `data` or `node`",
+        "directory belongs to node {}, but the configuration specifies node {node}; check `data`, the \
+         name, and the order of `cluster.members`",
         superblock.node
     );
     Err(NodeError::Unusable { path: data.to_owned(), reason })

@@ -17,7 +17,7 @@ use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId};
 use crate::cpus::ShardCpus;
 use crate::directory::low_space_warning;
 use crate::error::NodeError;
-use crate::marker::{RESTORING_FILE, UNUSED_FILE};
+use crate::marker::RESTORING_FILE;
 use crate::random::fill_random;
 use crate::shard_count::ShardCount;
 
@@ -27,10 +27,10 @@ pub const DEFAULT_CELLS: u16 = 8;
 
 /// Default WAL segment size, unless the volume is small.
 pub(crate) const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
-/// The file in which an unattended node records that it joined an existing cluster.
+/// The file in which a node records that it joined an existing cluster.
 pub const JOIN_FILE: &str = "join.toml";
 /// The files that may precede the superblock.
-const EXTRA_FILES: [&str; 3] = [JOIN_FILE, UNUSED_FILE, RESTORING_FILE];
+const EXTRA_FILES: [&str; 2] = [JOIN_FILE, RESTORING_FILE];
 
 const MIB: u64 = 1 << 20;
 
@@ -78,36 +78,19 @@ impl fmt::Display for Formatted {
 }
 
 /// Generates a random cluster id.
-///
-/// # Errors
-///
-/// Fails if the system RNG is unavailable.
-pub fn random_cluster() -> Result<ClusterId, NodeError> {
+pub(crate) fn random_cluster() -> Result<ClusterId, NodeError> {
     let mut bytes = [0; 16];
     fill_random(&mut bytes)?;
     Ok(ClusterId(bytes))
 }
 
-/// Formats the directory with a new incarnation, creating it if needed.
+/// Formats the directory with a new incarnation, creating it if needed. First stores `files`, given as names and texts.
 ///
 /// # Errors
 ///
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
-pub fn format(path: &Path, format: &FormatOptions) -> Result<Formatted, NodeError> {
-    format_with(path, format, &[(UNUSED_FILE, "")])
-}
-
-/// Like [`format()`], but first stores these files, given as names and texts.
-///
-/// # Errors
-///
-/// Fails like [`format()`].
-pub fn format_with(
-    path: &Path,
-    format: &FormatOptions,
-    files: &[(&str, &str)],
-) -> Result<Formatted, NodeError> {
+pub fn format(path: &Path, format: &FormatOptions, files: &[(&str, &str)]) -> Result<Formatted, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let hosted = format.hosted.count();
     let shards = ShardCount::choose(path, hosted, &format.sizing);
@@ -214,7 +197,8 @@ fn fitting_segment_bytes(free_bytes: u64, logs: u16) -> u64 {
 pub(crate) fn space_error(path: &Path, logs: u16, segment_bytes: u64) -> Option<String> {
     let (free, segments) = (free_bytes(path)?, u64::from(logs) * (1 + SPARE_SEGMENTS as u64));
     let needed = segments * segment_bytes;
-    let remedy = if free >= segments * MIB { "lower or omit --segment-mib" } else { "use a larger volume" };
+    let remedy =
+        if free >= segments * MIB { "lower or omit the segment size" } else { "use a larger volume" };
     (free < needed).then(|| {
         format!(
             "not enough disk space: {} MiB free, at least {} MiB required; free some space, or {remedy}",

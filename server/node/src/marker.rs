@@ -1,35 +1,26 @@
-//! Marks a data directory whose cells must not bootstrap unchecked.
+//! Marks a data directory until every cell is restored. The other cells would otherwise bootstrap with lower fences.
 //!
-//! `format` and `restore` leave an empty marker file before they write the superblock. A directory without a
-//! marker has been in use, was provisioned by an administrator, or is completely restored.
+//! The marker is an empty file, which `restore` writes before the superblock.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// Marks a directory that was formatted by hand, until its first start.
-pub const UNUSED_FILE: &str = "unused";
-/// Marks a directory until every cell is restored.
-pub const RESTORING_FILE: &str = "restoring";
+pub(crate) const RESTORING_FILE: &str = "restoring";
 
-/// Returns whether the directory has a marker.
+/// Returns whether a restore is running or was interrupted.
 pub fn is_marked(data: &Path) -> bool {
-    [UNUSED_FILE, RESTORING_FILE].iter().any(|name| data.join(name).exists())
+    data.join(RESTORING_FILE).exists()
 }
 
-/// Durably marks the directory as being restored.
+/// Durably marks the directory.
 pub(crate) fn mark_restoring(data: &Path) -> io::Result<()> {
     File::create(data.join(RESTORING_FILE))?;
     File::open(data)?.sync_all()
 }
 
-/// Durably removes the markers.
+/// Durably removes the marker.
 pub(crate) fn unmark(data: &Path) -> io::Result<()> {
-    for path in [UNUSED_FILE, RESTORING_FILE].map(|name| data.join(name)) {
-        if path.exists() {
-            std::fs::remove_file(path)?;
-            File::open(data)?.sync_all()?;
-        }
-    }
-    Ok(())
+    std::fs::remove_file(data.join(RESTORING_FILE))?;
+    File::open(data)?.sync_all()
 }

@@ -16,6 +16,7 @@ use crate::config::{NodeConfig, cell_configs};
 use crate::cpus::assign_cpus;
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
+use crate::level;
 use crate::locations::Locations;
 use crate::ports::Ports;
 use crate::random::random;
@@ -25,7 +26,6 @@ use crate::shard::handoff::{Mailbox, Mailboxes};
 use crate::shard::{self, ShardError, ShardPlan};
 use crate::status::StatusHandle;
 use crate::tls::Tls;
-use crate::{level, marker};
 
 /// A handle for stopping a node from any thread.
 #[derive(Clone, Debug)]
@@ -79,7 +79,6 @@ impl Node {
         let placement = superblock.placement();
         let views = assign_cpus(placement, config.shard_cpus.as_ref())?;
         level::mark_used(&config.data)
-            .and_then(|()| marker::unmark(&config.data))
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));

@@ -105,7 +105,7 @@ fn update_cache(name: &str, outcome: io::Result<Vec<SocketAddr>>, cache: &Mutex<
 fn unresolved_warning(name: &str, reason: &str) -> String {
     format!(
         "cannot resolve peer address {name} ({reason}); retrying in the background. Check DNS or use \
-         an IP address in `nodes`"
+         an IP address in `[cluster]`"
     )
 }
 

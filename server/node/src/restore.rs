@@ -13,7 +13,7 @@ use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, CellSet, SnapshotId};
 
 use crate::error::NodeError;
-use crate::format::{FormatOptions, Formatted, JOIN_FILE, format_with, is_empty};
+use crate::format::{FormatOptions, Formatted, JOIN_FILE, format, is_empty};
 use crate::locations::DIRECTORY_FILE;
 use crate::random::random;
 use crate::{level, marker};
@@ -57,7 +57,7 @@ pub fn restore(
     }
     let mut formatted = None;
     if is_empty(data)? {
-        formatted = Some(format_with(data, options, &[(marker::RESTORING_FILE, "")])?);
+        formatted = Some(format(data, options, &[(marker::RESTORING_FILE, "")])?);
     }
     let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
     let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
@@ -65,7 +65,7 @@ pub fn restore(
     let requested_shards = options.sizing.shards.unwrap_or(shards);
     if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, requested_shards) {
         return Err(data_error(format!(
-            "directory is formatted for node {node} of cluster {cluster} with --cells {cells} --shards {shards}, \
+            "directory is formatted for node {node} of cluster {cluster} with {cells} cells on {shards} shards, \
              which does not match the configuration and the backup; {MOVE_ASIDE}"
         )));
     }

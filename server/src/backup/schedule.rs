@@ -4,7 +4,6 @@
 //! of the node's threads, memory or file descriptors. The store records when the last backup started, so the schedule
 //! survives restarts, leader changes and moves. A higher cell waits longer, so it saves only if the lower ones have not.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -115,15 +114,14 @@ impl BackupConfig {
         &self.prefix
     }
 
-    /// Returns the ids of the clusters that have backups below the prefix. The process must be `lockstep`.
-    pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>, String> {
+    /// Returns whether any cluster has backups below the prefix. The process must be `lockstep`.
+    pub(crate) async fn has_backups(&self) -> Result<bool, String> {
         let arguments = ["snapshot", "list", &self.prefix.to_string(), "--json"].map(OsString::from);
         let output = timeout(LIST_TIMEOUT, lockstep(&arguments).output()).await;
         let output = output.map_err(|_| format!("{}: no reply within {LIST_TIMEOUT:?}", self.prefix))?;
         let report =
             parse_report(&output.map_err(|error| format!("cannot run `lockstep snapshot`: {error}"))?)?;
-        let backups = report["backups"].as_array().into_iter().flatten();
-        Ok(backups.filter_map(|backup| backup["cluster"].as_str().map(str::to_owned)).collect())
+        Ok(report["backups"][0].is_object())
     }
 }
 

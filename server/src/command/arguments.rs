@@ -12,7 +12,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),
     ("Use locks and elections", &["lock", "elect", "lease", "check", "watch", "observe"]),
     ("Inspect and manage locks", &["get", "list", "blocked", "history", "sessions", "revoke", "clear-delay"]),
-    ("Run a node", &["check-host", "cert", "format", "serve", "init", "proxy"]),
+    ("Run a node", &["check-host", "cert", "serve", "init", "proxy"]),
     (
         "Operate a cluster",
         &["status", "health", "members", "cells", "transfer-leader", "namespace", "upgrade"],
@@ -117,6 +117,43 @@ mod tests {
         let visible: BTreeSet<&str> = visible.map(clap::Command::get_name).collect();
         assert_eq!(visible, GROUPS.iter().flat_map(|(_, names)| *names).copied().collect());
         root.debug_assert();
+    }
+
+    /// Appends the help of a command's visible subcommands. Shared options appear only on the root.
+    fn append_reference(parent: &clap::Command, path: &str, page: &mut String) {
+        for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+            let path = format!("{path} {}", command.get_name());
+            let shorten = |arg: clap::Arg| {
+                let is_shared = matches!(arg.get_help_heading(), Some("Connection options" | "TLS options"));
+                let is_hidden = is_shared || arg.is_hide_set();
+                let takes_values = arg.get_action().takes_values();
+                arg.hide(is_hidden).hide_env_values(takes_values)
+            };
+            let mut shown = command.clone().bin_name(&path).mut_args(shorten).disable_help_flag(true);
+            let help = shown.render_long_help().to_string();
+            let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
+            *page += &format!("\n## {path}\n\n```text\n{}\n```\n", lines.join("\n"));
+            append_reference(command, &path, page);
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn reference_is_the_help_text() {
+        let mut page = "# Command line\n\nThis page is generated from `--help`. To update it, run \
+                        `UPDATE_EXPECT=1 cargo test -p lockstep --lib`.\n\nEvery command that connects to a cluster \
+                        also takes these options:\n\n| Option | Variable | Meaning |\n|---|---|---|\n"
+            .to_owned();
+        for option in ClusterArgs::augment_args(clap::Command::new("connection")).get_arguments() {
+            let variable = option.get_env().map_or(String::new(), |name| format!("`{}`", name.display()));
+            let default =
+                option.get_default_values().iter().map(|it| format!(" (default: `{}`)", it.display()));
+            let (name, help) = (option.get_long().unwrap(), option.get_help().unwrap());
+            page += &format!("| `--{name}` | {variable} | {help}{} |\n", default.collect::<String>());
+        }
+        append_reference(&definition(), "lockstep", &mut page);
+        expect_test::expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md")]
+            .assert_eq(&page);
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) struct CheckHostArgs {
     /// Planned number of cells (default: the directory's if it is formatted, or else 8)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     cells: Option<u16>,
-    /// Planned number of shards (default: the directory's if it is formatted, or else as for `lockstep format`)
+    /// Planned number of shards (default: the directory's if it is formatted, or else what a new node would choose)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
     /// CPUs to pin the shards to, as in the configuration's `shard_cpus`, such as 4-7

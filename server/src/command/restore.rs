@@ -28,7 +28,7 @@ use super::snapshot::load;
 use crate::backup::format::BackupHeader;
 use crate::backup::schedule::BackupConfig;
 use crate::command::failure::Failure;
-use crate::config::{self, ServeConfig};
+use crate::config::{self, LocalNode, NodeArgs, ServeConfig};
 
 /// Restore a backup into a node's empty data directory.
 ///
@@ -52,7 +52,7 @@ pub(crate) struct RestoreArgs {
     /// The node's configuration file, as for `lockstep serve`.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The node's name in an `[unattended]` configuration (default: the host name).
+    /// The node's name (default: `name` in the configuration, or else the host name).
     #[arg(long, env = "LOCKSTEP_NODE_NAME", value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
@@ -73,10 +73,10 @@ pub(crate) struct RestoreArgs {
     /// locks until then.
     #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
-    /// Number of shards. May differ between nodes (default: `unattended.shards`, or else as for `lockstep format`).
+    /// Number of shards. May differ between nodes (default: `cluster.shards`).
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
-    /// WAL segment size in MiB (default: `unattended.segment_mib`, or else as for `lockstep format`).
+    /// WAL segment size in MiB (default: `cluster.segment_mib`).
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=1024))]
     segment_mib: Option<u64>,
     /// Print JSON (64-bit integers as strings).
@@ -143,7 +143,6 @@ struct Summary {
     grace_ms: u32,
     safe_grace_ms: u32,
     has_policy: bool,
-    is_unattended: bool,
     was_already_restored: bool,
     /// The addresses of old nodes that did not answer, and that the restored cluster does not use.
     unreachable: Vec<String>,
@@ -164,7 +163,8 @@ fn fail<T>(message: String) -> Result<T, Failure> {
 }
 
 fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
-    let settings = config::load(&args.config, args.name.as_deref()).map_err(|error| Failure {
+    let node = NodeArgs { name: args.name.clone(), ..NodeArgs::default() };
+    let settings = config::load(&args.config, &node).map_err(|error| Failure {
         message: format!("{:#}", anyhow::Error::from(error)),
         code: exit::PERMANENT,
     })?;
@@ -210,7 +210,6 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         grace_ms,
         safe_grace_ms,
         has_policy: states.iter().any(|state| state.table.policy().is_some()),
-        is_unattended: settings.unattended.is_some(),
         was_already_restored: outcome.was_already_restored,
     })
 }
@@ -283,29 +282,20 @@ fn format_options(
     settings: &ServeConfig,
     header: &BackupHeader,
 ) -> Result<FormatOptions, Failure> {
-    let (config, unattended) = (args.config.display(), settings.unattended.as_ref());
-    if settings.node.is_joining {
+    let LocalNode { name, own, cells, sizing: configured } = &settings.local;
+    if own.node == NodeId(0) {
         return fail(format!(
-            "{config} has `join = true`, but a restored cluster starts from the members in `nodes`; remove `join`, \
-             and list the same nodes in every file. They become one group with all cells"
+            "{name:?} is not in `cluster.members` of {}; pass this node's --name, list it there on all nodes, or \
+             add the node after the restore",
+            args.config.display()
         ));
     }
-    if let Some(unattended) = unattended {
-        if unattended.own.node == NodeId(0) {
-            return fail(format!(
-                "{:?} is not in `unattended.members` of {config}; pass this node's --name, list it there on all \
-                 nodes, or add the node after the restore",
-                unattended.name
-            ));
-        }
-        if unattended.cells != header.cells() {
-            print_stderr(&format!(
-                "warning: the backup has {0} cells; set `unattended.cells = {0}` before you add or replace a node",
-                header.cells()
-            ));
-        }
+    if *cells != header.cells() {
+        print_stderr(&format!(
+            "warning: the backup has {0} cells; set `cluster.cells = {0}` before you add or replace a node",
+            header.cells()
+        ));
     }
-    let configured = unattended.map(|it| it.sizing.clone()).unwrap_or_default();
     let sizing = Sizing {
         shards: args.shards.or(configured.shards),
         segment_bytes: args.segment_mib.map(|mib| mib << 20).or(configured.segment_bytes),
@@ -495,8 +485,6 @@ impl Summary {
         } else {
             "the backup has no policy; apply the current one if access must be restricted"
         };
-        let start =
-            if self.is_unattended { "a waiting node then starts by itself" } else { "then start all nodes" };
         let unreachable = match self.unreachable.join(", ") {
             nodes if nodes.is_empty() => nodes,
             nodes => format!(
@@ -507,7 +495,7 @@ impl Summary {
             "node {} of cluster {} {verb} {} with epoch {epoch}\n\
              {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n  \
              policy: {policy}\n{unreachable}\
-             next: run this on every other node; {start}\n  {}",
+             next: run this on every other node; then start all nodes that are not already waiting\n  {}",
             format.node,
             format.cluster,
             self.data.display(),

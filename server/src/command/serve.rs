@@ -21,19 +21,20 @@ use lockstep_wire::Placement;
 use super::logging::LogFormat;
 use super::{run_logged, shutdown};
 use crate::backup::schedule;
-use crate::config::{self, ServeConfig};
+use crate::config::{self, NodeArgs, ServeConfig};
 use crate::http;
-use crate::startup::{origin, proxy, unattended};
+use crate::startup::{empty, proxy};
 
 /// Run a cluster node.
+///
+/// A node with an empty data directory waits for `init`, `members add`, `members replace`, `cells move` or `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// Configuration file (see docs/ops/setup.md)
+    /// Configuration file (see docs/reference/configuration.md)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// This node's name in an `[unattended]` configuration (default: the host name)
-    #[arg(long, env = "LOCKSTEP_NODE_NAME", value_name = "NAME")]
-    name: Option<String>,
+    #[command(flatten)]
+    node: NodeArgs,
     /// Validate the configuration, data directory, ports and host, then exit without starting. The node may be running
     #[arg(long)]
     check: bool,
@@ -51,30 +52,26 @@ pub(crate) fn run(arguments: &ServeArgs) -> u8 {
 }
 
 fn serve(arguments: &ServeArgs) -> Result<()> {
-    let mut settings = config::load(&arguments.config, arguments.name.as_deref())?;
+    let mut settings = config::load(&arguments.config, &arguments.node)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
-    let directory = match settings.unattended.clone() {
-        Some(unattended) if is_empty(&settings.node.data)? => {
-            // A waiting node does not lock its empty directory.
-            if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
-                return check_running(arguments, &settings, unattended.placement(&settings.node.data));
-            }
-            Err(unattended)
+    let directory = if is_empty(&settings.node.data)? {
+        // A waiting node does not lock its empty directory.
+        if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
+            return check_running(arguments, &settings, settings.local.placement(&settings.node.data));
         }
-        _ => match unattended::open(&mut settings) {
+        None
+    } else {
+        match empty::open(&mut settings) {
             Err(NodeError::Locked(data)) if arguments.check => {
                 let superblock = Superblock::load(&mut DataDirectory::open(&data)?)?;
                 check_owner(&data, &superblock, settings.node.node)?;
                 return check_running(arguments, &settings, superblock.placement());
             }
-            result => Ok(result?),
-        },
+            result => Some(result?),
+        }
     };
-    if let Ok(directory) = &directory {
-        runtime.block_on(origin::check(&settings, directory.cluster()))?;
-    }
     let ports =
         Ports::bind(resolve_listen_address(&settings.client)?, resolve_listen_address(&settings.peer)?)?;
     let http = match &settings.http {
@@ -93,12 +90,15 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let tls = load_tls(&settings, &Addresses { client, peer, http: http_address, proxy: proxy_address })?;
     let placement = directory
         .as_ref()
-        .map_or_else(|empty| empty.placement(&settings.node.data), LockedDirectory::placement);
+        .map_or_else(|| settings.local.placement(&settings.node.data), LockedDirectory::placement);
     let backend = check_requirements(arguments, &settings, placement)?;
     if arguments.check {
         let data = settings.node.data.display();
-        if let Err(empty) = &directory {
-            print(&format!("node {} is ready to start, and will wait because {data} is empty", empty.name));
+        if directory.is_none() {
+            print(&format!(
+                "node {} is ready to start, and will wait because {data} is empty",
+                settings.local.name
+            ));
             return Ok(());
         }
         print(&format!(
@@ -109,9 +109,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         return Ok(());
     }
     let directory = match directory {
-        Ok(directory) => directory,
-        Err(empty) => {
-            let wait = unattended::wait(&settings, &empty, &ports, http.as_ref());
+        Some(directory) => directory,
+        None => {
+            let wait = empty::wait(&settings, &ports, http.as_ref());
             let is_formatted = runtime.block_on(async {
                 tokio::select! {
                     result = wait => result.map(|()| true),
@@ -122,7 +122,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
                 tracing::info!("stopped");
                 return Ok(());
             }
-            let directory = unattended::open(&mut settings)?;
+            let directory = empty::open(&mut settings)?;
             proxy_config = proxy::embedded(&settings)?;
             directory
         }
@@ -176,8 +176,8 @@ struct Addresses {
 /// Loads the TLS files, if any, and checks that no plaintext listener is exposed by accident.
 fn load_tls(settings: &ServeConfig, addresses: &Addresses) -> Result<Option<ServerTls>> {
     let mut tls = settings.tls.clone().map(ServerTls::load).transpose().map_err(NodeError::from)?;
-    let own = settings.node.nodes.iter().find(|it| it.node == settings.node.node);
-    if let (Some(tls), Some(own)) = (&mut tls, own.or(settings.unattended.as_ref().map(|it| &it.own)))
+    let own = &settings.local.own;
+    if let Some(tls) = &mut tls
         && !tls.require_host(&own.client)
     {
         tracing::warn!(

@@ -109,14 +109,15 @@ fn assert_serves_with_warning(mount: &str, warning: &str) {
     }
     let mut cluster = Cluster::format(1, SINGLE_CELL, "");
     cluster.nodes[0].data = "mount/data".into();
-    configure(&cluster, 0, "");
+    configure(&cluster, 0, "cluster.cells = 1\ncluster.segment_mib = 1");
     without_io_uring(libc::ENOSYS, || {
         let mut command = in_namespace(
-            "\"$0\" check-host mount && \"$0\" format --data mount/data --node 1 --cells 1 --segment-mib 1 && \
-             \"$0\" wal verify mount/data && exec \"$0\" serve --config \"$2\"",
+            "\"$0\" check-host mount && cp -r \"${2%/*}/data-1\" mount/copy && \
+             \"$0\" wal verify mount/copy && exec \"$0\" serve --config \"$2\"",
         );
         command.arg(&cluster.nodes[0].config);
         let node = Process::spawn(command);
+        Cli::of(&cluster).ok("init --ignore-peers");
         assert!(startup_log(&node).contains(warning));
         Cli::of(&cluster).ok("lock /ls/a/b -- true");
         assert!(node.stdout().contains(warning), "{}", node.stdout());

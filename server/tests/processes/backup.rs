@@ -306,9 +306,6 @@ fn invalid_restore_is_rejected_without_changes() {
     ] {
         assert_rejected(arguments, code, text);
     }
-    configure(&cluster, 0, "join = true");
-    assert_rejected("--epoch 1 backup", 70, "remove `join`");
-    configure(&cluster, 0, "");
 
     let file = cli.path("backup");
     flip_bit(&file, 100);

@@ -33,9 +33,9 @@ fn serve_check_reports_startup_errors_without_serving() {
     assert_check_and_start_fail(&cli, &good, &spec.peer.to_string());
     drop(port);
     for (from, to, expected) in [
-        ("node = 1", "node = 9", "`node`"),
+        ("'n1'", "'n9'", "`cluster.members`"),
         ("data-1", "data-2", "directory belongs to node 2"),
-        ("data-1", "nowhere/at/all", "directory does not exist"),
+        ("data-1", "", "contains unrelated files"),
     ] {
         assert_check_and_start_fail(&cli, &good.replacen(from, to, 1), expected);
     }
@@ -43,7 +43,7 @@ fn serve_check_reports_startup_errors_without_serving() {
     await_stderr(cluster.process(0), "serving");
     for (edited, is_valid, expected) in [
         (format!("cell_memory_mib = 64\n{good}"), true, &*format!("{} is in use", spec.client)),
-        (good.replacen("node = 1", "node = 2", 1), false, "directory belongs to node 1"),
+        (good.replacen("'n1'", "'n2'", 1), false, "directory belongs to node 1"),
         (format!("listen.client = '192.0.2.1:1'\n{good}"), false, "not a local address"),
         (format!("tls = {{ ca = 'no', cert = 'no', key = 'no' }}\n{good}"), false, "TLS files"),
         (format!("proxy.listen = '{}'\n{good}", spec.client), false, "cannot listen"),

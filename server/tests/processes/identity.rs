@@ -7,7 +7,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, Status};
 
 use crate::cli::{Cli, await_stderr};
-use crate::cluster::{Cluster, NodeSpec, SEGMENT_MIB, config, free_port};
+use crate::cluster::{Cluster, NodeSpec, SEGMENT_MIB, config, free_port, mark_joining};
 use crate::hostile::node_state;
 use crate::nodes::{configure, connect};
 use crate::process::{Process, SINGLE_CELL, format};
@@ -19,16 +19,20 @@ const WRONG_DIRECTORY: &str = "a different data directory than the member";
 /// Longer than the election timeout, so that a disturbance would show.
 const OBSERVATION: Duration = Duration::from_millis(1_500);
 
-/// Starts a node outside the cluster, from the directory `stray`. It lists itself in place of the node `id`.
-fn start_stray(cluster: &Cluster, id: u16, peer: SocketAddr, extra_config: &str) -> Process {
+/// Starts a node outside the cluster, from the directory `stray`. It lists itself in place of the node `id`, or
+/// joins if there is none.
+fn start_stray(cluster: &Cluster, id: u16, peer: SocketAddr) -> Process {
     let cli = Cli::of(cluster);
     let stray =
         NodeSpec { id, data: cli.path("stray"), config: cli.path("stray.toml"), client: free_port(), peer };
     let mut nodes = cluster.nodes.clone();
+    if usize::from(id) > nodes.len() {
+        mark_joining(&stray, &nodes);
+    }
     nodes.retain(|node| node.id != id);
     nodes.push(stray.clone());
     nodes.sort_by_key(|node| node.id);
-    cli.write("stray.toml", &config(&stray, &nodes, extra_config));
+    cli.write("stray.toml", &config(&stray, &nodes, ""));
     cli.spawn("serve --config stray.toml")
 }
 
@@ -44,7 +48,7 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     let healthy = (cluster.leader(CELL) + 1) % 3;
     let (id, before) = (cluster.nodes[healthy].id, cluster.node_status(healthy, CELL).expect("no reply"));
     format_stray(&cluster, id);
-    let stray = start_stray(&cluster, id, free_port(), "");
+    let stray = start_stray(&cluster, id, free_port());
     await_stderr(&stray, WRONG_DIRECTORY);
     // After a restart, the links still go to the listed member.
     cluster.kill(healthy);
@@ -71,7 +75,7 @@ fn duplicate_node_is_reported() {
     cluster.kill(healthy);
     assert!(cli.command("cp").args(["-a", &format!("data-{id}"), "stray"]).status().unwrap().success());
     cluster.start_node(healthy);
-    let _copy = start_stray(&cluster, id, free_port(), "");
+    let _copy = start_stray(&cluster, id, free_port());
     let expected = format!("two processes are running as node {id}");
     wait_until("a peer logs the duplicate", WAIT_TIMEOUT, || {
         (0..3).find(|at| *at != healthy && cluster.process(*at).stderr().contains(&expected))
@@ -90,7 +94,7 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
     cluster.kill(moved);
     cluster.kill(restarted);
     format_stray(&cluster, cluster.nodes[moved].id);
-    let stray = start_stray(&cluster, cluster.nodes[moved].id, cluster.nodes[moved].peer, "");
+    let stray = start_stray(&cluster, cluster.nodes[moved].id, cluster.nodes[moved].peer);
     await_stderr(&stray, "serving");
     cluster.start_node(restarted);
     await_stderr(cluster.process(restarted), WRONG_DIRECTORY);
@@ -107,7 +111,7 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
 fn joining_node_is_rejected_once_its_id_is_taken() {
     let cluster = Cluster::start(3);
     format_stray(&cluster, 4);
-    let stray = start_stray(&cluster, 4, free_port(), "join = true");
+    let stray = start_stray(&cluster, 4, free_port());
     await_stderr(&stray, "cell bootstrapped");
     let add = MemberChange::AddLearner {
         node: NodeId(4),

@@ -19,7 +19,7 @@ mod groups;
 mod health;
 mod hostile;
 mod identity;
-mod join;
+mod init;
 mod leases;
 mod members;
 mod messages;
@@ -37,7 +37,6 @@ mod startup_errors;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;
-mod unattended;
 mod wal;
 mod watchers;
 mod watching;

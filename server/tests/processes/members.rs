@@ -62,7 +62,7 @@ fn leaderless_cell_is_not_skipped_because_of_a_joining_node() {
 }
 
 #[test]
-fn node_without_join_flag_is_not_added() {
+fn initial_member_that_has_not_bootstrapped_is_not_added() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
     let add = start_joiner(&mut cluster);

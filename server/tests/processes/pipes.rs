@@ -25,14 +25,13 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     check("true | lockstep snapshot verify -", 65, "not a backup");
     check("head -c 4100 backup | lockstep snapshot verify -", 65, "backup is incomplete");
     check("cat backup /dev/zero | lockstep snapshot verify -", 65, "after the end of the backup");
-    let config = "data = 'new'\nnode = 1\nnodes = [{ id = 1, client = 'a:1', peer = 'a:2' }]";
+    let config = "data = 'new'\nname = 'a'\ncluster.members = ['a']";
     cli.write("config", config);
     check(
         "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s --ignore-running-nodes -",
         0,
         "epoch 9",
     );
-    check("lockstep format --data x --join a:1 --client a:2 --peer a:3 --config -", 70, "must name a file");
     cluster.kill(0);
     check("cd \"$DATA\"; lockstep snapshot save --data . - | lockstep snapshot verify -", 0, "ok: 1");
 }

@@ -151,15 +151,6 @@ fn shard_cpus_pins_only_the_shard_threads() {
     }
 }
 
-#[test]
-fn format_prints_its_shard_count_and_needs_a_cell_for_each() {
-    let directory = crate::directory();
-    let (cli, format) = (Cli::new(directory.path()), "format --data data --node 1 --cells 1 --segment-mib 1");
-    cli.fails(&format!("{format} --shards 2"), 70, "cannot format 2 shards, because each needs a cell");
-    assert!(!cli.path("data").exists());
-    cli.prints(format, "using 1 MiB WAL segments and 1 shard (one per cell)");
-}
-
 /// A rolling change of the timing settings must not exclude a node or trigger an election.
 #[test]
 fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {

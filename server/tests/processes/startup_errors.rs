@@ -61,9 +61,9 @@ fn second_node_on_same_directory_fails_regardless_of_ports() {
     // With an identical configuration, the error names the directory, not the ports.
     assert_fails(cli.spawn(SERVE), RETRYABLE, "in use by another process");
     let other_ports =
-        format!("node = 1\nlisten = {{ client = '{}', peer = '{}' }}", free_port(), free_port());
+        format!("name = 'n1'\nlisten = {{ client = '{}', peer = '{}' }}", free_port(), free_port());
     let stderr =
-        assert_fails(serve_edited(&cli, "node = 1", &other_ports), RETRYABLE, "in use by another process");
+        assert_fails(serve_edited(&cli, "name = 'n1'", &other_ports), RETRYABLE, "in use by another process");
     assert!(stderr.contains(&cluster.nodes[0].data.display().to_string()), "{stderr}");
     connect(&cluster, CellId(0));
 }
@@ -114,20 +114,18 @@ fn invalid_config_error_names_the_key() {
     let cluster = Cluster::format(3, SINGLE_CELL, "");
     let cli = Cli::of(&cluster);
     for (from, to, code, expected) in [
-        ("node = 1", "node = 1\ntiming.heartbeat_ms = 0", PERMANENT, "timing.heartbeat_ms"),
+        ("name = 'n1'", "name = 'n1'\ntiming.heartbeat_ms = 0", PERMANENT, "timing.heartbeat_ms"),
         (
-            "node = 1",
-            "node = 1\ntiming.read_index_interval_ms = 60",
+            "name = 'n1'",
+            "name = 'n1'\ntiming.read_index_interval_ms = 60",
             PERMANENT,
             "timing.read_index_interval_ms",
         ),
-        ("node = 1", "node = 1\ntiming.election = 5", PERMANENT, "election"),
-        ("node = 1", "", PERMANENT, "`node`"),
-        ("node = 1", "node = \"one\"", PERMANENT, "node"),
-        ("node = 1", "node = 1\nlisten.client = \"nowhere\"", PERMANENT, "listen.client"),
-        ("[[nodes]]", "[[nodes", PERMANENT, "line"),
-        // A missing directory may be mounted later.
-        ("data-1", "absent", RETRYABLE, "absent"),
+        ("name = 'n1'", "name = 'n1'\ntiming.election = 5", PERMANENT, "election"),
+        ("name = 'n1'", "", PERMANENT, "`cluster.members`"),
+        ("name = 'n1'", "name = 1", PERMANENT, "name"),
+        ("name = 'n1'", "name = 'n1'\nlisten.client = \"nowhere\"", PERMANENT, "listen.client"),
+        ("members = [", "members = ", PERMANENT, "line"),
     ] {
         assert_fails(serve_edited(&cli, from, to), code, expected);
     }
@@ -135,18 +133,9 @@ fn invalid_config_error_names_the_key() {
 }
 
 #[test]
-fn reformatting_and_incomplete_directories_are_rejected() {
-    let mut cluster = Cluster::format(1, SINGLE_CELL, "");
+fn directory_without_segments_is_rejected() {
+    let cluster = Cluster::format(1, SINGLE_CELL, "");
     let cli = Cli::of(&cluster);
-    let format = "format --data data-1 --node 1 --cells 1 --segment-mib 1";
-    assert_fails(cli.spawn(format), RETRYABLE, "will not be formatted again");
-
-    // An unmounted disk looks like an empty directory, or one without segments.
-    cluster.wipe();
-    std::fs::create_dir(cli.path("data-1")).expect("create directory");
-    assert_fails(cli.spawn(SERVE), RETRYABLE, "not formatted");
-    // The failed start left nothing that prevents formatting.
-    cli.ok(format);
     assert!(cli.command("sh").args(["-c", "rm data-1/*.wal"]).status().unwrap().success());
     assert_fails(cli.spawn(SERVE), PERMANENT, "no segment");
 }

@@ -28,22 +28,18 @@ fn commands_and_joining_work_over_tls() {
     let (cli, admin) = (Cli::of(&cluster), cli_as(&cluster, "admin"));
     cluster.start_all();
     admin.eventually("health", 0, "healthy");
-    let (seed, client, peer) = (cluster.nodes[0].client, free_port(), free_port());
-    let join = format!(
-        "format --join {seed} --client {client} --peer {peer} --data 3 --config 3.toml --segment-mib 1"
-    );
-    admin.fails(&join, 70, "the new node's certificate");
-    cluster.cert("certs", "node other --host 127.0.0.9");
-    cli_as(&cluster, "other").fails(&join, 70, &format!("is not valid for {client}"));
+    let (client, peer) = (free_port(), free_port());
     cluster.cert("certs", "node node-3 --host 127.0.0.1");
-    cli_as(&cluster, "node-3").expect(&join, 0, "wrote");
+    let shared = cli.read("node-1.toml").replace("node-1.", "node-3.").replace("data-1", "data-3");
+    cli.write("3.toml", &format!("cluster.cells = 2\ncluster.segment_mib = 1\n{shared}"));
+    let serve = |file| cli.spawn(&format!("serve --config {file} --name n3 --client {client} --peer {peer}"));
 
     let add = format!("members add {client}");
     cli.write("odd.toml", &format!("admins = ['cert:admin']\n{}", cli.read("3.toml")));
-    let odd_node = cli.spawn("serve --config odd.toml");
+    let odd_node = serve("odd.toml");
     admin.fails(&add, 70, "other `admins`");
     drop(odd_node);
-    let _node = cli.spawn("serve --config 3.toml");
+    let _node = serve("3.toml");
     for line in ["lock /ls/a/job -- true", "get /ls/a/job", "status", "snapshot save backup", &add] {
         admin.ok(line);
     }
@@ -198,9 +194,6 @@ fn plaintext_beyond_loopback_must_be_explicit() {
     }
     check("http", &format!("{secure}http = false"), 78, "`insecure = true`");
     cli.fails("dev --listen 0.0.0.0:0", 70, "--insecure");
-    let join =
-        "format --join 127.0.0.1:1 --client 192.0.2.1:1 --peer 192.0.2.1:2 --data new --config new.toml";
-    cli.fails(join, 70, "--insecure");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Clusters of several node groups. All nodes start empty, and share one unattended configuration.
+//! Clusters of several node groups. All nodes start empty, and share one configuration.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -55,18 +55,18 @@ impl Fleet {
         let [client, peer, http] = ports;
         let text = format!(
             "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n\
-             [unattended]\nmembers = {names:?}\ncells = {cells}\nshards = 1\nsegment_mib = 1\n\
+             [cluster]\nmembers = {names:?}\ncells = {cells}\nshards = 1\nsegment_mib = 1\n\
              client = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\n"
         );
         fleet.offline().write("config", &text.replace("ROOT", fleet.directory.path().to_str().unwrap()));
         fleet
     }
 
-    /// Starts the initial members and creates the cluster.
+    /// Starts the initial members and creates the cluster, without the wait for peers.
     #[track_caller]
     pub(crate) fn init(&mut self, nodes: u8) {
         self.start_nodes(&Vec::from_iter(1..=nodes));
-        self.cli(1).expect("init --timeout 18s", 0, "initialized cluster");
+        self.cli(1).expect("init --ignore-peers --timeout 18s", 0, "initialized cluster");
     }
 
     /// Starts or restarts nodes. One without data waits to be added.

@@ -16,7 +16,7 @@ use crate::load::{self, Client as _, Connection as _, Servers as _};
 use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
 const NODES: usize = 5;
-/// The default of `lockstep format`.
+/// The default of `cluster.cells`.
 const CELLS: u16 = 8;
 /// The nodes share one machine.
 const SHARDS: u16 = 1;

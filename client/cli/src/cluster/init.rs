@@ -24,7 +24,7 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Create a cluster from nodes that started with empty data directories.
 ///
-/// Run this once, for a new cluster whose configuration has an `[unattended]` table. It waits up to --timeout
+/// Run this once, for a new cluster. It waits up to --timeout
 /// for all initial members, and gives the cluster a random id. It is safe to rerun while any member has data.
 ///
 /// After the loss of all data, use `lockstep restore` instead: a new cluster's fencing tokens start from zero.
@@ -113,7 +113,7 @@ pub(crate) async fn run(
             if let Some((id, _)) = (1..).zip(nodes.iter().flatten()).find(differs) {
                 return Ok(refuse(&format!(
                     "{} has another name, `members` or `cells` than expected; give all nodes the \
-                     same `[unattended]` table",
+                     same `[cluster]` table",
                     addresses[usize::from(id) - 1]
                 )));
             }

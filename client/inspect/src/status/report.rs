@@ -30,7 +30,7 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
         None if is_joining(members) => {
             format!(
                 "cell {cell}: waiting to join; run `lockstep members add HOST:PORT` against the \
-                 cluster (initial members of a new cluster must not set `join = true`)\n"
+                 cluster\n"
             )
         }
         None => format!("cell {cell}: {}\n", leaderless_reason(members)),

@@ -139,8 +139,8 @@ fn restored_cell_shows_grace_period() {
 fn joining_node_suggests_members_add() {
     let alone = StatusReplies::from([("a:1".to_owned(), Ok(status(4, "joining")))]);
     let text = describe(CellId(0), &alone, false);
-    let expected = "cell 0: waiting to join; run `lockstep members add HOST:PORT` against the cluster \
-         (initial members of a new cluster must not set `join = true`)\n  a:1  node 4  joining    \
+    let expected = "cell 0: waiting to join; run `lockstep members add HOST:PORT` against the cluster\
+         \n  a:1  node 4  joining    \
          term 4  applied 90  durable 91\n";
     assert_eq!(text, expected);
     let with_others = StatusReplies::from([

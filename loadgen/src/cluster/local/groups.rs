@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_local::cluster::{Cluster, NodeSpec, free_port};
+use lockstep_local::cluster::{Cluster, NodeSpec, config, free_port};
 use lockstep_local::process::Process;
 use lockstep_wire::CellSet;
 
@@ -16,7 +16,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn add(cluster: &mut Cluster, cells: CellSet, options: &Options) -> anyhow::Result<()> {
     let mut targets = Vec::new();
     for _ in 0..options.group_size() {
-        let node = format(cluster, cells, options)?;
+        let node = prepare(cluster, options)?;
         configure(&node, options)?;
         targets.push(node.client.to_string());
         cluster.nodes.push(node);
@@ -31,24 +31,21 @@ pub(super) fn add(cluster: &mut Cluster, cells: CellSet, options: &Options) -> a
         .with_context(|| format!("failed to move cells {cells} to a new group"))
 }
 
-/// Formats the next node, and writes its configuration.
-fn format(cluster: &Cluster, cells: CellSet, options: &Options) -> anyhow::Result<NodeSpec> {
+/// Writes the configuration of the next node.
+fn prepare(cluster: &Cluster, options: &Options) -> anyhow::Result<NodeSpec> {
     let id = u16::try_from(cluster.nodes.len() + 1)?;
     let node = NodeSpec::new(cluster.directory.path(), id, free_port(), free_port());
-    let NodeSpec { data, config, client, peer, .. } = &node;
-    if cluster.tls.is_some() {
-        cluster.cert("certs", &format!("node node-{id} --host {}", client.ip()));
-    }
-    let words = format!(
-        "format --join {} --node {id} --host-cells {cells} --client {client} --peer {peer} --shards {} \
-         --segment-mib {}",
-        cluster.nodes[0].client,
+    let mut settings = format!(
+        "cluster.cells = {}\ncluster.shards = {}\ncluster.segment_mib = {}\n",
+        cluster.layout.cells,
         cluster.layout.shards,
         options.segment_mib()
     );
-    let paths = [format!("--data={}", data.display()), format!("--config={}", config.display())];
-    run(words.split(' ').map(str::to_owned).chain(paths).chain(cluster.tls_flags(&format!("node-{id}"))))
-        .with_context(|| format!("failed to format node {id}"))?;
+    if cluster.tls.is_some() {
+        cluster.cert("certs", &format!("node node-{id} --host {}", node.client.ip()));
+        settings += &cluster.tls_table(id);
+    }
+    std::fs::write(&node.config, config(&node, &[cluster.nodes[0].clone(), node.clone()], &settings))?;
     Ok(node)
 }
 

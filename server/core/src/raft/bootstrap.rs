@@ -107,8 +107,8 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
              that id and may not vote. Stop it and see docs/ops/runbook.md"
         ),
         PeerRejection::MembersMismatch => format!(
-            "cell {cell}: node {node} is configured with a different member list; make the lists \
-             match, or set `join = true` if the node is joining an existing cell"
+            "cell {cell}: node {node} is configured with a different member list; give all initial members the \
+             same `cluster.members`"
         ),
         PeerRejection::BootstrapMismatch => format!(
             "cell {cell}: node {node} does not have this cell's bootstrap manifest: its data directory \
@@ -116,12 +116,12 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
         ),
         PeerRejection::NotBootstrapped => format!(
             "cell {cell} is not bootstrapped: node {node} was reformatted during bootstrap. No write \
-             was acknowledged. If no other cell on these nodes is bootstrapped, reformat all members"
+             was acknowledged. If no other cell on these nodes is bootstrapped, empty all members and rerun `lockstep init`"
         ),
         PeerRejection::NotMember => {
             format!(
                 "cell {cell}: node {node} is not a member; check its id and member list. To add a new \
-                 node, give it an unused id, set `join = true` and run `lockstep members add`"
+                 node, start it with an empty directory and run `lockstep members add`"
             )
         }
         PeerRejection::InitialStateMismatch => format!(
@@ -419,7 +419,7 @@ impl Raft {
                 // This node was an initial member and has since been wiped.
                 self.reject(from, PeerRejection::IncarnationMismatch, fx);
             }
-            // An initial member with `join = true` waits for the operator to fix its configuration.
+            // An initial member that was told to join must not bootstrap.
             return;
         }
         if from != self.coordinator() {
@@ -644,9 +644,8 @@ impl Raft {
 
     fn report_joining(&self, first: NodeId, fx: &mut Effects) {
         let reason = format!(
-            "cell {}: this node has `join = true` but has not reached a bootstrapped member; check \
-             that the members are running and listed in `nodes`. If this is an initial member of a new \
-             cluster, remove `join = true` and restart it",
+            "cell {}: this node is joining, but has not reached a bootstrapped member; check that the members \
+             are running, and that it can reach their peer ports",
             self.config.cell
         );
         fx.push(Effect::Report(Report::Rejected { peer: first, reason }));

@@ -74,16 +74,9 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
     shell.run(1, &format!(r#"s3 "$BUCKET_URL/{key}" -o copy"#)).unwrap();
     let copy = files.path().join("copy").display().to_string();
 
-    // The operator formats with the old id, and forgets the restore.
+    // The volume is rolled back to the time before the bootstrap.
     site.cluster.wipe();
     format(&site.cluster.nodes[0].data, 1, Some(&site.cluster.id), SINGLE_CELL, SEGMENT_MIB);
-    site.operator.expect(
-        &format!("serve --config {}", site.configure(SCHEDULE)),
-        78,
-        "run `lockstep restore`",
-    );
-    let denied = site.operator.with("AWS_SECRET_ACCESS_KEY", "wrong");
-    denied.expect(&format!("serve --config {}", site.configure(SCHEDULE)), 70, "cannot be listed");
     site.assert_cannot_save();
 
     site.restore(SCHEDULE, "--epoch 5 s3://bank/prod/", 0, &format!("--epoch 5 --grace 0s {original}\n"));
@@ -106,7 +99,6 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
     site.start(SCHEDULE);
     site.operator.expect("snapshot save s3://bank/other", 0, "saved");
     site.operator.expect(SAVE, 0, "saved");
-    assert!(site.cluster.process(0).stderr().contains("has backups of another cluster"));
     site.cluster.wipe();
     site.restore(SCHEDULE, "--epoch 5 s3://bank/other", 70, "not above epoch 5");
     site.restore(SCHEDULE, "--epoch 6 s3://bank/prod/", 70, "several clusters");
@@ -127,7 +119,7 @@ fn init_refuses_while_the_prefix_may_have_backups() {
     ] {
         cluster.wipe();
         let text = format!(
-            "data = '{}'\nbackup.url = 's3://bank/{prefix}'\n[unattended]\nmembers = ['{}']\ncells = 1\n\
+            "data = '{}'\nbackup.url = 's3://bank/{prefix}'\n[cluster]\nmembers = ['{}']\ncells = 1\n\
              segment_mib = 1\nclient = '{{name}}:{}'\npeer = '{{name}}:{}'",
             node.data.display(),
             node.client.ip(),

@@ -158,7 +158,7 @@ fn members_of_one_group_change_even_if_the_other_is_down() {
 }
 
 #[test]
-fn secured_cells_move_to_unattended_and_hand_formatted_nodes() {
+fn secured_cells_move_with_their_policy() {
     let settings =
         "admins = ['cert:ops']\ntls = { ca = 'ROOT/ca.crt', cert = 'ROOT/node.crt', key = 'ROOT/node.key' }";
     let mut fleet = Fleet::configure(1, 2, settings);
@@ -178,27 +178,12 @@ fn secured_cells_move_to_unattended_and_hand_formatted_nodes() {
     );
     ops.ok("policy apply policy.toml");
 
-    let (endpoint, client, peer) = (fleet.client(1), fleet.client(2), free_port());
-    let join = format!("format --join {endpoint} --client {client} --peer {peer} --segment-mib 1 --data new");
-
-    offline.prints(
-        &format!("{join} --config new.toml --host-cells 1 {}", flags("node").join(" ")),
-        "move 1 --to",
-    );
-    offline.write("new.toml", &format!("admins = ['cert:ops']\n{}", offline.read("new.toml")));
-    let _node = offline.spawn("serve --config new.toml");
-    fleet.start_nodes(&[3]);
+    fleet.start_nodes(&[2, 3]);
     shop.fails(&fleet.move_line("1", &[3, 2]), 77, "nothing was changed");
-    ops.fails(&fleet.move_line("0", &[3, 2]), 70, "was formatted for cell 1, not cell 0");
-    ops.prints(&fleet.move_line("1", &[3, 2]), "cell 1: moved to nodes 3 and 2");
+    ops.prints(&fleet.move_line("1", &[3, 2]), "cell 1: moved to nodes 2 and 3");
 
     shop.ok(&format!("lock /ls/{namespace}/job -- true"));
-    shop.at(&[client]).expect(&format!("lock /ls/{}/job -- true", fleet.namespace(0)), 77, "");
-    offline.fails(
-        &format!("{join}2 --config other.toml {}", flags("node").join(" ")),
-        70,
-        "pass --host-cells",
-    );
+    shop.at(&[fleet.client(2)]).expect(&format!("lock /ls/{}/job -- true", fleet.namespace(0)), 77, "");
 }
 
 #[test]

@@ -147,11 +147,14 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let data = disk.mount_point.join("data");
     let spec = NodeSpec { id: 1, data, config: path.join("config"), client: free_port(), peer: free_port() };
     let cli = Cli::new(&path).at(&[spec.client]);
-    cli.write("config", &config(&spec, std::slice::from_ref(&spec), ""));
-    expect_exit(disk.spawn("format --data DISK/data --node 1 --cells 1 --segment-mib 1"), 0, "");
+    cli.write(
+        "config",
+        &config(&spec, std::slice::from_ref(&spec), "cluster.cells = 1\ncluster.segment_mib = 1"),
+    );
     let serve = || disk.spawn("serve --config DISK/../config");
     let connect = || leader(&[spec.client], CELL, WAIT_TIMEOUT);
     let mut node = serve();
+    cli.ok("init --ignore-peers");
     let mut connection = connect();
     let mut worker = Worker::new(CELL, "/ls/space/worker");
     worker.work(&mut connection, 10);
@@ -217,12 +220,21 @@ fn segments_are_sized_to_fit_a_small_volume() {
         Ok(disk) => disk,
         Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
     };
-    for (line, code, expected) in [
-        ("format --data DISK/node --node 1 --shards 1 --segment-mib 64", 70, "at least 192 MiB required"),
-        ("format --data DISK/node --node 1", 0, "using 1 MiB WAL segments"),
-        ("dev --data DISK/dev --listen 127.0.0.1:0 --replicas 7", 70, "at least 21 MiB required"),
+    let spec = NodeSpec::new(&disk.mount_point, 1, free_port(), free_port());
+    let cli = Cli::new(directory.path()).at(&[spec.client]);
+    for (settings, expected) in [
+        ("cluster.shards = 1\ncluster.segment_mib = 64", "at least 192 MiB required"),
+        ("", "using 1 MiB WAL segments"),
     ] {
-        expect_exit(disk.spawn(line), code, expected);
+        cli.write("config", &config(&spec, std::slice::from_ref(&spec), settings));
+        let node = disk.spawn("serve --config DISK/../config");
+        let _init = cli.spawn("init --ignore-peers");
+        crate::cli::await_stderr(&node, expected);
     }
+    expect_exit(
+        disk.spawn("dev --data DISK/dev --listen 127.0.0.1:0 --replicas 7"),
+        70,
+        "at least 21 MiB required",
+    );
     await_stdout(&disk.spawn("dev --data DISK/dev --listen 127.0.0.1:0 --replicas 1"), "endpoints");
 }

@@ -102,5 +102,5 @@ fn member_wiped_before_bootstrap_gets_recovery_instructions() {
         harness.start(node);
     }
     let detail = inbound(&harness, 3, [77; 16]).expect_err("the manifest records another incarnation").detail;
-    assert!(detail.contains("is not bootstrapped") && detail.contains("reformat all members"), "{detail}");
+    assert!(detail.contains("is not bootstrapped") && detail.contains("rerun `lockstep init`"), "{detail}");
 }

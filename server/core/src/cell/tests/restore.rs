@@ -236,7 +236,6 @@ fn mismatched_restores_do_not_bootstrap() {
     assert!(!harness.has_leader() && !harness.cell(1).raft().accepts(NodeId(2)), "the snapshots differ");
 }
 
-/// `join = true` remains in the configuration of an added node, and is easy to overlook during a restore.
 #[test]
 fn restore_ignores_join_setting() {
     let backup = backup();

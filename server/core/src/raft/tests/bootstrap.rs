@@ -199,11 +199,11 @@ fn wipe_during_bootstrap_is_reported() {
         Some(PeerRejection::IncarnationMismatch)
     );
     let reports: Vec<String> = cluster.member(1).reports.iter().cloned().collect();
-    expect!["cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, reformat all members"].assert_eq(&reports.join("\n"));
+    expect!["cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, empty all members and rerun `lockstep init`"].assert_eq(&reports.join("\n"));
     let reports: Vec<String> = cluster.member(3).reports.iter().cloned().collect();
     expect![[r#"
         cell 7 is not bootstrapped on this node: waiting for node 1 to connect and store the manifest. If it is running, check its log; it may be rejecting this node for having a different data directory
-        rejected by node 1: cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, reformat all members
+        rejected by node 1: cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, empty all members and rerun `lockstep init`
         rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md"#]].assert_eq(&reports.join("\n"));
 }
 
@@ -237,7 +237,7 @@ fn initial_member_with_join_flag_reports_misconfiguration() {
             let has_report = |text: &str| reports.iter().any(|report| report.contains(text));
             assert!(!has_report("may not vote"), "{reports:?}");
             let expected = match node.0 {
-                node if node == misconfigured => "remove `join = true`".to_owned(),
+                node if node == misconfigured => "this node is joining".to_owned(),
                 1 => format!("waiting for node {misconfigured} "),
                 _ => "waiting for node 1 ".to_owned(),
             };

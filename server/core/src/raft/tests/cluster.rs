@@ -60,7 +60,7 @@ pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     /// Number of initial members.
     pub(super) initial_count: u16,
-    /// Initial members that wrongly have `join = true`.
+    /// Initial members that were wrongly told to join.
     pub(super) misconfigured: BTreeSet<NodeId>,
     pub(super) faults: Faults,
     pub(super) rng: Rng,

@@ -511,7 +511,7 @@ fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) 
 #[test]
 fn sole_initial_member_without_state_waits_for_configured_peers() {
     let (halted, _) = messages_after_state_loss(&[1]);
-    assert!(halted.expect("the node halts").contains("list them under `nodes`"));
+    assert!(halted.expect("the node halts").contains("list them in `cluster.members`"));
     let (halted, waiting) = messages_after_state_loss(&[1, 2, 3]);
     assert_eq!(halted, None, "other members may have the state");
     assert!(waiting.expect("the node warns").contains("no leader is reachable"));

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use super::Order;
-use crate::config::{NodeTable, Unattended, check_nodes};
+use crate::config::{LocalNode, NodeTable, check_nodes};
 
 /// Maximum lifetime of a connection after its Hello.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const FORMATTING: Rejection<'static> = (Status::Conflict, "the node is still for
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) ingress: Arc<Ingress>,
-    pub(super) settings: Unattended,
+    pub(super) settings: LocalNode,
     /// The client addresses of the initial members.
     pub(super) members: Vec<String>,
     pub(super) admins: Vec<NodeAdmin>,
@@ -107,7 +107,7 @@ impl Waiting {
             return None;
         }
         let (header, body) = receive(socket, &mut channel).await.filter(|it| it.0.kind == provision::KIND)?;
-        let Unattended { own, cells, .. } = &self.settings;
+        let LocalNode { own, cells, .. } = &self.settings;
         let members: Vec<Endpoint<'_>> = self.members.iter().map(|member| Endpoint(member)).collect();
         let node = EmptyNode {
             nonce: self.nonce,

@@ -1,4 +1,4 @@
-//! Unattended start, following `docs/ops/unattended.md`. All nodes share one configuration file.
+//! Creates clusters, following `docs/ops/setup.md`. All nodes share one configuration file.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ impl Pods {
         let (names, [client, peer, http]) = ((0..members).map(|at| pods.name(at)).collect::<Vec<_>>(), ports);
         let text = format!(
             "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n\
-             [unattended]\nmembers = {names:?}\ncells = 2\nshards = 2\nsegment_mib = 1\n\
+             [cluster]\nmembers = {names:?}\ncells = 2\nshards = 2\nsegment_mib = 1\n\
              client = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\n"
         );
         pods.offline().write("config", &text.replace("ROOT", pods.directory.path().to_str().unwrap()));
@@ -156,7 +156,7 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
 }
 
 #[test]
-fn directory_formatted_by_hand_starts_only_after_a_restore() {
+fn interrupted_restore_must_be_repeated() {
     let mut pods = Pods::new(1, "");
     let (offline, name) = (pods.offline(), pods.name(0));
     pods.start(0);
@@ -166,15 +166,11 @@ fn directory_formatted_by_hand_starts_only_after_a_restore() {
     offline.prints("snapshot inspect backup", &origin);
 
     pods.lose_volume(0);
-    offline.ok(&format!(
-        "format --data {name} --node 1 --cluster {cluster} --cells 2 --shards 2 --segment-mib 1"
-    ));
     let restore = format!("restore --config config --name {name} --grace 0s backup");
     offline.expect(&restore, 2, "");
-    for reason in ["formatted by hand and not restored", "a restore was interrupted"] {
-        offline.fails(&format!("serve --config config --name {name}"), 78, reason);
-        offline.write(&format!("{name}/restoring"), "");
-    }
+    offline.ok(&format!("{restore} --epoch 1"));
+    offline.write(&format!("{name}/restoring"), "");
+    offline.fails(&format!("serve --config config --name {name}"), 78, "a restore was interrupted");
 
     offline.ok(&format!("{restore} --epoch 1"));
     for _ in 0..2 {
@@ -198,7 +194,7 @@ fn init_refuses_to_finish_a_restore() {
             text,
         );
     };
-    restore("stranger", 70, "not in `unattended.members`");
+    restore("stranger", 70, "not in `cluster.members`");
     pods.logged_command(0, "init");
     restore(&pods.name(0), 0, &format!("node 1 of cluster {cluster} restored"));
     pods.await_advice(1, "run the same `lockstep restore`");

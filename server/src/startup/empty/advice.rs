@@ -11,7 +11,7 @@ use lockstep_node::{NodeAddress, NodeError};
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
 
-use crate::config::{ServeConfig, Unattended};
+use crate::config::ServeConfig;
 
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,7 +23,6 @@ type Reply<'a> = (&'a str, Result<StatusInfo, Error>);
 /// Keeps querying the initial members, and logs and publishes the advice. Returns only on failure.
 pub(super) async fn publish(
     settings: &ServeConfig,
-    unattended: &Unattended,
     mut backups: watch::Receiver<Backups>,
     peers: watch::Receiver<Peers>,
     advice: watch::Sender<String>,
@@ -32,7 +31,7 @@ pub(super) async fn publish(
         Ok(tls) => Credentials { tls: tls.flatten(), token: None },
         Err(error) => return error.into(),
     };
-    let own = &unattended.own;
+    let own = &settings.local.own;
     let initial: Vec<String> = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let mut logged_at = Instant::now();
     loop {
@@ -162,8 +161,8 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups, peers: &P
              {endpoints}`"
         ),
         None if own.node == NodeId(0) => {
-            "the data directory is empty, and this node is not in `unattended.members`; \
-             waiting for a running cluster to add it"
+            "the data directory is empty, and this node is not in `cluster.members`; \
+             waiting for a running cluster to add it. If it is an initial member, pass its --name"
                 .to_owned()
         }
         None => match backups {

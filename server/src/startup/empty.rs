@@ -1,4 +1,4 @@
-//! Unattended start: a node whose data directory is empty waits until an administrator assigns its ids.
+//! A node whose data directory is empty waits until an administrator assigns its ids.
 //!
 //! It formats only then, so a node that lost its volume has no identity to vote with, and a cluster that lost
 //! all volumes stays down. A node that was added later keeps its id and first contacts in [`JOIN_FILE`],
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use crate::backup::schedule::BackupConfig;
-use crate::config::{NodeTable, ServeConfig, Unattended, check_nodes};
+use crate::config::{LocalNode, NodeTable, ServeConfig, check_nodes};
 use crate::http::serve_empty;
 
 /// Time between listings of the backup prefix.
@@ -55,46 +55,48 @@ struct Order {
     contacts: Vec<NodeTable>,
 }
 
-/// Opens a formatted directory. For an unattended node that was added later, this also replaces the
+/// Opens a formatted directory. For a node that was added later, this also replaces the
 /// configured id and members with those in the directory.
 ///
-/// Fails like [`LockedDirectory::open`], or if an unattended node's directory belongs to another name.
+/// Fails like [`LockedDirectory::open`], or if the directory belongs to another name or is partly restored.
 pub(crate) fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
     let config = &mut settings.node;
-    if let Some(Unattended { name, own, .. }) = &settings.unattended {
-        let path = config.data.join(JOIN_FILE);
-        let unusable = |path: &Path, reason: String| NodeError::Unusable { path: path.to_owned(), reason };
-        match std::fs::read_to_string(&path) {
-            Ok(text) => {
-                let mut file: JoinFile =
-                    toml::from_str(&text).map_err(|error| unusable(&path, error.to_string()))?;
-                if file.name != *name {
-                    let reason = format!("directory belongs to node {:?}, not {name:?}", file.name);
-                    return Err(unusable(&config.data, reason));
-                }
-                // A former member may have had the address that this node has moved to.
-                file.nodes.retain(|other| other.client != own.client && other.peer != own.peer);
-                file.nodes.push(NodeTable {
-                    id: file.node,
-                    client: own.client.clone(),
-                    peer: own.peer.clone(),
-                });
-                config.nodes = check_nodes(&file.nodes)
-                    .map_err(|(key, reason)| unusable(&path, format!("`{key}`: {reason}")))?;
-                config.node = NodeId(file.node);
-                config.is_joining = true;
-            }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(NodeError::Data { path, reason: error.to_string() });
-            }
-            Err(_) if own.node == NodeId(0) => {
-                let reason = format!("the directory has data, but {name:?} is not in `unattended.members`");
+    let LocalNode { name, own, .. } = &settings.local;
+    let path = config.data.join(JOIN_FILE);
+    let unusable = |path: &Path, reason: String| NodeError::Unusable { path: path.to_owned(), reason };
+    match std::fs::read_to_string(&path) {
+        Ok(text) => {
+            let mut file: JoinFile =
+                toml::from_str(&text).map_err(|error| unusable(&path, error.to_string()))?;
+            if file.name != *name {
+                let reason = format!("directory belongs to node {:?}, not {name:?}", file.name);
                 return Err(unusable(&config.data, reason));
             }
-            Err(_) => {}
+            // A former member may have had the address that this node has moved to.
+            file.nodes.retain(|other| other.client != own.client && other.peer != own.peer);
+            file.nodes.push(NodeTable { id: file.node, client: own.client.clone(), peer: own.peer.clone() });
+            config.nodes = check_nodes(&file.nodes).map_err(|reason| unusable(&path, reason))?;
+            config.node = NodeId(file.node);
+            config.is_joining = true;
         }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(NodeError::Data { path, reason: error.to_string() });
+        }
+        Err(_) if own.node == NodeId(0) => {
+            let reason =
+                format!("the directory has data, but {name:?} is not in `cluster.members`; check --name");
+            return Err(unusable(&config.data, reason));
+        }
+        Err(_) => {}
     }
-    LockedDirectory::open(&config.data, config.node)
+    let directory = LockedDirectory::open(&config.data, config.node)?;
+    if marker::is_marked(&config.data) {
+        return Err(unusable(
+            &config.data,
+            "a restore was interrupted; run the same `lockstep restore` again".to_owned(),
+        ));
+    }
+    Ok(directory)
 }
 
 /// Serves the ports of an empty node until it is assigned its ids and has formatted the directory, or until
@@ -103,20 +105,19 @@ pub(crate) fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeEr
 /// Fails if the TLS files or the listeners are unusable, or the directory cannot be formatted.
 pub(crate) async fn wait(
     settings: &ServeConfig,
-    unattended: &Unattended,
     ports: &Ports,
     http: Option<&TcpListener>,
 ) -> Result<(), NodeError> {
+    let local = &settings.local;
     let kernel = NodeError::kernel("cannot serve the ports");
     let files = settings.tls.clone().map(ServerTls::load).transpose()?;
-    let ingress =
-        Ingress::without_shards(unattended.own.node, files, unattended.placement(&settings.node.data))
-            .map_err(kernel)?;
+    let ingress = Ingress::without_shards(local.own.node, files, local.placement(&settings.node.data))
+        .map_err(kernel)?;
     let (order_sender, order) = oneshot::channel();
     let (backups_sender, backups) = watch::channel(Backups::Unchecked);
     let node = Arc::new(listener::Waiting {
         ingress: Arc::clone(&ingress),
-        settings: unattended.clone(),
+        settings: local.clone(),
         members: settings.node.nodes.iter().map(|node| node.client.clone()).collect(),
         admins: settings.node.admins.clone(),
         nonce: random()?,
@@ -133,14 +134,12 @@ pub(crate) async fn wait(
     let format = async {
         let order = tokio::select! {
             order = order => order.expect("the listeners keep the sender"),
-            error = advice::publish(settings, unattended, backups, node.peers.subscribe(), advice_sender) => return Err(error),
+            error = advice::publish(settings, backups, node.peers.subscribe(), advice_sender) => return Err(error),
             never = list_backups(settings.backup.as_ref(), backups_sender) => match never {},
             () = restored(&settings.node.data) => return Ok(()),
         };
-        let (data, unattended) = (settings.node.data.clone(), unattended.clone());
-        tokio::task::spawn_blocking(move || format(&data, unattended, order))
-            .await
-            .expect("formatting panicked")
+        let (data, local) = (settings.node.data.clone(), local.clone());
+        tokio::task::spawn_blocking(move || format(&data, local, order)).await.expect("formatting panicked")
     };
     tokio::select! {
         result = format => result,
@@ -158,9 +157,9 @@ async fn list_backups(config: Option<&BackupConfig>, backups: watch::Sender<Back
     };
     let start_over = "If fencing tokens may start from zero, run `lockstep init --ignore-backups`";
     loop {
-        backups.send_replace(match config.clusters().await {
-            Ok(clusters) if clusters.is_empty() => Backups::Absent,
-            Ok(_) => Backups::Possible(format!(
+        backups.send_replace(match config.has_backups().await {
+            Ok(false) => Backups::Absent,
+            Ok(true) => Backups::Possible(format!(
                 "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every \
                  member. {start_over}",
                 config.prefix()
@@ -182,8 +181,8 @@ async fn restored(data: &Path) {
     tracing::info!("the data directory was restored");
 }
 
-fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeError> {
-    let (Unattended { name, cells, mut sizing, .. }, Order { cluster, node, hosted, contacts }) =
+fn format(data: &Path, settings: LocalNode, order: Order) -> Result<(), NodeError> {
+    let (LocalNode { name, cells, mut sizing, .. }, Order { cluster, node, hosted, contacts }) =
         (settings, order);
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
@@ -192,7 +191,7 @@ fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeErr
     let options = FormatOptions { cluster, node, cells, hosted, sizing };
     let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
-    let formatted = lockstep_node::format::format_with(data, &options, &files)?;
+    let formatted = lockstep_node::format::format(data, &options, &files)?;
     tracing::info!(%node, %cluster, "formatted the data directory, {formatted}");
     Ok(())
 }
