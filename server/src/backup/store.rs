@@ -70,7 +70,7 @@ pub(crate) trait Store: Sync {
 
 /// A multipart upload. The object appears only when the upload completes.
 #[async_trait]
-pub(crate) trait Parts {
+pub(crate) trait Parts: Send {
     /// The previous part must have completed.
     fn append(&mut self, part: Vec<u8>) -> BoxFuture<'static, Result<(), StoreError>>;
 

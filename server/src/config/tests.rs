@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::NodeId;
+
 use super::*;
 
 const VALID: &str = r#"

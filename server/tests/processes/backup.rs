@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::corruption::{contents, flip_bit};
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::nodes::{configure, connect, kill_all, reformat, start_cluster};
+use crate::nodes::{connect, kill_all, reformat, start_cluster};
 use crate::process::{SINGLE_CELL, Signal, layout};
 use crate::session::RawSession;
 use crate::worker::Worker;
