@@ -12,6 +12,7 @@ mod admin;
 mod admission;
 mod apply;
 mod calls;
+mod config;
 mod digest;
 mod leader;
 mod lease_requests;
@@ -30,19 +31,15 @@ mod tests;
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
-use lockstep_wire::{
-    BootstrapId, CellId, CellSet, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
-    SnapshotId,
-};
+use lockstep_wire::{CellSet, Epoch, Lineage, LogIndex, NodeId};
 
-use crate::effect::{ConnectionId, Effect, Effects, RecordHead};
+use crate::effect::{ConnectionId, Effect, Effects};
 use crate::input::Input;
 use crate::limits;
-use crate::members::Member;
-use crate::raft::{Raft, RaftConfig, Restored};
+use crate::raft::{Raft, RaftConfig};
 use crate::stats::LeaderStats;
-use crate::table::{Limits, Table};
-use crate::time::{Span, Time};
+use crate::table::Table;
+use crate::time::Time;
 
 use access::state::Access;
 use admin::transfer::Transfers;
@@ -64,72 +61,13 @@ use watches::state::Watches;
 pub use access::authentication::{Credentials, NodeAdmin};
 pub use admission::backlog::WriteBacklog;
 pub use admission::quota::Quota;
-pub use snapshots::loading::LoadedSnapshot;
+pub use config::{CACHE_BYTES_MAX, CellConfig, STATE_BYTES_MAX, WatchLimits};
+pub use snapshots::loading::{LoadedSnapshot, Restore};
 pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;
 pub use status::{CacheBytes, MemoryUse};
-pub use watches::WatchLimits;
 
-/// Default size of the in-memory entry cache used for replication.
-pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Default memory quota of a cell's replicated state.
-pub const STATE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// Startup configuration of a replica.
-#[derive(Clone, Debug)]
-pub struct CellConfig {
-    /// Cell id.
-    pub cell: CellId,
-    /// Number of cells in the cluster, which determines the initial route of each namespace.
-    pub cells: u16,
-    /// The shard that runs this replica. Its cells share the budgets of an iteration.
-    pub shard: ShardView,
-    /// This node's id.
-    pub node: NodeId,
-    /// The initial members including this node, sorted by id. For a joining node, the nodes to contact.
-    pub members: Vec<Member>,
-    /// Whether this node waits to be added to an existing cell instead of bootstrapping.
-    pub is_joining: bool,
-    /// Principals that administer the cluster regardless of its policy.
-    pub admins: Vec<NodeAdmin>,
-    /// The name of the node's I/O backend, for Status replies.
-    pub io_backend: &'static str,
-    /// Incarnation of this node's data directory.
-    pub incarnation: Incarnation,
-    /// Random id, used if this node coordinates the bootstrap.
-    pub bootstrap_id: BootstrapId,
-    /// Epoch that the cell's tokens and session ids start from.
-    pub epoch: Epoch,
-    /// The feature levels that this node supports. The recovered state must not contain any other.
-    pub levels: Levels,
-    /// Resource limits of the lock table.
-    pub limits: Limits,
-    /// Resource limits for watches.
-    pub watch_limits: WatchLimits,
-    /// Heartbeat interval.
-    pub heartbeat: Span,
-    /// Minimum election timeout.
-    pub election_min: Span,
-    /// Maximum election timeout.
-    pub election_max: Span,
-    /// Minimum interval between ReadIndex rounds that only confirm keep-alives.
-    pub round_interval: Span,
-    /// How long the preferred leader must be healthy before leadership moves to it. Zero disables
-    /// rebalancing.
-    pub rebalance_delay: Span,
-    /// Bytes of applied entries cached for followers. Older entries are read from disk.
-    pub cache_bytes_max: usize,
-    /// Apply budget per iteration, in the units of [`crate::APPLY_PER_ITERATION`]. Views have a separate budget of
-    /// the same size.
-    pub apply_per_iteration: usize,
-    /// While [`Table::memory_bytes`] is at least this, the leader rejects requests that add state.
-    pub state_bytes_max: usize,
-    /// Snapshot bytes serialized per slice. Must be at least 1.
-    pub snapshot_slice_bytes: usize,
-    /// Seed for election timeout jitter.
-    pub seed: u64,
-}
 
 /// One cell's replica.
 #[derive(Debug)]
@@ -161,61 +99,6 @@ pub struct Cell {
     counts: LeaderStats,
     is_stopping: bool,
     is_halted: bool,
-}
-
-/// Recovers a replica at startup: first from its WAL records, in order, and then from a snapshot.
-#[derive(Debug, Default)]
-pub struct Restore {
-    restored: Restored,
-    table: Option<Table>,
-    access: Access,
-}
-
-impl Restore {
-    /// Creates an empty recovery state.
-    pub fn new() -> Restore {
-        Restore::default()
-    }
-
-    /// Replays the next WAL record.
-    ///
-    /// # Panics
-    /// Panics if the payload does not match the record kind. The WAL has verified the checksum, so this is a
-    /// bug.
-    pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
-        self.restored.on_record(head, payload);
-        self.access.on_record(head, payload);
-    }
-
-    /// Loads the first intact snapshot. Call this after the last record.
-    ///
-    /// `snapshots` lists those recorded in the WAL, newest first. `read` passes a snapshot's bytes in order
-    /// to the callback. Returns one error per snapshot that failed to load. The replica falls back to an
-    /// older one, or fetches the state from the leader.
-    pub fn load(
-        &mut self,
-        limits: Limits,
-        snapshots: impl IntoIterator<Item = SnapshotId>,
-        mut read: impl FnMut(SnapshotId, &mut dyn FnMut(&[u8])) -> Result<(), String>,
-    ) -> Vec<String> {
-        let mut errors = Vec::new();
-        for snapshot in snapshots {
-            match LoadedSnapshot::load(limits, |visit| read(snapshot, visit).map(|()| snapshot)) {
-                Ok(loaded) => {
-                    self.adopt(loaded);
-                    break;
-                }
-                Err(reason) => errors.push(format!("snapshot {snapshot}: {reason}")),
-            }
-        }
-        errors
-    }
-
-    fn adopt(&mut self, LoadedSnapshot { snapshot, table }: LoadedSnapshot) {
-        self.restored.on_loaded(snapshot, table.epoch(), table.digest(), table.members().cloned());
-        self.restored.level = Some(table.level());
-        self.table = Some(table);
-    }
 }
 
 impl Cell {

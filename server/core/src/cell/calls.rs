@@ -13,7 +13,6 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, Correlation, LogIndex, RequestId, SessionId};
 
 use super::access::authentication::Subject;
-use super::lease_requests::Refusal;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::time::Time;
 
@@ -37,6 +36,18 @@ impl Call {
     pub(crate) fn reply(self, cell: CellId, reply: &Reply<'_>, fx: &mut Effects) {
         fx.reply(self.connection, self.since, cell, self.kind, self.correlation, reply);
     }
+}
+
+/// Why the policy refuses to create or extend a lease.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The caller may not lock this name.
+    Permission {
+        name: String,
+    },
+    MaxLease {
+        detail: String,
+    },
 }
 
 /// A call that waits for an entry to be applied.

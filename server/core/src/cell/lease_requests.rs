@@ -15,22 +15,10 @@ use lockstep_wire::{LogIndex, Status, mutant};
 
 use super::Cell;
 use super::apply::send_response;
-use super::calls::{Call, Proposed};
+use super::calls::{Call, Proposed, Refusal};
 use crate::effect::{Effects, RequestTime};
 use crate::table::Response;
 use crate::time::Time;
-
-/// Why the policy refuses to create or extend a lease.
-#[derive(Debug)]
-pub(crate) enum Refusal {
-    /// The caller may not lock this name.
-    Permission {
-        name: String,
-    },
-    MaxLease {
-        detail: String,
-    },
-}
 
 impl Cell {
     pub(crate) fn on_lease(

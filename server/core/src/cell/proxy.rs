@@ -11,25 +11,15 @@ use lockstep_wire::request::{Need, Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
 
 use super::Cell;
-use super::access::authentication::{Authority, Subject, Via};
+use super::access::authentication::{Authority, Via};
 use super::access::authorization::OUT_OF_DATE;
 use super::calls::Call;
-use super::reads::query::Query;
+use super::reads::query::{PendingRenewal, Query};
 use super::sessions::timers::Renewal;
 use crate::effect::{AuditOutcome, Effects};
 use crate::raft::Urgency;
 use crate::table::SessionRef;
 use crate::time::Time;
-
-/// A row of a batch that awaits its ReadIndex round.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct PendingRenewal {
-    index: u16,
-    /// The nonce is hashed.
-    proof: SessionProof,
-    /// `None` if the credentials are not valid.
-    subject: Option<Subject>,
-}
 
 fn is_proven(session: SessionRef<'_>, proof: &SessionProof) -> bool {
     mutant!(ProxiedSecretIgnored, { return true });

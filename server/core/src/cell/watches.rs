@@ -27,7 +27,7 @@ use crate::limits::{WATCH_QUANTUM, WATCH_WINDOW_BYTES};
 use crate::time::{Span, Time};
 
 use registry::{Key, Owner};
-use state::{SentSlice, Watches, send};
+use state::{SentSlice, UPKEEP_COST, Watches, send};
 
 // Costs are in the units of `WatchLimits::work_per_iteration`.
 
@@ -35,29 +35,10 @@ use state::{SentSlice, Watches, send};
 const TURN_COST: usize = 224;
 /// Cost of visiting a watcher and sending it a frame, excluding the rows.
 const FRAME_COST: usize = 32;
-/// Cost of waking or removing a watcher.
-const UPKEEP_COST: usize = 16;
 /// Bytes of output that cost one unit.
 const BYTES_PER_UNIT: usize = 128;
 /// Pause after the budget is spent, which leaves most of the CPU to other requests.
 const PAUSE: Span = Span::from_ms(1);
-
-/// Resource limits for watches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WatchLimits {
-    /// Memory for all watches of a node, in bytes. Each cell gets an equal share.
-    pub node_bytes_max: usize,
-    /// Maximum size of a cell's change history, in bytes.
-    pub history_bytes_max: usize,
-    /// Budget per iteration for all cells of a shard. Examining one change or hold costs 1.
-    pub work_per_iteration: usize,
-}
-
-impl Default for WatchLimits {
-    fn default() -> WatchLimits {
-        WatchLimits { node_bytes_max: 256 << 20, history_bytes_max: 8 << 20, work_per_iteration: 8_192 }
-    }
-}
 
 impl Cell {
     /// Whether this cell needs a share of its shard's watch budget.
@@ -66,7 +47,7 @@ impl Cell {
         registry.has_turns() || registry.upkeep_deadline(self.table.revision()) <= now
     }
 
-    /// Divides [`WatchLimits::work_per_iteration`] by the number of cells in the shard that have watch work.
+    /// Divides [`crate::WatchLimits::work_per_iteration`] by the number of cells in the shard that have watch work.
     pub fn share_watch_budget(&mut self, busy_cells: usize) {
         self.watches.busy_cells = busy_cells;
     }

@@ -3,8 +3,8 @@
 use lockstep_wire::reply::{MemberProgress, MembersView, Reply};
 use lockstep_wire::{FeatureLevel, MemberChange, MemberRow, NodeId, Rows};
 
-use crate::cell::CellConfig;
 use crate::cell::calls::Call;
+use crate::cell::config::CellConfig;
 use crate::effect::Effects;
 use crate::members::{Member, MemberInfo};
 use crate::raft::Raft;

@@ -14,8 +14,8 @@ use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{CellId, NodeId, Status};
 
-use crate::cell::CellConfig;
 use crate::cell::calls::Call;
+use crate::cell::config::CellConfig;
 use crate::effect::{Effects, Lane};
 use crate::members::MembershipError;
 use crate::raft::Raft;

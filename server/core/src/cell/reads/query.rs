@@ -13,9 +13,19 @@ use lockstep_flow::{Charge, Class, Flow, Ledger};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{FencingToken, LogIndex, RoundId, SessionId};
 
+use crate::cell::access::authentication::Subject;
 use crate::cell::calls::Call;
-use crate::cell::proxy::PendingRenewal;
 use crate::limits::{PENDING_READS, PENDING_SESSION_ROWS, QUERY_ROWS_PER_ITERATION, ROWS_PER_REQUEST};
+
+/// A row of a proxy's keep-alive batch that awaits its ReadIndex round.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct PendingRenewal {
+    pub(crate) index: u16,
+    /// The nonce is hashed.
+    pub(crate) proof: SessionProof,
+    /// `None` if the credentials are not valid.
+    pub(crate) subject: Option<Subject>,
+}
 
 /// A request that needs confirmed leadership but no log entry.
 #[derive(Clone, Debug, PartialEq)]

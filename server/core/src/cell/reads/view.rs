@@ -6,9 +6,9 @@ use lockstep_wire::reply::{ClaimView, HolderView, LockView, Rejection, Reply, Se
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Rows, SessionId, Status, Term};
 
-use crate::cell::CellConfig;
 use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
+use crate::cell::config::CellConfig;
 use crate::cell::sessions::timers::SessionTimers;
 use crate::cell::watches::history::History;
 use crate::effect::Effects;

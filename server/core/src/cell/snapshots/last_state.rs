@@ -7,7 +7,7 @@
 use lockstep_wire::entry::Command;
 use lockstep_wire::{BootstrapId, Epoch, SnapshotId};
 
-use crate::cell::Restore;
+use super::loading::Restore;
 use crate::table::{Limits, Outcomes, Table};
 
 impl Restore {

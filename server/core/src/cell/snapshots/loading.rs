@@ -1,4 +1,4 @@
-//! Speculative snapshot loading at startup.
+//! Recovers a replica's state at startup.
 //!
 //! The host may guess the newest snapshot, load it while the WAL is still being read, and skip the payloads
 //! that it covers. The WAL remains authoritative: if it selects a different snapshot, the guess is discarded
@@ -7,7 +7,8 @@
 use lockstep_wire::{LogIndex, SnapshotId};
 
 use super::progress::finish_loading;
-use crate::cell::Restore;
+use crate::cell::access::state::Access;
+use crate::effect::RecordHead;
 use crate::raft::Restored;
 use crate::table::{Limits, Table, TableLoader};
 
@@ -45,7 +46,60 @@ impl LoadedSnapshot {
     }
 }
 
+/// Recovers a replica at startup: first from its WAL records, in order, and then from a snapshot.
+#[derive(Debug, Default)]
+pub struct Restore {
+    pub(crate) restored: Restored,
+    pub(crate) table: Option<Table>,
+    pub(crate) access: Access,
+}
+
 impl Restore {
+    /// Creates an empty recovery state.
+    pub fn new() -> Restore {
+        Restore::default()
+    }
+
+    /// Replays the next WAL record.
+    ///
+    /// # Panics
+    /// Panics if the payload does not match the record kind. The WAL has verified the checksum, so this is a
+    /// bug.
+    pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
+        self.restored.on_record(head, payload);
+        self.access.on_record(head, payload);
+    }
+
+    /// Loads the first intact snapshot. Call this after the last record.
+    ///
+    /// `snapshots` lists those recorded in the WAL, newest first. `read` passes a snapshot's bytes in order
+    /// to the callback. Returns one error per snapshot that failed to load. The replica falls back to an
+    /// older one, or fetches the state from the leader.
+    pub fn load(
+        &mut self,
+        limits: Limits,
+        snapshots: impl IntoIterator<Item = SnapshotId>,
+        mut read: impl FnMut(SnapshotId, &mut dyn FnMut(&[u8])) -> Result<(), String>,
+    ) -> Vec<String> {
+        let mut errors = Vec::new();
+        for snapshot in snapshots {
+            match LoadedSnapshot::load(limits, |visit| read(snapshot, visit).map(|()| snapshot)) {
+                Ok(loaded) => {
+                    self.adopt(loaded);
+                    break;
+                }
+                Err(reason) => errors.push(format!("snapshot {snapshot}: {reason}")),
+            }
+        }
+        errors
+    }
+
+    fn adopt(&mut self, LoadedSnapshot { snapshot, table }: LoadedSnapshot) {
+        self.restored.on_loaded(snapshot, table.epoch(), table.digest(), table.members().cloned());
+        self.restored.level = Some(table.level());
+        self.table = Some(table);
+    }
+
     /// Starts a recovery that expects a snapshot covering `through`, and discards entry payloads up to that
     /// index. Call [`Restore::resume_from`] after the last record.
     pub fn after_snapshot(through: LogIndex) -> Restore {

@@ -15,7 +15,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::{CellId, FeatureLevel, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome};
 
 use super::garbage::Garbage;
-use crate::cell::CellConfig;
+use crate::cell::config::CellConfig;
 use crate::effect::{Effect, Effects, Report};
 use crate::raft::Raft;
 use crate::table::{Limits, Table, TableLoader};

@@ -4,7 +4,6 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, LogIndex, Revision, mutant};
 
-use super::UPKEEP_COST;
 use super::cursor::{Cursor, Selector, Source};
 use super::freshness::Freshness;
 use super::history::{History, Record};
@@ -14,6 +13,8 @@ use crate::raft::Raft;
 use crate::table::{Outcome, Table};
 use crate::time::{Span, Time};
 
+/// Cost of waking or removing a watcher, in the units of `WatchLimits::work_per_iteration`.
+pub(super) const UPKEEP_COST: usize = 16;
 /// How far a replica may trail the leader and still serve watches, unless the election timeout is longer.
 const LAG_MAX: Span = Span::from_ms(2_000);
 
