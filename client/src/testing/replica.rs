@@ -10,7 +10,7 @@ use lockstep_core::hello::{self, Identity};
 use lockstep_core::table::{Limits, Table};
 use lockstep_core::{
     APPLY_PER_ITERATION, Cell, CellConfig, ConnectionId, Effect, Effects, Input, Member, Restore,
-    SNAPSHOT_SLICE_BYTES, Span, Time,
+    SNAPSHOT_SLICE_BYTES, Span, Time, WriteBacklog,
 };
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::{Hello, Role, Timing};
@@ -55,6 +55,7 @@ struct Connection {
 
 pub(super) struct Replica {
     cell: Cell,
+    backlog: WriteBacklog,
     /// When the replica started serving.
     origin: Time,
     now: Time,
@@ -78,6 +79,7 @@ impl Replica {
     pub(super) fn serving() -> Replica {
         let mut replica = Replica {
             cell: Cell::new(config(), Restore::new(), Time(0)),
+            backlog: WriteBacklog::default(),
             origin: Time(0),
             now: Time(0),
             connections: BTreeMap::new(),
@@ -260,7 +262,7 @@ impl Replica {
         let (mut inputs, mut effects) = (VecDeque::from([input]), Effects::new());
         while let Some(input) = inputs.pop_front() {
             effects.clear();
-            self.cell.step(self.now, input, &mut effects);
+            self.cell.step(&mut self.backlog, self.now, input, &mut effects);
             inputs.extend(effects.list().iter().filter_map(|effect| self.execute(effect, effects.bytes())));
             if inputs.is_empty() && !matches!(input, Input::EndOfIteration) {
                 inputs.push_back(Input::EndOfIteration);

@@ -166,24 +166,11 @@ impl Cell {
         }
     }
 
-    /// Like [`Cell::step`], for a cell that shares `backlog` with the other cells of its shard. Such a cell must
-    /// always be stepped with this method and the same backlog.
-    pub fn step_in_shard(
-        &mut self,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        input: Input<'_>,
-        fx: &mut Effects,
-    ) {
-        std::mem::swap(&mut self.admission.backlog, backlog);
-        self.step(now, input, fx);
-        std::mem::swap(&mut self.admission.backlog, backlog);
-    }
-
     /// Processes one input and appends the resulting effects to `fx`. Does nothing after a halt.
     ///
-    /// `now` must be monotonic and no earlier than the input's arrival.
-    pub fn step(&mut self, now: Time, input: Input<'_>, fx: &mut Effects) {
+    /// `now` must be monotonic and no earlier than the input's arrival. Every step must get the same `backlog`,
+    /// which the cells of a shard share.
+    pub fn step(&mut self, backlog: &mut WriteBacklog, now: Time, input: Input<'_>, fx: &mut Effects) {
         if self.is_halted {
             return;
         }
@@ -216,7 +203,7 @@ impl Cell {
             Input::Relayed(step) => self.on_relayed_step(step, now, fx),
             Input::Heartbeat { from, heartbeat } => self.raft.on_heartbeat(from, heartbeat, now, fx),
             Input::Request { connection, correlation, request } => {
-                self.on_request(connection, correlation, &request, now, fx);
+                self.on_request(connection, correlation, &request, backlog, now, fx);
             }
             Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
             Input::Connected { connection, caller } => self.access.on_connected(connection, caller),
@@ -240,9 +227,9 @@ impl Cell {
             }
         }
         self.notice_halt(&fx.list()[before..]);
-        self.settle(now, fx);
+        self.settle(backlog, now, fx);
         // Followers can commit without the leader, so its own WAL may be the slowest stage.
-        self.admission.on_finished(self.table.applied().min(self.raft.durable()));
+        self.admission.on_finished(self.table.applied().min(self.raft.durable()), backlog);
         if is_end_of_iteration {
             self.send_deferred_views(fx);
             self.queries.reset_budgets();

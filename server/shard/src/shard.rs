@@ -450,7 +450,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.schedule.activate(id);
         let before = cell.applied();
         self.fx.clear();
-        cell.step_in_shard(&mut self.write_backlog, self.now, input, &mut self.fx);
+        cell.step(&mut self.write_backlog, self.now, input, &mut self.fx);
         self.exchanges.check_epoch(id, cell)?;
         self.execute_effects(id, host)?;
         if let (Some(cell), Some(metrics)) = (self.cells.get_mut(&id), self.metrics.cells.get_mut(&id)) {

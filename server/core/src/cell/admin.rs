@@ -14,6 +14,7 @@ use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MemberChange, NodeId, Stat
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
 use super::access::authorization::OUT_OF_DATE;
+use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;
 use crate::directory::Location;
@@ -99,7 +100,14 @@ impl Cell {
     }
 
     /// Raises the cell's feature level (`docs/design/upgrades.md`).
-    pub(crate) fn on_raise_level(&mut self, call: Call, level: FeatureLevel, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_raise_level(
+        &mut self,
+        call: Call,
+        level: FeatureLevel,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if level <= self.table.level() {
             // An applied level is final, so this needs no ReadIndex round.
             self.reply(call, &Reply::Done, fx);
@@ -110,7 +118,7 @@ impl Cell {
         } else if !level.is_known() {
             self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), fx);
         } else {
-            self.admit_sessionless(call, &Command::Admin(AdminCommand::RaiseLevel(level)), now, fx);
+            self.admit_sessionless(call, &Command::Admin(AdminCommand::RaiseLevel(level)), backlog, now, fx);
         }
     }
 

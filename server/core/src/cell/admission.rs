@@ -22,7 +22,7 @@ use crate::effect::{AuditOutcome, Effects};
 use crate::limits::RETRY_AFTER_MS;
 use crate::time::Time;
 
-use backlog::Write;
+use backlog::{Write, WriteBacklog};
 use quota::{Excess, QuotaCheck, Usage};
 
 /// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
@@ -38,6 +38,7 @@ impl Cell {
         &mut self,
         call: Call,
         command: &Command<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) -> Option<LogIndex> {
@@ -79,16 +80,16 @@ impl Cell {
             cost: self.table.cost(command, self.leader_state.last_end),
             delays_expiry: call.class == Class::Open && self.timers.is_behind(),
         };
-        let Some(admitted) = self.admission.admit(write) else {
+        let Some(admitted) = self.admission.admit(write, backlog) else {
             self.reject_overloaded(call, "too many of this caller's writes are waiting to be committed", fx);
             return None;
         };
         let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
-            self.admission.cancel(admitted);
+            self.admission.cancel(admitted, backlog);
             self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
-        self.admission.on_proposed(admitted, index, bytes);
+        self.admission.on_proposed(admitted, index, bytes, backlog);
         self.leader_state.meters.on_proposed(index, usage);
         Some(index)
     }
@@ -98,10 +99,11 @@ impl Cell {
         &mut self,
         call: Call,
         command: &Command<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
-        if let Some(index) = self.admit(call, command, now, fx) {
+        if let Some(index) = self.admit(call, command, backlog, now, fx) {
             self.attachments.on_connected(call.connection);
             self.calls.add_by_entry(Proposed { index, call });
         }

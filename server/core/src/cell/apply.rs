@@ -15,6 +15,7 @@ use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, RequestId, Rows, SessionId, Status};
 
 use super::Cell;
+use super::admission::backlog::WriteBacklog;
 use super::calls::Call;
 use super::digest::DigestTracker;
 use super::reads::query::Query;
@@ -87,10 +88,10 @@ impl ApplyState {
 impl Cell {
     /// Handles Raft events, applies committed entries within this iteration's budget, and executes ready
     /// queries.
-    pub(crate) fn settle(&mut self, now: Time, fx: &mut Effects) {
+    pub(crate) fn settle(&mut self, backlog: &mut WriteBacklog, now: Time, fx: &mut Effects) {
         while !self.is_halted {
             if let Some(event) = self.raft.poll_event() {
-                self.on_raft_event(event, now, fx);
+                self.on_raft_event(event, backlog, now, fx);
             } else if self.apply.budget == 0 || !self.apply_next(now, fx) {
                 break;
             }

@@ -8,6 +8,7 @@ use lockstep_wire::{LogIndex, Status};
 use super::Cell;
 use super::admin::moves::Steps;
 use super::admin::policy::Sweep;
+use super::admission::backlog::WriteBacklog;
 use super::admission::quota::Meters;
 use crate::effect::{Effect, Effects, Report};
 use crate::raft::RaftEvent;
@@ -46,7 +47,13 @@ impl LeaderState {
 }
 
 impl Cell {
-    pub(crate) fn on_raft_event(&mut self, event: RaftEvent, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_raft_event(
+        &mut self,
+        event: RaftEvent,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         match event {
             RaftEvent::Elected { is_transfer, .. } => {
                 self.counts.elections += u64::from(!is_transfer);
@@ -60,7 +67,7 @@ impl Cell {
             }
             RaftEvent::SteppedDown { term, reason, is_planned } => {
                 fx.push(Effect::Report(Report::SteppedDown { term, reason, is_planned }));
-                self.stop_leading(fx);
+                self.stop_leading(backlog, fx);
             }
             RaftEvent::LeaderChanged { leader } => {
                 if leader != self.config.node {
@@ -102,10 +109,10 @@ impl Cell {
     }
 
     /// Resets the leader state and fails all pending calls.
-    fn stop_leading(&mut self, fx: &mut Effects) {
+    fn stop_leading(&mut self, backlog: &mut WriteBacklog, fx: &mut Effects) {
         self.leader_state = LeaderState::default();
         self.timers.reset();
-        self.admission.on_stepped_down();
+        self.admission.on_stepped_down(backlog);
         let (leader, address) = self.redirect();
         let address = address.to_owned();
         let status = Status::OutcomeUnknown;

@@ -14,6 +14,7 @@ use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Status, mutant};
 
 use super::Cell;
+use super::admission::backlog::WriteBacklog;
 use super::apply::send_response;
 use super::calls::{Call, Proposed, Refusal};
 use crate::effect::{Effects, RequestTime};
@@ -25,6 +26,7 @@ impl Cell {
         &mut self,
         call: Call,
         lease: &Lease<'_, LeaseKey<'_>>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
@@ -42,14 +44,14 @@ impl Cell {
             // The entry decides whether the lease is confirmed, because a renewal may be in flight.
             let action = LeaseAction::Acquire(AcquireLease { ttl_ms: 0, ..acquire });
             let command = Command::Lease(Lease { action, ..lease });
-            if let Some(index) = self.admit(call, &command, now, fx) {
+            if let Some(index) = self.admit(call, &command, backlog, now, fx) {
                 self.attachments.on_connected(call.connection);
                 self.calls.add_by_entry(Proposed { index, call });
                 self.calls.add_refusal(index, refusal);
             }
             return;
         }
-        self.admit_sessionless(call, &Command::Lease(lease), now, fx);
+        self.admit_sessionless(call, &Command::Lease(lease), backlog, now, fx);
     }
 
     /// Whether this is an acquire whose key already holds or awaits the lock.

@@ -13,6 +13,7 @@ use lockstep_wire::{Rows, Status, mutant};
 use super::Cell;
 use super::access::authentication::{Authority, Via};
 use super::access::authorization::OUT_OF_DATE;
+use super::admission::backlog::WriteBacklog;
 use super::calls::Call;
 use super::reads::query::{PendingRenewal, Query};
 use super::sessions::timers::Renewal;
@@ -44,7 +45,14 @@ impl Cell {
         false
     }
 
-    pub(crate) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_proxied(
+        &mut self,
+        call: Call,
+        proxied: &Proxied<'_>,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         let request = proxied.request();
         let call = Call { kind: request.kind(), class: request.class(), ..call };
         if !self.check_serves(call, &request, fx) {
@@ -74,13 +82,13 @@ impl Cell {
             if call.subject.authority == Authority::None && matches!(request, Request::Lease(_)) {
                 return self.deny_or_defer(call, Need::ValidCredentials, fx);
             }
-            return self.authorize_and_execute(call, Some(proxied.caller), &request, now, fx);
+            return self.authorize_and_execute(call, Some(proxied.caller), &request, backlog, now, fx);
         };
         self.attachments.on_connected(call.connection);
         let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
         match self.authorizer().visible_session(call.subject, session) {
             Ok(view) if is_proven(view, &proof) => {
-                self.authorize_and_execute(call, Some(proxied.caller), &request, now, fx)
+                self.authorize_and_execute(call, Some(proxied.caller), &request, backlog, now, fx)
             }
             Ok(_) => self.deny_or_defer(call, Need::SessionSecret, fx),
             Err(_) if call.subject.authority == Authority::None => {
@@ -90,13 +98,20 @@ impl Cell {
         }
     }
 
-    pub(crate) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, now: Time, fx: &mut Effects) {
+    pub(crate) fn on_update(
+        &mut self,
+        call: Call,
+        update: &UpdateClaim<'_>,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if let ClaimAction::Release { name, .. } = update.action
             && !self.check_owns_name(call, name, fx)
         {
             return;
         }
-        self.admit_sessionless(call, &Command::UpdateClaim(*update), now, fx);
+        self.admit_sessionless(call, &Command::UpdateClaim(*update), backlog, now, fx);
     }
 
     pub(crate) fn on_proxied_keep_alive(

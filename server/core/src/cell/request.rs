@@ -14,6 +14,7 @@ use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status};
 
 use super::Cell;
 use super::admin::transfer::Requester;
+use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
 use super::reads::query::Query;
@@ -29,6 +30,7 @@ impl Cell {
         connection: ConnectionId,
         correlation: Correlation,
         request: &Request<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
@@ -37,13 +39,13 @@ impl Cell {
             return;
         }
         if let Request::Proxied(proxied) = request {
-            self.on_proxied(call, proxied, now, fx);
+            self.on_proxied(call, proxied, backlog, now, fx);
         } else if let Request::Admin(AdminRequest::TransferLeader { to }) = request
             && !self.raft.is_leader()
         {
             self.relay_transfer(call, *to, now, fx);
         } else if self.check_serves(call, request, fx) {
-            self.authorize_and_execute(call, None, request, now, fx);
+            self.authorize_and_execute(call, None, request, backlog, now, fx);
         }
     }
 
@@ -68,12 +70,13 @@ impl Cell {
         call: Call,
         relayed: Option<Identity<'_>>,
         request: &Request<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
         if self.authorize(call, request, fx) {
             let last = self.raft.last_index();
-            self.execute(call, relayed, request, now, fx);
+            self.execute(call, relayed, request, backlog, now, fx);
             self.audit_action(call, request, self.raft.last_index() > last, fx);
         }
     }
@@ -83,25 +86,28 @@ impl Cell {
         call: Call,
         relayed: Option<Identity<'_>>,
         request: &Request<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
         let connection = call.connection;
         match request {
-            Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
-            Request::Namespace(request) => self.on_namespace_request(call, *request, now, fx),
+            Request::Policy(request) => self.on_policy_request(call, *request, backlog, now, fx),
+            Request::Namespace(request) => self.on_namespace_request(call, *request, backlog, now, fx),
             Request::Status => self.reply_status(call, now, fx),
             Request::Members => self.members().reply(call, self.table.level(), now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
-            Request::Admin(AdminRequest::RaiseLevel(level)) => self.on_raise_level(call, *level, now, fx),
+            Request::Admin(AdminRequest::RaiseLevel(level)) => {
+                self.on_raise_level(call, *level, backlog, now, fx)
+            }
             Request::Admin(AdminRequest::TransferLeader { to }) => {
                 self.on_transfer(Requester::Client(call), *to, now, fx)
             }
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
             Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
-            Request::UpdateClaim(update) => self.on_update(call, update, now, fx),
+            Request::UpdateClaim(update) => self.on_update(call, update, backlog, now, fx),
             Request::Proxied(_) => self.reject(call, Status::Invalid, "kind: cannot be relayed", fx),
             Request::AttachSessions(proofs) => self.on_attach(call, proofs, now, fx),
             Request::OpenSession { client_id, .. } if client_id.chars().any(char::is_control) => {
@@ -118,7 +124,7 @@ impl Cell {
                     principal,
                     is_proxied,
                 });
-                if let Some(index) = self.admit(call, &command, now, fx) {
+                if let Some(index) = self.admit(call, &command, backlog, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
                     if let Some(session) = self.table.session_by_nonce(&nonce)
@@ -129,9 +135,9 @@ impl Cell {
                     }
                 }
             }
-            Request::CloseSession { session } => self.on_close(call, *session, now, fx),
+            Request::CloseSession { session } => self.on_close(call, *session, backlog, now, fx),
             Request::EndSession { session } => {
-                self.on_end_session(call, *session, EndReason::Revoked, now, fx)
+                self.on_end_session(call, *session, EndReason::Revoked, backlog, now, fx)
             }
             Request::Revoke { name, session, acquire_id } => {
                 if !self.check_owns_name(call, name, fx) {
@@ -139,32 +145,32 @@ impl Cell {
                 }
                 let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
                 let command = Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason });
-                self.admit_sessionless(call, &command, now, fx);
+                self.admit_sessionless(call, &command, backlog, now, fx);
             }
             Request::RequestRelease(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
                     let command = Command::Admin(AdminCommand::RequestRelease(*hold));
-                    self.admit_sessionless(call, &command, now, fx);
+                    self.admit_sessionless(call, &command, backlog, now, fx);
                 }
             }
             Request::ClearDelay(hold) => {
                 if self.check_owns_name(call, hold.name, fx) {
                     let command = Command::Admin(AdminCommand::ClearDelay(*hold));
-                    self.admit_sessionless(call, &command, now, fx);
+                    self.admit_sessionless(call, &command, backlog, now, fx);
                 }
             }
             Request::Admin(AdminRequest::EndGracePeriod) => {
                 let command = Command::Admin(AdminCommand::EndGracePeriod);
-                self.admit_sessionless(call, &command, now, fx);
+                self.admit_sessionless(call, &command, backlog, now, fx);
             }
             Request::Lease(lease) => {
                 let principal = self.authorizer().logged_name(call, relayed);
-                self.on_lease(call, &lease.with_principal(&principal), now, fx);
+                self.on_lease(call, &lease.with_principal(&principal), backlog, now, fx);
             }
-            Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
+            Request::Acquire(acquire) => self.on_acquire(call, acquire, backlog, now, fx),
             Request::Cancel { mutation, acquire_id } => {
                 let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
-                self.on_mutation(call, mutation, &command, now, fx);
+                self.on_mutation(call, mutation, &command, backlog, now, fx);
             }
             Request::Release { mutation, acquire_id, name, token } => {
                 if !self.check_owns_name(call, name, fx) {
@@ -172,11 +178,11 @@ impl Cell {
                 }
                 let command =
                     Command::Release { mutation: *mutation, acquire_id: *acquire_id, name, token: *token };
-                self.on_mutation(call, mutation, &command, now, fx);
+                self.on_mutation(call, mutation, &command, backlog, now, fx);
             }
             Request::SetValue { mutation, acquire_id, value } => {
                 let command = Command::SetValue { mutation: *mutation, acquire_id: *acquire_id, value };
-                self.on_mutation(call, mutation, &command, now, fx);
+                self.on_mutation(call, mutation, &command, backlog, now, fx);
             }
             Request::CheckToken { name, token, session } => {
                 let session = (session.0 != 0).then_some(*session);
@@ -288,14 +294,21 @@ impl Cell {
         self.raft.on_wal_progress(at);
     }
 
-    fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, now: Time, fx: &mut Effects) {
+    fn on_acquire(
+        &mut self,
+        call: Call,
+        acquire: &Acquire<'_>,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if !self.check_owns_name(call, acquire.name, fx) {
             return;
         }
         if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
             return self.reject(call, Status::Invalid, &detail, fx);
         }
-        self.on_mutation(call, &acquire.mutation, &Command::Acquire(*acquire), now, fx);
+        self.on_mutation(call, &acquire.mutation, &Command::Acquire(*acquire), backlog, now, fx);
     }
 
     fn on_mutation(
@@ -303,13 +316,14 @@ impl Cell {
         call: Call,
         mutation: &Mutation<'_>,
         command: &Command<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
         if self.attached(mutation.session, call).is_none() {
             return self.reject_unattached(call, fx);
         }
-        let Some(index) = self.admit(call, command, now, fx) else { return };
+        let Some(index) = self.admit(call, command, backlog, now, fx) else { return };
         let (session, request_id) = (mutation.session, mutation.request_id);
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
             let detail = "superseded by a retry with another correlation id";
@@ -332,14 +346,21 @@ impl Cell {
         self.reject(call, Status::NotAttached, "the session is not attached to this connection", fx);
     }
 
-    fn on_close(&mut self, call: Call, session: SessionId, now: Time, fx: &mut Effects) {
+    fn on_close(
+        &mut self,
+        call: Call,
+        session: SessionId,
+        backlog: &mut WriteBacklog,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if self.authorizer().visible_session(call.subject, session).is_err() {
             return self.enqueue_query(call, Query::Gone(session), fx);
         }
         if self.attached(session, call).is_none() {
             return self.reject_unattached(call, fx);
         }
-        self.on_end_session(call, session, EndReason::Closed, now, fx);
+        self.on_end_session(call, session, EndReason::Closed, backlog, now, fx);
     }
 
     /// Ends a session on behalf of an authorized client.
@@ -348,6 +369,7 @@ impl Cell {
         call: Call,
         session: SessionId,
         reason: EndReason,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
@@ -361,7 +383,7 @@ impl Cell {
         let sessions = [session];
         let command =
             Command::Session(SessionCommand::EndSessions { reason, sessions: Rows::Slice(&sessions) });
-        if let Some(index) = self.admit(call, &command, now, fx) {
+        if let Some(index) = self.admit(call, &command, backlog, now, fx) {
             self.timers.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });
         }

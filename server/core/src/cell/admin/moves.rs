@@ -15,6 +15,7 @@ use lockstep_wire::route::{AbortReason, MoveAction, MoveStep, NamespaceRequest, 
 use lockstep_wire::{CellId, Field, LogIndex, Name, NodeId, RequestId, Status, mutant, validate_namespace};
 
 use crate::cell::Cell;
+use crate::cell::admission::backlog::WriteBacklog;
 use crate::cell::calls::Call;
 use crate::cell::reads::list::RECORDS_PER_PAGE;
 use crate::cell::reads::query::Query;
@@ -77,6 +78,7 @@ impl Cell {
         &mut self,
         call: Call,
         request: NamespaceRequest<&str>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
@@ -103,7 +105,7 @@ impl Cell {
                 if is_dry_run {
                     self.reply_move(call, &step, self.table.check_move(&step), fx);
                 } else {
-                    self.admit_sessionless(call, &Command::Move(step), now, fx);
+                    self.admit_sessionless(call, &Command::Move(step), backlog, now, fx);
                 }
             }
             NamespaceRequest::Abort { namespace } => {
@@ -112,7 +114,7 @@ impl Cell {
                     return self.reject(call, Status::Conflict, &detail, fx);
                 };
                 let step = self.step_of(namespace, row, MoveAction::Abort(AbortReason::Cancelled));
-                self.admit_sessionless(call, &Command::Move(step), now, fx);
+                self.admit_sessionless(call, &Command::Move(step), backlog, now, fx);
             }
         }
     }

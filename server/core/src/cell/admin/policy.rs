@@ -10,6 +10,7 @@ use lockstep_wire::{LogIndex, Rows, Status, mutant};
 
 use crate::cell::Cell;
 use crate::cell::access::authentication::Authority;
+use crate::cell::admission::backlog::WriteBacklog;
 use crate::cell::admission::quota::Meters;
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::list::{RECORDS_PER_PAGE, lock_row};
@@ -43,13 +44,16 @@ impl Cell {
         &mut self,
         call: Call,
         request: PolicyRequest<'_>,
+        backlog: &mut WriteBacklog,
         now: Time,
         fx: &mut Effects,
     ) {
         match request {
             PolicyRequest::Apply(part) => {
                 // An operator must be able to lock out a tenant that has filled the cell.
-                if let Some(index) = self.admit(call, &Command::Admin(AdminCommand::Policy(part)), now, fx) {
+                if let Some(index) =
+                    self.admit(call, &Command::Admin(AdminCommand::Policy(part)), backlog, now, fx)
+                {
                     self.calls.add_by_entry(Proposed { index, call });
                 }
             }

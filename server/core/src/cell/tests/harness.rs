@@ -23,7 +23,7 @@ use super::text;
 use crate::table::Limits;
 use crate::{
     AppendId, Cell, CellConfig, ConnectionId, DrainId, Effect, Effects, Halt, Input, Lane, LoadedSnapshot,
-    Member, RecordHead, RecordKind, Report, Restore, Span, Time,
+    Member, RecordHead, RecordKind, Report, Restore, Span, Time, WriteBacklog,
 };
 
 mod snapshots;
@@ -46,6 +46,7 @@ enum Delivery {
 /// One member, with its disk and reports.
 struct Node {
     cell: Option<Cell>,
+    backlog: WriteBacklog,
     records: Vec<(RecordHead, Vec<u8>)>,
     records_durable: usize,
     last_append: AppendId,
@@ -132,6 +133,7 @@ impl Harness {
     pub(super) fn unstarted(count: u16, limits: Limits, cache_bytes_max: usize) -> Harness {
         let node = || Node {
             cell: None,
+            backlog: WriteBacklog::default(),
             records: Vec::new(),
             records_durable: 0,
             last_append: AppendId(0),
@@ -279,6 +281,7 @@ impl Harness {
             seed: u64::from(node) * 1_000 + this.starts,
         };
         this.cell = Some(Cell::new(config, restore, now));
+        this.backlog = WriteBacklog::default();
         for peer in (1..=u16::try_from(self.nodes.len()).unwrap()).filter(|peer| *peer != node) {
             if self.node(NodeId(peer)).cell.is_some() {
                 self.step(peer, Input::LinkUp { peer: NodeId(node), election_timeout: ELECTION_MIN });
@@ -493,13 +496,21 @@ impl Harness {
         self.open.len()
     }
 
+    /// Feeds a member one input and discards the effects.
+    pub(super) fn step_without_effects(&mut self, node: u16, input: Input<'_>) {
+        let now = self.now;
+        let this = self.node(NodeId(node));
+        let cell = this.cell.as_mut().expect("the member is running");
+        cell.step(&mut this.backlog, now, input, &mut Effects::new());
+    }
+
     /// Feeds a member one input without ending the iteration.
     pub(super) fn step(&mut self, node: u16, input: Input<'_>) {
         let now = self.now;
         let this = self.node(NodeId(node));
         let Some(cell) = &mut this.cell else { return };
         let mut fx = Effects::new();
-        cell.step(now, input, &mut fx);
+        cell.step(&mut this.backlog, now, input, &mut fx);
         this.is_stepped = true;
         for effect in fx.list() {
             self.execute(NodeId(node), effect, fx.bytes());

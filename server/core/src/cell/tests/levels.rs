@@ -156,9 +156,8 @@ fn old_node_cannot_be_added() {
         levels: OLD,
     };
     // The harness has no such node, so the replies are discarded.
-    let (now, leader, mut fx) = (harness.now, harness.leader(), crate::Effects::default());
     let input = Input::Peer { from: node, message: PeerMessage::CellHello(hello) };
-    harness.cell_mut(leader).step(now, input, &mut fx);
+    harness.step_without_effects(harness.leader(), input);
     let add = MemberChange::AddLearner { node, incarnation, peer_address: "a:1", client_address: "a:2" };
     assert_eq!(
         harness.call_leader(Request::ChangeMembers(add)),
