@@ -10,7 +10,6 @@
 //! Invariant: a connection's frames and its end of stream are handled in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt::Debug;
 
 use lockstep_core::limits::{
     CROWDED_CONNECTIONS, INPUT_PER_ITERATION, INPUT_QUANTUM, NODE_BUFFER_BYTES, SHARD_BUFFER_BYTES_MIN,
@@ -21,9 +20,8 @@ use lockstep_wal::layout::BATCH_BYTES_MAX;
 use lockstep_wire::frame::Frame;
 use lockstep_wire::request::kind;
 
-use crate::connections::Stage;
-use crate::host::{Host, LogEvent, ReadMode};
-use crate::shard::{Shard, ShardExit};
+use crate::connections::Connections;
+use crate::host::{Host, ReadMode};
 
 /// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to catch up.
 const WAL_BACKLOG_BYTES: usize = 4 * BATCH_BYTES_MAX;
@@ -49,6 +47,13 @@ impl ClientBudget {
             input_per_iteration: INPUT_PER_ITERATION,
             buffer_bytes: share.max(SHARD_BUFFER_BYTES_MIN),
         }
+    }
+
+    /// The size of each of an iteration's two input budgets, while `staged_bytes` await the WAL.
+    #[inline]
+    pub(crate) fn input(self, staged_bytes: usize) -> usize {
+        let is_wal_behind = staged_bytes > WAL_BACKLOG_BYTES;
+        self.input_per_iteration.div_ceil(if is_wal_behind { WAL_BACKLOG_DIVISOR } else { 1 })
     }
 }
 
@@ -84,6 +89,20 @@ struct Backlog {
     is_paused: bool,
     /// The end of the stream follows the backlog.
     is_disconnected: bool,
+}
+
+/// A connection's turn to have its backlog decoded. Pass it to [`DeferredInput::end_turn`].
+pub(crate) struct Turn {
+    pub(crate) id: ConnectionId,
+    flow: Flow,
+    bytes: VecDeque<u8>,
+}
+
+impl Turn {
+    /// The contiguous start of the backlog.
+    pub(crate) fn input(&self) -> &[u8] {
+        self.bytes.as_slices().0
+    }
 }
 
 impl DeferredInput {
@@ -144,151 +163,128 @@ impl DeferredInput {
     pub(crate) fn is_barrier_reached(&self) -> bool {
         self.barrier_bytes == 0
     }
-}
 
-impl<S: Copy + Debug> Shard<S> {
-    /// Decodes received bytes, and defers the part of a client's that exceeds the budget.
-    pub(crate) fn on_bytes(
+    #[inline]
+    pub(crate) fn is_queued(&self, id: ConnectionId) -> bool {
+        self.backlogs.contains_key(&id)
+    }
+
+    /// Returns the unspent part of `budget` if these bytes of an unqueued connection may be decoded on arrival.
+    #[inline]
+    pub(crate) fn admit(&mut self, id: ConnectionId, bytes: &[u8], budget: usize) -> Option<usize> {
+        if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {
+            self.throttled.remove(&id);
+        }
+        (!self.throttled.contains(&id) && !bytes.is_empty()).then(|| budget.saturating_sub(self.spent))
+    }
+
+    /// Records work that was done on arrival.
+    pub(crate) fn charge(&mut self, work: usize) {
+        self.spent += work.max(INPUT_QUANTUM);
+    }
+
+    /// Appends to a connection's backlog, and queues the connection if it had none.
+    pub(crate) fn defer<S: Copy>(
         &mut self,
         id: ConnectionId,
-        mut bytes: &[u8],
-        host: &mut impl Host<Socket = S>,
-    ) -> Result<(), ShardExit> {
-        let Some(flow) = self.client_flow(id) else {
-            return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
-        };
-        if !bytes.is_empty() {
-            self.release_hello(id, host);
-        }
-        if !self.deferred.backlogs.contains_key(&id) {
-            if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {
-                self.deferred.throttled.remove(&id);
-            }
-            if !self.deferred.throttled.contains(&id) && !bytes.is_empty() {
-                let budget = self.input_budget().saturating_sub(self.deferred.spent);
-                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?.max(INPUT_QUANTUM);
-            }
-            if bytes.is_empty() || self.client_flow(id).is_none() {
-                return Ok(());
-            }
-            self.deferred.order.push(flow, id);
-        }
-        let backlog = self.deferred.backlogs.entry(id).or_default();
+        flow: Flow,
+        bytes: &[u8],
+        connections: &mut Connections<S>,
+    ) {
+        let backlog = self.backlogs.entry(id).or_insert_with(|| {
+            self.order.push(flow, id);
+            Backlog::default()
+        });
         backlog.bytes.extend(bytes);
         if backlog.bytes.len() > SPARSE_BYTES_MAX {
-            self.deferred.throttled.insert(id);
+            self.throttled.insert(id);
         }
-        self.connections.set_deferred_charge(id, backlog.bytes.capacity());
-        Ok(())
+        connections.set_deferred_charge(id, backlog.bytes.capacity());
     }
 
     /// Stops, postpones or restarts a connection's read after it has delivered `bytes`.
-    pub(crate) fn schedule_read(
+    pub(crate) fn schedule_read<S: Copy>(
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
         is_still_reading: bool,
+        budget: usize,
+        connections: &mut Connections<S>,
         host: &mut impl Host<Socket = S>,
     ) {
-        let Some(socket) = self.connections.socket(id) else { return };
-        let flow_if_empty = if bytes.is_empty() { self.client_flow(id) } else { None };
+        let Some(socket) = connections.socket(id) else { return };
+        let flow_if_empty = if bytes.is_empty() { connections.client_flow(id) } else { None };
         if is_still_reading {
             // Part of a TLS record has nothing to decode, but it took a buffer.
             let is_over_budget = flow_if_empty.is_some() && {
-                self.deferred.spent += INPUT_QUANTUM;
-                self.deferred.spent > self.input_budget()
+                self.spent += INPUT_QUANTUM;
+                self.spent > budget
             };
-            if is_over_budget || self.deferred.throttled.contains(&id) {
+            if is_over_budget || self.throttled.contains(&id) {
                 host.stop_reading(socket);
             }
-        } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
+        } else if let Some(backlog) = self.backlogs.get_mut(&id) {
             backlog.is_paused = true;
         } else if let Some(flow) = flow_if_empty {
             // The host may be out of buffers. Restarting at once would retry every socket in every iteration.
-            self.deferred.backlogs.entry(id).or_default().is_paused = true;
-            self.deferred.order.push(flow, id);
+            self.backlogs.entry(id).or_default().is_paused = true;
+            self.order.push(flow, id);
         } else {
-            self.resume_reading(id, host);
+            connections.resume_reading(id, host);
         }
     }
 
-    /// The size of each of this iteration's two budgets.
-    fn input_budget(&self) -> usize {
-        let is_wal_behind = self.log.log().staged_bytes() > WAL_BACKLOG_BYTES;
-        self.config.budget.input_per_iteration.div_ceil(if is_wal_behind { WAL_BACKLOG_DIVISOR } else { 1 })
-    }
-
-    /// Returns `None` unless `id` is an open client connection.
-    fn client_flow(&mut self, id: ConnectionId) -> Option<Flow> {
-        let connection = self.connections.get(id).filter(|it| !it.is_closing())?;
-        if let Stage::Client { flow, .. } = connection.stage { Some(flow) } else { None }
-    }
-
-    /// Decodes one iteration's share of the deferred input.
-    pub(crate) fn decode_deferred(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        self.deferred.spent = 0;
-        let mut budget = self.input_budget();
-        while budget > 0
-            && let Some((flow, id)) = self.deferred.order.pop()
-        {
-            let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
-            let mut bytes = std::mem::take(&mut backlog.bytes);
-            let (front, _) = bytes.as_slices();
-            let mut rest = front;
-            let work = self.decode(id, &mut rest, budget.min(INPUT_QUANTUM), host)?;
-            // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
-            let work = work.max(INPUT_QUANTUM.min(self.input_budget()));
-            budget = budget.saturating_sub(work);
-            self.deferred.order.charge(flow, work.max(INPUT_QUANTUM));
-            self.drains.work += work;
-            let decoded = front.len() - rest.len();
-            // A protocol error closes the connection, which discards its backlog.
-            let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
-            bytes.drain(..decoded);
-            backlog.bytes = bytes;
-            let before_barrier = decoded.min(backlog.barrier_bytes);
-            backlog.barrier_bytes -= before_barrier;
-            self.deferred.barrier_bytes -= before_barrier;
-            if !backlog.bytes.is_empty() {
-                self.connections.set_deferred_charge(id, backlog.bytes.capacity());
-                self.deferred.throttled.insert(id);
-                self.deferred.order.push(flow, id);
-            } else if backlog.is_disconnected {
-                self.close_connection(id, false, host)?;
-            } else {
-                if backlog.is_paused
-                    && let Some(socket) = self.connections.socket(id)
-                {
-                    host.read(id, socket, SINGLE_READ);
-                }
-                self.deferred.backlogs.remove(&id);
-                self.connections.set_deferred_charge(id, 0);
+    pub(crate) fn poll_turn(&mut self) -> Option<Turn> {
+        loop {
+            let (flow, id) = self.order.pop()?;
+            if let Some(backlog) = self.backlogs.get_mut(&id) {
+                return Some(Turn { id, flow, bytes: std::mem::take(&mut backlog.bytes) });
             }
         }
-        if budget > 0 {
-            self.deferred.throttled.clear();
-        }
-        Ok(())
     }
 
-    /// If client buffers exceed the budget, frees idle ones and then closes the worst offenders.
-    pub(crate) fn enforce_buffer_budget(
+    /// Charges a turn's `work`, and keeps the input after the `decoded` bytes. Returns whether the end of the
+    /// stream has been reached, so that the connection must be closed.
+    #[must_use]
+    pub(crate) fn end_turn<S: Copy>(
         &mut self,
+        Turn { id, flow, mut bytes }: Turn,
+        decoded: usize,
+        work: usize,
+        connections: &mut Connections<S>,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), ShardExit> {
-        let bytes_max = self.config.budget.buffer_bytes;
-        if self.connections.charged_bytes() <= bytes_max {
-            return Ok(());
-        }
-        // Both steps scan all connections. Freeing a quarter of the budget makes that rare.
-        self.connections.free_idle_buffers();
-        for (id, from) in self.connections.eviction_order() {
-            if self.connections.charged_bytes() <= bytes_max / 4 * 3 {
-                break;
+    ) -> bool {
+        self.order.charge(flow, work.max(INPUT_QUANTUM));
+        // A protocol error closes the connection, which discards its backlog.
+        let Some(backlog) = self.backlogs.get_mut(&id) else { return false };
+        bytes.drain(..decoded);
+        backlog.bytes = bytes;
+        let before_barrier = decoded.min(backlog.barrier_bytes);
+        backlog.barrier_bytes -= before_barrier;
+        self.barrier_bytes -= before_barrier;
+        if !backlog.bytes.is_empty() {
+            connections.set_deferred_charge(id, backlog.bytes.capacity());
+            self.throttled.insert(id);
+            self.order.push(flow, id);
+        } else if backlog.is_disconnected {
+            return true;
+        } else {
+            if backlog.is_paused
+                && let Some(socket) = connections.socket(id)
+            {
+                host.read(id, socket, SINGLE_READ);
             }
-            host.log(LogEvent::SlowClient { from });
-            self.close_connection(id, false, host)?;
+            self.backlogs.remove(&id);
+            connections.set_deferred_charge(id, 0);
         }
-        Ok(())
+        false
+    }
+
+    /// Renews the first budget, and ends all throttling if the second has `budget_left`.
+    pub(crate) fn end_iteration(&mut self, budget_left: usize) {
+        self.spent = 0;
+        if budget_left > 0 {
+            self.throttled.clear();
+        }
     }
 }

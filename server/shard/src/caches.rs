@@ -2,23 +2,22 @@
 //!
 //! Shares are max-min fair: every cell can have an equal share, and may also use what the others leave free.
 
-use lockstep_core::{CacheBytes, Cell};
+use std::collections::BTreeMap;
 
-use crate::shard::Shard;
+use lockstep_core::{CacheBytes, Cell};
+use lockstep_wire::CellId;
 
 /// Cache memory for all cells of a shard.
 pub(crate) const CACHE_BUDGET: CacheBytes = CacheBytes { log: 16 << 20, history: 16 << 20 };
 
-impl<S> Shard<S> {
-    /// Updates each cell's cache limits from the current usage.
-    pub(crate) fn share_caches(&mut self) {
-        let used = || self.cells.values().map(Cell::cache_bytes);
-        let limits = CacheBytes {
-            log: fair_limit(used().map(|used| used.log).collect(), self.cache_budget.log),
-            history: fair_limit(used().map(|used| used.history).collect(), self.cache_budget.history),
-        };
-        self.cells.values_mut().for_each(|cell| cell.limit_caches(limits));
-    }
+/// Updates each cell's cache limits from the current usage.
+pub(crate) fn share_caches(cells: &mut BTreeMap<CellId, Cell>, budget: CacheBytes) {
+    let used = || cells.values().map(Cell::cache_bytes);
+    let limits = CacheBytes {
+        log: fair_limit(used().map(|used| used.log).collect(), budget.log),
+        history: fair_limit(used().map(|used| used.history).collect(), budget.history),
+    };
+    cells.values_mut().for_each(|cell| cell.limit_caches(limits));
 }
 
 /// The highest common limit at which the total fits in `budget`, even if the largest user grows to that limit.

@@ -14,7 +14,7 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Incarnation, NodeId};
 
-use crate::host::Host;
+use crate::host::{Host, ReadMode};
 use crate::link::LinkId;
 
 /// The low bits of an id are the slot index. The rest are the slot's generation.
@@ -28,6 +28,11 @@ const SPARE_BYTES_MAX: usize = 256 * 1024;
 const WRITABLE_THRESHOLD_BYTES: usize = 64 * 1024;
 /// Sends after which all earlier output is flushed: the one in flight, and the one buffered behind it.
 const SENDS_TO_FLUSH: u8 = 2;
+
+/// Send backlog limit during the handshake.
+pub(crate) const HANDSHAKE_BACKLOG_BYTES_MAX: usize = 64 * 1024;
+/// Send backlog limit per peer connection. Raft flow control stays well below it.
+pub(crate) const PEER_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The role and lifecycle state of a connection.
 #[derive(Debug)]
@@ -99,6 +104,12 @@ pub(crate) struct Connections<S> {
     dirty: VecDeque<ConnectionId>,
     len: usize,
     charged_bytes: usize,
+    /// Reusable buffer for encoding a frame.
+    scratch: Vec<u8>,
+    /// Connections to close for exceeding their send backlog limit.
+    overflowed: Vec<ConnectionId>,
+    /// Connections to check for writability on behalf of a cell.
+    awaiting_writable: Vec<(CellId, ConnectionId)>,
     /// Bytes written to other nodes since startup, before encryption.
     pub(crate) peer_bytes: u64,
     /// The time of the current iteration.
@@ -119,6 +130,9 @@ impl<S: Copy> Connections<S> {
             dirty: VecDeque::new(),
             len: 0,
             charged_bytes: 0,
+            scratch: Vec::new(),
+            overflowed: Vec::new(),
+            awaiting_writable: Vec::new(),
             peer_bytes: 0,
             now: Time(0),
         }
@@ -237,6 +251,26 @@ impl<S: Copy> Connections<S> {
         matches!(self.get(id).map(|connection| &connection.stage), Some(Stage::Handshake { .. }))
     }
 
+    pub(crate) fn open_socket(&mut self, id: ConnectionId) -> Option<S> {
+        self.get(id).filter(|it| !it.is_closing()).map(|it| it.socket)
+    }
+
+    /// Returns `None` unless `id` is an open client connection.
+    pub(crate) fn client_flow(&mut self, id: ConnectionId) -> Option<Flow> {
+        let connection = self.get(id).filter(|it| !it.is_closing())?;
+        if let Stage::Client { flow, .. } = connection.stage { Some(flow) } else { None }
+    }
+
+    pub(crate) fn resume_reading(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
+        let Some(connection) = self.get(id) else { return };
+        let mode = match connection.stage {
+            Stage::Client { .. } => ReadMode::Client,
+            Stage::Peer { .. } | Stage::Link { .. } | Stage::Exchange => ReadMode::Peer,
+            Stage::Handshake { .. } | Stage::Closing => return,
+        };
+        host.read(id, connection.socket, mode);
+    }
+
     /// Removes a connection whose socket was closed.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Connection<S>> {
         self.get(id)?;
@@ -317,6 +351,38 @@ impl<S: Copy> Connections<S> {
             self.dirty.push_back(id);
         }
         true
+    }
+
+    /// Like [`Connections::write`], for the bytes that `encode` produces.
+    pub(crate) fn write_with(
+        &mut self,
+        id: ConnectionId,
+        bytes_max: usize,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> bool {
+        let mut bytes = mem::take(&mut self.scratch);
+        bytes.clear();
+        encode(&mut bytes);
+        let fits = self.write(id, &bytes, bytes_max);
+        self.scratch = bytes;
+        fits
+    }
+
+    /// Records a failed write. The shard closes the connection at the end of the iteration.
+    pub(crate) fn mark_overflowed(&mut self, id: ConnectionId) {
+        self.overflowed.push(id);
+    }
+
+    pub(crate) fn poll_overflowed(&mut self) -> Option<ConnectionId> {
+        self.overflowed.pop()
+    }
+
+    pub(crate) fn queue_writable_check(&mut self, cell: CellId, id: ConnectionId) {
+        self.awaiting_writable.push((cell, id));
+    }
+
+    pub(crate) fn take_writable_checks(&mut self) -> Vec<(CellId, ConnectionId)> {
+        mem::take(&mut self.awaiting_writable)
     }
 
     /// Starts a send on every connection with buffered bytes and no send in flight.

@@ -7,14 +7,14 @@
 //! Invariant: a drain reports every open connection whose input it skipped.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::mem;
 
-use lockstep_core::{ConnectionId, DrainId, Input};
+use lockstep_core::{ConnectionId, DrainId};
 use lockstep_wire::CellId;
 
+use crate::budget::{ClientBudget, DeferredInput};
+use crate::connections::Connections;
 use crate::host::Host;
-use crate::shard::{Shard, ShardExit};
 
 /// Iterations' worth of deferred work for which a drain waits for every connection, since any of them may
 /// attach a session.
@@ -23,13 +23,13 @@ const ITERATIONS_FOR_ALL: usize = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Drains {
     /// Drains that wait for the next barrier.
-    pub(crate) requested: Vec<(CellId, DrainId)>,
+    requested: Vec<(CellId, DrainId)>,
     /// Drains covered by the current barrier.
     current: Vec<(CellId, DrainId)>,
     /// The host has not yet reached that barrier.
     is_receiving: bool,
     /// Work done on deferred input since it was set.
-    pub(crate) work: usize,
+    work: usize,
     /// The connections that the current drains skip, with the barrier's position in each stream. It is 0 if
     /// the host has already delivered the input.
     skipped: BTreeMap<ConnectionId, u64>,
@@ -47,82 +47,102 @@ impl Drains {
     pub(crate) fn await_skipped(&mut self, cell: CellId, id: ConnectionId) {
         self.awaited.insert(id, (cell, self.skipped[&id]));
     }
-}
 
-impl<S: Copy + Debug> Shard<S> {
-    /// Advances all drains. Call after decoding deferred input, before the host delivers more.
-    pub(crate) fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        if self.advance_barrier(host) {
-            let skipped: Vec<_> = self.drains.skipped.keys().copied().collect();
-            for (cell, drain) in mem::take(&mut self.drains.current) {
-                self.step(cell, Input::Drained { drain, skipped: &skipped }, host)?;
-            }
-            self.drains.skipped.clear();
-        }
-        self.deliver_caught_up(host)
+    pub(crate) fn request(&mut self, cell: CellId, drain: DrainId) {
+        self.requested.push((cell, drain));
+    }
+
+    pub(crate) fn take_requested(&mut self) -> Vec<(CellId, DrainId)> {
+        mem::take(&mut self.requested)
+    }
+
+    pub(crate) fn on_deferred_work(&mut self, work: usize) {
+        self.work += work;
+    }
+
+    /// The connections that the current drains skip.
+    pub(crate) fn skipped(&self) -> Vec<ConnectionId> {
+        self.skipped.keys().copied().collect()
+    }
+
+    pub(crate) fn take_current(&mut self) -> Vec<(CellId, DrainId)> {
+        mem::take(&mut self.current)
+    }
+
+    /// Forgets the skipped connections. Call after notifying the cells, which may choose to await some of them.
+    pub(crate) fn clear_skipped(&mut self) {
+        self.skipped.clear();
     }
 
     /// Sets a barrier for new drains. Returns whether the current ones are complete.
-    fn advance_barrier(&mut self, host: &mut impl Host<Socket = S>) -> bool {
-        if self.drains.current.is_empty() {
-            if self.drains.requested.is_empty() || !host.set_receive_barrier() {
+    pub(crate) fn advance_barrier<S: Copy>(
+        &mut self,
+        deferred: &mut DeferredInput,
+        connections: &mut Connections<S>,
+        budget: ClientBudget,
+        host: &mut impl Host<Socket = S>,
+    ) -> bool {
+        if self.current.is_empty() {
+            if self.requested.is_empty() || !host.set_receive_barrier() {
                 return false;
             }
-            self.drains.current = mem::take(&mut self.drains.requested);
-            self.drains.is_receiving = true;
-            self.drains.work = 0;
+            self.current = self.take_requested();
+            self.is_receiving = true;
+            self.work = 0;
         }
-        self.skip_throttled(host);
-        if self.drains.is_receiving {
+        self.skip_throttled(deferred, connections, budget, host);
+        if self.is_receiving {
             if !host.is_receive_barrier_reached() {
                 return false;
             }
-            self.drains.is_receiving = false;
-            self.deferred.set_barrier();
-            self.skip_throttled(host);
+            self.is_receiving = false;
+            deferred.set_barrier();
+            self.skip_throttled(deferred, connections, budget, host);
         }
-        self.deferred.is_barrier_reached()
+        deferred.is_barrier_reached()
     }
 
     /// Stops waiting for the throttled and crowded connections once they have delayed the drains long enough.
-    fn skip_throttled(&mut self, host: &mut impl Host<Socket = S>) {
-        if self.drains.work < self.config.budget.input_per_iteration.saturating_mul(ITERATIONS_FOR_ALL) {
+    fn skip_throttled<S: Copy>(
+        &mut self,
+        deferred: &mut DeferredInput,
+        connections: &mut Connections<S>,
+        budget: ClientBudget,
+        host: &mut impl Host<Socket = S>,
+    ) {
+        if self.work < budget.input_per_iteration.saturating_mul(ITERATIONS_FOR_ALL) {
             return;
         }
-        for id in self.deferred.crowded().chain(self.deferred.throttled()).collect::<Vec<_>>() {
-            let Some(socket) = self.open_socket(id) else { continue };
-            let position = if self.drains.is_receiving {
+        for id in deferred.crowded().chain(deferred.throttled()).collect::<Vec<_>>() {
+            let Some(socket) = connections.open_socket(id) else { continue };
+            let position = if self.is_receiving {
                 host.exempt_from_barrier(socket)
             } else {
-                self.deferred.exempt_from_barrier(id).then_some(0)
+                deferred.exempt_from_barrier(id).then_some(0)
             };
             if let Some(position) = position {
-                self.drains.skipped.entry(id).or_insert(position);
+                self.skipped.entry(id).or_insert(position);
             }
         }
     }
 
-    /// Reports the awaited connections whose skipped input has been handled.
+    /// Takes the awaited connections whose skipped input has been handled.
     ///
     /// A connection that never stops sending still gets there, because a throttled one is read again only
     /// after its backlog is empty.
-    fn deliver_caught_up(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        let mut awaited = mem::take(&mut self.drains.awaited);
+    pub(crate) fn take_caught_up<S: Copy>(
+        &mut self,
+        deferred: &DeferredInput,
+        connections: &mut Connections<S>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Vec<(CellId, ConnectionId)> {
         let mut caught_up = Vec::new();
-        awaited.retain(|&id, &mut (cell, position)| {
-            let Some(socket) = self.open_socket(id) else { return false };
-            let is_behind = host.received_bytes(socket) < position || self.deferred.has_bytes(id);
+        self.awaited.retain(|&id, &mut (cell, position)| {
+            let Some(socket) = connections.open_socket(id) else { return false };
+            let is_behind = host.received_bytes(socket) < position || deferred.has_bytes(id);
             caught_up.extend((!is_behind).then_some((cell, id)));
             is_behind
         });
-        self.drains.awaited = awaited;
-        for (cell, connection) in caught_up {
-            self.step(cell, Input::CaughtUp { connection }, host)?;
-        }
-        Ok(())
-    }
-
-    fn open_socket(&mut self, id: ConnectionId) -> Option<S> {
-        self.connections.get(id).filter(|it| !it.is_closing()).map(|it| it.socket)
+        caught_up
     }
 }

@@ -3,78 +3,77 @@
 //! Effects run in order, and none runs after a halt. Messages for a closed link or client are dropped; the
 //! core never assumes delivery.
 
-use std::fmt::Debug;
-
 use lockstep_core::limits::CLIENT_UNSENT_BYTES_MAX;
-use lockstep_core::{Effect, Halt, Input, Lane, RecordKind, Report};
-use lockstep_wire::mutant;
-use lockstep_wire::peer::encode_heartbeats;
-use lockstep_wire::{CellId, CellSet};
+use lockstep_core::{Cell, Effect, Effects, Halt, RecordKind, Report, Time};
+use lockstep_wire::CellId;
 
-use crate::host::{Host, LogEvent};
+use crate::connections::{Connections, PEER_BACKLOG_BYTES_MAX};
+use crate::drain::Drains;
+use crate::exchange::Exchanges;
+use crate::host::{Host, LogEvent, ShardExit};
+use crate::lifecycle::Lifecycle;
 use crate::link::LinkId;
-use crate::log::ReadRequest;
-use crate::shard::{Shard, ShardExit};
+use crate::log::{ReadRequest, ShardLog};
+use crate::metrics::ShardMetrics;
+use crate::peers::Peers;
 
-/// Send backlog limit per peer connection. Raft flow control stays well below it.
-const PEER_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Borrows the parts that the effects of one step may change. It cannot step a cell.
+pub(crate) struct Executor<'a, S> {
+    pub(crate) cell: CellId,
+    pub(crate) replica: &'a Cell,
+    pub(crate) log: &'a mut ShardLog,
+    pub(crate) connections: &'a mut Connections<S>,
+    pub(crate) drains: &'a mut Drains,
+    pub(crate) peers: &'a mut Peers,
+    pub(crate) exchanges: &'a mut Exchanges,
+    pub(crate) lifecycle: &'a mut Lifecycle,
+    pub(crate) metrics: &'a mut ShardMetrics,
+    pub(crate) now: Time,
+}
 
-impl<S: Copy + Debug> Shard<S> {
-    /// Executes the effects of one cell step.
-    pub(crate) fn execute_effects(
+impl<S: Copy> Executor<'_, S> {
+    pub(crate) fn execute(
         &mut self,
-        cell: CellId,
+        fx: &Effects,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        let fx = std::mem::take(&mut self.fx);
-        let result = fx.list().iter().try_for_each(|effect| {
-            if let Some(replica) = self.cells.get(&cell) {
-                host.on_effect(replica, cell, effect, fx.bytes());
-            }
-            self.execute_effect(cell, effect, fx.bytes(), host)
-        });
-        self.fx = fx;
-        result?;
-        mutant!(DrainWithoutInput, {
-            for (cell, drain) in std::mem::take(&mut self.drains.requested) {
-                self.step(cell, Input::Drained { drain, skipped: &[] }, host)?;
-            }
-        });
+        for effect in fx.list() {
+            host.on_effect(self.replica, self.cell, effect, fx.bytes());
+            self.execute_effect(effect, fx.bytes(), host)?;
+        }
         Ok(())
     }
 
     fn execute_effect(
         &mut self,
-        cell: CellId,
         effect: &Effect,
         bytes: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
+        let Executor { cell, replica, .. } = *self;
         match effect {
             Effect::Append { append, head, payload } => {
                 let payload = &bytes[payload.clone()];
                 let lsn = self.log.append(cell, *append, *head, payload)?;
-                if let Some(replica) = self.cells.get(&cell) {
-                    if let Some(metrics) = self.metrics.cells.get_mut(&cell)
-                        && head.kind == RecordKind::Entry
-                        && replica.raft().is_leader()
-                    {
-                        metrics.on_appended(head.index, self.now);
-                    }
-                    host.on_appended(replica, cell, lsn, *head, payload);
+                if let Some(metrics) = self.metrics.cells.get_mut(&cell)
+                    && head.kind == RecordKind::Entry
+                    && replica.raft().is_leader()
+                {
+                    metrics.on_appended(head.index, self.now);
                 }
+                host.on_appended(replica, cell, lsn, *head, payload);
             }
             Effect::Send { to, lane, frame } => {
                 if let Some(id) =
-                    self.link(LinkId { node: *to, cell }).and_then(|link| link.connection(*lane))
+                    self.peers.link(LinkId { node: *to, cell }).and_then(|link| link.connection(*lane))
                     && !self.connections.write(id, &bytes[frame.clone()], PEER_BACKLOG_BYTES_MAX)
                 {
                     host.log(LogEvent::LinkOverflow { node: *to });
-                    self.overflowed.push(id);
+                    self.connections.mark_overflowed(id);
                 }
             }
             Effect::Heartbeat { to, heartbeat } => {
-                if let Some(link) = self.link(LinkId { node: *to, cell })
+                if let Some(link) = self.peers.link(LinkId { node: *to, cell })
                     && link.is_up
                 {
                     link.heartbeats.push(*heartbeat);
@@ -86,11 +85,13 @@ impl<S: Copy + Debug> Shard<S> {
                     if let Some(from) = self.connections.socket(*connection) {
                         host.log(LogEvent::SlowClient { from });
                     }
-                    self.overflowed.push(*connection);
+                    self.connections.mark_overflowed(*connection);
                 }
             }
-            Effect::Relay { cell: to, step } => self.relay_step(cell, *to, &bytes[step.clone()], host),
-            Effect::AwaitWritable { connection } => self.awaiting_writable.push((cell, *connection)),
+            Effect::Relay { cell: to, step } => {
+                self.exchanges.relay_step(replica, *to, &bytes[step.clone()], host)
+            }
+            Effect::AwaitWritable { connection } => self.connections.queue_writable_check(cell, *connection),
             Effect::ReadLog { first, last, bytes_max } => {
                 self.log.read(ReadRequest::Entries {
                     cell,
@@ -109,10 +110,10 @@ impl<S: Copy + Debug> Shard<S> {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.log.read(ReadRequest::Chunk { cell, snapshot: *snapshot, chunk: *chunk });
             }
-            Effect::Drain(drain) => self.drains.requested.push((cell, *drain)),
+            Effect::Drain(drain) => self.drains.request(cell, *drain),
             Effect::DrainSkipped { connection } => self.drains.await_skipped(cell, *connection),
-            Effect::PeersChanged => self.are_links_stale = true,
-            Effect::Removed => self.removed = self.removed.union(CellSet::of(cell)),
+            Effect::PeersChanged => self.peers.mark_stale(),
+            Effect::Removed => self.lifecycle.on_removed(cell),
             Effect::Report(report) => {
                 if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
                     metrics.on_report(report, || host.wall_clock_ms());
@@ -124,24 +125,9 @@ impl<S: Copy + Debug> Shard<S> {
                 };
                 host.log(LogEvent::Report { cell, report, requested_by });
             }
-            Effect::Stopped => self.stopped = self.stopped.union(CellSet::of(cell)),
+            Effect::Stopped => self.lifecycle.on_stopped(cell),
             Effect::Halt(Halt { reason }) => return Err(ShardExit::Halted(reason.clone())),
         }
         Ok(())
-    }
-
-    /// Sends the heartbeats of all cells as one frame per link.
-    pub(crate) fn flush_heartbeats(&mut self) {
-        let links = self.peers.values_mut().flat_map(|peer| &mut peer.links);
-        for link in links.filter(|link| !link.heartbeats.is_empty()) {
-            if let Some(id) = link.connection(Lane::Control) {
-                self.scratch.clear();
-                encode_heartbeats(&link.heartbeats, &mut self.scratch);
-                if !self.connections.write(id, &self.scratch, PEER_BACKLOG_BYTES_MAX) {
-                    self.overflowed.push(id);
-                }
-            }
-            link.heartbeats.clear();
-        }
     }
 }

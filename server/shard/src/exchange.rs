@@ -5,10 +5,9 @@
 //! cells have leaders.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use lockstep_core::hello::encode_peer_hello;
-use lockstep_core::{Cell, ConnectionId, Input, Member, Span, Time};
+use lockstep_core::{Cell, ConnectionId, Member, Span, Time};
 use lockstep_wire::cursor::Reader;
 use lockstep_wire::directory::ExchangeMessage;
 use lockstep_wire::frame::Frame;
@@ -16,11 +15,11 @@ use lockstep_wire::hello::{HelloReply, Role};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
 use lockstep_wire::route::MoveStep;
-use lockstep_wire::{CellId, CellSet, Epoch, Field, NodeId, Status, mutant};
+use lockstep_wire::{CellId, CellSet, Epoch, Field, NodeId, Status};
 
-use crate::connections::Stage;
-use crate::host::{DialTarget, Host, LogEvent};
-use crate::shard::{Shard, ShardExit};
+use crate::config::ShardConfig;
+use crate::connections::{Connections, Stage};
+use crate::host::{DialTarget, Host, LogEvent, ShardExit};
 
 const REFRESH_INTERVAL: Span = Span::from_ms(1_000);
 /// Covers connecting, the TLS handshake and both directories.
@@ -40,8 +39,8 @@ pub(crate) struct Exchanges {
     refresh_due: Time,
     /// Rotates through the nodes to ask.
     turn: usize,
-    /// The local cells that had no leader at the last refresh.
-    pub(crate) leaderless: CellSet,
+    /// The nodes in the configuration.
+    contacts: Vec<Member>,
     /// The directory's epoch at the last refresh or exchange.
     epoch: Epoch,
 }
@@ -55,9 +54,16 @@ struct Exchange {
     frames: Vec<u8>,
 }
 
+/// What the shard must do after a frame of an exchange.
+pub(crate) enum ExchangeAction<'a> {
+    Continue,
+    Close { after_send: bool },
+    Deliver { epoch: Epoch, step: MoveStep<'a> },
+}
+
 impl Exchanges {
-    pub(crate) fn new(epoch: Epoch) -> Exchanges {
-        Exchanges { epoch, ..Exchanges::default() }
+    pub(crate) fn new(epoch: Epoch, contacts: Vec<Member>) -> Exchanges {
+        Exchanges { epoch, contacts, ..Exchanges::default() }
     }
 
     pub(crate) fn deadline(&self) -> Time {
@@ -96,29 +102,21 @@ impl Exchanges {
         let position = self.turn.wrapping_add(own.0.into()) % candidates.len();
         Some(candidates.swap_remove(position))
     }
-}
 
-impl<S: Copy + Debug> Shard<S> {
     /// Passes a step of cell `from` to cell `to`, on this node or on another.
-    pub(crate) fn relay_step(
-        &mut self,
-        from: CellId,
-        to: CellId,
-        step: &[u8],
-        host: &mut impl Host<Socket = S>,
-    ) {
+    pub(crate) fn relay_step(&mut self, from: &Cell, to: CellId, step: &[u8], host: &mut impl Host) {
         if host.directory().hosted().contains(to) {
             return host.relay(to, step);
         }
-        let Some(epoch) = self.cells.get(&from).and_then(Cell::epoch) else { return };
+        let Some(epoch) = from.epoch() else { return };
         let step = MoveStep::read(&mut Reader::new(step), "step").expect("a cell encoded the step");
-        ExchangeMessage::Step { epoch, step }.encode(to, self.exchanges.steps.entry(to).or_default());
+        ExchangeMessage::Step { epoch, step }.encode(to, self.steps.entry(to).or_default());
     }
 
     /// Copies the locations of the local cells to the directory.
-    pub(crate) fn publish_locations(&mut self, host: &mut impl Host<Socket = S>) {
+    pub(crate) fn publish_locations(&mut self, cells: &BTreeMap<CellId, Cell>, host: &mut impl Host) {
         let mut has_changed = false;
-        for (id, cell) in &self.cells {
+        for (id, cell) in cells {
             if let Some((epoch, location)) = cell.location() {
                 has_changed |= host.directory().publish(*id, epoch, location);
             }
@@ -126,15 +124,34 @@ impl<S: Copy + Debug> Shard<S> {
         self.on_directory_updated(has_changed, host);
     }
 
-    fn on_directory_updated(&mut self, has_changed: bool, host: &mut impl Host<Socket = S>) {
-        self.exchanges.epoch = host.directory().epoch();
+    fn on_directory_updated(&mut self, has_changed: bool, host: &mut impl Host) {
+        self.epoch = host.directory().epoch();
         if has_changed {
             host.save_directory();
         }
     }
 
-    /// Ends the exchanges that have timed out, and starts those that are due.
-    pub(crate) fn run_exchanges(&mut self, host: &mut impl Host<Socket = S>) {
+    /// Returns `true` once per [`REFRESH_INTERVAL`].
+    pub(crate) fn poll_refresh(&mut self, now: Time) -> bool {
+        let is_due = now >= self.refresh_due;
+        if is_due {
+            self.refresh_due = now + REFRESH_INTERVAL;
+        }
+        is_due
+    }
+}
+
+/// Borrows the state that the I/O of exchanges needs.
+pub(crate) struct Exchanger<'a, S> {
+    pub(crate) exchanges: &'a mut Exchanges,
+    pub(crate) connections: &'a mut Connections<S>,
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) now: Time,
+}
+
+impl<S: Copy> Exchanger<'_, S> {
+    /// Ends the exchanges that have timed out, and starts those for this iteration's steps.
+    pub(crate) fn run(&mut self, host: &mut impl Host<Socket = S>) {
         let now = self.now;
         self.exchanges.open.retain(|id, exchange| {
             if exchange.deadline <= now {
@@ -146,29 +163,16 @@ impl<S: Copy + Debug> Shard<S> {
             let members = host.directory().members(cell).to_vec();
             self.start_exchange(members, cell, &frames, host);
         }
-        if now >= self.exchanges.refresh_due {
-            self.exchanges.refresh_due = now + REFRESH_INTERVAL;
-            self.refresh_directory(host);
-        }
     }
 
-    fn refresh_directory(&mut self, host: &mut impl Host<Socket = S>) {
-        self.publish_locations(host);
-        let leaderless = self.cells.iter().filter(|(_, cell)| cell.raft().is_leaderless(self.now));
-        let leaderless: CellSet = leaderless.map(|(id, _)| *id).collect();
-        mutant!(DirectoryRemovesReplica, {
-            let (own, directory) = (self.config.identity.node, host.directory());
-            let omits = |members: &[Member]| !members.is_empty() && members.iter().all(|it| it.node != own);
-            self.removed = leaderless.iter().filter(|cell| omits(directory.members(*cell))).collect();
-        });
-        let previous = std::mem::replace(&mut self.exchanges.leaderless, leaderless);
-        self.are_links_stale |= !leaderless.is_empty() || !previous.is_empty();
+    /// Asks another node for its directory, if a local cell is `leaderless` or the cluster has remote cells.
+    pub(crate) fn refresh(&mut self, leaderless: CellSet, host: &mut impl Host<Socket = S>) {
         let has_remote_cells = host.directory().hosted() != CellSet::all(self.config.identity.cells);
         if leaderless.is_empty() && !(has_remote_cells && self.config.shard == 0) {
             return;
         }
         let mut nodes: Vec<Member> = host.directory().all_members().cloned().collect();
-        nodes.extend_from_slice(&self.contacts);
+        nodes.extend_from_slice(&self.exchanges.contacts);
         nodes.sort_by(|a, b| (a.node, &a.peer_address).cmp(&(b.node, &b.peer_address)));
         nodes.dedup();
         self.start_exchange(nodes, CellId(0), &[], host);
@@ -190,7 +194,7 @@ impl<S: Copy + Debug> Shard<S> {
         let target = DialTarget { node, address: &peer_address, failures: self.exchanges.turn };
         let dial = |id| host.dial(id, target).map(|(socket, _)| socket);
         let Ok(id) = self.connections.try_insert(Stage::Exchange, dial) else { return };
-        let config = &self.config;
+        let config = self.config;
         let mut frames = Vec::new();
         let role = Role::PeerExchange(config.identity.to_peer(config.shard, node));
         encode_peer_hello(&config.identity, &config.peer_address, role, cell, &mut frames);
@@ -200,64 +204,39 @@ impl<S: Copy + Debug> Shard<S> {
         self.exchanges.open.insert(id, Exchange { deadline, dialed: Some(node), frames });
     }
 
-    pub(crate) fn on_exchange_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
+    pub(crate) fn on_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         if let Some(exchange) = self.exchanges.open.get_mut(&id) {
             self.connections.write(id, &std::mem::take(&mut exchange.frames), BACKLOG_BYTES_MAX);
-            self.resume_reading(id, host);
+            self.connections.resume_reading(id, host);
         }
     }
 
-    /// Handles a frame of an exchange. The inner error is a protocol violation.
-    pub(crate) fn on_exchange_frame(
+    /// Handles a frame of an exchange. An error is a protocol violation.
+    pub(crate) fn on_frame<'f>(
         &mut self,
         id: ConnectionId,
-        frame: &Frame<'_>,
+        frame: &Frame<'f>,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<Result<(), String>, ShardExit> {
+    ) -> Result<ExchangeAction<'f>, String> {
         let dialed = self.exchanges.open.get(&id).and_then(|exchange| exchange.dialed);
         if let Some(node) = dialed.filter(|_| frame.header.kind == kind::HELLO | kind::REPLY) {
-            match HelloReply::decode(frame.body) {
-                Ok(reply) if reply.status == Status::Ok => {}
-                Ok(reply) => {
-                    host.log(LogEvent::PeerHandshakeFailed { node, detail: reply.detail });
-                    self.close_connection(id, false, host)?;
-                }
-                Err(error) => return Ok(Err(error.to_string())),
+            let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
+            if reply.status == Status::Ok {
+                return Ok(ExchangeAction::Continue);
             }
-            return Ok(Ok(()));
+            host.log(LogEvent::PeerHandshakeFailed { node, detail: reply.detail });
+            return Ok(ExchangeAction::Close { after_send: false });
         }
-        match ExchangeMessage::decode(frame) {
-            Ok(ExchangeMessage::Step { epoch, step }) => self.on_remote_step(epoch, &step, host)?,
-            Ok(ExchangeMessage::Directory(view)) => {
+        match ExchangeMessage::decode(frame).map_err(|error| error.to_string())? {
+            ExchangeMessage::Step { epoch, step } => Ok(ExchangeAction::Deliver { epoch, step }),
+            ExchangeMessage::Directory(view) => {
                 let has_changed = host.directory().merge(&view);
-                self.on_directory_updated(has_changed, host);
+                self.exchanges.on_directory_updated(has_changed, host);
                 if dialed.is_none() {
-                    self.scratch.clear();
-                    host.directory().encode(&mut self.scratch);
-                    self.connections.write(id, &self.scratch, BACKLOG_BYTES_MAX);
+                    self.connections.write_with(id, BACKLOG_BYTES_MAX, |out| host.directory().encode(out));
                 }
-                self.close_connection(id, true, host)?;
+                Ok(ExchangeAction::Close { after_send: true })
             }
-            Err(error) => return Ok(Err(error.to_string())),
         }
-        Ok(Ok(()))
-    }
-
-    fn on_remote_step(
-        &mut self,
-        epoch: Epoch,
-        step: &MoveStep<'_>,
-        host: &mut impl Host<Socket = S>,
-    ) -> Result<(), ShardExit> {
-        let cell = step.recipient();
-        // An `Adopt` from before a restore would give its namespace a second owner.
-        let is_same_epoch = self.cells.get(&cell).and_then(Cell::epoch) == Some(epoch);
-        mutant!(StepEpochIgnored, is_same_epoch = true);
-        if !is_same_epoch || step.source.max(step.to.cell) >= CellId(self.config.identity.cells) {
-            return Ok(());
-        }
-        let mut encoded = Vec::new();
-        step.put(&mut encoded);
-        self.step(cell, Input::Relayed(&encoded), host)
     }
 }

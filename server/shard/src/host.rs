@@ -1,6 +1,6 @@
 //! The interface between a shard and its environment.
 //!
-//! I/O methods start an operation and never block; completions arrive as [`crate::Event`]s. A host makes no
+//! I/O methods start an operation and never block; completions arrive as [`Event`]s. A host makes no
 //! policy decisions.
 
 use std::fmt::Debug;
@@ -11,7 +11,75 @@ use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report};
 use lockstep_wal::disk::DiskOp;
 use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
+
+/// Why a shard exited other than by graceful shutdown. The shard must not be used afterwards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShardExit {
+    /// A replica halted and must not restart without operator intervention.
+    Halted(String),
+    /// The disk has failed.
+    Failed(String),
+}
+
+/// A network event from the host. `S` is the host's socket type.
+#[derive(Debug)]
+pub enum Event<'a, S> {
+    /// A connection was accepted.
+    Accepted {
+        /// The listening port.
+        port: Port,
+        /// The connection.
+        socket: S,
+        /// What the transport layer has verified.
+        transport: Transport,
+        /// The plaintext that the host read to find the connection's shard.
+        bytes: &'a [u8],
+    },
+    /// An outgoing connection was established.
+    Connected {
+        /// The connection.
+        id: ConnectionId,
+    },
+    /// An outgoing connection attempt failed.
+    DialFailed {
+        /// The connection.
+        id: ConnectionId,
+        /// The error message.
+        error: String,
+        /// Whether the error was "connection refused", which means that the peer's process is down.
+        is_refused: bool,
+    },
+    /// Data was received.
+    Received {
+        /// The connection.
+        id: ConnectionId,
+        /// The data. Empty if the read was stopped or the host ran out of buffers.
+        bytes: &'a [u8],
+        /// Whether the host keeps reading without another call to [`Network::read`].
+        is_still_reading: bool,
+    },
+    /// A send completed.
+    Sent {
+        /// The connection.
+        id: ConnectionId,
+        /// The buffer, returned for reuse.
+        buffer: Vec<u8>,
+        /// Whether all bytes were sent.
+        is_complete: bool,
+    },
+    /// The remote side closed the connection or became unreachable.
+    Disconnected {
+        /// The connection.
+        id: ConnectionId,
+    },
+    /// A [`Network::close`] completed.
+    Closed {
+        /// The connection.
+        id: ConnectionId,
+    },
+}
 
 /// How to read from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,31 +137,31 @@ pub trait Network {
     type Socket: Copy + Debug;
 
     /// Starts connecting to a peer. Returns the socket and the dialed address, for logging. Completes with
-    /// [`crate::Event::Connected`] or [`crate::Event::DialFailed`].
+    /// [`Event::Connected`] or [`Event::DialFailed`].
     ///
     /// # Errors
     ///
     /// Returns a message if the attempt cannot be started.
     fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(Self::Socket, String), String>;
 
-    /// Starts reading. Produces [`crate::Event::Received`] or [`crate::Event::Disconnected`].
+    /// Starts reading. Produces [`Event::Received`] or [`Event::Disconnected`].
     fn read(&mut self, id: ConnectionId, socket: Self::Socket, mode: ReadMode);
 
-    /// Asks to end a continuous read. Data may arrive until a [`crate::Event::Received`] reports that reading
+    /// Asks to end a continuous read. Data may arrive until a [`Event::Received`] reports that reading
     /// has stopped. May be called repeatedly.
     fn stop_reading(&mut self, socket: Self::Socket);
 
-    /// Starts a send. [`crate::Event::Sent`] returns the buffer. At most one send per connection may be in
+    /// Starts a send. [`Event::Sent`] returns the buffer. At most one send per connection may be in
     /// flight.
     fn send(&mut self, id: ConnectionId, socket: Self::Socket, bytes: Vec<u8>);
 
     /// Shuts down the write half. The remote side reads all sent data, then EOF.
     fn shutdown_write(&mut self, socket: Self::Socket);
 
-    /// Closes a connection and cancels its operations. [`crate::Event::Closed`] is its last event.
+    /// Closes a connection and cancels its operations. [`Event::Closed`] is its last event.
     fn close(&mut self, id: ConnectionId, socket: Self::Socket);
 
-    /// Starts accepting on `port` if this shard owns the listener. Produces [`crate::Event::Accepted`].
+    /// Starts accepting on `port` if this shard owns the listener. Produces [`Event::Accepted`].
     fn accept(&mut self, port: Port);
 
     /// Stops listening, so that new connections are refused.

@@ -5,21 +5,22 @@
 
 mod budget;
 mod caches;
+mod cells;
+mod config;
 mod connections;
-mod delayed_hello;
 mod drain;
 mod effects;
 mod exchange;
+mod hello;
 mod host;
 mod level;
+mod lifecycle;
 mod link;
 mod listener;
 mod log;
 mod metrics;
 mod peers;
-mod receive;
 mod recovery;
-mod retirement;
 mod schedule;
 mod shard;
 mod tenants;
@@ -27,11 +28,12 @@ mod tenants;
 mod tests;
 
 pub use budget::ClientBudget;
-pub use host::{DialTarget, Disk, Host, LogEvent, Network, Observer, ReadMode};
+pub use config::ShardConfig;
+pub use host::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, ShardExit};
 pub use level::{UnsupportedLevel, find_unsupported_level};
 pub use listener::peer_connections_max;
 pub use metrics::{
     CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,
 };
 pub use recovery::{Recovery, ShardRecoveryError, SnapshotCandidate, UnusableSnapshot, load_candidate};
-pub use shard::{Event, Shard, ShardConfig, ShardExit};
+pub use shard::Shard;

@@ -14,8 +14,7 @@ use lockstep_wal::{
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
-use crate::ShardExit;
-use crate::host::{Host, LogEvent};
+use crate::host::{Host, LogEvent, ShardExit};
 use crate::metrics::ShardMetrics;
 
 /// Delay before each background operation, snapshot chunk and reclaim step.

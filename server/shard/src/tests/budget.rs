@@ -55,7 +55,7 @@ impl Harness {
         let nonce = Nonce((socket as u128 + 1).to_le_bytes());
         self.send(socket, &encode(Request::OpenSession { client_id: "a", ttl_ms: 1_000, nonce }));
         self.advance(10);
-        self.shard.cells[&CellId(0)]
+        self.shard.cells()[&CellId(0)]
             .table()
             .session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS))
             .unwrap()
@@ -68,7 +68,7 @@ impl Harness {
     }
 
     fn is_live(&self, session: SessionId) -> bool {
-        self.shard.cells[&CellId(0)].table().session(session).is_ok()
+        self.shard.cells()[&CellId(0)].table().session(session).is_ok()
     }
 }
 
@@ -310,7 +310,7 @@ fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
     let nonce = Nonce([2; 16]);
     harness.send(FLOOD, &encode(Request::OpenSession { client_id: "b", ttl_ms: 1_000, nonce }));
     harness.advance(850);
-    let table = harness.shard.cells[&CellId(0)].table();
+    let table = harness.shard.cells()[&CellId(0)].table();
     let kept = table.session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS)).unwrap().id();
     harness.take_sent(other);
 

@@ -35,7 +35,7 @@ impl Harness {
             self.request(cell, Request::OpenSession { client_id: "a", ttl_ms: 60_000, nonce });
             self.run_iterations(4);
             let nonce = nonce.hashed(PrincipalId::ANONYMOUS);
-            let session = self.shard.cells[&CellId(cell)].table().session_by_nonce(&nonce).unwrap().id();
+            let session = self.shard.cells()[&CellId(cell)].table().session_by_nonce(&nonce).unwrap().id();
             for id in 1..=50 {
                 let mutation = Mutation { session, request_id: RequestId(id), seen: Rows::Slice(&[]) };
                 let name = self.lock_name(cell, u64::from(number) * 100 + id);
@@ -71,12 +71,12 @@ fn write_does_not_step_idle_cells() {
     let steps = [1, 64].map(|cells| {
         let mut harness = Harness::with_cells(cells);
         harness.iterate(Vec::new());
-        let (steps, applied) = (harness.host.steps, harness.shard.cells[&CellId(0)].applied());
+        let (steps, applied) = (harness.host.steps, harness.shard.cells()[&CellId(0)].applied());
         harness.write();
         (0..4).for_each(|_| _ = harness.iterate(Vec::new()));
-        assert!(harness.shard.cells[&CellId(0)].applied() > applied);
-        let earliest = harness.shard.cells.values().map(|cell| cell.deadline()).min();
-        assert_eq!(Some(harness.shard.cells_deadline()), earliest);
+        assert!(harness.shard.cells()[&CellId(0)].applied() > applied);
+        let earliest = harness.shard.cells().values().map(|cell| cell.deadline()).min();
+        assert_eq!(Some(harness.shard.cells.deadline()), earliest);
         harness.host.steps - steps
     });
     assert_eq!(steps[0], steps[1]);
@@ -87,7 +87,7 @@ fn cells_share_one_write_backlog() {
     let [few, many] = [16, 32].map(|cells| {
         let mut harness = Harness::with_cells(cells);
         harness.flood(cells);
-        harness.shard.cells.values().map(|cell| cell.raft().last_index().0 - cell.applied().0).sum::<u64>()
+        harness.shard.cells().values().map(|cell| cell.raft().last_index().0 - cell.applied().0).sum::<u64>()
     });
     assert!(few < 6_000 && many.abs_diff(few) < 100, "{few} and {many} entries");
 }
@@ -115,7 +115,7 @@ fn waiting_behind_other_cells_is_not_a_disk_stall() {
         harness.now = harness.now + Span::from_ms(400);
         harness.iterate(Vec::new());
     }
-    let last = harness.shard.cells[&CellId(5)].raft();
+    let last = harness.shard.cells()[&CellId(5)].raft();
     assert!(last.committed() < last.last_index());
     assert!(harness.shard.status().cells.iter().all(|cell| !cell.is_disk_stalled));
 }
@@ -143,11 +143,11 @@ fn status_reports_the_duration_of_the_last_wal_write() {
 fn cells_share_one_cache_budget() {
     const BUDGET: usize = 640 * 1024;
     let mut harness = Harness::with_cells(4);
-    harness.shard.cache_budget = CacheBytes { log: BUDGET, history: BUDGET };
+    harness.shard.cells.cache_budget = CacheBytes { log: BUDGET, history: BUDGET };
     for busy in 1..=4 {
         harness.fill(busy - 1, 14);
         let share = BUDGET / usize::from(busy);
-        let caches = harness.shard.cells.values().take(busy.into()).map(|cell| cell.cache_bytes());
+        let caches = harness.shard.cells().values().take(busy.into()).map(|cell| cell.cache_bytes());
         let (logs, histories): (Vec<_>, Vec<_>) = caches.map(|it| (it.log, it.history)).unzip();
         for sizes in [logs, histories] {
             assert!(sizes.iter().sum::<usize>() <= BUDGET, "{sizes:?}");

@@ -3,7 +3,7 @@
 use lockstep_wire::hello::LEADER_WAIT_MS_MAX;
 
 use super::*;
-use crate::delayed_hello::{DELAYED_MAX, REPLIES_PER_ITERATION};
+use crate::hello::{DELAYED_MAX, REPLIES_PER_ITERATION};
 
 /// The node cannot win its election until its disk resumes.
 fn electing() -> Harness {
@@ -72,7 +72,7 @@ fn delayed_hellos_are_bounded_and_answered_in_batches() {
     }
     assert_eq!(harness.host.sent.len(), DELAYED_MAX - 1);
     assert!(harness.host.sent.iter().all(|(_, reply)| reported_leader(reply) == NodeId(1)));
-    assert_eq!(harness.shard.hello_deadline(), Time::NEVER);
+    assert_eq!(harness.shard.delayed_hellos.deadline(harness.shard.cells(), harness.shard.now), Time::NEVER);
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn only_a_notice_for_this_replica_retires_it_for_good() {
     assert_eq!(harness.host.closed, [client], "the peer still shares a cell");
     assert_eq!(redirect(&mut harness), (Status::NotHosted, Vec::new()));
     notify(&mut harness, peer, 1, 3, 2);
-    assert!(harness.shard.peers.is_empty() && harness.host.closed.contains(&peer));
+    assert!(harness.shard.peers.nodes().is_empty() && harness.host.closed.contains(&peer));
 
     harness.advance(100);
     let mut harness = Harness::recover(harness.host.disk);
@@ -134,7 +134,7 @@ fn replica_without_state_dials_no_member_of_a_restored_cell() {
             Location { index: LogIndex(9), members: vec![member] },
         );
         (0..3).for_each(|_| harness.advance(1_000));
-        assert_eq!(harness.shard.peers.contains_key(&NodeId(7)), is_dialed);
+        assert_eq!(harness.shard.peers.nodes().contains_key(&NodeId(7)), is_dialed);
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) 
 }
 
 fn links_up(harness: &Harness) -> Vec<String> {
-    let links = harness.shard.peers[&PEER].links.iter();
+    let links = harness.shard.peers.nodes()[&PEER].links.iter();
     links.filter(|link| link.is_up).map(|link| link.cells.to_string()).collect()
 }
 
@@ -80,6 +80,6 @@ fn only_connections_from_the_same_shard_are_duplicates() {
             harness.advance(1_000);
             sockets.iter().for_each(|socket| harness.send(*socket, &[]));
         }
-        assert_eq!(harness.shard.duplicate_node == PEER, is_duplicate);
+        assert_eq!(harness.shard.peers.duplicate_node == PEER, is_duplicate);
     }
 }

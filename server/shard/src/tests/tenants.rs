@@ -31,7 +31,7 @@ impl Harness {
         self.send(socket, &bytes);
         self.advance(1_100);
         self.take_sent(socket);
-        assert_eq!(self.shard.cells[&CellId(0)].table().policy_id().version, 1);
+        assert_eq!(self.shard.cells()[&CellId(0)].table().policy_id().version, 1);
     }
 }
 

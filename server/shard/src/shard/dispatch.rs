@@ -1,9 +1,10 @@
-//! Decodes received bytes into cell inputs and handles disconnects.
+//! Dispatches network events: decodes received bytes into cell inputs, and closes connections.
 //!
 //! A protocol error is logged and closes only the offending connection.
 
 use std::fmt::Debug;
 
+use lockstep_core::limits::INPUT_QUANTUM;
 use lockstep_core::{ConnectionId, Input, Lane};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX};
@@ -11,11 +12,11 @@ use lockstep_wire::peer::{PeerMessage, decode_heartbeats, kind as peer_kind};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, NodeId};
 
+use super::Shard;
 use crate::budget::frame_cost;
-use crate::connections::Stage;
-use crate::host::{Host, LogEvent, ReadMode};
+use crate::connections::{Connection, Stage};
+use crate::host::{Event, Host, LogEvent, ShardExit};
 use crate::link::LinkId;
-use crate::shard::{Shard, ShardExit};
 
 /// The remote side of a connection, which determines the frames that it may send.
 #[derive(Clone, Copy)]
@@ -41,18 +42,122 @@ impl Sender {
 }
 
 impl<S: Copy + Debug> Shard<S> {
-    pub(crate) fn resume_reading(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
-        let Some(connection) = self.connections.get(id) else { return };
-        let mode = match connection.stage {
-            Stage::Client { .. } => ReadMode::Client,
-            Stage::Peer { .. } | Stage::Link { .. } | Stage::Exchange => ReadMode::Peer,
-            Stage::Handshake { .. } | Stage::Closing => return,
+    /// Handles a network event.
+    ///
+    /// # Errors
+    ///
+    /// See [`Shard::step`].
+    pub fn on_event(
+        &mut self,
+        event: Event<'_, S>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        if self.lifecycle.linger_until().is_some() {
+            if let Event::Sent { id, buffer, .. } = event {
+                self.connections.on_sent(host, id, buffer);
+            }
+            return Ok(());
+        }
+        match event {
+            Event::Accepted { port, socket, transport, bytes } => {
+                return self.on_accepted(port, socket, transport, bytes, host);
+            }
+            Event::Connected { id } => self.on_connected(id, host),
+            Event::DialFailed { id, error, is_refused } => {
+                return self.on_dial_failed(id, &error, is_refused, host);
+            }
+            Event::Received { id, bytes, is_still_reading } => {
+                // The handshake code issues its own next read.
+                let is_in_handshake = self.connections.is_in_handshake(id);
+                self.on_bytes(id, bytes, host)?;
+                if !is_in_handshake {
+                    let budget = self.input_budget();
+                    self.deferred.schedule_read(
+                        id,
+                        bytes,
+                        is_still_reading,
+                        budget,
+                        &mut self.connections,
+                        host,
+                    );
+                }
+            }
+            Event::Sent { id, buffer, is_complete } => {
+                let should_close = self.connections.on_sent(host, id, buffer);
+                if should_close || !is_complete {
+                    return self.close_connection(id, false, host);
+                }
+                if let Some(cell) = self.connections.get(id).and_then(Connection::take_writable) {
+                    self.connections.queue_writable_check(cell, id);
+                }
+            }
+            Event::Disconnected { id } => {
+                if !self.deferred.defer_disconnect(id) {
+                    return self.close_connection(id, false, host);
+                }
+            }
+            Event::Closed { id } => {
+                self.connections.remove(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Decodes received bytes, and defers the part of a client's that exceeds the budget.
+    pub(super) fn on_bytes(
+        &mut self,
+        id: ConnectionId,
+        mut bytes: &[u8],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let Some(flow) = self.connections.client_flow(id) else {
+            return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
         };
-        host.read(id, connection.socket, mode);
+        if !bytes.is_empty() {
+            self.hello_responder().release(id, host);
+        }
+        if !self.deferred.is_queued(id) {
+            if let Some(budget) = self.deferred.admit(id, bytes, self.input_budget()) {
+                let work = self.decode(id, &mut bytes, budget, host)?;
+                self.deferred.charge(work);
+            }
+            if bytes.is_empty() || self.connections.client_flow(id).is_none() {
+                return Ok(());
+            }
+        }
+        self.deferred.defer(id, flow, bytes, &mut self.connections);
+        Ok(())
+    }
+
+    /// Decodes one iteration's share of the deferred input.
+    pub(super) fn decode_deferred(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let mut budget = self.input_budget();
+        while budget > 0
+            && let Some(turn) = self.deferred.poll_turn()
+        {
+            let id = turn.id;
+            let mut rest = turn.input();
+            let work = self.decode(id, &mut rest, budget.min(INPUT_QUANTUM), host)?;
+            // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
+            let work = work.max(INPUT_QUANTUM.min(self.input_budget()));
+            budget = budget.saturating_sub(work);
+            self.drains.on_deferred_work(work);
+            let decoded = turn.input().len() - rest.len();
+            let should_close = self.deferred.end_turn(turn, decoded, work, &mut self.connections, host);
+            if should_close {
+                self.close_connection(id, false, host)?;
+            }
+        }
+        self.deferred.end_iteration(budget);
+        Ok(())
+    }
+
+    fn input_budget(&self) -> usize {
+        self.config.budget.input(self.log.log().staged_bytes())
     }
 
     /// Takes frames from `bytes` and dispatches them until the work reaches `budget`. Returns the work done.
-    pub(crate) fn decode(
+    fn decode(
         &mut self,
         id: ConnectionId,
         bytes: &mut &[u8],
@@ -83,7 +188,7 @@ impl<S: Copy + Debug> Shard<S> {
             let outcome = match assembler.next(bytes, sender.frame_bytes_max()) {
                 Ok(Some(frame)) => {
                     let outcome = self.on_frame((id, socket), sender, &frame, host)?;
-                    work += frame_cost(&frame, self.fx.bytes().len());
+                    work += frame_cost(&frame, self.cells.output_bytes());
                     outcome
                 }
                 Ok(None) => break,
@@ -101,7 +206,7 @@ impl<S: Copy + Debug> Shard<S> {
         if let Some(connection) = self.connections.get(id)
             && connection.restore_assembler(assembler, work > 0, self.now)
         {
-            self.listener.partial_frames.push_back((self.now, id));
+            self.listener.on_partial_frame(id, self.now);
         }
         self.connections.update_charge(id);
         Ok(work)
@@ -116,7 +221,7 @@ impl<S: Copy + Debug> Shard<S> {
     ) -> Result<Result<(), String>, ShardExit> {
         match sender {
             Sender::Client(cell) if frame.header.kind == kind::HELLO => {
-                Ok(self.on_repeated_hello(id, cell, frame, host))
+                Ok(self.hello_responder().on_repeated_hello(id, cell, frame, host))
             }
             Sender::Client(cell) => {
                 let input = match Request::decode(frame) {
@@ -124,7 +229,7 @@ impl<S: Copy + Debug> Shard<S> {
                         Input::Malformed { connection: id, head: frame.header, error: None }
                     }
                     Ok(request) => {
-                        if let Some(replica) = self.cells.get(&cell) {
+                        if let Some(replica) = self.cells.get(cell) {
                             host.on_request(replica, cell, socket, &request);
                         }
                         Input::Request { connection: id, correlation: frame.header.correlation, request }
@@ -165,7 +270,7 @@ impl<S: Copy + Debug> Shard<S> {
     }
 
     /// Closes a connection and notifies its cell or link.
-    pub(crate) fn close_connection(
+    pub(super) fn close_connection(
         &mut self,
         id: ConnectionId,
         after_send: bool,
@@ -182,7 +287,7 @@ impl<S: Copy + Debug> Shard<S> {
         self.deferred.discard(id);
         self.exchanges.on_closed(id);
         if let Some(node) = peer {
-            self.on_peer_disconnected(node);
+            self.peers.on_incoming_closed(node);
         }
         if let Some(cell) = client {
             self.tenants.on_closed(id);
@@ -195,8 +300,29 @@ impl<S: Copy + Debug> Shard<S> {
     }
 
     /// Closes the connections that exceeded their send backlog limit.
-    pub(crate) fn close_overflowed(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        while let Some(id) = self.overflowed.pop() {
+    pub(super) fn close_overflowed(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        while let Some(id) = self.connections.poll_overflowed() {
+            self.close_connection(id, false, host)?;
+        }
+        Ok(())
+    }
+
+    /// If client buffers exceed the budget, frees idle ones and then closes the worst offenders.
+    pub(super) fn enforce_buffer_budget(
+        &mut self,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let bytes_max = self.config.budget.buffer_bytes;
+        if self.connections.charged_bytes() <= bytes_max {
+            return Ok(());
+        }
+        // Both steps scan all connections. Freeing a quarter of the budget makes that rare.
+        self.connections.free_idle_buffers();
+        for (id, from) in self.connections.eviction_order() {
+            if self.connections.charged_bytes() <= bytes_max / 4 * 3 {
+                break;
+            }
+            host.log(LogEvent::SlowClient { from });
             self.close_connection(id, false, host)?;
         }
         Ok(())

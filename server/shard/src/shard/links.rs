@@ -1,0 +1,281 @@
+//! Connects the cells to other nodes, through [`crate::peers`] and [`crate::exchange`].
+
+use std::fmt::Debug;
+
+use lockstep_core::hello::{self, election_timeout, incarnation_conflict, timing_difference, validate_reply};
+use lockstep_core::{Cell, ConnectionId, Input, Lane, Member};
+use lockstep_wire::frame::Frame;
+use lockstep_wire::hello::{HelloReply, Role};
+use lockstep_wire::request::kind;
+use lockstep_wire::route::MoveStep;
+use lockstep_wire::{CellId, CellSet, Epoch, Field, Incarnation, NodeId, Status, mutant};
+
+use super::Shard;
+use crate::connections::{HANDSHAKE_BACKLOG_BYTES_MAX, Stage};
+use crate::exchange::{ExchangeAction, Exchanger};
+use crate::host::{Host, LogEvent, ShardExit};
+use crate::link::{LinkId, Peer};
+
+impl<S: Copy + Debug> Shard<S> {
+    /// Adds and removes links after the set of peers has changed.
+    pub(super) fn reconcile_links(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        if !self.peers.poll_stale() {
+            return Ok(());
+        }
+        self.close_impostors(host)?;
+        self.exchanges.publish_locations(self.cells.replicas(), host);
+        let wanted = self.peers.wanted(self.config.identity.node, self.cells(), host);
+        for node in self.peers.unwanted(&wanted) {
+            self.break_links(node, host)?;
+            self.peers.remove(node);
+        }
+        self.peers.add_wanted(wanted, self.cells.ids(), self.now);
+        Ok(())
+    }
+
+    /// Closes all connections with the peers whose links served only cells that have since retired. Each side would
+    /// otherwise keep its links for the sake of the other's.
+    pub(super) fn disconnect_unrelated_peers(
+        &mut self,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        for node in self.peers.unrelated(self.cells.ids()) {
+            self.disconnect(node, host)?;
+            self.peers.remove(node);
+        }
+        Ok(())
+    }
+
+    /// Closes the connections with a peer in both directions.
+    fn disconnect(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let connections: Vec<_> = self.connections.peers().filter(|(_, peer, _)| *peer == node).collect();
+        for (id, ..) in connections {
+            self.close_connection(id, false, host)?;
+        }
+        self.break_links(node, host)
+    }
+
+    /// Closes connections whose incarnation conflicts with a new membership. Their messages may have been
+    /// attributed to the real member, so its links are reset too.
+    fn close_impostors(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let find_conflict = |(id, node, incarnation): (ConnectionId, NodeId, Incarnation)| {
+            Some((id, node, incarnation_conflict(self.cells().values(), node, incarnation)?))
+        };
+        let impostors: Vec<_> = self.connections.peers().filter_map(find_conflict).collect();
+        for (id, node, detail) in impostors {
+            host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
+            self.close_connection(id, false, host)?;
+            self.break_links(node, host)?;
+        }
+        Ok(())
+    }
+
+    /// Dials the links that are due and aborts attempts that have timed out.
+    pub(super) fn dial_due(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        for link in self.peers.due_links(self.now) {
+            let is_idle = self.peers.link(link).is_some_and(|link| link.is_idle());
+            if !is_idle || !self.peers.dial(link, self.config.shard, &mut self.connections, self.now, host) {
+                self.break_link(link, false, host)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the Hello on a new outgoing connection.
+    pub(super) fn on_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let Stage::Link { link, lane, .. } = connection.stage else {
+            return self.exchanger().on_connected(id, host);
+        };
+        let config = &self.config;
+        let identity = config.identity.to_peer(config.shard, link.node);
+        let role = match lane {
+            Lane::Control => Role::PeerControl(identity),
+            Lane::Bulk => Role::PeerBulk(identity),
+        };
+        self.connections.write_with(id, HANDSHAKE_BACKLOG_BYTES_MAX, |out| {
+            hello::encode_peer_hello(&config.identity, &config.peer_address, role, link.cell, out);
+        });
+        self.connections.resume_reading(id, host);
+    }
+
+    pub(super) fn on_dial_failed(
+        &mut self,
+        id: ConnectionId,
+        error: &str,
+        is_refused: bool,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let Some(connection) = self.connections.get(id) else { return Ok(()) };
+        let Stage::Link { link: link_id, .. } = connection.stage else {
+            return self.close_connection(id, false, host);
+        };
+        if let Some(link) = self.peers.link(link_id) {
+            link.last_error = format!("{}: {error}", link.last_error);
+        }
+        self.break_link(link_id, is_refused, host)
+    }
+
+    /// Handles the Hello reply, the only frame received on an outgoing link.
+    pub(super) fn on_hello_reply(
+        &mut self,
+        id: ConnectionId,
+        (link_id, lane): (LinkId, Lane),
+        frame: &Frame<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let reply = match frame.header.kind {
+            kind if kind == (kind::HELLO | kind::REPLY) => HelloReply::decode(frame.body).ok(),
+            _ => None,
+        };
+        let node = link_id.node;
+        let validated = match reply {
+            Some(reply) => validate_reply(self.cells().values(), node, &reply).map(|()| reply),
+            None => Err("the remote side is not a Lockstep node".to_owned()),
+        };
+        let HelloReply { status, detail, incarnation, timing, placement, hosted, .. } = match validated {
+            Ok(reply) => reply,
+            Err(detail) => {
+                host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
+                return self.break_link(link_id, false, host);
+            }
+        };
+        // A cell would otherwise keep a guest that has retired, and the shard would redial it forever.
+        for cell in self.cells.ids().without(hosted).iter() {
+            self.step(cell, Input::LinkDown { peer: node, is_refused: true }, host)?;
+        }
+        let groups = placement.partition(self.cells.ids().intersection(hosted));
+        if !groups.is_empty() && self.regroup_links(link_id, &groups, host)? {
+            return Ok(());
+        }
+        if groups.is_empty() || status != Status::Ok {
+            if let Some(link) = self.peers.link(link_id) {
+                detail.clone_into(&mut link.last_error);
+            }
+            // Without a common cell, the peer's connections can only be half open, and would keep the link wanted.
+            return if groups.is_empty() {
+                self.disconnect(node, host)
+            } else {
+                self.break_link(link_id, false, host)
+            };
+        }
+        if let Some(connection) = self.connections.get(id) {
+            connection.stage = Stage::Link { link: link_id, lane, incarnation: Some(incarnation) };
+        }
+        let Some(link) = self.peers.link(link_id) else { return Ok(()) };
+        if !link.on_lane_up(lane, id) {
+            return Ok(());
+        }
+        link.on_up();
+        let cells = link.cells;
+        if self.peers.get_mut(node).is_some_and(Peer::end_outage) {
+            host.log(LogEvent::PeerReachable { node });
+        }
+        if let Some(difference) = timing_difference(&self.config.identity, node, &timing) {
+            host.log(LogEvent::TimingMismatch { node, difference: &difference });
+        }
+        let election_timeout = election_timeout(&timing);
+        cells
+            .iter()
+            .try_for_each(|cell| self.step(cell, Input::LinkUp { peer: node, election_timeout }, host))
+    }
+
+    /// Replaces a peer's links unless they serve `groups`, which `link` has learned. Returns whether
+    /// it did.
+    fn regroup_links(
+        &mut self,
+        link: LinkId,
+        groups: &[CellSet],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<bool, ShardExit> {
+        let Some(peer) = self.peers.get_mut(link.node) else { return Ok(false) };
+        if peer.links.len() == groups.len() && peer.links.iter().all(|link| groups.contains(&link.cells)) {
+            return Ok(false);
+        }
+        let failures = peer.link(link.cell).map_or(0, |link| link.failures);
+        self.break_links(link.node, host)?;
+        if let Some(peer) = self.peers.get_mut(link.node) {
+            peer.regroup(groups, failures, self.now);
+        }
+        Ok(true)
+    }
+
+    fn break_links(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        self.peers.links_to(node).into_iter().try_for_each(|id| self.break_link(id, false, host))
+    }
+
+    /// Closes a link and notifies its cells.
+    pub(super) fn break_link(
+        &mut self,
+        link: LinkId,
+        is_refused: bool,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let cells = self.peers.break_link(link, is_refused, &mut self.connections, self.now, host);
+        for cell in cells.unwrap_or_default().iter() {
+            self.step(cell, Input::LinkDown { peer: link.node, is_refused }, host)?;
+        }
+        Ok(())
+    }
+
+    /// Advances the exchanges, and refreshes the directory when that is due.
+    pub(super) fn run_exchanges(&mut self, host: &mut impl Host<Socket = S>) {
+        self.exchanger().run(host);
+        if !self.exchanges.poll_refresh(self.now) {
+            return;
+        }
+        self.exchanges.publish_locations(self.cells.replicas(), host);
+        let leaderless = self.cells.leaderless(self.now);
+        mutant!(DirectoryRemovesReplica, {
+            let (own, directory) = (self.config.identity.node, host.directory());
+            let omits = |members: &[Member]| !members.is_empty() && members.iter().all(|it| it.node != own);
+            for cell in leaderless.iter().filter(|cell| omits(directory.members(*cell))) {
+                self.lifecycle.on_removed(cell);
+            }
+        });
+        self.peers.set_leaderless(leaderless);
+        self.exchanger().refresh(leaderless, host);
+    }
+
+    /// Handles a frame of an exchange. The inner error is a protocol violation.
+    pub(super) fn on_exchange_frame(
+        &mut self,
+        id: ConnectionId,
+        frame: &Frame<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<Result<(), String>, ShardExit> {
+        match self.exchanger().on_frame(id, frame, host) {
+            Ok(ExchangeAction::Continue) => Ok(Ok(())),
+            Ok(ExchangeAction::Close { after_send }) => self.close_connection(id, after_send, host).map(Ok),
+            Ok(ExchangeAction::Deliver { epoch, step }) => self.on_remote_step(epoch, &step, host).map(Ok),
+            Err(reason) => Ok(Err(reason)),
+        }
+    }
+
+    fn on_remote_step(
+        &mut self,
+        epoch: Epoch,
+        step: &MoveStep<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let cell = step.recipient();
+        // An `Adopt` from before a restore would give its namespace a second owner.
+        let is_same_epoch = self.cells.get(cell).and_then(Cell::epoch) == Some(epoch);
+        mutant!(StepEpochIgnored, is_same_epoch = true);
+        if !is_same_epoch || step.source.max(step.to.cell) >= CellId(self.config.identity.cells) {
+            return Ok(());
+        }
+        let mut encoded = Vec::new();
+        step.put(&mut encoded);
+        self.step(cell, Input::Relayed(&encoded), host)
+    }
+
+    fn exchanger(&mut self) -> Exchanger<'_, S> {
+        Exchanger {
+            exchanges: &mut self.exchanges,
+            connections: &mut self.connections,
+            config: &self.config,
+            now: self.now,
+        }
+    }
+}
