@@ -58,9 +58,8 @@ use status::NodeHealth;
 use ticks::{LastTick, WallClock};
 use watches::state::Watches;
 
-pub use access::authentication::{Credentials, NodeAdmin};
+pub use access::authentication::{Credentials, HelloRejection, NodeAdmin};
 pub use admission::backlog::WriteBacklog;
-pub use admission::quota::Quota;
 pub use config::{CACHE_BYTES_MAX, CellConfig, STATE_BYTES_MAX, WatchLimits};
 pub use snapshots::loading::{LoadedSnapshot, Restore};
 pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;

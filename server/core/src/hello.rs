@@ -12,6 +12,7 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Incarnation, NodeId, Placement, Rows, Status};
 
 use crate::cell::Cell;
+pub use crate::cell::HelloRejection;
 use crate::members::Member;
 use crate::time::Span;
 
@@ -79,15 +80,6 @@ pub enum Accepted {
     },
     /// Any node of the cluster, for one exchange.
     Exchange,
-}
-
-/// The reason for rejecting a Hello.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HelloRejection {
-    /// The status to reply with.
-    pub status: Status,
-    /// Human-readable explanation.
-    pub detail: String,
 }
 
 /// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell of

@@ -12,13 +12,14 @@ mod input;
 pub mod limits;
 mod members;
 pub mod provision;
+mod quota;
 pub mod raft;
 mod stats;
 pub mod table;
 mod time;
 
 pub use cell::{
-    CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NodeAdmin, Quota,
+    CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NodeAdmin,
     Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits, WriteBacklog,
 };
 pub use directory::{Directory, Location};
@@ -30,5 +31,6 @@ pub use input::{Input, LogRead, SnapshotRead};
 pub use limits::APPLY_PER_ITERATION;
 pub use lockstep_wire::RecordKind;
 pub use members::{Member, MemberInfo, Membership, MembershipError};
+pub use quota::Quota;
 pub use stats::{BUCKETS, Histogram, LeaderStats, MARGIN_BUCKETS};
 pub use time::{Span, Time};

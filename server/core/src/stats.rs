@@ -2,7 +2,7 @@
 
 use lockstep_wire::reply::EndReason;
 
-use crate::cell::Quota;
+use crate::quota::Quota;
 use crate::time::Span;
 
 /// Number of histogram buckets, excluding the `+Inf` bucket.

@@ -20,10 +20,11 @@ use lockstep_wire::watch::{Changes, Watch};
 use lockstep_wire::{Correlation, Name, Rows, routing_name};
 
 use super::Cell;
-use super::admission::quota::{Excess, Quota};
+use super::admission::quota::Excess;
 use super::calls::Call;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::limits::{WATCH_QUANTUM, WATCH_WINDOW_BYTES};
+use crate::quota::Quota;
 use crate::time::{Span, Time};
 
 use registry::{Key, Owner};

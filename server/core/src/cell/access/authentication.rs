@@ -15,7 +15,6 @@ use lockstep_wire::{NodeId, Status, Term, mutant};
 use super::state::{Access, Authorizer};
 use crate::cell::calls::Call;
 use crate::effect::ConnectionId;
-use crate::hello::HelloRejection;
 
 /// Starts the principal of a node certificate. No other credential yields such a name.
 const NODE_PREFIX: &str = "node:";
@@ -23,6 +22,15 @@ pub(crate) const ON_DENY_LIST: &str = "the caller's certificate is on the deny-l
 const NAME_TOO_LONG: &str = "the certificate's name is too long";
 const PLAINTEXT_PROXY: &str =
     "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
+
+/// The reason for rejecting a Hello.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HelloRejection {
+    /// The status to reply with.
+    pub status: Status,
+    /// Human-readable explanation.
+    pub detail: String,
+}
 
 /// How a connection proved its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,6 +16,7 @@ use lockstep_wire::{LogIndex, RequestId, SessionId, mutant};
 
 use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
+use crate::quota::Quota;
 use crate::table::{Table, Tally, key_of};
 use crate::time::{Span, Time};
 
@@ -23,38 +24,6 @@ use crate::time::{Span, Time};
 const BURST: Span = Span::from_ms(1_000);
 /// Minimum rate for the entries that are charged to a principal.
 const PRINCIPAL_RATE_MIN: u32 = 100;
-
-/// A quota that can reject a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Quota {
-    /// Sessions per principal.
-    Sessions,
-    /// Watches per principal.
-    Watches,
-    /// Holds, waits and delays per namespace.
-    Locks,
-    /// Waits per namespace.
-    Waiters,
-    /// Log entries per second.
-    Writes,
-}
-
-impl Quota {
-    /// All quotas, in order.
-    pub const ALL: [Quota; 5] =
-        [Quota::Sessions, Quota::Watches, Quota::Locks, Quota::Waiters, Quota::Writes];
-
-    /// Returns the key in a policy file.
-    pub fn name(self) -> &'static str {
-        match self {
-            Quota::Sessions => "max_sessions",
-            Quota::Watches => "max_watches",
-            Quota::Locks => "max_locks",
-            Quota::Waiters => "max_waiters",
-            Quota::Writes => "max_writes_per_second",
-        }
-    }
-}
 
 /// Counts unapplied entries by key.
 #[derive(Debug, Default)]
