@@ -70,21 +70,19 @@ class Cluster:
         with self.development_server():
             self._run(f"snapshot save empty.backup --endpoints {self.addresses['dev']}")
         members = ", ".join(
-            f'{{ id = {i}, client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
-            for i, node in enumerate(NODES, 1)
+            f'{{ name = "{node}", client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
+            for node in NODES
         )
-        for i, node in enumerate(NODES, 1):
+        for node in NODES:
             self._run(f"cert node {node} --host {HOST}")
             (self.directory / f"{node}.toml").write_text(f"""
                 data = "{node}"
-                node = {i}
+                name = "{node}"
                 admins = ["cert:ops"]
                 tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
-                nodes = [{members}]
+                cluster = {{ members = [{members}], shards = 1, segment_mib = 4 }}
             """)
-            self._run(
-                f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace 0s --shards 1 --segment-mib 4"
-            )
+            self._run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace 0s")
         self._run("token create unknown.token")
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:app" = {{}}

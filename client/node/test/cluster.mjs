@@ -31,14 +31,15 @@ export async function startSecuredCluster(directory) {
   }
   lockstep("cert node db --host 127.0.0.48");
   lockstep("token create unknown.token");
-  lockstep(`format --data data --node 1 --cluster ${"1".repeat(32)} --cells 1 --shards 1 --segment-mib 4`);
   writeFileSync(
     join(directory, "node.toml"),
     `data = "data"
-    node = 1
+    name = "db"
     admins = ["cert:shop"]
     tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
-    nodes = [{ id = 1, client = "${client}", peer = "${peer}" }]
+    cluster.members = [{ name = "db", client = "${client}", peer = "${peer}" }]
+    cluster.cells = 1
+    cluster.segment_mib = 4
     proxy.listen = "${proxy}"`,
   );
   writeFileSync(
@@ -52,6 +53,7 @@ export async function startSecuredCluster(directory) {
   const close = () => node.kill("SIGKILL") && exited;
   try {
     const tls = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key";
+    lockstep(`init --ignore-peers --endpoints ${client} ${tls} --timeout 30s`);
     lockstep(`policy apply policy.toml --endpoints ${client} ${tls} --timeout 30s`);
   } catch (error) {
     await close();

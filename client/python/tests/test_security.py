@@ -1,6 +1,5 @@
 """TLS and tokens. `lockstep dev` has no TLS, so these tests use `lockstep serve`."""
 
-import secrets
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -31,13 +30,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Pat
         "ca test --dir other",
     ]:
         run(f"cert {arguments}")
-    run(f"format --data data --node 1 --cells 1 --cluster {secrets.token_hex(16)} --segment-mib 4")
     (directory / "node.toml").write_text(f"""
         data = "data"
-        node = 1
+        name = "db"
         admins = ["cert:ops"]
         tls = {{ ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }}
-        nodes = [{{ id = 1, client = "{endpoint}", peer = "{peer}" }}]
+        cluster.members = [{{ name = "db", client = "{endpoint}", peer = "{peer}" }}]
+        cluster.cells = 1
+        cluster.segment_mib = 4
     """)
     (directory / "policy.toml").write_text(f"""
         principals."cert:shop" = {{}}
@@ -47,6 +47,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Pat
     with subprocess.Popen([BINARY, "serve", "--config", "node.toml"], cwd=directory) as node:
         try:
             admin = "--tls-ca certs/ca.crt --tls-cert certs/ops.crt --tls-key certs/ops.key"
+            run(f"init --ignore-peers --endpoints {endpoint} {admin} --timeout 1m")
             run(f"policy apply policy.toml --endpoints {endpoint} {admin} --timeout 1m")
             yield endpoint, directory
         finally:

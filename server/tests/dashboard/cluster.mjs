@@ -2,7 +2,6 @@
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
-import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import net from 'node:net';
@@ -31,8 +30,8 @@ async function freeAddress(host) {
 /** A directory, and the processes that run in it until the test ends. */
 export class Cluster {
   env = {};
-  /** The cluster id that `serve` uses. */
-  id = randomBytes(16).toString('hex');
+  /** The cluster id, after `init`. */
+  id;
   #children = [];
 
   constructor(test) {
@@ -73,22 +72,28 @@ export class Cluster {
     return banner[2];
   }
 
-  /** Starts three nodes with `extra(id)` in their configuration. */
+  /** Starts three empty nodes with `extra(id)` in their configuration. */
   async serve(cells, extra = () => '') {
     const nodes = [];
     for (const node of [1, 2, 3]) {
       const free = () => freeAddress(`127.0.0.${node + 1}`);
       nodes.push({ node, client: await free(), peer: await free(), http: await free() });
     }
-    const list = nodes.map(({ node, client, peer }) => `{ id = ${node}, client = '${client}', peer = '${peer}' }`);
+    const list = nodes.map(({ node, client, peer }) => `{ name = 'db${node}', client = '${client}', peer = '${peer}' }`);
+    const table = `cluster = { members = [${list}], cells = ${cells}, shards = 1, segment_mib = 4 }`;
     for (const it of nodes) {
-      await this.run(`format --data data${it.node} --node ${it.node} --cluster ${this.id} --cells ${cells} --shards 1 --segment-mib 4`);
-      const lines = [`data = 'data${it.node}'`, `node = ${it.node}`, `nodes = [${list}]`, `listen.http = '${it.http}'`];
+      const lines = [`data = 'data${it.node}'`, `name = 'db${it.node}'`, table, `listen.http = '${it.http}'`];
       this.write(`${it.node}.toml`, [...lines, extra(it.node)].join('\n'));
       it.process = this.start(`serve --config ${it.node}.toml`);
     }
     this.env.LOCKSTEP_ENDPOINTS = nodes.map((it) => it.client).join();
     return nodes;
+  }
+
+  async init(options = '') {
+    const output = await this.run(`init --ignore-peers --timeout 1m ${options}`.trim());
+    [, this.id] = output.match(/initialized cluster (\w+)/);
+    await this.ready(options);
   }
 
   ready(options = '') {

@@ -158,7 +158,7 @@ test('names, owners and values are shown as text', OPTIONS, async (t) => {
 test('a killed leader is replaced, and quorum loss is reported', OPTIONS, async (t) => {
   const cluster = new Cluster(t);
   const nodes = await cluster.serve(2);
-  await cluster.ready();
+  await cluster.init();
   const overview = async (node) => (await fetch(`http://${node.http}/api/overview`)).json();
   const id = await until('a leader', async () => (await overview(nodes[0])).cells?.[0].leader);
   const [leader, own, other] = [0, 1, 2].map((offset) => nodes[(id - 1 + offset) % 3]);
@@ -207,7 +207,7 @@ test('each caller sees what the policy permits', OPTIONS, async (t) => {
     tls = { ca = 'certs/ca.crt', cert = 'certs/db${node}.crt', key = 'certs/db${node}.key' }`);
   cluster.env.LOCKSTEP_TLS_CA = 'certs/ca.crt';
   const [url, ops] = [`https://${nodes[0].http}`, '--tls-cert certs/ops.crt --tls-key certs/ops.key'];
-  await cluster.ready(ops);
+  await cluster.init(ops);
   const openAs = (name) => {
     const path = `${cluster.directory}/certs/${name}`;
     return open(t, url, { clientCertificates: [{ origin: url, certPath: `${path}.crt`, keyPath: `${path}.key` }] });

@@ -47,7 +47,7 @@ node:
   # The path of tuning/deploy/seccomp.json on the hosts, relative to the kubelet's seccomp directory.
   # It allows io_uring. Without it, the nodes use the runtime's default profile and epoll.
   seccompProfile: ""
-  # TOML to append to the configuration, such as a [backup] table. Extend tls, listen and unattended with dotted keys.
+  # TOML to append to the configuration, such as a [backup] table. Extend tls, listen and cluster with dotted keys.
   config: ""
   # Sources of environment variables, such as a Secret with the AWS credentials for backups.
   envFrom: []

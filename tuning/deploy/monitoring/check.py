@@ -30,15 +30,9 @@ def free_address(host):
 
 # One host per listener, so that the ports cannot collide.
 CLIENT, PEER, HTTP = ({n: free_address(f"127.0.0.{base + n}") for n in NODES} for base in (10, 20, 30))
-PROXY, PROMETHEUS, STORE = (free_address(f"127.0.0.{n}") for n in (41, 42, 43))
+PROXY, PROMETHEUS = (free_address(f"127.0.0.{n}") for n in (41, 42))
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-ENVIRONMENT = {
-    "PATH": os.environ["PATH"],
-    # Nothing listens here. The backup metrics exist even if backups fail.
-    "AWS_ENDPOINT_URL": f"http://{STORE}",
-    "AWS_ACCESS_KEY_ID": "test",
-    "AWS_SECRET_ACCESS_KEY": "test",
-}
+ENVIRONMENT = {"PATH": os.environ["PATH"]}
 CONNECT = ["--endpoints", ",".join(CLIENT.values()), "--tls-ca", "certs/ca.crt"]
 
 
@@ -92,26 +86,24 @@ def start_cluster(stack):
     lockstep("cert", "client", "ops")
     lockstep("cert", "client", "demo")
     lockstep("cert", "proxy", "edge", "--host", PROXY.split(":")[0])
-    members = ", ".join(f'{{ id = {n}, client = "{CLIENT[n]}", peer = "{PEER[n]}" }}' for n in NODES)
-    cluster, nodes = os.urandom(16).hex(), {}
+    members = ", ".join(f'{{ name = "db{n}", client = "{CLIENT[n]}", peer = "{PEER[n]}" }}' for n in NODES)
+    Path("backups").mkdir()
+    nodes = {}
     for n in NODES:
         lockstep("cert", "node", f"db{n}", "--host", ",".join(it[n].split(":")[0] for it in (CLIENT, PEER, HTTP)))
-        layout = f"--cells {CELLS} --shards 1 --segment-mib 4"
-        lockstep(*f"format --data data{n} --node {n} --cluster {cluster} {layout}".split())
-        # There is no store, and a newly formatted node would insist on listing its backup prefix.
-        Path(f"data{n}/unused").unlink()
         Path(f"node{n}.toml").write_text(f"""
             data = "data{n}"
-            node = {n}
-            nodes = [{members}]
+            name = "db{n}"
+            cluster = {{ members = [{members}], cells = {CELLS}, shards = 1, segment_mib = 4 }}
             admins = ["cert:ops"]
             listen = {{ http = "{HTTP[n]}" }}
             tls = {{ ca = "certs/ca.crt", cert = "certs/db{n}.crt", key = "certs/db{n}.key" }}
             # Avoid elections on a busy machine.
             timing = {{ heartbeat_ms = 500, election_ms_min = 5000, election_ms_max = 8000 }}
-            backup = {{ url = "s3://backups/test/" }}
+            backup = {{ url = "{Path.cwd()}/backups" }}
         """)
         nodes[n] = start(stack, f"node{n}", BINARY, "serve", "--config", f"node{n}.toml")
+    lockstep("init", "--timeout", "1m", *identity("ops"))
     start(stack, "proxy", BINARY, "proxy", "--listen", PROXY, *identity("edge"))
     return nodes
 

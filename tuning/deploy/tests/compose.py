@@ -67,7 +67,7 @@ class Project:
 def exercise(name):
     project = Project(Path(shutil.copytree(DEPLOY / "compose", name, ignore=shutil.ignore_patterns("certs", ".env"))))
     for file in project.directory.glob("*.toml"):
-        file.write_text(file.read_text().replace("[unattended]", "[unattended]\ncells = 2\nsegment_mib = 4"))
+        file.write_text(file.read_text().replace("[cluster]", "[cluster]\ncells = 2\nsegment_mib = 4"))
     url, options = "http://proxy:7410", ""
     if name == "secured":
         run(documented("lockstep cert ca compose"), cwd=name)

@@ -25,10 +25,11 @@ install=(dpkg --path-include '/usr/share/*' --install /run/lockstep.deb)
 bash -c 'source /usr/share/bash-completion/completions/lockstep && complete -p lockstep'
 
 # Follow the default configuration's instructions, but start the unit's command without systemd.
-bash -c "$(sed -n 's/^# *\(runuser .*\)/\1/p' /etc/lockstep.toml) --segment-mib 4"
+sed -i '/^\[cluster\]/a segment_mib = 4' /etc/lockstep.toml
 read -ra command < <(sed -n 's/^ExecStart=//p' /lib/systemd/system/lockstep.service)
 setpriv --reuid lockstep --regid lockstep --clear-groups timeout 120 "${command[@]}" 2> /run/node.log &
 trap 'kill $! 2> /dev/null || true' EXIT
+bash -c "$(sed -n 's/^# *\(lockstep init.*\)/\1/p' /etc/lockstep.toml)"
 lockstep lock /ls/demo/job --timeout 1m -- true
 kill $!
 wait $!

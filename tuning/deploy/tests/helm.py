@@ -26,7 +26,7 @@ SMALL = """
 node:
   cells: 2
   config: |
-    unattended.segment_mib = 4
+    cluster.segment_mib = 4
     timing = { heartbeat_ms = 200, election_ms_min = 2000, election_ms_max = 4000 }
 proxy: {replicas: 1}
 """

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import secrets
 import socket
 import ssl
 import subprocess
@@ -55,21 +54,20 @@ class Deployment:
         for client in ("ops", "shop"):
             self._run(f"cert client {client}")
         self._run(f"cert proxy proxy --host {HOST},localhost,locks.example.com")
-        cluster = secrets.token_hex(16)
         members = ", ".join(
-            f'{{ id = {i}, client = "{self.nodes[i]}", peer = "{self._peers[i]}" }}' for i in IDS
+            f'{{ name = "db{i}", client = "{self.nodes[i]}", peer = "{self._peers[i]}" }}' for i in IDS
         )
         for i in IDS:
             self._run(f"cert node db{i} --host {HOST}")
-            self._run(f"format --data data{i} --node {i} --cells 2 --shards 1 --cluster {cluster} --segment-mib 4")
             (self.directory / f"node{i}.toml").write_text(f"""
                 data = "data{i}"
-                node = {i}
+                name = "db{i}"
                 admins = ["cert:ops"]
                 tls = {{ ca = "certs/ca.crt", cert = "certs/db{i}.crt", key = "certs/db{i}.key" }}
-                nodes = [{members}]
+                cluster = {{ members = [{members}], cells = 2, shards = 1, segment_mib = 4 }}
             """)
             self.start_node(i)
+        self._run(f"init --ignore-peers --timeout 1m --endpoints {self.endpoints} {tls_flags('ops')}")
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:shop" = {{}}
             principals."token:shop".tokens = ["{self._run("token create shop.token")}"]

@@ -26,12 +26,12 @@
 {{- end -}}
 data = "/var/lib/lockstep"
 admins = {{ toJson .Values.admins }}
-unattended.members = {{ toJson $members }}
-unattended.client = "{name}.{{ include "lockstep.domain" . }}:7400"
-unattended.peer = "{name}.{{ include "lockstep.domain" . }}:7401"
-unattended.cells = {{ .Values.node.cells }}
+cluster.members = {{ toJson $members }}
+cluster.client = "{name}.{{ include "lockstep.domain" . }}:7400"
+cluster.peer = "{name}.{{ include "lockstep.domain" . }}:7401"
+cluster.cells = {{ .Values.node.cells }}
 {{- with .Values.node.shards }}
-unattended.shards = {{ . }}
+cluster.shards = {{ . }}
 {{- end }}
 listen.client = "0.0.0.0:7400"
 listen.peer = "0.0.0.0:7401"

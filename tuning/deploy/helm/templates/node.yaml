@@ -45,7 +45,7 @@ spec:
         {{- include "lockstep.labels" $node | nindent 8 }}
       annotations:
         {{- /* Running nodes do not need the list of members, so resizing does not restart them. */}}
-        {{- $config := regexReplaceAll "unattended.members = .*" (include "lockstep.config" .) "" }}
+        {{- $config := regexReplaceAll "cluster.members = .*" (include "lockstep.config" .) "" }}
         {{- merge (dict "checksum/config" (sha256sum $config)) .Values.node.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "lockstep.pod" $node | nindent 6 }}

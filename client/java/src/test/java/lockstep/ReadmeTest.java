@@ -80,22 +80,23 @@ class ReadmeTest {
 
     @Test
     void securedClusterAcceptsTheCertificate() throws Exception {
-        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop",
-            "format --data data --node 1 --cluster " + "17".repeat(16) + " --cells 1 --shards 1 --segment-mib 4")) {
+        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop")) {
             assertEquals(0, lockstep(command).waitFor(), command);
         }
+        String endpoint = "127.0.0.17:" + freePort();
         Files.writeString(directory.resolve("node.toml"), """
             data = "data"
-            node = 1
+            name = "db"
             tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
-            nodes = [{ id = 1, client = "127.0.0.17:%s", peer = "127.0.0.17:%s" }]
+            cluster.members = [{ name = "db", client = "%s", peer = "127.0.0.17:%s" }]
+            cluster.cells = 1
+            cluster.segment_mib = 4
             proxy.listen = "127.0.0.17:%s"
-            """.formatted(freePort(), freePort(), proxyPort));
-        Process node = lockstep("serve --config node.toml");
-        Process program = java("Secured", "");
-        // The program would wait forever for a node that failed to start.
-        node.onExit().thenRun(program::destroy);
-        assertPrintsFence(program);
+            """.formatted(endpoint, freePort(), proxyPort));
+        lockstep("serve --config node.toml");
+        assertEquals(0, lockstep("init --ignore-peers --timeout 30s --endpoints " + endpoint
+            + " --tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key").waitFor());
+        assertPrintsFence(java("Secured", ""));
     }
 
     @Test

@@ -32,17 +32,18 @@ class SecurityTest {
     @BeforeAll
     static void startNode() throws Exception {
         for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop",
-            "cert ca test --dir foreign", "cert client shop --dir foreign", "token create unknown.token",
-            "format --data data --node 1 --cluster " + "17".repeat(16) + " --cells 1 --shards 1 --segment-mib 4")) {
+            "cert ca test --dir foreign", "cert client shop --dir foreign", "token create unknown.token")) {
             run(command);
         }
         String endpoint = "127.0.0.17:" + ReadmeTest.freePort();
         proxy = "127.0.0.17:" + ReadmeTest.freePort();
         Files.writeString(directory.resolve("node.toml"), """
             data = "data"
-            node = 1
+            name = "db"
             tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
-            nodes = [{ id = 1, client = "%s", peer = "127.0.0.17:%s" }]
+            cluster.members = [{ name = "db", client = "%s", peer = "127.0.0.17:%s" }]
+            cluster.cells = 1
+            cluster.segment_mib = 4
             proxy.listen = "%s"
             """.formatted(endpoint, ReadmeTest.freePort(), proxy));
         Files.writeString(directory.resolve("policy.toml"), """
@@ -51,8 +52,10 @@ class SecurityTest {
             """.formatted(run("token create shop.token")));
         token = Files.readString(directory.resolve("shop.token"));
         node = lockstep("serve --config node.toml");
-        run("policy apply policy.toml --timeout 30s --endpoints " + endpoint
-            + " --tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key");
+        String options = " --timeout 30s --endpoints " + endpoint
+            + " --tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key";
+        run("init --ignore-peers" + options);
+        run("policy apply policy.toml" + options);
     }
 
     @AfterAll
