@@ -126,9 +126,9 @@ def start_tls(plain, host):
     """Performs the TLS handshake (3). Reads the files each time, so that they can be rotated."""
     context = ssl.create_default_context(cafile=os.environ["LOCKSTEP_TLS_CA"])
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    if "LOCKSTEP_TLS_CERT" in os.environ:
-        context.load_cert_chain(os.environ["LOCKSTEP_TLS_CERT"], os.environ.get("LOCKSTEP_TLS_KEY"))
-    secure = context.wrap_socket(plain, server_hostname=os.environ.get("LOCKSTEP_TLS_SERVER_NAME", host))
+    if os.environ.get("LOCKSTEP_TLS_CERT"):
+        context.load_cert_chain(os.environ["LOCKSTEP_TLS_CERT"], os.environ.get("LOCKSTEP_TLS_KEY") or None)
+    secure = context.wrap_socket(plain, server_hostname=os.environ.get("LOCKSTEP_TLS_SERVER_NAME") or host)
     names = [name for kind, name in secure.getpeercert().get("subjectAltName", ()) if kind in ("URI", "DNS")]
     if uris := [name for name in names if name.startswith("lockstep://")]:
         cluster = re.escape(os.environ.get("LOCKSTEP_TLS_CLUSTER", "")) or "[^/]+"
