@@ -271,7 +271,7 @@ class Members:
         if any(connection.bootstrap):
             if connection.bootstrap != self.bootstrap and connection.epoch <= self.epoch:
                 connection.close()
-                raise ConnectionError(f"{address} was reformatted or restored with an old epoch, so its fences went back")
+                raise ConnectionError(f"{address} was recreated or restored with an old epoch, so its fences went back")
             self.epoch, self.bootstrap = max(self.epoch, connection.epoch), connection.bootstrap
         self.known, self.cluster = connection.members or self.known, connection.cluster
         if not connection.is_hosted:
