@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::{self, AlertDescription, ServerConfig, ServerConnection};
+use tokio_rustls::rustls::{self, AlertDescription, ContentType, ServerConfig, ServerConnection};
 use tokio_rustls::server::TlsStream;
 
 use crate::{Connection, Failure};
@@ -120,16 +120,18 @@ async fn exchange_in_turns(
 ) -> Result<Progress, Failure> {
     let Connection { stream, entry, .. } = connection;
     let mut time_left = FIRST_MESSAGE_TIMEOUT;
-    if wait_for_client(&mut time_left, stream.peek(&mut [0])).await?? == 0 {
+    let mut first = [0];
+    if wait_for_client(&mut time_left, stream.peek(&mut first)).await?? == 0 {
         return Err(Failure::Closed);
     }
     let (mut turn, mut place) = entry.start().await;
     let steps = async {
         let mut has_replied = false;
         loop {
-            // After the reply, the input before a FIN may be an alert to log, or a
-            // request from a client that has closed only its own direction.
-            if !has_replied && has_hung_up(stream) {
+            // Other input before a FIN may be an alert to log, or a request from a client that has closed only its
+            // own direction.
+            let is_client_hello = !has_replied && ContentType::from(first[0]) == ContentType::Handshake;
+            if is_client_hello && has_hung_up(stream) {
                 return Err(Failure::Closed);
             }
             let (progress, output) = read_and_step(stream, &mut step);
@@ -272,7 +274,7 @@ mod tests {
         let admission = Admission::new(8, 8, 1);
         let (other, _) = admission.register(Flow::Unknown);
         let only_turn = other.start().await;
-        let (closed, abandoned) = connect(&admission, b"must not be read").await;
+        let (closed, abandoned) = connect(&admission, b"\x16 must not be read").await;
         let (_open, served) = connect(&admission, b"finished").await;
         pass(10 * HANDSHAKE_TIMEOUT).await;
         assert_eq!(admission.backlog(), 2);
