@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use clap::Args;
-use lockstep_cli::parse_address;
 use lockstep_node::format::{DEFAULT_CELLS, Sizing};
 use lockstep_node::{NodeAddress, ShardCount, ShardCpus};
 use lockstep_wire::limit::MEMBERS_MAX;
@@ -172,6 +171,17 @@ fn check_name(key: &str, name: &str) -> Result<(), InvalidKey> {
     Ok(())
 }
 
+/// Accepts an address that other hosts can dial.
+fn parse_address(address: &str) -> Result<String, String> {
+    let (host, port) = split_address("", address).map_err(|(_, reason)| reason)?;
+    if port == 0 || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        return Err(format!(
+            "cannot advertise {address}; use a reachable address here and put the bind address in `listen`"
+        ));
+    }
+    Ok(address.to_owned())
+}
+
 /// Checks a list of members or contacts, and returns it in id order.
 pub(crate) fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, String> {
     if tables.is_empty() || tables.len() > MEMBERS_MAX {
@@ -184,12 +194,7 @@ pub(crate) fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, Stri
             return Err(format!("invalid or duplicate node id {id}"));
         }
         for address in [client, peer] {
-            let (host, port) = split_address("", address).map_err(|(_, reason)| reason)?;
-            if port == 0 || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-                return Err(format!(
-                    "cannot advertise {address}; use a reachable address here and put the bind address in `listen`"
-                ));
-            }
+            parse_address(address)?;
             if !addresses.insert(address) {
                 return Err(format!("duplicate address {address}"));
             }
