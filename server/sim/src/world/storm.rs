@@ -16,7 +16,8 @@ const NO_AMPLIFICATION: &str = "waiting for a handshake causes few further conne
 const KEEPS_SESSION: &str = "a client that is admitted before its local deadline keeps its session";
 
 const CELL: CellId = CellId(0);
-const CLIENTS: u64 = 300;
+/// Checking the reference model takes time cubic in this number.
+const CLIENTS: u64 = 200;
 const TTL_MS: u32 = 10_000;
 const TTL: SimTime = TTL_MS as SimTime * MS;
 const STEP: SimTime = 50 * MS;
