@@ -11,6 +11,7 @@ pub mod hello;
 mod input;
 pub mod limits;
 mod members;
+pub mod planner;
 pub mod provision;
 mod quota;
 pub mod raft;

@@ -165,7 +165,7 @@ impl fmt::Display for MembershipError {
             MembershipError::IdTaken { node, next } => write!(
                 f,
                 "node id {node} was already used or skipped, and ids are never reused, even on the \
-                 same machine; format the node with the next id, {next}"
+                 same machine; add an empty node instead, which gets an id of at least {next}"
             ),
             MembershipError::NoAddress => {
                 f.write_str("both a peer address and a client address are required")
