@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_core::{MemberInfo, Membership};
 use lockstep_wire::peer::Manifest;
 use lockstep_wire::{Incarnation, LogIndex, MemberChange, Members, NodeId, Term};
 
@@ -37,6 +38,7 @@ pub struct MemberState {
     pub incarnation: Incarnation,
     /// False for a learner.
     pub is_voter: bool,
+    replaces: NodeId,
     addresses: (String, String),
 }
 
@@ -56,14 +58,27 @@ impl Config {
     }
 
     fn initial(initial: impl Iterator<Item = (NodeId, Incarnation)>) -> Config {
-        let member = |incarnation| MemberState { incarnation, is_voter: true, addresses: Default::default() };
+        let member = |incarnation| MemberState {
+            incarnation,
+            is_voter: true,
+            replaces: NodeId(0),
+            addresses: Default::default(),
+        };
         Config::new(LogIndex(0), initial.map(|(node, incarnation)| (node, member(incarnation))).collect())
     }
 
     fn from_members(index: LogIndex, members: &Members<'_>) -> Config {
         let states = members.members.iter().map(|row| {
             let addresses = (row.peer_address.to_owned(), row.client_address.to_owned());
-            (row.node, MemberState { incarnation: row.incarnation, is_voter: row.is_voter, addresses })
+            (
+                row.node,
+                MemberState {
+                    incarnation: row.incarnation,
+                    is_voter: row.is_voter,
+                    replaces: row.replaces,
+                    addresses,
+                },
+            )
         });
         Config::new(index, states.collect())
     }
@@ -209,6 +224,16 @@ impl Memberships {
     /// Whether `node` was removed or its id was skipped.
     pub fn has_removed(&self, node: NodeId) -> bool {
         node <= self.highest() && self.newest().member(node).is_none()
+    }
+
+    /// The latest committed configuration, as an operator would read it.
+    pub fn to_membership(&self) -> Membership {
+        let members = self.newest().members.iter().map(|(node, state)| {
+            let MemberState { incarnation, is_voter, replaces, addresses } = state.clone();
+            let (peer_address, client_address) = addresses;
+            MemberInfo { node: *node, incarnation, is_voter, replaces, peer_address, client_address }
+        });
+        Membership::new(self.highest(), members.collect())
     }
 
     /// The highest id ever used.

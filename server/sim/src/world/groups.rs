@@ -1,4 +1,4 @@
-//! A simulated operator that moves cells to new node groups, with the steps of `lockstep cells move`.
+//! A simulated operator that moves cells to new node groups, with the planner of `lockstep cells move`.
 //!
 //! Each step follows from the committed member lists, as in a rerun of the command. The operator may pause at any
 //! step, aborts some moves before their first promotion, and replaces dead targets.
@@ -6,10 +6,11 @@
 mod faults;
 mod liveness;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-use lockstep_wire::{CellId, CellSet, NodeId};
+use lockstep_core::MemberInfo;
+use lockstep_core::planner::{CellState, Leaving, Step, Wanted};
+use lockstep_wire::{CellId, CellSet, MemberChange, NodeId};
 
 use super::World;
 use super::defect::Defect;
@@ -40,8 +41,7 @@ pub(super) struct Groups {
 
 #[derive(Debug)]
 struct CellMove {
-    /// The cells, each with its initial number of voters.
-    cells: BTreeMap<CellId, usize>,
+    cells: CellSet,
     /// In id order. Empty once the move is aborted.
     targets: Vec<usize>,
     /// Former targets, which are wiped once no cell lists them.
@@ -73,7 +73,6 @@ impl World {
     pub fn move_cells(&mut self, cells: CellSet, count: usize) -> bool {
         assert!(!self.is_moving_cells(), "moves run one at a time");
         let Some(targets) = self.provision(cells, count) else { return false };
-        let cells = cells.iter().map(|cell| (cell, self.config(cell).voters().len())).collect();
         let targets = targets.collect();
         self.groups.current = Some(CellMove { cells, targets, dropped: Vec::new(), has_promoted: false });
         true
@@ -147,14 +146,11 @@ impl World {
         }
         if let Some(position) = current.targets.iter().position(|target| self.is_out(*target)) {
             current.dropped.push(current.targets.remove(position));
-            let replacement = self.provision(current.cells.keys().copied().collect(), 1);
+            let replacement = self.provision(current.cells, 1);
             current.targets.extend(replacement.into_iter().flatten());
             self.checkers.hit(Mark::TargetReplaced);
         }
-        let next = self.next_addition(&current).or_else(|| {
-            current.cells.keys().find_map(|cell| Some((*cell, self.next_exchange(&current, *cell)?)))
-        });
-        let Some((cell, change)) = next else { return self.end_move(current) };
+        let Some((cell, change)) = self.next_change(&current) else { return self.end_move(current) };
         let Some(leader) = self.leader(cell) else { return Some(current) };
         match change {
             Change::Remove(node) if node_index(node) == leader => self.inject(&Fault::Transfer(leader, None)),
@@ -165,43 +161,48 @@ impl World {
             }
             _ => self.request_change(leader, cell, &change),
         };
-        current.has_promoted |= matches!(change, Change::Promote(_));
+        current.has_promoted |= matches!(change, Change::Replace { .. });
         Some(current)
     }
 
-    /// Every target becomes a learner of every cell, in id order.
-    fn next_addition(&self, current: &CellMove) -> Option<(CellId, Change)> {
-        let mut targets = current.targets.clone();
-        if self.plan.defect == Some(Defect::MoveSkipsId) {
-            targets.reverse();
+    fn next_change(&mut self, current: &CellMove) -> Option<(CellId, Change)> {
+        if self.plan.defect == Some(Defect::MoveSkipsId)
+            && let Some(last) = current.targets.last()
+            && let Some(cell) = current.cells.iter().find(|cell| !self.is_member(*last, *cell))
+        {
+            return Some((cell, self.addition(*last)));
         }
-        targets.into_iter().find_map(|target| {
-            let cell = current.cells.keys().find(|cell| !self.is_member(target, **cell))?;
-            Some((*cell, self.addition(target)))
-        })
-    }
-
-    /// Alternately promotes a target and removes an old member, dead ones first.
-    fn next_exchange(&self, current: &CellMove, cell: CellId) -> Option<Change> {
-        let config = self.config(cell);
-        let is_leaving = |node: &usize| {
-            current.dropped.contains(node) || !(current.targets.is_empty() || current.targets.contains(node))
+        let voter = |index: &usize| MemberInfo {
+            node: Plan::node_id(*index),
+            incarnation: self.nodes[*index].machine.incarnation(),
+            is_voter: true,
+            replaces: NodeId(0),
+            peer_address: Plan::address(*index),
+            client_address: Plan::address(*index),
         };
-        let leaving =
-            config.members().map(node_index).filter(is_leaving).min_by_key(|node| !self.is_out(*node));
-        let mut targets = current.targets.iter().map(|target| Plan::node_id(*target));
-        match (targets.find(|target| !config.voters().contains(target)), leaving) {
-            (Some(learner), None) => Some(Change::Promote(learner)),
-            (Some(learner), _) if config.voters().len() <= current.cells[&cell] => {
-                Some(Change::Promote(learner))
-            }
-            (_, leaving) => leaving.map(|node| Change::Remove(Plan::node_id(node))),
-        }
+        let dropped = current.dropped.iter().copied().map(Plan::node_id).collect();
+        let leaving = if current.targets.is_empty() { Leaving::Only(dropped) } else { Leaving::Others };
+        let wanted = Wanted { targets: current.targets.iter().map(voter).collect(), leaving };
+        let state = |cell| CellState {
+            cell,
+            membership: self.checkers.cell(cell).memberships.to_membership(),
+            unhealthy: self.config(cell).members().filter(|node| self.is_out(node_index(*node))).collect(),
+            leader: self.leader(cell).map(Plan::node_id).unwrap_or_default(),
+        };
+        let states: Vec<CellState> = current.cells.iter().map(state).collect();
+        let Step { cell, change, .. } = wanted.next_step(&states, self.plan.cells)?;
+        let change = match change {
+            MemberChange::AddLearner { node, .. } => self.addition(node_index(node)),
+            MemberChange::Promote { node, replaces } => Change::Replace { node, replaces },
+            MemberChange::Remove { node } => Change::Remove(node),
+            MemberChange::SetAddresses { .. } => unreachable!("a plan changes no address"),
+        };
+        Some((cell, change))
     }
 
     /// Ends a move that has no steps left, unless a change without a reply may still commit.
     fn end_move(&mut self, current: CellMove) -> Option<CellMove> {
-        if !current.cells.keys().all(|cell| self.is_membership_final(*cell)) {
+        if !current.cells.iter().all(|cell| self.is_membership_final(cell)) {
             return Some(current);
         }
         self.checkers.hit(if current.targets.is_empty() { Mark::CellMoveAborted } else { Mark::CellsMoved });

@@ -41,6 +41,13 @@ pub enum Change {
     },
     /// Promotes a learner to voter.
     Promote(NodeId),
+    /// Promotes a learner as the planner does.
+    Replace {
+        /// The learner.
+        node: NodeId,
+        /// The voter to remove next, or 0.
+        replaces: NodeId,
+    },
     /// Removes a member.
     Remove(NodeId),
     /// Changes a member's address.
@@ -63,6 +70,7 @@ impl Change {
             },
             // Covers both encodings of a voter in entries and snapshots.
             Change::Promote(node) => MemberChange::Promote { node: *node, replaces: NodeId(node.0 % 2) },
+            Change::Replace { node, replaces } => MemberChange::Promote { node: *node, replaces: *replaces },
             Change::Remove(node) => MemberChange::Remove { node: *node },
             Change::Move { node, address } => {
                 MemberChange::SetAddresses { node: *node, peer_address: address, client_address: address }
@@ -152,7 +160,9 @@ impl World {
                 let (target_cell, change) = self.operator.last.clone()?;
                 // A disk may have been damaged since the first attempt.
                 let is_safe = match &change {
-                    Change::Promote(node) => self.is_safe(cell, |voters| voters.insert(*node)),
+                    Change::Promote(node) | Change::Replace { node, .. } => {
+                        self.is_safe(cell, |voters| voters.insert(*node))
+                    }
                     Change::Remove(node) => self.is_safe(cell, |voters| voters.remove(node)),
                     Change::Add { .. } | Change::Move { .. } => true,
                 };
