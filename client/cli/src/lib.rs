@@ -22,8 +22,6 @@ mod security;
 use clap::Subcommand;
 use lockstep_client::Error;
 
-pub use self::cluster::members::survey::{Survey, contacts};
-pub use self::cluster::members::view::all_memberships;
 use self::cluster::{cells, health, init, members, namespace, status, transfer_leader, upgrade};
 pub use self::connection::{ClusterArgs, CredentialArgs, parse_address, parse_endpoint};
 use self::exit::exit_code;

@@ -258,7 +258,7 @@ pub(crate) fn leaders(cluster: &mut Cluster) -> anyhow::Result<Vec<usize>> {
 
 /// Transfers a cell's leadership to the node at index `to`.
 pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyhow::Result<()> {
-    let (node, cell) = (cluster.nodes[to].id.to_string(), cell.to_string());
+    let (node, cell) = (cluster.nodes[to].client.to_string(), cell.to_string());
     let endpoints = endpoints(cluster).join(",");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     // Retry: on a busy machine the transfer can time out, or another member can win the election.

@@ -14,16 +14,21 @@ fn cluster_grows_and_merges_under_load() {
     load.await_successes(50);
     let output = fleet.move_cells(1, "1", &[4, 5, 6]);
     assert!(
-        output.contains("cell 1: moved to nodes 4, 5 and 6") && output.contains("still host"),
+        output.contains("cell 1: moved to nodes 5, 7 and 9") && output.contains("in use by cell 0"),
         "{output}"
     );
-    assert_eq!([0, 1].map(|cell| fleet.cli(4).voters(cell)), [[1, 2, 3], [4, 5, 6]]);
-    fleet.cli(4).prints("cells", "group of cell 1\n  node 4");
+    assert_eq!([0, 1].map(|cell| fleet.cli(4).voters(cell)), [[1, 2, 3], [5, 7, 9]]);
+    fleet.cli(4).prints("cells", "group of cell 1\n  node 5");
     load.await_successes(50);
 
     let output = fleet.move_cells(1, "0-1", &[7, 8, 9]);
-    assert!((1..=6).all(|node| output.contains(&format!("node {node}  {}", fleet.client(node)))), "{output}");
-    fleet.cli(1).prints("cells", "group of cells 0 and 1\n  node 7");
+    for (node, id) in (1..).zip([1, 2, 3, 5, 7, 9]) {
+        assert!(
+            output.contains(&format!("node {id} at {}: no cell needs it", fleet.client(node))),
+            "{output}"
+        );
+    }
+    fleet.cli(1).prints("cells", "group of cells 0 and 1\n  node 10");
     fleet.cli(1).prints("init", "already initialized");
     (1..=6).for_each(|node| fleet.kill(node));
     load.await_successes(50);

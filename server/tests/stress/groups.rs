@@ -56,22 +56,16 @@ fn move_survives_the_loss_of_a_target_at_every_step() {
 }
 
 #[test]
-fn groups_with_the_same_id_merge_after_one_node_is_replaced() {
+fn groups_that_chose_their_ids_during_an_outage_can_merge() {
     let mut fleet = Fleet::start(1, 2);
     fleet.move_cells(1, "1", &[2]);
-    // Cell 0 has not seen id 2, and chooses it while cell 1 is down.
+    // Cell 0 has not seen id 3, which only cell 1 can assign.
     fleet.kill(2);
     fleet.start_nodes(&[3, 4, 5]);
-    let output = fleet.cli(1).expect(&fleet.move_line("0", &[3, 4, 5]), 0, "moved to nodes 2, 3 and 4");
-    assert!(output.contains("warning: no member of cell 1 responded"), "{output:?}");
+    fleet.cli(1).prints(&fleet.move_line("0", &[3, 4, 5]), "moved to nodes 2, 4 and 6");
     await_retired(fleet.process(1), 2);
-    fleet.start_nodes(&[2, 6, 7]);
+    fleet.start_nodes(&[2, 7]);
 
-    let (cli, merge) = (fleet.cli(4), fleet.move_line("0-1", &[7]));
-    cli.eventually(&merge, 70, "both have the id 2");
-    cli.fails("members remove 2", 2, "both have the id 2");
-    let replace = format!("members replace {} {}", fleet.client(3), fleet.client(6));
-    cli.prints(&replace, "cell 0: node 5 replaced node 2");
-    cli.expect(&merge, 0, "warning: cell 0 will have only 1 voter");
+    fleet.cli(4).eventually(&(fleet.move_line("0-1", &[7]) + " --allow-fewer-voters"), 0, "moved to node 7");
     (0..2).for_each(|cell| fleet.assert_members(cell, &[7]));
 }

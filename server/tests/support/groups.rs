@@ -14,7 +14,7 @@ use super::{WAIT_TIMEOUT, directory, wait_until};
 
 /// Nodes that are named after their loopback addresses, and use the same ports.
 ///
-/// A node's number is its id, as long as nodes are added in order and none is wiped.
+/// An initial member's number is its id. A later node gets the next id for which `id % cells` is one of its cells.
 pub(crate) struct Fleet {
     /// By node number, from 1. Declared first, so that the nodes are killed before the directory is removed.
     processes: Vec<Option<Process>>,

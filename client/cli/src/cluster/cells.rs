@@ -1,7 +1,6 @@
 //! `lockstep cells`: lists the node groups, and moves cells between them (`docs/design/groups.md`).
 
 mod mover;
-mod plan;
 mod show;
 #[cfg(test)]
 mod tests;

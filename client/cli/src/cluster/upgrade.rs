@@ -14,7 +14,7 @@ use lockstep_inspect::{status, table};
 use lockstep_wire::{CellId, FeatureLevel, Incarnation, Levels, NodeId};
 use serde_json::{Value, json};
 
-use crate::all_memberships;
+use super::members::view::all_memberships;
 use crate::connection::ClusterArgs;
 use crate::exit::{self, exit_code};
 use crate::output::{print, print_stderr};

@@ -111,9 +111,9 @@ fn clients_and_proxies_follow_all_cells_to_new_nodes() {
 #[test]
 fn groups_keep_granting_while_another_is_powered_off() {
     let mut fleet = Fleet::start(1, 2);
-    fleet.move_cells(1, "1", &[2]);
-    // Node 1 hosts cell 0, and node 2 hosts cell 1.
-    for (down, up, cell) in [(1, 2, 1), (2, 1, 0)] {
+    fleet.move_cells(1, "1", &[3]);
+    // Node 1 hosts cell 0, and node 3 hosts cell 1.
+    for (down, up, cell) in [(1, 3, 1), (3, 1, 0)] {
         let cli = fleet.cli(up);
         cli.eventually("health", 0, "healthy");
         let load = Load::start(&[fleet.client(down), fleet.client(up)], &fleet.namespace(cell));

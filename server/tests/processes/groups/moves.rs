@@ -36,8 +36,8 @@ fn move_keeps_holds_waits_and_watches_and_deletes_the_old_replica() {
     assert!(has_snapshot(&fleet, 1, 0));
     let groups = cli.json("cells")["groups"].take();
     let (node, cell) = (&groups[1]["nodes"][0], &groups[1]["cells"][0]);
-    assert!(node["node"] == 2 && cell["leader"] == 2 && cell["sessions"] == "2", "{groups}");
-    cli.prints(&fleet.move_line("1", &[2]), "cell 1: already on node 2");
+    assert!(node["node"] == 3 && cell["leader"] == 3 && cell["sessions"] == "2", "{groups}");
+    cli.prints(&fleet.move_line("1", &[2]), "cell 1: already on node 3");
 
     cli.write("done", "");
     expect_exit(holder, 0, "");
@@ -70,6 +70,25 @@ fn move_finishes_although_the_command_is_killed_at_every_step() {
 }
 
 #[test]
+fn concurrent_moves_out_of_one_group_both_succeed() {
+    let mut fleet = Fleet::start(3, 4);
+    let moves = [("0,1", [4, 5, 6]), ("2,3", [7, 8, 9])];
+    // Both commands wait for their targets, so they choose their ids at about the same time.
+    let [first, second] = moves
+        .map(|(cells, targets)| fleet.cli(1).spawn(&(fleet.move_line(cells, &targets) + " --timeout 15s")));
+    fleet.start_nodes(&[4, 7, 5, 8, 6, 9]);
+    expect_exit(first, 0, "cells 0 and 1: moved to nodes 4, 5 and 8");
+    expect_exit(second, 0, "cells 2 and 3: moved to nodes 6, 7 and 10");
+    (0..2).for_each(|cell| fleet.assert_members(cell, &[4, 5, 6]));
+    (2..4).for_each(|cell| fleet.assert_members(cell, &[7, 8, 9]));
+    (1..=3).for_each(|node| await_retired(fleet.process(node), 4));
+    fleet.cli(1).eventually("health", 0, "healthy");
+    for (cells, targets) in moves {
+        fleet.cli(1).prints(&fleet.move_line(cells, &targets), "already on nodes");
+    }
+}
+
+#[test]
 fn move_is_aborted_or_finished_with_other_targets() {
     let mut fleet = Fleet::start(2, 2);
     let (cli, line) = (fleet.cli(1), fleet.move_line("1", &[3, 4]));
@@ -89,7 +108,7 @@ fn move_is_aborted_or_finished_with_other_targets() {
     fleet.wipe(3);
     fleet.start_nodes(&[3, 4]);
     add_targets(&fleet, &line);
-    cli.prints("members promote 5", "cell 1: node 5 is a voter");
+    cli.prints("members promote 7", "cell 1: node 7 is a voter");
     cli.fails(&format!("{line} --abort"), 70, "can only be finished");
 
     // The promoted target loses its volume, and the other one its machine.
@@ -97,7 +116,10 @@ fn move_is_aborted_or_finished_with_other_targets() {
     fleet.kill(4);
     fleet.start_nodes(&[3, 5]);
     cli.fails(&format!("{line} --timeout 2s"), 69, &format!("{} is unreachable", fleet.client(4)));
-    cli.prints(&(fleet.move_line("1", &[3, 5]) + " --allow-fewer-voters"), "cell 1: moved to nodes 7 and 8");
+    cli.prints(
+        &(fleet.move_line("1", &[3, 5]) + " --allow-fewer-voters"),
+        "cell 1: moved to nodes 11 and 13",
+    );
     fleet.assert_members(1, &[3, 5]);
 }
 
@@ -142,15 +164,15 @@ fn members_of_one_group_change_even_if_the_other_is_down() {
     fleet.start_nodes(&[3, 4]);
     let (cli, [first, third, fourth]) = (fleet.cli(2), [1, 3, 4].map(|node| fleet.client(node)));
     cli.fails(&format!("members add {third}"), 70, "the cluster has several groups");
-    cli.prints(&format!("members add {third} --group 2"), "cells 1 and 2: node 3 added as a learner");
-    cli.prints(&format!("members promote {third}"), "cells 1 and 2: node 3 is a voter");
-    cli.prints("members wait 3", "cells 1 and 2: node 3 is a voter and has caught up");
-    cli.prints("members remove 3", "cells 1 and 2: node 3 permanently removed");
+    cli.prints(&format!("members add {third} --group 2"), "cells 1 and 2: node 4 added as a learner");
+    cli.prints(&format!("members promote {third}"), "cells 1 and 2: node 4 is a voter");
+    cli.prints("members wait 4", "cells 1 and 2: node 4 is a voter and has caught up");
+    cli.prints("members remove 4", "cells 1 and 2: node 4 permanently removed");
 
     fleet.kill(1);
     cli.eventually("cells --timeout 500ms", 69, &format!("group of cell 0\n  node ?  {first}  unreachable"));
     cli.eventually("members --timeout 500ms", 69, "cell 0: no member responded");
-    cli.prints(&format!("members replace 2 {fourth}"), "cells 1 and 2: node 4 replaced node 2");
+    cli.prints(&format!("members replace 2 {fourth}"), "cells 1 and 2: node 5 replaced node 2");
     fleet.start_nodes(&[1]);
     for (cell, node) in [(0, 1), (1, 4), (2, 4)] {
         fleet.assert_members(cell, &[node]);
@@ -180,7 +202,7 @@ fn secured_cells_move_with_their_policy() {
 
     fleet.start_nodes(&[2, 3]);
     shop.fails(&fleet.move_line("1", &[3, 2]), 77, "nothing was changed");
-    ops.prints(&fleet.move_line("1", &[3, 2]), "cell 1: moved to nodes 2 and 3");
+    ops.prints(&fleet.move_line("1", &[3, 2]), "cell 1: moved to nodes 3 and 5");
 
     shop.ok(&format!("lock /ls/{namespace}/job -- true"));
     shop.at(&[fleet.client(2)]).expect(&format!("lock /ls/{}/job -- true", fleet.namespace(0)), 77, "");
@@ -222,8 +244,8 @@ fn wiped_node_of_a_later_group_gives_the_same_advice_as_health() {
     fleet.move_cells(1, "1", &[2, 3, 4]);
     fleet.wipe(4);
     fleet.start_nodes(&[4]);
-    let command = format!("members replace 4 {}", fleet.client(4));
+    let command = format!("members replace 7 {}", fleet.client(4));
     assert!(!await_stderr(fleet.process(4), &command).contains("members add"));
     fleet.cli(1).eventually("health", 1, &command);
-    fleet.cli(1).prints(&command, "node 5 replaced node 4");
+    fleet.cli(1).prints(&command, "node 9 replaced node 7");
 }

@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::{MemberDetailInfo, MembershipChange};
+use lockstep_client::core::MemberDetailInfo;
+use lockstep_core::planner::Leaving;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::text::{group_by_message, pluralize};
-use lockstep_wire::{CellId, CellSet, NodeId};
+use lockstep_wire::{CellSet, NodeId};
 use serde_json::json;
 
+use super::format_nodes;
 use super::validate::{validate, validate_voter_count};
-use super::{format_nodes, plan};
-use crate::cluster::members::apply::apply_to_cell;
 use crate::cluster::members::disposal::{Disposal, Subject};
+use crate::cluster::members::plan::{self, Plan};
 use crate::cluster::members::survey::Survey;
 use crate::cluster::members::target::{Target, assign_ids, format_empty};
 use crate::cluster::members::validate::check_skipped_ids;
 use crate::cluster::members::view::{CellView, query_settled};
-use crate::cluster::members::wait::{Goal, until_caught_up};
 use crate::cluster::members::{Failure, describe_cells};
 use crate::connection::parse_endpoint;
 use crate::output::{print, print_stderr};
 
 /// Move cells to a new group of nodes, without interrupting their sessions.
 ///
-/// Each target must be running with an empty data directory, or have been formatted with `format --join
-/// --host-cells CELLS`. The targets are added as learners. Each is then promoted, and one old voter is permanently
-/// removed. The first target replaces the voter with the lowest id, and so on.
+/// Each target must be running with an empty data directory. The targets are added as learners. Each is then
+/// promoted, and one old voter is permanently removed. The first target replaces the voter with the lowest id, and
+/// so on. Moves of different cells can run at the same time.
 ///
 /// If interrupted, rerun the command to resume. If a target has died, list an empty node in its place.
 #[derive(Args, Debug)]
@@ -56,7 +56,6 @@ pub(super) struct MoveArgs {
 
 /// A move that has passed all checks.
 struct Move {
-    survey: Survey,
     /// The moved cells, as they were at the start.
     cells: Vec<CellView>,
     targets: Vec<Target>,
@@ -77,7 +76,6 @@ pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool
         Ok(checked) => checked,
         Err(failure) => return Ok(failure.report_unchanged()),
     };
-    checked.warn();
     if options.dry_run {
         print(&checked.describe_plan(is_json));
         return Ok(0);
@@ -108,7 +106,7 @@ impl Move {
         for target in &targets {
             target.check_lineage(cluster, &survey).await?;
         }
-        assign_ids(&mut targets, &survey)?;
+        assign_ids(cluster, &mut targets, &cells, options.cells)?;
         validate(&survey, &cells, &targets)?;
         for target in &targets {
             target.check(cluster, &cells).await?;
@@ -120,55 +118,18 @@ impl Move {
         if !options.allow_fewer_voters {
             validate_voter_count(&cells, &targets)?;
         }
-        Ok(Move { survey, cells, targets })
+        Ok(Move { cells, targets })
     }
 
-    fn warn(&self) {
-        let silent: CellSet =
-            self.survey.cells.iter().filter(|it| it.view.is_err()).map(|it| it.cell).collect();
-        if !silent.is_empty() && self.targets.iter().any(|target| target.hosted().is_none()) {
-            print_stderr(&format!(
-                "warning: no member of {} responded, so a target may get the id of one; run `lockstep health` \
-                 once they are back",
-                describe_cells(silent)
-            ));
-        }
+    fn plan(&self) -> Plan<'_> {
+        Plan::hand_over(&self.targets, Leaving::Others)
     }
 
     async fn execute(&mut self, cluster: &mut Cluster, deadline: Instant) -> Result<(), Failure> {
         format_empty(cluster, &mut self.targets, &self.cells, deadline).await?;
         // The endpoints may be stopped as soon as they have left the cells.
         cluster.endpoints.extend(self.targets.iter().map(|target| target.endpoint.clone()));
-        let cells: Vec<CellId> = self.cells.iter().map(|view| view.cell).collect();
-        let is_addition = |step: &MembershipChange| matches!(step, MembershipChange::AddLearner { .. });
-        for cell in &cells {
-            self.advance(cluster, *cell, deadline, |steps| steps.iter().any(is_addition)).await?;
-        }
-        for target in &self.targets {
-            until_caught_up(cluster, &cells, (target.node, Goal::Member), deadline).await?;
-        }
-        for cell in &cells {
-            self.advance(cluster, *cell, deadline, |steps| !steps.is_empty()).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes a cell's next step for as long as its remaining steps satisfy `should_continue`.
-    async fn advance(
-        &self,
-        cluster: &Cluster,
-        cell: CellId,
-        deadline: Instant,
-        should_continue: impl Fn(&[MembershipChange]) -> bool,
-    ) -> Result<(), Failure> {
-        loop {
-            let view = query_settled(cluster, cell).await?;
-            let steps = plan::steps(&view, &self.targets).map_err(|error| format!("cell {cell}: {error}"))?;
-            if !should_continue(&steps) {
-                return Ok(());
-            }
-            apply_step(cluster, &view, &steps[0], deadline).await?;
-        }
+        self.plan().execute(cluster, &self.cells, deadline).await
     }
 
     fn moved(&self) -> CellSet {
@@ -182,7 +143,7 @@ impl Move {
 
     fn describe_plan(&self, is_json: bool) -> String {
         let plans = self.cells.iter().map(|view| {
-            let steps = plan::steps(view, &self.targets).expect("the move was checked");
+            let steps = self.plan().steps(view).expect("the move was checked");
             (view.cell, steps.iter().map(plan::describe).collect::<Vec<String>>())
         });
         if is_json {
@@ -206,7 +167,7 @@ impl Move {
         let members = self.cells.iter().flat_map(|view| &view.members.members);
         let mut former = Vec::new();
         for member in members.clone() {
-            if !plan::is_target(&self.targets, member.node) {
+            if self.targets.iter().all(|target| target.node != member.node) {
                 former.push(Subject::from(member));
             } else if member.replaces != NodeId(0) && members.clone().all(|it| it.node != member.replaces) {
                 former.push(Subject { node: member.replaces, incarnation: None, address: String::new() });
@@ -218,10 +179,7 @@ impl Move {
 
     fn describe_result(&self, disposal: &Disposal, is_json: bool) -> String {
         let moved = self.moved();
-        let is_changed = self.cells.iter().any(|view| {
-            view.members.members.len() != self.targets.len()
-                || self.targets.iter().any(|it| !view.is_voter(it.node))
-        });
+        let is_changed = !self.plan().is_finished(&self.cells);
         if is_json {
             let cells: Vec<u16> = moved.iter().map(|cell| cell.0).collect();
             let as_json = |Subject { node, address, .. }: &Subject| json!({ "node": node.0, "client": (!address.is_empty()).then_some(address) });
@@ -248,32 +206,20 @@ async fn settle(cluster: &Cluster, survey: &mut Survey, cells: CellSet) -> Resul
             *located = query_settled(cluster, located.cell).await?.into();
         }
     }
-    survey.leaders(cluster, cells).await
-}
-
-async fn apply_step(
-    cluster: &Cluster,
-    view: &CellView,
-    step: &MembershipChange,
-    deadline: Instant,
-) -> Result<(), Error> {
-    print_stderr(&format!("cell {}: {}", view.cell, plan::describe(step)));
-    apply_to_cell(cluster, view, step, deadline).await
+    survey.committed(cluster, cells).await
 }
 
 /// Removes the targets, which need not be running, unless one of them is a voter or would remain a member.
 async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
-    let removals = match plan_abort(cluster, options).await {
-        Ok(removals) => removals,
+    let (cells, removals) = match plan_abort(cluster, options).await {
+        Ok(planned) => planned,
         Err(failure) => return failure.report_unchanged(),
     };
-    for (view, node) in &removals {
-        let (step, deadline) = (MembershipChange::Remove { node: *node }, Instant::now() + cluster.timeout);
-        if let Err(error) = apply_step(cluster, view, &step, deadline).await {
-            let code = Failure::Error(error).report();
-            print_stderr("abort incomplete; rerun the command to resume");
-            return code;
-        }
+    let plan = Plan::removal(removals.iter().map(|subject| subject.node).collect());
+    if let Err(failure) = plan.execute(cluster, &cells, Instant::now() + cluster.timeout).await {
+        let code = failure.report();
+        print_stderr("abort incomplete; rerun the command to resume");
+        return code;
     }
     if is_json {
         let cells: Vec<u16> = options.cells.iter().map(|cell| cell.0).collect();
@@ -281,14 +227,14 @@ async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
     } else if removals.is_empty() {
         print(&format!("{}: no target is a member; nothing was changed", describe_cells(options.cells)));
     } else {
-        let removed = removals.iter().filter_map(|(view, node)| view.member(*node));
-        let disposal = Disposal::check(cluster, removed.map(Subject::from)).await;
+        let disposal = Disposal::check(cluster, removals).await;
         print(&format!("{}: move aborted\n{}", describe_cells(options.cells), disposal.describe()));
     }
     0
 }
 
-async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellView, NodeId)>, Failure> {
+/// Returns the cells, and the learners to remove from them.
+async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<(Vec<CellView>, Vec<Subject>), Failure> {
     let (survey, mut addresses) = (Survey::take(cluster).await, options.to.clone());
     for endpoint in &options.to {
         if let Ok(target) = Target::query(cluster, endpoint, Instant::now()).await {
@@ -307,19 +253,21 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<Vec<(CellVi
             )));
         }
     }
-    let mut removals = Vec::new();
+    let (mut cells, mut removals) = (Vec::new(), Vec::new());
     for cell in options.cells.iter() {
         let view = query_settled(cluster, cell).await?;
         let is_target = |member: &&MemberDetailInfo| addresses.contains(&member.client_address);
-        for MemberDetailInfo { node, is_voter, .. } in view.members.members.iter().filter(is_target) {
+        for member @ MemberDetailInfo { node, is_voter, .. } in view.members.members.iter().filter(is_target)
+        {
             if *is_voter {
                 return Err(Failure::Refused(format!(
                     "node {node} is already a voter of cell {cell}, so the move can only be finished: rerun it \
                      without --abort. If a target is lost, list an empty node in its place"
                 )));
             }
-            removals.push((view.clone(), *node));
+            removals.push(Subject::from(member));
         }
+        cells.push(view);
     }
-    Ok(removals)
+    Ok((cells, removals))
 }

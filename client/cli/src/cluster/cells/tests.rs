@@ -1,20 +1,15 @@
 //! Tests for the plan of a move, and for the checks that need unusual member lists.
 
-use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
+use lockstep_client::core::{MembersInfo, MembershipChange};
+use lockstep_core::MembershipError;
+use lockstep_core::planner::Leaving;
 use lockstep_wire::{CellSet, NodeId};
 
-use super::plan::{describe, steps};
 use super::validate::{validate, validate_voter_count};
+use crate::cluster::members::plan::{Plan, describe};
 use crate::cluster::members::target::{State, Target};
-use crate::cluster::members::tests::{groups_with_one_id, member, survey, view};
+use crate::cluster::members::tests::{apply, empty, groups_with_one_id, survey, view};
 use crate::cluster::members::view::CellView;
-
-fn empty(node: u16) -> Target {
-    let MemberDetailInfo { node, incarnation, peer_address, client_address, .. } =
-        member(node, false, true, 0);
-    let (endpoint, state) = (client_address.clone(), State::Empty { nonce: 1 });
-    Target { endpoint, node, incarnation, peer_address, client_address, state }
-}
 
 /// A node that was formatted for cell 0.
 fn formatted(node: u16) -> Target {
@@ -22,21 +17,8 @@ fn formatted(node: u16) -> Target {
     Target { state: State::Formatted(Box::new(info)), ..empty(node) }
 }
 
-fn apply(view: &mut CellView, step: &MembershipChange) {
-    let MembersInfo { members, node_max, .. } = &mut view.members;
-    match *step {
-        MembershipChange::AddLearner { node, .. } => {
-            members.push(member(node.0, false, true, 90));
-            *node_max = node;
-        }
-        MembershipChange::Promote { node, replaces } => {
-            let member = members.iter_mut().find(|member| member.node == node).unwrap();
-            member.is_voter = true;
-            member.replaces = replaces;
-        }
-        MembershipChange::Remove { node } => members.retain(|member| member.node != node),
-        MembershipChange::SetAddresses { .. } => panic!("a move changes no address"),
-    }
+fn steps(view: &CellView, targets: &[Target]) -> Result<Vec<MembershipChange>, MembershipError> {
+    Plan::hand_over(targets, Leaving::Others).steps(view)
 }
 
 fn check(view: &CellView, targets: &[Target]) -> Result<(), String> {

@@ -1,12 +1,11 @@
 //! Checks a move before any node is formatted or any cell is changed.
 
 use lockstep_client::core::MemberDetailInfo;
-use lockstep_core::MembershipError;
-use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_core::planner::Leaving;
 use lockstep_wire::{CellSet, NodeId};
 
-use super::plan;
 use crate::cluster::members::describe_cells;
+use crate::cluster::members::plan::Plan;
 use crate::cluster::members::survey::Survey;
 use crate::cluster::members::target::Target;
 use crate::cluster::members::view::CellView;
@@ -17,26 +16,26 @@ pub(super) fn validate(survey: &Survey, cells: &[CellView], targets: &[Target]) 
     for (index, target) in targets.iter().enumerate() {
         validate_hosted(survey, moved, target)?;
         target.check_unused(survey, moved)?;
-        targets[..index].iter().try_for_each(|earlier| validate_distinct(earlier, target))?;
+        targets[..index].iter().try_for_each(|earlier| validate_distinct(survey, earlier, target))?;
     }
     validate_source_ids(cells)?;
-    let mut is_finished = true;
-    for view in cells {
-        let steps = plan::steps(view, targets).map_err(|error| explain(survey, view, targets, error))?;
-        is_finished &= steps.is_empty();
-    }
-    if is_finished { Ok(()) } else { validate_voters(cells, targets) }
+    let plan = Plan::hand_over(targets, Leaving::Others);
+    plan.check(survey, cells)?;
+    if plan.is_finished(cells) { Ok(()) } else { validate_voters(cells, targets) }
 }
 
-fn validate_distinct(first: &Target, second: &Target) -> Result<(), String> {
+fn validate_distinct(survey: &Survey, first: &Target, second: &Target) -> Result<(), String> {
     let both = format!("{} and {}", first.endpoint, second.endpoint);
     if first.has_address(&second.client_address) || first.has_address(&second.peer_address) {
         return Err(format!("a target is listed twice: {both} advertise the same address"));
     }
     if first.node == second.node {
+        let unused = if second.is_member(survey) { first } else { second };
         return Err(format!(
-            "{both} were both formatted as node {}; format one of them again with another --node",
-            first.node
+            "{both} were both formatted as node {}, so {} cannot join; {}",
+            first.node,
+            unused.endpoint,
+            unused.reuse_advice(survey)
         ));
     }
     Ok(())
@@ -116,24 +115,4 @@ pub(super) fn validate_voter_count(cells: &[CellView], targets: &[Target]) -> Re
         }
     }
     Ok(())
-}
-
-/// Explains why a cell has no plan.
-fn explain(survey: &Survey, view: &CellView, targets: &[Target], error: MembershipError) -> String {
-    let cell = view.cell;
-    match error {
-        MembershipError::IdTaken { node, .. } => {
-            let target = targets.iter().find(|target| target.node == node).expect("only targets are added");
-            format!(
-                "{} is node {node}, an id that cell {cell} has already used or skipped; {}",
-                target.endpoint,
-                target.reuse_advice(survey)
-            )
-        }
-        MembershipError::Full => format!(
-            "cell {cell} would have more than {MEMBERS_MAX} members, counting its voters and all targets; list \
-             fewer targets, and add the others later with `lockstep members add`"
-        ),
-        error => format!("cell {cell}: {error}"),
-    }
 }

@@ -14,6 +14,9 @@ use super::describe_cells;
 use super::survey::Survey;
 use super::view::Located;
 
+/// How to turn a disposable node into an empty one.
+pub(super) const WIPE: &str = "stop it, delete its data directory, and start it again";
+
 /// A node that has left some cells, or cannot join them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {

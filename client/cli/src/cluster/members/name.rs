@@ -56,8 +56,8 @@ impl NodeArg {
         Ok(self.find(&survey, CellSet::ALL)?.node)
     }
 
-    /// Looks up the node. If several match, one in the `preferred` cells wins, because two groups can have the
-    /// same id. Prints the id of a name: a rerun may find the name gone or reused.
+    /// Looks up the node. If several match, one in the `preferred` cells wins.
+    /// Prints the id of a name: a rerun may find the name gone or reused.
     pub(crate) fn find(&self, survey: &Survey, preferred: CellSet) -> Result<Listed, Error> {
         let candidates = survey.views().flat_map(|view| {
             // A name can pass to a new node, and only a leader's list is current.

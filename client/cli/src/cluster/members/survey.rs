@@ -8,39 +8,26 @@ use lockstep_client::Error;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::{Cluster, query_cells};
 use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::{CellId, CellSet, NodeId};
+use lockstep_wire::{CellId, CellSet};
 
-use super::view::{CellView, Located, locate, query_leader};
+use super::view::{CellView, Located, locate, query_leader, query_settled};
 
 /// The last known members of every cell.
 #[derive(Debug)]
-pub struct Survey {
+pub(crate) struct Survey {
     /// Indexed by cell id.
     pub(crate) cells: Vec<Located>,
 }
 
 impl Survey {
     /// Queries all cells of a discovered cluster, without waiting for elections in those whose members are known.
-    pub async fn take(cluster: &Cluster) -> Survey {
+    pub(crate) async fn take(cluster: &Cluster) -> Survey {
         let all: Vec<CellId> = CellSet::all(cluster.cells).iter().collect();
         Survey { cells: query_cells(&all, |cell| locate(cluster.clone(), cell)).await }
     }
 
-    /// Returns the members of `cells` according to their leaders, and waits for elections if necessary.
-    ///
-    /// # Errors
-    ///
-    /// Fails if one of them has no reachable leader within the timeout.
-    pub async fn memberships(
-        &mut self,
-        cluster: &Cluster,
-        cells: CellSet,
-    ) -> Result<Vec<MembersInfo>, Error> {
-        Ok(self.leaders(cluster, cells).await?.into_iter().map(|view| view.members).collect())
-    }
-
-    /// Like [`Survey::memberships`], with the leaders' other knowledge.
-    pub(crate) async fn leaders(
+    /// Returns the committed members of `cells` from their leaders. Waits for elections and for changes in progress.
+    pub(crate) async fn committed(
         &mut self,
         cluster: &Cluster,
         cells: CellSet,
@@ -49,6 +36,9 @@ impl Survey {
         for located in self.cells.iter_mut().filter(|located| cells.contains(located.cell)) {
             if !located.view.as_ref().is_ok_and(CellView::is_from_leader) {
                 *located = query_leader(cluster, located.cell, true).await?.into();
+            }
+            if located.view.as_ref().is_ok_and(|view| view.members.is_changing) {
+                *located = query_settled(cluster, located.cell).await?.into();
             }
             views.push(located.view.clone()?);
         }
@@ -60,9 +50,8 @@ impl Survey {
         self.cells.iter().flat_map(|located| &located.view)
     }
 
-    /// Returns the highest node id that a reachable cell has ever used.
-    pub fn node_max(&self) -> NodeId {
-        self.views().map(|view| view.members.node_max).max().unwrap_or_default()
+    pub(crate) fn cell_count(&self) -> u16 {
+        self.cells.last().map_or(0, |located| located.cell.0 + 1)
     }
 
     /// Returns the cells that have, or may have, a member with this client address.
@@ -86,7 +75,7 @@ impl Survey {
     }
 
     /// Returns all cells, unless the cluster is known to have several groups.
-    pub fn only_group(&self) -> Option<CellSet> {
+    pub(super) fn only_group(&self) -> Option<CellSet> {
         let all: CellSet = self.cells.iter().map(|located| located.cell).collect();
         let known = self.cells.iter().find(|located| !located.addresses.is_empty());
         known.is_none_or(|located| self.group_of(CellSet::of(located.cell)) == all).then_some(all)
@@ -102,9 +91,9 @@ impl Survey {
 
 /// Chooses the members that a node contacts in order to join `cells`, and returns them in id order.
 ///
-/// A configuration has room for 14. Each cell gets a reachable one. The lowest ids come next, because the
+/// An assignment has room for 14. Each cell gets a reachable one. The lowest ids come next, because the
 /// addresses of initial members are not in the log. A member whose address `is_taken` by a new node is dead.
-pub fn contacts<'a>(
+pub(super) fn contacts<'a>(
     cells: impl Iterator<Item = &'a MembersInfo>,
     is_taken: impl Fn(&str) -> bool,
 ) -> Vec<&'a MemberDetailInfo> {

@@ -1,11 +1,13 @@
-//! A node that is about to be added to cells. It is either formatted to join them, or waits with an empty data
-//! directory and is formatted here.
+//! A node that is about to be added to cells. It waits with an empty data directory and is formatted here, unless an
+//! interrupted command has already done that.
 
 use std::time::Instant;
 
 use lockstep_client::Error;
 use lockstep_client::admin::{members_of, provision, status_of};
-use lockstep_client::core::{MembersInfo, MembershipChange, NodeInfo};
+use lockstep_client::core::{MembersInfo, NodeInfo};
+use lockstep_core::MemberInfo;
+use lockstep_core::planner::next_id;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status;
 use lockstep_inspect::text::pluralize;
@@ -13,15 +15,12 @@ use lockstep_wire::provision::{Assignment, Contact};
 use lockstep_wire::{CellId, CellSet, ClusterId, Incarnation, NodeId, Rows, Status};
 
 use super::Failure;
-use super::disposal::Subject;
+use super::disposal::{Subject, WIPE};
 use super::survey::{Survey, contacts};
 use super::validate::join_error;
 use super::view::{CellView, Located};
 use crate::cluster::init::ATTEMPT_TIMEOUT;
 use crate::output::print_stderr;
-
-/// The advice for a [disposable](super::disposal) node that cannot join as it is formatted.
-const WIPE: &str = "delete its data directory and prepare it again";
 
 /// What a node said about itself.
 #[derive(Clone, Debug)]
@@ -71,7 +70,7 @@ impl Target {
         if let Some(empty) = provision(endpoint, None, timeout, credentials).await? {
             if empty.cells != cluster.cells {
                 return Err(Failure::Refused(format!(
-                    "{endpoint} is configured for another cell count; set `cells = {}` in its `[unattended]` \
+                    "{endpoint} is configured for another cell count; set `cells = {}` in its `[cluster]` \
                      table and restart it",
                     cluster.cells
                 )));
@@ -114,9 +113,10 @@ impl Target {
         address == self.peer_address || address == self.client_address
     }
 
-    /// Returns the request that adds the node to a cell.
-    pub(crate) fn addition(&self) -> MembershipChange {
-        MembershipChange::AddLearner {
+    pub(super) fn to_member(&self, is_voter: bool) -> MemberInfo {
+        MemberInfo {
+            is_voter,
+            replaces: NodeId(0),
             node: self.node,
             incarnation: self.incarnation,
             peer_address: self.peer_address.clone(),
@@ -214,28 +214,32 @@ pub(super) fn first_cell(cluster: &Cluster, endpoint: &str, info: &NodeInfo) -> 
     let node = format!("node {} at {endpoint}", info.node);
     if info.cluster != cluster.id {
         return Err(format!(
-            "{node} is part of cluster {}, not {}; check the address, or reformat the node if that cluster \
-             does not need it",
+            "{node} is part of cluster {}, not {}; check the address, or pass an empty node instead",
             info.cluster, cluster.id
         ));
     }
     if info.cells != cluster.cells {
         return Err(format!(
-            "{node} was formatted with {}, but the cluster has {}; reformat it with --cells {}",
+            "{node} was formatted with {}, but the cluster has {}; pass an empty node instead",
             pluralize(info.cells, "cell"),
-            pluralize(cluster.cells, "cell"),
-            cluster.cells
+            pluralize(cluster.cells, "cell")
         ));
     }
     let retired = || format!("{node} was removed from all its cells; to reuse it, {WIPE}");
     info.hosted.iter().next().ok_or_else(retired)
 }
 
-/// Gives the empty nodes ids above those of all reachable cells and all other targets, in the given order.
-pub(crate) fn assign_ids(targets: &mut [Target], survey: &Survey) -> Result<(), String> {
-    let mut highest = targets.iter().map(|target| target.node).fold(survey.node_max(), NodeId::max);
+/// Gives the empty nodes ids whose home is in `joined`, above those of `cells` and of the other targets.
+pub(crate) fn assign_ids(
+    cluster: &Cluster,
+    targets: &mut [Target],
+    cells: &[CellView],
+    joined: CellSet,
+) -> Result<(), String> {
+    let used = cells.iter().map(|view| view.members.node_max);
+    let mut highest = used.chain(targets.iter().map(|target| target.node)).max().unwrap_or_default();
     for target in targets.iter_mut().filter(|target| target.hosted().is_none()) {
-        highest = NodeId(highest.0.checked_add(1).ok_or("the cluster has run out of node ids")?);
+        highest = next_id(highest, joined, cluster.cells).ok_or("these cells have run out of node ids")?;
         target.node = highest;
     }
     Ok(())

@@ -1,10 +1,11 @@
 //! Tests for the local validation and output of `lockstep members`.
 
 use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_core::MembershipError;
 use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex};
 
 use super::show::{as_json, describe, describe_all};
-use super::target::first_cell;
+use super::target::{State, first_cell};
 use super::validate::join_error;
 use super::*;
 
@@ -76,12 +77,27 @@ fn find(survey: &Survey, text: &str, preferred: CellSet) -> Result<Listed, Strin
     text.parse::<NodeArg>().unwrap().find(survey, preferred).map_err(|error| error.to_string())
 }
 
-fn add(node: u16) -> MembershipChange {
-    MembershipChange::AddLearner {
-        node: NodeId(node),
-        incarnation: Incarnation([7; 16]),
-        peer_address: String::new(),
-        client_address: String::new(),
+pub(crate) fn empty(node: u16) -> Target {
+    let MemberDetailInfo { node, incarnation, peer_address, client_address, .. } =
+        member(node, false, true, 0);
+    let (endpoint, state) = (client_address.clone(), State::Empty { nonce: 1 });
+    Target { endpoint, node, incarnation, peer_address, client_address, state }
+}
+
+pub(crate) fn apply(view: &mut CellView, step: &MembershipChange) {
+    let MembersInfo { members, node_max, .. } = &mut view.members;
+    match *step {
+        MembershipChange::AddLearner { node, .. } => {
+            members.push(member(node.0, false, true, 90));
+            *node_max = node;
+        }
+        MembershipChange::Promote { node, replaces } => {
+            let member = members.iter_mut().find(|member| member.node == node).unwrap();
+            member.is_voter = true;
+            member.replaces = replaces;
+        }
+        MembershipChange::Remove { node } => members.retain(|member| member.node != node),
+        MembershipChange::SetAddresses { .. } => panic!("a plan changes no address"),
     }
 }
 
@@ -91,25 +107,28 @@ fn remove(node: u16) -> MembershipChange {
 
 #[test]
 fn partial_addition_can_be_removed() {
-    let partition = |node: u16, is_changing: bool| {
-        let mut cells = vec![view(0, 4, &[1, 2, 3, 4]), view(1, 3, &[1, 2, 3]), view(2, 4, &[1, 2, 3])];
-        cells[1].members.is_changing = is_changing;
-        let skipped = skip_unaffected_cells(&mut cells, &remove(node));
-        let numbers = |cells: Vec<CellId>| cells.iter().map(|cell| cell.0).collect::<Vec<_>>();
-        (numbers(cells.iter().map(|view| view.cell).collect()), numbers(skipped))
-    };
-    assert_eq!(partition(4, false), (vec![0, 2], vec![1]), "never in cell 1, already removed from cell 2");
-    assert_eq!(partition(4, true), (vec![0, 1, 2], vec![]), "the addition may be in progress");
-    assert_eq!(partition(9, false), (vec![0, 1, 2], vec![]), "each leader reports the unknown node");
-    assert_eq!(partition(9, true), (vec![1], vec![0, 2]), "cell 1 may be adding it");
+    let cells = [view(0, 4, &[1, 2, 3, 4]), view(1, 3, &[1, 2, 3]), view(2, 4, &[1, 2, 3])];
+    let (request, plan) = (Request::Remove(NodeId(4)), Plan::removal(vec![NodeId(4)]));
+    assert_eq!(request.check(&cells), Ok(()));
+    assert_eq!(cells.each_ref().map(|view| plan.steps(view).unwrap()), [vec![remove(4)], vec![], vec![]]);
+    let expected = [
+        "node 4 permanently removed",
+        "node 4 was never a member; skipped",
+        "node 4 is not a member and its id is retired; nothing to do",
+    ];
+    assert_eq!(cells.each_ref().map(|view| request.describe_result(view)), expected);
+    assert!(Request::Remove(NodeId(9)).check(&cells).unwrap_err().contains("node 9 is not a member"));
 }
 
 #[test]
-fn invalid_removal_means_never_a_member() {
-    let rejected = |status| Error::Rejected { operation: String::new(), status, detail: String::new() };
-    assert!(is_not_member_error(&rejected(Status::Invalid), &remove(4)));
-    assert!(!is_not_member_error(&rejected(Status::Conflict), &remove(4)));
-    assert!(!is_not_member_error(&rejected(Status::Invalid), &add(4)));
+fn node_joins_other_cells_only_after_its_home_cell() {
+    let targets = [Target { state: State::Formatted(Box::new(joining_node(4))), ..empty(4) }];
+    let check = |home: CellView| {
+        let other = view(1, 3, &[1, 2, 3]);
+        Plan::addition(&targets).check(&survey([home, other.clone()]), &[other])
+    };
+    assert!(check(view(0, 3, &[1, 2, 3])).unwrap_err().contains("must join cell 0 first; omit --cell"));
+    assert_eq!(check(view(0, 4, &[1, 2, 3, 4])), Ok(()));
 }
 
 #[test]
@@ -129,7 +148,7 @@ fn incompatible_node_is_rejected() {
             "formatted with 1 cell, but the cluster has 2 cells",
         ),
         (MembersInfo { hosted: CellSet(0), ..joining_node(4) }, "joining", "removed from all its cells"),
-        (joining_node(4), "bootstrapping", "set `join = true`"),
+        (joining_node(4), "bootstrapping", "is not waiting to join"),
         (
             MembersInfo { peer_address: String::new(), ..joining_node(4) },
             "joining",
@@ -250,23 +269,11 @@ fn not_bootstrapped_cell_is_reported() {
 }
 
 #[test]
-fn add_reports_only_committed_roles() {
+fn add_reports_the_role() {
     let learner = "node 4 added as a learner; run `lockstep members promote 4` to make it a voter";
-    let mut before = view(0, 3, &[1, 2, 3]);
-    assert_eq!(describe_result(&add(4), &before), learner);
-    assert_eq!(describe_result(&add(3), &before), "node 3 is already a voter");
-    before.members.is_changing = true;
-    let unsure = "node 3 is already a member; run `lockstep members` to see its role";
-    assert_eq!(describe_result(&add(3), &before), unsure, "the promotion may be rolled back");
-}
-
-#[test]
-fn removal_is_reported_per_cell() {
-    let before = [view(0, 4, &[1, 2, 3, 4]), view(2, 4, &[1, 2, 3])];
-    let expected = "cell 0: node 4 permanently removed
-cell 1: node 4 was never a member; skipped
-cell 2: node 4 is not a member and its id is retired; nothing to do";
-    assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)]), expected);
+    let before = view(0, 3, &[1, 2, 3]);
+    assert_eq!(Request::Add([empty(4)]).describe_result(&before), learner);
+    assert_eq!(Request::Add([empty(3)]).describe_result(&before), "node 3 is already a voter");
 }
 
 #[test]

@@ -25,7 +25,7 @@ pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -
     }
     if role == "bootstrapping" {
         return Some(format!(
-            "node {node} is not waiting to join; set `join = true` in its configuration and restart it"
+            "node {node} is not waiting to join, but to bootstrap a cluster; pass an empty node instead"
         ));
     }
     let lacks_address = !is_endpoint(&new.peer_address);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use lockstep_client::Error;
 use lockstep_client::admin::members_of;
 use lockstep_client::core::{MemberDetailInfo, MembersInfo, StatusInfo};
+use lockstep_core::planner::CellState;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;
 use lockstep_inspect::status;
@@ -66,6 +67,16 @@ impl CellView {
         self.member(node).is_some_and(|member| member.is_reachable) && !self.stalled.contains(&node)
     }
 
+    pub(crate) fn to_state(&self) -> CellState {
+        let nodes = self.members.members.iter().map(|member| member.node);
+        CellState {
+            cell: self.cell,
+            membership: to_membership(&self.members),
+            unhealthy: nodes.filter(|node| !self.is_healthy(*node)).collect(),
+            leader: self.members.leader,
+        }
+    }
+
     pub(crate) fn is_from_leader(&self) -> bool {
         self.members.leader == self.members.node
     }
@@ -83,27 +94,17 @@ impl CellView {
 }
 
 /// Returns each cell's membership according to its leader.
-///
-/// # Errors
-///
-/// Fails if a cell has no reachable leader within the timeout.
-pub async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
-    let cells = query_leaders(cluster, &select_cells(cluster.cells, None)?).await?;
-    Ok(cells.into_iter().map(|view| view.members).collect())
+pub(crate) async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
+    let mut all = Vec::new();
+    for cell in select_cells(cluster.cells, None)? {
+        all.push(leader_membership(cluster, cell).await?);
+    }
+    Ok(all)
 }
 
 /// Like [`all_memberships`], for one cell.
 pub(crate) async fn leader_membership(cluster: &Cluster, cell: CellId) -> Result<MembersInfo, Error> {
     Ok(query_leader(cluster, cell, true).await?.members)
-}
-
-/// Queries the leaders of `cells`, failing on the first error.
-pub(crate) async fn query_leaders(cluster: &Cluster, cells: &[CellId]) -> Result<Vec<CellView>, Error> {
-    let mut views = Vec::new();
-    for cell in cells {
-        views.push(query_leader(cluster, *cell, true).await?);
-    }
-    Ok(views)
 }
 
 /// Queries a cell's leader, and waits until the cell [is settled](CellView::is_settled).

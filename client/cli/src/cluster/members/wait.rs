@@ -10,6 +10,7 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::{cluster_at, status_of};
 use lockstep_client::core::MembersInfo;
+use lockstep_core::planner::home_cell;
 use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT, query_cells};
 use lockstep_inspect::status;
 use lockstep_inspect::text::{format_cells, group_by_message};
@@ -94,7 +95,8 @@ async fn until_listed(
             return Ok(Listed { node, cells: cells.union(hosted.unwrap_or_default()) });
         }
         let is_known = survey.views().filter(|view| view.is_settled()).count() == survey.cells.len();
-        if is_known && node <= survey.node_max() {
+        let home = home_cell(node, cluster.cells);
+        if is_known && survey.views().any(|view| view.cell == home && node <= view.members.node_max) {
             return Err(format!("node {node} is not a member and its id is retired").into());
         }
         let state =
