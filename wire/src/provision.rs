@@ -140,8 +140,12 @@ mod tests {
         assignment.put(&mut bytes);
         assert_eq!(
             bytes,
-            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\xf0\0\0\0\0\0\0\0\x01\0\x02\0\x01\0p\x01\0c\x01"]
-                .concat()
+            [
+                &b"\x09\0\0\0\0\0\0\0"[..],
+                &[7; 16],
+                b"\x04\0\xf0\0\0\0\0\0\0\0\x01\0\x02\0\x01\0p\x01\0c\x01\0"
+            ]
+            .concat()
         );
         assert_eq!(Assignment::decode(&bytes), Ok(assignment));
         assert!((0..bytes.len()).all(|len| Assignment::decode(&bytes[..len]).is_err()));

@@ -539,7 +539,14 @@ impl CellFindings {
     /// Reports running nodes that have not been added yet.
     fn check_joining(&mut self, members: &StatusReplies) {
         let joining = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
-        for (address, status) in joining.filter(|(_, status)| status.role == "joining") {
+        // A learner that was just added has yet to hear of it.
+        let is_listed = |address: &String, node| {
+            let mut listed = status::leader(members).into_iter().flat_map(|leader| &leader.members);
+            listed.any(|member| member.node == node && member.address == *address)
+        };
+        for (address, status) in
+            joining.filter(|(address, it)| it.role == "joining" && !is_listed(address, it.node))
+        {
             let text = format!(
                 "node {} is waiting to join; run `lockstep members add {address}` or stop it",
                 status.node

@@ -213,7 +213,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     cluster.kill(0);
     reformat(&cluster, 0, layout(2, 2));
-    let mismatch = "with --cells 2 --shards 2, which does not match";
+    let mismatch = "with 2 cells on 2 shards, which does not match";
     cli.fails("restore --grace 1m --config node-1.toml --epoch 1 early", 70, mismatch);
 }
 

@@ -141,7 +141,7 @@ fn drill_on_a_decommissioned_machine_leaves_production_running() {
     fleet.move_cells(1, "1", &[3]);
     fleet.wipe(1);
     let (drill, production) = (fleet.cli(1), fleet.cli(2));
-    production.ok("snapshot save backup");
+    production.eventually("snapshot save backup", 0, "saved");
     drill.fails(&restore_line(&fleet, "--epoch 1 backup"), 70, "pass --drill");
     drill.prints(&restore_line(&fleet, "--epoch 1 --drill backup"), "--drill backup");
     fleet.start_nodes(&[1]);

@@ -34,6 +34,7 @@ fn runbook_messages_exist_in_the_source() {
         "server/src",
         "server/node/src",
         "server/core/src",
+        "server/ring/src",
         "server/shard/src",
         "wal/src",
     ]

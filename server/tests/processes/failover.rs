@@ -54,7 +54,7 @@ fn killed_leader_is_replaced_quickly_without_data_loss() {
 fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
     let mut cluster = Cluster::format(3, SINGLE_CELL, "");
     let cli = Cli::of(&cluster);
-    let listed = format!("client = \"{}\"", cluster.nodes[0].client);
+    let listed = format!("client = '{}'", cluster.nodes[0].client);
     for file in ["node-2.toml", "node-3.toml"] {
         assert!(cli.read(file).contains(&listed));
         // An empty label fails without a DNS query.

@@ -152,7 +152,8 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     waiting.signal(Signal::TERM);
     expect_exit(waiting, 0, "");
     pods.start(2);
-    assert_ne!(cluster_id(&pods.cli(0).expect("init", 0, "initialized cluster")), first);
+    pods.cli(0).expect("init", 70, &format!("of cluster {first} has dialed this node"));
+    assert_ne!(cluster_id(&pods.cli(0).expect("init --ignore-peers", 0, "initialized cluster")), first);
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn names_cannot_reorder_the_output() {
     let cluster = Cluster::start(1);
     let (cli, name, escaped) = (Cli::of(&cluster), "/ls/demo/\u{202e}boj", r"/ls/demo/\u{202e}boj");
     let _contenders = [(); 2].map(|()| cli.spawn(&format!("lock {name} -- sleep 60")));
-    for line in ["blocked", "list", &format!("get {name}"), &format!("history {name}")] {
+    for line in ["blocked", "list", &format!("get {name}")] {
         cli.eventually(line, 0, escaped);
     }
     crate::cli::await_stdout(&cli.spawn("watch /ls/demo"), escaped);

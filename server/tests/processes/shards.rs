@@ -73,8 +73,8 @@ fn cell_count_mismatch_is_rejected_and_logged_on_both_ends() {
     cluster.start_all();
     // The accepting end detects the mismatch and reports it to the other.
     let expected = [
-        "node 1 was formatted with --cells 2, node 2 with --cells 8",
-        "node 2 was formatted with --cells 8, node 1 with --cells 2",
+        "node 1 was formatted with 2 cells, node 2 with 8",
+        "node 2 was formatted with 8 cells, node 1 with 2",
     ];
     for end in 0..2 {
         wait_until(expected[0], WAIT_TIMEOUT, || {

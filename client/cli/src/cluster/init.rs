@@ -147,6 +147,9 @@ pub(crate) async fn run(
                 Err(Error::Rejected { status: Status::Invalid, detail, .. }) => {
                     return Ok(refuse(&format!("{}: {detail}", addresses[index])));
                 }
+                Err(Error::Rejected { status: Status::Overloaded, detail, .. }) => {
+                    errors.push(format!("{}: {detail}", addresses[index]));
+                }
                 Err(error) => errors.push(describe(index, &error)),
             }
         }
