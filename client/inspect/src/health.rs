@@ -86,7 +86,9 @@ impl Health {
         let (kind, text) = if last_error.contains(WAITING) {
             (
                 WAITING_FOR_INIT,
-                format!("{last_error}. If the cluster has granted locks before, restore it instead"),
+                format!(
+                    "{last_error}. If the cluster has granted locks before, start the nodes that still have data. If none has, restore it instead"
+                ),
             )
         } else {
             ("no response", format!("no response from {} ({last_error})", endpoints.join(", ")))
@@ -438,10 +440,8 @@ impl CellFindings {
         let MemberInfo { node, address, is_reachable, .. } = member;
         let text = match members.get(address) {
             Some(reply) if is_empty_node(reply) => {
-                let text = format!(
-                    "node {node} has an empty data directory; if its data is lost, run `lockstep members replace \
-                     {node} {address}`"
-                );
+                let text =
+                    format!("node {node} has an empty data directory; {}", advise_empty_member(member, ""));
                 return self.degraded("member state lost", Some(*node), text);
             }
             _ if !is_reachable => {
@@ -554,6 +554,16 @@ impl CellFindings {
             self.degraded("waiting to join", Some(status.node), text);
         }
     }
+}
+
+/// Returns the next step for a member whose directory is empty, for `health` and for the node's own log. `options` are
+/// appended to the command.
+pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
+    let MemberInfo { node, address, is_voter, .. } = member;
+    // A replacement would become a voter, which a move does not expect.
+    let condition =
+        if *is_voter { "" } else { "if it is a target of `cells move`, rerun that move. Otherwise, " };
+    format!("{condition}if its data is lost, run `lockstep members replace {node} {address}{options}`")
 }
 
 fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {

@@ -76,8 +76,8 @@ impl Peers {
         if self.clusters.len() < 2 && self.clusters.iter().all(|(known, _)| *known != cluster) {
             let text = format!(
                 "the peer {peer_address:?} of cluster {cluster} has dialed this node, and may still grant locks. Run \
-                 `lockstep health` against that cluster, and restore it if it has lost a group. Only if it is \
-                 unrelated, run `lockstep init --ignore-peers`"
+                 `lockstep health` against that cluster, and follow its advice. Only to create an unrelated \
+                 cluster here, run `lockstep init --ignore-peers`"
             );
             self.clusters.push((cluster, text));
         }

@@ -165,10 +165,16 @@ impl<S: Copy> Exchanger<'_, S> {
         }
     }
 
-    /// Asks another node for its directory, if a local cell is `leaderless` or the cluster has remote cells.
+    /// Asks another node for its directory, if a local cell is `leaderless`, the cluster has remote cells, or the
+    /// cells have left all of this node's contacts. An `init` or a restore on those machines then meets this group.
     pub(crate) fn refresh(&mut self, leaderless: CellSet, host: &mut impl Host<Socket = S>) {
         let has_remote_cells = host.directory().hosted() != CellSet::all(self.config.identity.cells);
-        if leaderless.is_empty() && !(has_remote_cells && self.config.shard == 0) {
+        let own = self.config.identity.node;
+        let mut contacts = self.exchanges.contacts.iter().filter(|contact| contact.node != own).peekable();
+        let has_left_contacts = contacts.peek().is_some()
+            && contacts
+                .all(|contact| host.directory().all_members().all(|member| member.node != contact.node));
+        if leaderless.is_empty() && !((has_remote_cells || has_left_contacts) && self.config.shard == 0) {
             return;
         }
         let mut nodes: Vec<Member> = host.directory().all_members().cloned().collect();

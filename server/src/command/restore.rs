@@ -331,6 +331,10 @@ async fn check_survivors(
     sources: &Sources,
 ) -> Result<Survivors, Failure> {
     if args.drill {
+        print_stderr(
+            "warning: a drill grants the same locks with higher fences. Use addresses that no real client lists, or \
+             other certificates. --grace 0s is then enough",
+        );
         return Ok(Survivors::default());
     }
     let credentials = match &settings.tls {

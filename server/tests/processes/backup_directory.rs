@@ -147,6 +147,9 @@ fn drill_on_a_decommissioned_machine_leaves_production_running() {
     fleet.start_nodes(&[1]);
     drill.eventually("health", 0, "restore drill");
     assert_eq!(fence(&drill) >> 48, 1);
+    drill.fails("snapshot save backups", 70, "restore drill");
+    fleet.start_nodes(&[4]);
+    assert!(!await_stderr(fleet.process(4), "restore drill").contains("members add"));
 
     // Each production node dials its former contact within three exchanges.
     std::thread::sleep(std::time::Duration::from_secs(4));
@@ -156,8 +159,17 @@ fn drill_on_a_decommissioned_machine_leaves_production_running() {
 
 #[test]
 fn init_refuses_while_a_group_of_an_earlier_cluster_dials() {
+    assert_init_refuses_after_moving("1");
+}
+
+#[test]
+fn init_refuses_on_the_machines_that_all_cells_have_left() {
+    assert_init_refuses_after_moving("0-1");
+}
+
+fn assert_init_refuses_after_moving(cells: &str) {
     let mut fleet = Fleet::start(1, 2);
-    fleet.move_cells(1, "1", &[2]);
+    fleet.move_cells(1, cells, &[2]);
     fleet.wipe(1);
     fleet.start_nodes(&[1]);
     let (cli, peer) = (fleet.cli(1), format!("the peer \"{}:", fleet.name(2)));

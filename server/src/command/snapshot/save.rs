@@ -209,6 +209,11 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
     let store = open_store(prefix)?;
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(None).await?;
+    if cluster.id.is_drill() {
+        return Err(Failure::new(
+            "this cluster is a restore drill, whose backups must not join a series; name a file instead",
+        ));
+    }
     let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
     if header.lineages.iter().any(|lineage| lineage.epoch != header.epoch()) {
         let message = "the cells are in different epochs; save to a full object name instead";

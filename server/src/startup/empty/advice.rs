@@ -7,6 +7,7 @@ use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
 use lockstep_client::core::NodeInfo;
 use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::{Backups, Peers};
+use lockstep_inspect::health::advise_empty_member;
 use lockstep_node::{NodeAddress, NodeError};
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
@@ -36,19 +37,8 @@ pub(super) async fn publish(
     let mut logged_at = Instant::now();
     loop {
         let replies = query_others(&initial, own, &credentials).await;
-        let text = match find_group(&replies, own, &credentials).await {
-            Some(group) => {
-                let members = query_others(&group, own, &credentials).await;
-                advise_member(own, &members).unwrap_or_else(|| {
-                    format!(
-                        "the data directory is empty, but a member had this address, and no other node of its group \
-                         confirms that; run `lockstep health --endpoints {}`",
-                        endpoints(&replies)
-                    )
-                })
-            }
-            None => advise(own, &replies, &backups.borrow_and_update(), &peers.borrow()),
-        };
+        let seen_backups = backups.borrow_and_update().clone();
+        let text = investigate(own, &replies, &seen_backups, &peers, &credentials).await;
         if advice.send_replace(text.clone()) != text || logged_at.elapsed() >= REPEAT_INTERVAL {
             tracing::warn!("{text}");
             logged_at = Instant::now();
@@ -66,28 +56,60 @@ async fn query_others<'a>(
     join_all(others.map(|address| query(address, credentials))).await.into_iter().flatten().collect()
 }
 
+/// Chooses the advice. The initial members' machines may have been reused, so their `replies` can be another cluster's.
+async fn investigate(
+    own: &NodeAddress,
+    replies: &[Reply<'_>],
+    backups: &Backups,
+    peers: &watch::Receiver<Peers>,
+    credentials: &Credentials,
+) -> String {
+    let mut cluster = ClusterId::default();
+    let mut group = None;
+    if let Some((address, _)) = replies.first() {
+        let Some(info) = describe(address, CellId(0), credentials).await else {
+            return advise(own, replies, backups);
+        };
+        cluster = info.cluster;
+        group = find_group(address, &info, own, credentials).await;
+    }
+    if cluster.is_drill() {
+        return format!(
+            "the data directory is empty, and {} run a restore drill. If this node is part of the drill, run the same \
+             `lockstep restore` on it. Otherwise run `lockstep health` against the real cluster",
+            endpoints(replies)
+        );
+    }
+    if let Some(stranger) = peers.borrow().describe_stranger(cluster) {
+        return format!("the data directory is empty, but {stranger}");
+    }
+    let Some(group) = group else { return advise(own, replies, backups) };
+    advise_member(own, &query_others(&group, own, credentials).await).unwrap_or_else(|| {
+        format!(
+            "the data directory is empty, but a member had this address, and no other node of its group confirms \
+             that; run `lockstep health --endpoints {}`",
+            endpoints(replies)
+        )
+    })
+}
+
+async fn describe(address: &str, cell: CellId, credentials: &Credentials) -> Option<NodeInfo> {
+    match members_of(address, (ClusterId::default(), cell), QUERY_TIMEOUT, credentials).await {
+        Ok(members) => Some(members.into()),
+        Err(Error::NotHosted { node, .. }) => Some(*node),
+        Err(_) => None,
+    }
+}
+
 /// Asks a node for the cells that it does not host, and returns the members of one that lists this node's address.
 async fn find_group(
-    replies: &[Reply<'_>],
+    address: &str,
+    info: &NodeInfo,
     own: &NodeAddress,
     credentials: &Credentials,
 ) -> Option<Vec<String>> {
-    let (address, _) = replies.first()?;
-    let describe = async |cell| match members_of(
-        address,
-        (ClusterId::default(), cell),
-        QUERY_TIMEOUT,
-        credentials,
-    )
-    .await
-    {
-        Ok(members) => Some(NodeInfo::from(members)),
-        Err(Error::NotHosted { node, .. }) => Some(*node),
-        Err(_) => None,
-    };
-    let NodeInfo { cells, hosted, .. } = describe(CellId(0)).await?;
-    for cell in CellSet::all(cells).without(hosted).iter() {
-        let members = describe(cell).await?.members;
+    for cell in CellSet::all(info.cells).without(info.hosted).iter() {
+        let members = describe(address, cell, credentials).await?.members;
         if members.contains(&own.client) {
             return Some(members);
         }
@@ -120,30 +142,23 @@ fn newest<'a>(replies: &'a [Reply<'_>]) -> Option<&'a StatusInfo> {
 /// Returns `None` unless the replies list a member at this node's address.
 fn advise_member(own: &NodeAddress, replies: &[Reply<'_>]) -> Option<String> {
     let status = newest(replies)?;
-    let node = status.members.iter().find(|member| member.address == own.client)?.node;
+    let member = status.members.iter().find(|member| member.address == own.client)?;
     let caveat = if status.leader == NodeId(0) {
         ". That needs a leader, and there is none now. If a majority has lost its data, follow \"Recover from quorum \
          loss\" in docs/ops/restore.md instead"
     } else {
         ""
     };
-    Some(format!(
-        "the data directory is empty, but node {node} had this address. If its data is lost, run `lockstep members \
-         replace {node} {} --endpoints {}`{caveat}",
-        own.client,
-        endpoints(replies)
-    ))
+    let step = advise_empty_member(member, &format!(" --endpoints {}", endpoints(replies)));
+    Some(format!("the data directory is empty, but node {} had this address; {step}{caveat}", member.node))
 }
 
-fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups, peers: &Peers) -> String {
+fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String {
     let address = &own.client;
     let endpoints = endpoints(replies);
     let mut statuses = replies.iter().flat_map(|(_, status)| status);
     let restored = statuses.find(|it| it.role == "bootstrapping" && it.lineage.epoch > Epoch(0));
-    // An initial member that `init` has just formatted dials too.
-    let stranger = peers.describe_stranger(ClusterId::default()).filter(|_| replies.is_empty());
-    match advise_member(own, replies).or(stranger.map(|it| format!("the data directory is empty, but {it}")))
-    {
+    match advise_member(own, replies) {
         Some(text) => text,
         None if newest(replies).is_some() => format!(
             "the data directory is empty and this node is not a member; run `lockstep members add {address} \

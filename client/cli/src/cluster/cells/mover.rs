@@ -191,7 +191,8 @@ impl Move {
         let outcome = if is_changed { format!("moved to {nodes}") } else { format!("already on {nodes}") };
         let addresses: Vec<&str> = self.targets.iter().map(|target| &*target.client_address).collect();
         format!(
-            "{}: {outcome}\nadd the new nodes to your clients' endpoints: {}\n{}",
+            "{}: {outcome}\nadd the new nodes to your clients' endpoints: {}\n\
+             save a new backup, so that a restore knows of them\n{}",
             describe_cells(moved),
             addresses.join(","),
             disposal.describe()

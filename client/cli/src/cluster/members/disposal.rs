@@ -87,7 +87,7 @@ impl Subject {
 
 impl Usage {
     /// Returns the advice for a node whose data must be kept.
-    pub(crate) fn objection(self) -> Option<String> {
+    pub(crate) fn reason_to_keep(self) -> Option<String> {
         match self {
             Usage::Disposable => None,
             Usage::Member(cells) => {
@@ -135,7 +135,7 @@ impl Disposal {
     pub(crate) fn describe(&self) -> String {
         let line = |(Subject { node, address, .. }, usage): &(Subject, Usage)| {
             let place = if address.is_empty() { String::new() } else { format!(" at {address}") };
-            let advice = usage.objection().unwrap_or_else(|| {
+            let advice = usage.reason_to_keep().unwrap_or_else(|| {
                 "no cell needs it; once no client lists it, stop it and delete its data directory".to_owned()
             });
             format!("node {node}{place}: {advice}\n")
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leader_with_a_quorum_and_committed_members_is_believed() {
+    fn only_a_leader_with_a_quorum_and_committed_members_is_evidence() {
         assert_eq!(usage(4, |_| {}), Usage::Disposable);
         assert_eq!(usage(4, |view| view.members.leader = NodeId(0)), Usage::Unchecked(SECOND));
         assert_eq!(usage(4, |view| view.members.is_changing = true), Usage::Unchecked(SECOND));

@@ -136,8 +136,8 @@ impl Target {
             incarnation: Some(self.incarnation),
             address: self.client_address.clone(),
         };
-        match subject.usage(survey).objection() {
-            Some(objection) => format!("pass an empty node instead: {objection}"),
+        match subject.usage(survey).reason_to_keep() {
+            Some(reason) => format!("pass an empty node instead: {reason}"),
             None => WIPE.to_owned(),
         }
     }
