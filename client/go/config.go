@@ -5,7 +5,6 @@ package lockstep
 import (
 	"cmp"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -137,20 +136,13 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	}
 	config := &tls.Config{}
 	if c.CAFile != "" {
-		content, err := os.ReadFile(c.CAFile)
-		if err != nil {
-			return nil, fmt.Errorf("cannot read the CA (LOCKSTEP_TLS_CA or Config.CAFile): %w", withoutPath(err))
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(content) {
-			return nil, fmt.Errorf("%s has no PEM certificate", c.CAFile)
+		var err error
+		if config.RootCAs, err = loadCAs(c.CAFile); err != nil {
+			return nil, fmt.Errorf("cannot read the CA (LOCKSTEP_TLS_CA or Config.CAFile): %w", err)
 		}
 	}
 	if c.CertFile != "" {
-		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			certificate, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
-			return &certificate, withoutPath(err)
-		}
+		config.GetClientCertificate = c.loadCertificate
 		if _, err := config.GetClientCertificate(nil); err != nil {
 			return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
 		}

@@ -1,0 +1,66 @@
+// Certificates and keys in PEM files.
+
+package lockstep
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+)
+
+// pemRepairs handles files that an editor has given a byte-order mark, or that were concatenated without a newline.
+var pemRepairs = strings.NewReplacer("-----\uFEFF", "-----\n", "\uFEFF", "", "----------BEGIN", "-----\n-----BEGIN")
+
+// readPEM returns a file's content in the form that the standard library accepts. It rejects an unreadable
+// certificate, which that library would skip.
+func readPEM(path string) ([]byte, error) {
+	raw, err := os.ReadFile(path)
+	if err != nil {
+		return nil, withoutPath(err)
+	}
+	content := []byte(pemRepairs.Replace(string(raw)))
+	count := 0
+	for block, rest := pem.Decode(content); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type != "CERTIFICATE" {
+			continue
+		}
+		count++
+		if _, err := x509.ParseCertificate(block.Bytes); err != nil {
+			return nil, fmt.Errorf("%s has an unreadable certificate: %w", path, err)
+		}
+	}
+	if count < bytes.Count(content, []byte("-----BEGIN CERTIFICATE-----")) {
+		return nil, fmt.Errorf("%s has an unreadable certificate: its PEM encoding is damaged", path)
+	}
+	return content, nil
+}
+
+func loadCAs(path string) (*x509.CertPool, error) {
+	content, err := readPEM(path)
+	if err != nil {
+		return nil, err
+	}
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(content) {
+		return nil, errors.New(path + " has no PEM certificate")
+	}
+	return pool, nil
+}
+
+func (c Config) loadCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+	chain, err := readPEM(c.CertFile)
+	if err != nil {
+		return nil, err
+	}
+	key, err := readPEM(c.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	certificate, err := tls.X509KeyPair(chain, key)
+	return &certificate, err
+}
