@@ -20,14 +20,16 @@ import (
 )
 
 // closeTimeout limits how long Close waits for the cluster.
-const closeTimeout = 3 * time.Second
+const closeTimeout = 2 * time.Second
 
 // A Client acquires locks. Create one per process, and share it between goroutines.
 type Client struct {
-	transport *transport
-	ttl       time.Duration
-	id        string
-	logger    *slog.Logger
+	transport   *transport
+	ttl         time.Duration
+	id          string
+	logger      *slog.Logger
+	reporter    reporter
+	callTimeout time.Duration
 
 	// open ends when Close is called. cleanup ends when Close returns, so that releases can still be sent.
 	open, cleanup       context.Context
@@ -42,19 +44,20 @@ type Client struct {
 // New returns a client, which connects on first use. It fails with [ErrInvalid] if a setting or file is unusable.
 func New(config Config) (*Client, error) {
 	config = config.withDefaults()
-	transport, err := newTransport(config)
-	if err != nil {
-		return nil, fmt.Errorf("lockstep: %w", invalid(err))
-	}
 	c := &Client{
-		transport:  transport,
-		ttl:        config.TTL,
-		id:         config.ClientID,
-		logger:     config.Logger,
-		namespaces: map[string]*namespace{},
+		ttl:         config.TTL,
+		id:          config.ClientID,
+		logger:      config.Logger,
+		reporter:    reporter{config.Listener, config.Logger},
+		callTimeout: config.CallTimeout,
+		namespaces:  map[string]*namespace{},
 	}
 	c.open, c.endOpen = context.WithCancelCause(context.Background())
 	c.cleanup, c.endCleanup = context.WithCancelCause(context.Background())
+	var err error
+	if c.transport, err = newTransport(c.cleanup, config, c.reporter); err != nil {
+		return nil, fmt.Errorf("lockstep: %w", invalid(err))
+	}
 	return c, nil
 }
 
@@ -72,7 +75,7 @@ func Do(ctx context.Context, name string, work func(context.Context, *Lock) erro
 // Close releases all locks except leases, and ends pending calls with [ErrClosed]. It does not wait for work that
 // runs under a lock, so stop that first.
 //
-// It returns [ErrUnavailable] if the cluster does not confirm within 3 s. The locks then expire after their TTL.
+// It returns [ErrUnavailable] if the cluster does not confirm within 2 s. The locks then expire after their TTL.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.endOpen(ErrClosed)
@@ -82,7 +85,6 @@ func (c *Client) Close() error {
 	c.tasks.Wait()
 	isConfirmed := timeout.Stop()
 	c.endCleanup(ErrClosed)
-	c.transport.close()
 	if !isConfirmed {
 		return fmt.Errorf("lockstep: close: %w; the locks will expire instead", ErrUnavailable)
 	}
@@ -107,6 +109,26 @@ func (c *Client) spawn(task func()) {
 		defer c.tasks.Done()
 		task()
 	}()
+}
+
+// call sends a request about one lock, without a session.
+func (c *Client) call(ctx context.Context, r *request, reply any) error {
+	if _, err := namespaceOf(r.name); err != nil {
+		return err
+	}
+	ctx, cancel := c.limitCall(ctx, c.open)
+	defer cancel()
+	return c.transport.call(ctx, r, reply)
+}
+
+// limitCall is like join, and adds the call timeout.
+func (c *Client) limitCall(ctx, other context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancelJoin := join(ctx, other)
+	ctx, cancelTimeout := context.WithTimeoutCause(ctx, c.callTimeout, ErrUnavailable)
+	return ctx, func() {
+		cancelTimeout()
+		cancelJoin()
+	}
 }
 
 // join returns a copy of ctx that also ends when other does, with its cause.

@@ -188,7 +188,7 @@ func TestLeaseReportsItsEnd(t *testing.T) {
 	resumed := must(client.ResumeLease(background, name, lease.Key()))
 	server.RequestRevoke(t, name)
 	expect(t, lease.Renew(background, time.Minute), nil)
-	receive(t, lease.RevokeRequested())
+	receive(t, lease.ReleaseRequested())
 	server.Revoke(t, name)
 	expect(t, lease.Renew(background, time.Minute), lockstep.ErrLost)
 	expect(t, errorOf(lease.Fence()), lockstep.ErrLost)
@@ -215,7 +215,7 @@ func TestLeaderCampaignsAgainAndCleansUpUnderItsLock(t *testing.T) {
 		cause, lockErr error
 	}{
 		{func() { server.Revoke(t, name) }, lockstep.ErrLost, lockstep.ErrLost},
-		{func() { server.RequestRevoke(t, name) }, lockstep.ErrRevokeRequested, nil},
+		{func() { server.RequestRevoke(t, name) }, lockstep.ErrReleaseRequested, nil},
 		{cancel, context.Canceled, nil},
 	} {
 		receive(t, terms)

@@ -18,16 +18,21 @@ import (
 
 // Config has the settings of a [Client]. An empty field takes its value from the environment variable that it names.
 type Config struct {
-	// Proxies lists addresses as host:port or as URLs. The client uses one at a time, and moves to the next if it
-	// fails. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
+	// Proxies lists addresses as host:port or as URLs. The client uses one IP address at a time. If that fails, it moves
+	// to the next, and resolves the name again. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
 	Proxies []string
 	// TTL is how long locks last after the client has crashed or lost contact, from 1 s to 60 s. The default is 10 s.
 	TTL time.Duration
+	// CallTimeout is how long a call that does not wait for a lock retries during an outage, unless its context ends
+	// first. It applies to [Try], reads, [Lock.SetValue], and renewing or resuming a lease. The default is 10 s.
+	CallTimeout time.Duration
 	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST:PID.
 	ClientID string
 	// Logger receives warnings about lost locks, and at most one about retries every 10 s. The default is
 	// [slog.Default].
 	Logger *slog.Logger
+	// Listener receives wait times, hold times, losses and retries.
+	Listener Listener
 
 	// CAFile has the trusted CAs in PEM format, and enables TLS. The default is LOCKSTEP_TLS_CA.
 	CAFile string
@@ -66,6 +71,7 @@ func (c Config) withDefaults() Config {
 	host, _ := os.Hostname()
 	c.ClientID = cmp.Or(c.ClientID, fmt.Sprintf("%.100s:%d", host, os.Getpid()))
 	c.TTL = cmp.Or(c.TTL, 10*time.Second)
+	c.CallTimeout = cmp.Or(c.CallTimeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	return c
 }
@@ -75,6 +81,8 @@ func (c Config) validate() error {
 	case strings.ContainsAny(strings.Join(c.Proxies, ""), "@?"):
 		// This precedes the errors that quote an address.
 		return errors.New("a proxy address must have no user name, password or query; use a token or a client certificate")
+	case c.CallTimeout < 0:
+		return fmt.Errorf("CallTimeout must be positive, got %v", c.CallTimeout)
 	case len(c.ClientID) > 128:
 		return fmt.Errorf("ClientID must have at most 128 bytes, got %d", len(c.ClientID))
 	case c.TLS != nil && c.hasTLSFiles():
@@ -130,9 +138,7 @@ func (c Config) token() (string, error) {
 // tlsConfig returns the settings for https addresses.
 func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.TLS != nil {
-		config := c.TLS.Clone()
-		config.NextProtos = nil // The transport speaks only HTTP/1.1.
-		return config, nil
+		return c.TLS.Clone(), nil
 	}
 	config := &tls.Config{}
 	if c.CAFile != "" {
@@ -151,7 +157,7 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 }
 
 // proxyURL returns the base URL for an entry of Proxies.
-func (c Config) proxyURL(address string) (string, error) {
+func (c Config) proxyURL(address string) (*url.URL, error) {
 	hasTLS := c.TLS != nil || c.hasTLSFiles()
 	text := strings.TrimSpace(address)
 	isURL := strings.Contains(text, "://")
@@ -162,18 +168,18 @@ func (c Config) proxyURL(address string) (string, error) {
 	}
 	u, err := url.Parse(text)
 	if err != nil || u.Hostname() == "" || (!isURL && u.Port() == "") || (u.Scheme != "http" && u.Scheme != "https") {
-		return "", fmt.Errorf("a proxy must be HOST:PORT, http://HOST:PORT or https://HOST:PORT, got %q", address)
+		return nil, fmt.Errorf("a proxy must be HOST:PORT, http://HOST:PORT or https://HOST:PORT, got %q", address)
 	}
 	if u.Scheme == "http" {
 		if hasTLS {
-			return "", fmt.Errorf("TLS is configured, but the proxy %s is plaintext; use https://", address)
+			return nil, fmt.Errorf("TLS is configured, but the proxy %s is plaintext; use https://", address)
 		}
 		isLoopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
 		if !isLoopback && (c.Token != "" || c.TokenFile != "") {
-			return "", fmt.Errorf("cannot send a token to %s in plaintext; set a CA, or use https://", address)
+			return nil, fmt.Errorf("cannot send a token to %s in plaintext; set a CA, or use https://", address)
 		}
 	}
-	return u.Scheme + "://" + u.Host + strings.TrimSuffix(u.EscapedPath(), "/"), nil
+	return url.Parse(u.Scheme + "://" + u.Host + strings.TrimSuffix(u.EscapedPath(), "/"))
 }
 
 func checkRange[T cmp.Ordered](what string, value, lowest, highest T) error {

@@ -18,9 +18,10 @@ var (
 	ErrLost = errors.New("the lock was lost")
 	// ErrReleased means that the lock was used after its release.
 	ErrReleased = errors.New("the lock was released")
-	// ErrRevokeRequested is the cause with which [Client.Lead] stops a leader that was asked to release its lock.
-	ErrRevokeRequested = errors.New("the holder was asked to release the lock")
-	// ErrUnavailable means that the cluster could not serve the call in time. It is safe to retry.
+	// ErrReleaseRequested is the cause with which [Client.Lead] stops a leader that was asked to release its lock.
+	ErrReleaseRequested = errors.New("the holder was asked to release the lock")
+	// ErrUnavailable means that the cluster could not serve the call in time, or has yet to confirm a lock after a
+	// suspend. It is safe to retry.
 	ErrUnavailable = errors.New("the cluster is unavailable")
 	// ErrInvalid means that a name, option or setting is wrong.
 	ErrInvalid = errors.New("invalid argument")
@@ -58,7 +59,8 @@ func (e *BusyError) Error() string {
 // Unwrap returns [ErrBusy].
 func (e *BusyError) Unwrap() error { return ErrBusy }
 
-// A ServerError is an error response from a proxy, or from a load balancer in front of it.
+// A ServerError is an error response from a proxy, or from a load balancer in front of it. The client retries
+// every response of a load balancer.
 type ServerError struct {
 	// Status is the HTTP status code.
 	Status int `json:"status"`
@@ -81,6 +83,8 @@ func (e *ServerError) Error() string {
 // Unwrap returns the matching error of this package, such as [ErrDenied], or nil.
 func (e *ServerError) Unwrap() error {
 	switch e.Reason {
+	case "":
+		return ErrUnavailable
 	case "INVALID":
 		return ErrInvalid
 	case "UNAUTHENTICATED", "DENIED":
@@ -96,10 +100,23 @@ func (e *ServerError) Unwrap() error {
 	return nil
 }
 
-// endsSession reports whether an error shows that the request's session is no longer usable.
+// reasonOf returns the reason if err itself is a proxy's response. A wrapped one may concern another lock, whose loss
+// has ended the caller's context.
+func reasonOf(err error) string {
+	if response, isResponse := err.(*ServerError); isResponse {
+		return response.Reason
+	}
+	return ""
+}
+
+// isEnded reports whether a proxy has responded that the request's hold or session has ended.
+func isEnded(err error) bool {
+	return reasonOf(err) != "" && errors.Is(err, ErrLost)
+}
+
+// endsSession reports whether a proxy has responded that the request's session is no longer usable.
 func endsSession(err error) bool {
-	response, isResponse := err.(*ServerError)
-	return isResponse && strings.HasPrefix(response.Reason, "SESSION_")
+	return isEnded(err) && strings.HasPrefix(reasonOf(err), "SESSION_")
 }
 
 // interrupted returns the error for a call whose context has ended. failure is its last failed attempt, or nil.

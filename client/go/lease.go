@@ -31,85 +31,95 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 		return nil, annotate("acquire", name, err)
 	}
 	var lease *Lease
-	_, err := c.acquire(ctx, name, options, func(ctx context.Context, _ string, body fields) (_ *Lock, err error) {
-		if lease, err = c.acquireLease(ctx, name, ttl, body); err != nil {
+	_, err := c.acquire(ctx, name, c.newSettings(options), func(ctx context.Context, _ string, r *request) (_ *Lock, err error) {
+		if lease, err = c.acquireLease(ctx, r, ttl); err != nil {
 			return nil, err
 		}
 		return lease.Lock, nil
 	})
-	return lease, annotate("acquire", name, err)
+	return lease, err
 }
 
 // acquireLease makes one acquire with a new key, and ends that key unless it returns the lease.
-func (c *Client) acquireLease(ctx context.Context, name string, ttl time.Duration, body fields) (*Lease, error) {
+func (c *Client) acquireLease(ctx context.Context, r *request, ttl time.Duration) (*Lease, error) {
 	var secret [16]byte
 	if _, err := rand.Read(secret[:]); err != nil {
 		return nil, err
 	}
 	key := hex.EncodeToString(secret[:])
-	body["key"] = key
-	body["ttl_ms"] = toMillis(ttl)
-	body["owner"] = c.id
+	r.method = methodAcquireLease
+	r.body["key"] = key
+	r.body["ttl_ms"] = toMillis(ttl)
+	r.body["owner"] = c.id
 
 	var lease *Lease
-	grant, err := poll(ctx, c.transport.call, request{method: "acquire-lease", name: name, body: body})
+	grant, err := poll(ctx, c.transport.call, r)
 	if err == nil {
-		lease, err = c.newLease(name, key, grant)
+		lease, err = c.newLease(r.name, key, grant)
 	}
-	if err != nil && !errors.Is(err, ErrBusy) {
-		c.spawn(func() { _ = c.releaseLease(name, key, ttl) })
+	if err != nil && err != ErrBusy {
+		c.spawn(func() { _ = c.releaseLease(r.name, key, ttl) })
 	}
 	return lease, err
 }
 
 // ResumeLease returns the lease with this [Lease.Key], which another process may have acquired. It does not extend
-// the lease. It fails with [ErrLost] if the lease has ended or the key is wrong.
+// the lease. It fails with [ErrLost] if the lease has ended or the key is wrong, and otherwise like [Client.Get].
 func (c *Client) ResumeLease(ctx context.Context, name, key string) (*Lease, error) {
-	if _, err := namespaceOf(name); err != nil {
-		return nil, annotate("resume", name, err)
-	}
+	startedAt := time.Now()
+	var lease *Lease
 	grant, err := c.renewLease(ctx, name, key, 0)
-	if err != nil {
-		return nil, annotate("resume", name, err)
+	if err == nil {
+		lease, err = c.newLease(name, key, grant)
 	}
-	return c.newLease(name, key, grant)
+	if err = annotate("resume", name, err); err != nil {
+		c.reportAcquire(name, startedAt, nil, err)
+		return nil, err
+	}
+	c.reportAcquire(name, startedAt, lease.Lock, nil)
+	return lease, nil
 }
 
 func (c *Client) newLease(name, key string, g *grant) (*Lease, error) {
 	if g.ValidMS == nil {
-		return nil, errNotProxy
+		return nil, fmt.Errorf("%w: %w", ErrUnavailable, errNotProxy)
 	}
-	lock := newLock(c, name, g, nil, errLeaseExpired)
-	lock.sendRelease = func() error { return c.releaseLease(name, key, lock.life.remaining()) }
-	if err := lock.Err(); err != nil {
+	l := &Lease{Lock: newLock(c, name, g, nil, errLeaseExpired), key: &key}
+	l.life.confirm = func() { _ = l.renew(context.Background(), 0) }
+	l.sendRelease = func() error { return c.releaseLease(name, key, l.life.remaining()) }
+	if err := l.Err(); err != nil {
 		return nil, err
 	}
-	return &Lease{Lock: lock, key: &key}, nil
+	return l, nil
 }
 
 // Key returns the secret that proves ownership, for [Client.ResumeLease]. Keep it out of logs.
 func (l *Lease) Key() string { return *l.key }
 
-// Remaining returns the time until the lease expires, or 0 once it has ended.
+// Remaining returns the time until the lease expires, or 0 if [Lock.Fence] would fail.
 func (l *Lease) Remaining() time.Duration {
-	if l.Err() != nil {
+	if l.check() != nil {
 		return 0
 	}
 	return l.life.remaining()
 }
 
-// Renew makes the lease last for at least ttl from now, from 1 s to 24 h. It retries until ctx or the lease ends.
+// Renew makes the lease last for at least ttl from now, from 1 s to 24 h. It retries for up to [Config.CallTimeout].
 // After [ErrLost], stop the work. After another error, the lease lasts as long as before.
 func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
 	if err := cmp.Or(l.Err(), annotate("renew", l.name, checkLeaseTTL(ttl))); err != nil {
 		return err
 	}
+	return l.renew(ctx, ttl)
+}
+
+// renew only reads the remaining time if ttl is 0.
+func (l *Lease) renew(ctx context.Context, ttl time.Duration) error {
 	ctx, cancel := join(ctx, l.Context())
 	defer cancel()
 	grant, err := l.client.renewLease(ctx, l.name, *l.key, ttl)
-	// The caller's context can have the loss of another lock as its cause, so only a response counts.
-	if response, isResponse := err.(*ServerError); isResponse && errors.Is(response, ErrLost) {
-		l.lose(response)
+	if isEnded(err) {
+		l.lose(err)
 	} else if err == nil {
 		l.update(grant)
 	}
@@ -117,14 +127,12 @@ func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
 }
 
 func (c *Client) renewLease(ctx context.Context, name, key string, ttl time.Duration) (*grant, error) {
-	ctx, cancel := join(ctx, c.open)
-	defer cancel()
 	var reply struct {
 		Grant grant `json:"grant"`
 	}
-	body := fields{"name": name, "key": key, "ttl_ms": toMillis(ttl)}
-	sentAt, err := c.transport.call(ctx, request{method: "renew-lease", name: name, body: body}, &reply)
-	reply.Grant.sentAt = sentAt
+	r := &request{method: methodRenewLease, name: name, body: fields{"name": name, "key": key, "ttl_ms": toMillis(ttl)}}
+	err := c.call(ctx, r, &reply)
+	reply.Grant.sentAt = r.sentAt
 	return &reply.Grant, err
 }
 
@@ -135,12 +143,12 @@ func (c *Client) releaseLease(name, key string, ttl time.Duration) error {
 	var reply struct {
 		Released bool `json:"released"`
 	}
-	r := request{method: "release-lease", name: name, body: fields{"name": name, "key": key}}
-	if _, err := c.transport.call(ctx, r, &reply); err != nil {
+	r := &request{method: methodReleaseLease, name: name, body: fields{"name": name, "key": key}}
+	if err := c.transport.call(ctx, r, &reply); err != nil {
 		return err
 	}
-	if !reply.Released {
-		return fmt.Errorf("%w: its lease had expired or was revoked", ErrLost)
+	if !reply.Released && !r.mayHaveExecuted {
+		return errHoldEnded
 	}
 	return nil
 }

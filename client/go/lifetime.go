@@ -6,6 +6,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"lockstep/internal/clock"
 )
 
 // validity is the part of a reply that says how long a session or grant lasts.
@@ -16,29 +18,38 @@ type validity struct {
 }
 
 // A lifetime is a context with a deadline that can be extended until it passes. Its end is final.
+//
+// Only the monotonic clock ends it, or one step of the wall clock would end every hold in a fleet. If just the wall
+// clock is past the deadline, the machine may have been suspended, and the cluster must confirm the lifetime.
 type lifetime struct {
-	ctx context.Context
-	end context.CancelCauseFunc
+	ctx    context.Context
+	cancel context.CancelCauseFunc
 	// expired is the cause if the deadline passes.
 	expired error
+	// confirm asks the cluster, and extends or ends the lifetime. It must be set before the first isConfirmed.
+	confirm func()
 
 	mu       sync.Mutex
-	deadline time.Time
+	deadline clock.Instant
 	// timer is nil if there is no deadline.
-	timer *time.Timer
+	timer        *time.Timer
+	isConfirming bool
 }
 
 func newLifetime(parent context.Context, expired error) *lifetime {
 	l := &lifetime{expired: expired}
-	l.ctx, l.end = context.WithCancelCause(parent)
-	context.AfterFunc(l.ctx, func() {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		if l.timer != nil {
-			l.timer.Stop()
-		}
-	})
+	l.ctx, l.cancel = context.WithCancelCause(parent)
 	return l
+}
+
+// end ends the lifetime, unless it has ended before.
+func (l *lifetime) end(cause error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.cancel(cause)
+	if l.timer != nil {
+		l.timer.Stop()
+	}
 }
 
 // err returns why the lifetime has ended, or nil. It reads the clock, because the timer is late after a pause.
@@ -49,31 +60,55 @@ func (l *lifetime) err() error {
 }
 
 func (l *lifetime) errLocked() error {
-	if l.timer != nil && !time.Now().Before(l.deadline) {
-		l.end(l.expired)
+	if l.timer != nil && time.Until(l.deadline.Monotonic) <= 0 {
+		l.cancel(l.expired)
 	}
 	return context.Cause(l.ctx)
 }
 
+// isConfirmed reports whether the wall clock is before the deadline. Otherwise it starts a confirmation.
+func (l *lifetime) isConfirmed() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.timer == nil || clock.Now().Wall.Before(l.deadline.Wall) {
+		return true
+	}
+	if !l.isConfirming {
+		l.isConfirming = true
+		go func() {
+			l.confirm()
+			sleep(l.ctx, backoffMin)
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.isConfirming = false
+		}()
+	}
+	return false
+}
+
 // extend applies a reply's validity. It counts from the send, because the reply may have been delayed.
-func (l *lifetime) extend(sentAt time.Time, v validity) {
+func (l *lifetime) extend(sentAt clock.Instant, v validity) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if v.ValidMS == nil || l.errLocked() != nil {
 		return
 	}
-	if deadline := sentAt.Add(millis(v.WaitedMS + *v.ValidMS)); deadline.After(l.deadline) {
-		l.deadline = deadline
+	deadline := sentAt.Add(millis(v.WaitedMS + *v.ValidMS))
+	// Keeping the later one would disable the check after a backward step of the wall clock.
+	l.deadline.Wall = deadline.Wall
+	if deadline.Monotonic.After(l.deadline.Monotonic) {
+		l.deadline.Monotonic = deadline.Monotonic
 		if l.timer != nil {
 			l.timer.Stop()
 		}
-		l.timer = time.AfterFunc(time.Until(deadline), func() { l.err() })
+		l.timer = time.AfterFunc(time.Until(deadline.Monotonic), func() { l.err() })
 	}
 }
 
-// remaining returns the time until the deadline, or 0 after it.
+// remaining returns the time until either clock reaches the deadline, or 0 after that.
 func (l *lifetime) remaining() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return max(time.Until(l.deadline), 0)
+	now := clock.Now()
+	return max(min(l.deadline.Monotonic.Sub(now.Monotonic), l.deadline.Wall.Sub(now.Wall)), 0)
 }

@@ -8,34 +8,54 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
+	"time"
 )
+
+var errUnconfirmed = fmt.Errorf("%w: the machine was suspended or its clock jumped, and the lock is not confirmed yet; "+
+	"try again shortly", ErrUnavailable)
 
 // A Lock is one grant of a lock. Any goroutine can use or release it. Once it is lost or
 // released, it never becomes valid again.
 type Lock struct {
-	client *Client
-	name   string
-	fence  uint64
-	slot   int
-	life   *lifetime
-	// session is nil for a lease.
-	session *lifetime
+	client       *Client
+	name         string
+	token, fence uint64
+	slot         int
+	grantedAt    time.Time
+	life         *lifetime
+	// claim is nil for a lease.
+	claim *claim
 
-	revokeRequested context.Context
-	requestRevoke   context.CancelFunc
+	releaseRequested context.Context
+	requestRelease   context.CancelFunc
 
+	// takeReport returns true if it has stopped reportEnd from running in the background.
+	takeReport func() bool
+	// sendRelease returns errHoldEnded if it reveals a loss.
 	sendRelease func() error
 	releaseOnce sync.Once
 	// released is closed once releaseErr is set.
 	released   chan struct{}
 	releaseErr error
+	// isLostAtRelease means that only the release has revealed a loss.
+	isLostAtRelease atomic.Bool
 }
 
 // newLock returns the handle for a grant. expired describes the end of the grant's own validity, if it has one.
-func newLock(client *Client, name string, g *grant, session *lifetime, expired error) *Lock {
-	l := &Lock{client: client, name: name, fence: g.Fence, slot: g.Slot, session: session, released: make(chan struct{})}
+func newLock(client *Client, name string, g *grant, claim *claim, expired error) *Lock {
+	l := &Lock{
+		client:    client,
+		name:      name,
+		token:     g.Token,
+		fence:     g.Fence,
+		slot:      g.Slot,
+		grantedAt: time.Now(),
+		claim:     claim,
+		released:  make(chan struct{}),
+	}
 	l.life = newLifetime(context.Background(), l.lost(expired))
-	l.revokeRequested, l.requestRevoke = context.WithCancel(context.Background())
+	l.releaseRequested, l.requestRelease = context.WithCancel(context.Background())
 	l.update(g)
 	return l
 }
@@ -43,7 +63,7 @@ func newLock(client *Client, name string, g *grant, session *lifetime, expired e
 func (l *Lock) update(g *grant) {
 	l.life.extend(g.sentAt, g.validity)
 	if g.ReleaseRequested {
-		l.requestRevoke()
+		l.requestRelease()
 	}
 }
 
@@ -55,25 +75,65 @@ func (l *Lock) lose(reason error) {
 	l.life.end(l.lost(reason))
 }
 
+// loss returns the error of Err if it is a loss.
+func (l *Lock) loss() error {
+	if err := l.Err(); errors.Is(err, ErrLost) {
+		return err
+	}
+	return nil
+}
+
 // Name returns the name of the lock.
 func (l *Lock) Name() string { return l.name }
 
 // Slot returns the number of a semaphore's permit, from 0. It is 0 for other locks.
 func (l *Lock) Slot() int { return l.slot }
 
+// Session returns the public id of the lock's session, for [Client.Check]. It is empty for a lease.
+func (l *Lock) Session() string {
+	if l.claim == nil {
+		return ""
+	}
+	return l.claim.session.id
+}
+
 // Fence returns the number to send with a write, or the error of [Lock.Err]. Call it before each write: it checks the
 // clock, so a process that was paused past its deadline gets no fence.
+//
+// After a suspend of the machine or a jump of its clock, it fails with [ErrUnavailable] until the cluster has
+// confirmed the lock. The client asks at once.
 func (l *Lock) Fence() (uint64, error) {
-	if err := l.Err(); err != nil {
+	if err := l.check(); err != nil {
 		return 0, err
 	}
 	return l.fence, nil
 }
 
-// Err returns nil while the lock is held, and then an error that matches [ErrLost] or [ErrReleased].
+// Token returns the number that identifies this grant, for [Client.Check]. It equals the fence unless the lock is
+// shared, and fails like [Lock.Fence].
+func (l *Lock) Token() (uint64, error) {
+	if err := l.check(); err != nil {
+		return 0, err
+	}
+	return l.token, nil
+}
+
+func (l *Lock) check() error {
+	if err := l.Err(); err != nil {
+		return err
+	}
+	isSessionConfirmed := l.claim == nil || l.claim.session.isConfirmed()
+	if !l.life.isConfirmed() || !isSessionConfirmed {
+		return cmp.Or(l.Err(), fmt.Errorf("lockstep: %s: %w", l.name, errUnconfirmed))
+	}
+	return nil
+}
+
+// Err returns an error that matches [ErrLost] or [ErrReleased] once the lock has ended, and nil until then. Before a
+// write, call [Lock.Fence] instead, which also allows for a suspend.
 func (l *Lock) Err() error {
-	if l.session != nil {
-		if err := l.session.err(); err != nil {
+	if l.claim != nil {
+		if err := l.claim.session.err(); err != nil {
 			l.lose(err)
 		}
 	}
@@ -83,43 +143,92 @@ func (l *Lock) Err() error {
 // Context returns a context that ends when the lock is lost or released, with [Lock.Err] as its cause.
 func (l *Lock) Context() context.Context { return l.life.ctx }
 
-// RevokeRequested returns a channel that is closed when the holder is asked to release, by "lockstep revoke" or because
+// ReleaseRequested returns a channel that is closed when the holder is asked to release, by "lockstep revoke" or because
 // its namespace is being moved. The lock stays held. A lease learns of the request when it is renewed.
-func (l *Lock) RevokeRequested() <-chan struct{} { return l.revokeRequested.Done() }
+func (l *Lock) ReleaseRequested() <-chan struct{} { return l.releaseRequested.Done() }
+
+// SetValue replaces the lock's [Value] with up to 1,024 bytes. Of concurrent calls, the last to start wins.
+//
+// It fails with the error of [Lock.Err], or with [ErrInvalid] for a longer value or a lease. After [ErrUnavailable]
+// (see [Config.CallTimeout]) or the context's error, the update may still take effect.
+func (l *Lock) SetValue(ctx context.Context, value string) error {
+	const operation = "set the value of"
+	if l.claim == nil {
+		return annotate(operation, l.name, fmt.Errorf("%w: a lease's value cannot change", ErrInvalid))
+	}
+	if err := cmp.Or(l.Err(), annotate(operation, l.name, invalid(checkValue(value)))); err != nil {
+		return err
+	}
+	ctx, cancel := l.client.limitCall(ctx, l.Context())
+	defer cancel()
+	err := l.claim.setValue(ctx, value)
+	return cmp.Or(l.Err(), annotate(operation, l.name, err))
+}
 
 // Release gives up the lock, and waits for the cluster to confirm. If ctx ends first, it returns the context's error,
-// and the release continues in the background. It returns [ErrLost] if the lock is known to have been lost before.
-// Calling it again waits for the same release.
+// and the release continues in the background. It returns [ErrLost] if the lock is known to have been lost before,
+// which may only show now. Calling it again waits for the same release.
 func (l *Lock) Release(ctx context.Context) error {
+	l.startRelease()
+	select {
+	case <-l.released:
+	case <-ctx.Done():
+	}
+	// If both have happened, the result takes precedence.
+	select {
+	case <-l.released:
+		return cmp.Or(l.loss(), l.releaseErr)
+	default:
+		return cmp.Or(l.loss(), annotate("release", l.name, interrupted(ctx, nil)))
+	}
+}
+
+func (l *Lock) startRelease() {
+	mustReport := false
 	l.releaseOnce.Do(func() {
+		mustReport = l.takeReport()
 		l.Err() // A deadline that has passed takes precedence over the release.
 		l.life.end(fmt.Errorf("lockstep: %s: %w", l.name, ErrReleased))
-		if l.releaseErr = l.client.enter(); l.releaseErr != nil {
-			close(l.released)
+		if err := l.client.enter(); err != nil {
+			l.finishRelease(err)
 			return
 		}
 		go func() {
 			defer l.client.tasks.Done()
-			l.releaseErr = l.sendRelease()
-			close(l.released)
+			l.finishRelease(l.sendRelease())
 		}()
 	})
-	var lost, err error
-	if errors.Is(l.Err(), ErrLost) {
-		lost = l.Err()
+	if mustReport {
+		l.reportEnd()
 	}
-	select {
-	case <-l.released:
-		err = l.releaseErr
-	case <-ctx.Done():
-		err = interrupted(ctx, nil)
-	}
-	return cmp.Or(lost, annotate("release", l.name, err))
 }
 
-// releaseBriefly releases the lock without delaying its caller through an outage.
-func (l *Lock) releaseBriefly() {
-	ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
-	defer cancel()
-	_ = l.Release(ctx)
+func (l *Lock) finishRelease(err error) {
+	l.releaseErr = annotate("release", l.name, err)
+	if err == errHoldEnded && l.loss() == nil {
+		l.releaseErr = l.lost(err)
+		l.isLostAtRelease.Store(true)
+		l.reportLoss(l.releaseErr)
+	}
+	close(l.released)
+}
+
+// reportAcquire reports the outcome of an acquire. It must be called before a lock is handed to the application.
+func (c *Client) reportAcquire(name string, startedAt time.Time, lock *Lock, err error) {
+	c.reporter.onAcquire(name, time.Since(startedAt), err)
+	if err == nil {
+		lock.takeReport = context.AfterFunc(lock.Context(), lock.reportEnd)
+	}
+}
+
+func (l *Lock) reportEnd() {
+	l.client.reporter.onRelease(l.name, time.Since(l.grantedAt))
+	if err := l.loss(); err != nil && !errors.Is(err, ErrClosed) {
+		l.reportLoss(err)
+	}
+}
+
+func (l *Lock) reportLoss(err error) {
+	l.client.reporter.onLoss(l.name, err)
+	l.client.logger.Warn("lockstep: lock lost", "name", l.name, "fence", l.fence, "error", err)
 }

@@ -4,6 +4,7 @@ package lockstep
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"strconv"
 	"strings"
@@ -24,6 +25,10 @@ type settings struct {
 	wait                        *time.Duration
 	value                       string
 	lockDelay, maxHold, minHold time.Duration
+
+	// waitUntil ends the wait in the queue, and deadline ends the call during an outage. Both are zero if wait is nil.
+	waitUntil waitUntil
+	deadline  time.Time
 }
 
 // Shared acquires a reader lock. Any number of shared holders can coexist, and they have the same fence.
@@ -39,8 +44,8 @@ func Semaphore(permits int) Option {
 	}
 }
 
-// Try fails with [ErrBusy] instead of waiting. During an outage it fails with [ErrUnavailable] after 5 s, or when the
-// context ends.
+// Try fails with [ErrBusy] instead of waiting. During an outage it fails with [ErrUnavailable] after
+// [Config.CallTimeout], or when the context ends.
 func Try() Option { return Wait(0) }
 
 // Wait fails with [ErrBusy] if the lock stays taken for the duration. During an outage it fails with
@@ -71,43 +76,69 @@ func MinHold(duration time.Duration) Option {
 	return func(s *settings) { s.minHold = duration }
 }
 
-func newSettings(options []Option) (settings, error) {
+// newSettings applies the options, and starts the wait.
+func (c *Client) newSettings(options []Option) settings {
 	s := settings{mode: "MODE_EXCLUSIVE"}
 	for _, option := range options {
 		option(&s)
 	}
+	if s.wait != nil {
+		end := time.Now().Add(max(*s.wait, 0))
+		s.waitUntil = waitUntil(end)
+		s.deadline = end.Add(waitMargin)
+		if *s.wait <= 0 {
+			s.deadline = end.Add(c.callTimeout)
+		}
+	}
+	return s
+}
+
+// limit adds the deadline to a context.
+func (s settings) limit(ctx context.Context) (context.Context, context.CancelFunc) {
+	if s.wait == nil {
+		return ctx, func() {}
+	}
+	return context.WithDeadlineCause(ctx, s.deadline, ErrUnavailable)
+}
+
+func (s settings) validate() error {
 	var permitsErr, maxHoldErr error
 	if s.mode == "MODE_SEMAPHORE" {
 		permitsErr = checkRange("the number of permits", s.permits, 1, 65535)
-	} else {
-		s.permits = 0
 	}
 	if s.maxHold != 0 {
 		maxHoldErr = checkRange("MaxHold", s.maxHold, time.Second, 30*day)
 	}
-	return s, invalid(cmp.Or(
+	return invalid(cmp.Or(
 		permitsErr,
 		maxHoldErr,
-		checkRange("the value's length", len(s.value), 0, 1024),
+		checkValue(s.value),
 		checkRange("LockDelay", s.lockDelay, 0, time.Minute),
 		checkRange("MinHold", s.minHold, 0, day),
 	))
 }
 
-// body returns the fields that the acquires of locks and leases have in common.
-func (s settings) body(name string, wait waitUntil) fields {
-	return fields{
-		"name":    name,
-		"mode":    s.mode,
-		"permits": s.permits,
-		"wait_ms": wait,
-		"value":   []byte(s.value),
-		"options": fields{
+func checkValue(value string) error {
+	return checkRange("the value's length", len(value), 0, 1024)
+}
+
+// request returns an acquire with the fields that locks and leases have in common.
+func (s settings) request(name string) *request {
+	body := fields{"name": name, "mode": s.mode, "wait_ms": s.waitUntil}
+	if s.mode == "MODE_SEMAPHORE" {
+		body["permits"] = s.permits
+	}
+	if s.value != "" {
+		body["value"] = []byte(s.value)
+	}
+	if s.lockDelay != 0 || s.maxHold != 0 || s.minHold != 0 {
+		body["options"] = fields{
 			"lock_delay_ms": toMillis(s.lockDelay),
 			"max_hold_ms":   toMillis(s.maxHold),
 			"min_hold_ms":   toMillis(s.minHold),
-		},
+		}
 	}
+	return &request{method: methodAcquire, name: name, body: body, isLongPoll: s.waitUntil.remaining() > 0}
 }
 
 // waitUntil is the end of a wait, or zero for none. It is encoded as the time left, so a retry never prolongs it.
@@ -133,6 +164,13 @@ func namespaceOf(name string) (string, error) {
 		return "", fmt.Errorf("%w: a lock name is UTF-8 of the form /ls/NAMESPACE/PATH, got %q", ErrInvalid, name)
 	}
 	return namespace, nil
+}
+
+func checkPrefix(path string) error {
+	if _, err := namespaceOf(path + "/x"); err != nil {
+		return fmt.Errorf("%w: a prefix is UTF-8 of the form /ls/NAMESPACE or /ls/NAMESPACE/PATH, got %q", ErrInvalid, path)
+	}
+	return nil
 }
 
 // EscapeSegment turns any text into one segment of a lock name, so that untrusted input cannot name another lock.

@@ -1,4 +1,4 @@
-// Sessions. One session keeps all of a client's locks in a namespace alive, and is replaced when it ends.
+// Sessions. A session's keep-alives renew all of its locks, and reveal those that were revoked.
 
 package lockstep
 
@@ -10,20 +10,27 @@ import (
 	"time"
 )
 
-// A namespace has the current session for its locks.
-type namespace struct {
-	// turn is a mutex for session that a context can interrupt.
-	turn    chan struct{}
-	session *session
-}
+var errSessionEnded = errors.New("the cluster expired or revoked this client's locks")
 
 type session struct {
 	*lifetime
 	client    *Client
 	namespace string
-	// handle is a secret.
-	handle string
-	ttl    time.Duration
+	// handle is a secret, and id is public.
+	handle, id string
+	ttl        time.Duration
+	// turns has an element for each acquire that may be in transit.
+	turns chan struct{}
+	// renewed signals a successful keep-alive.
+	renewed chan struct{}
+	// draining ends with the session, or a little later if the cluster ended it. Each release that is in flight can
+	// then learn from its own reply whether it came too late.
+	draining    context.Context
+	endDraining context.CancelFunc
+
+	// claims counts the holds, waits, and unconfirmed releases and cancels. The client's mutex guards it and usedAt.
+	claims int
+	usedAt time.Time
 
 	mu            sync.Mutex
 	lastRequestID uint64
@@ -32,54 +39,20 @@ type session struct {
 	locks   map[uint64]*claim
 }
 
-// A claim is one acquire of a session.
-type claim struct {
-	requestID uint64
-	lock      *Lock
-	// changes is the counter as of which the lock's state is known. It starts at the value before the acquire, so
-	// that a revoke that overtakes the grant's reply is noticed too.
-	changes uint64
-}
-
-// session returns a live session for the namespace. The caller must be a task.
-func (c *Client) session(ctx context.Context, name string) (*session, error) {
-	c.mu.Lock()
-	n := c.namespaces[name]
-	if n == nil {
-		n = &namespace{turn: make(chan struct{}, 1)}
-		c.namespaces[name] = n
-	}
-	c.mu.Unlock()
-
-	select {
-	case n.turn <- struct{}{}:
-		defer func() { <-n.turn }()
-	case <-ctx.Done():
-		return nil, interrupted(ctx, nil)
-	}
-	for n.session == nil || n.session.err() != nil {
-		opened, err := c.openSession(ctx, name)
-		if err != nil {
-			return nil, err
-		}
-		n.session = opened
-	}
-	return n.session, nil
-}
-
 func (c *Client) openSession(ctx context.Context, namespace string) (*session, error) {
 	var reply struct {
 		validity
 		Session string `json:"session"`
+		ID      string `json:"session_id"`
 		TTLMS   int64  `json:"ttl_ms"`
 	}
 	body := fields{"namespace": namespace, "client_id": c.id, "ttl_ms": toMillis(c.ttl)}
-	sentAt, err := c.transport.call(ctx, request{method: "open-session", name: namespace, body: body}, &reply)
-	if err != nil {
+	r := &request{method: methodOpenSession, name: namespace, body: body}
+	if err := c.transport.call(ctx, r, &reply); err != nil {
 		return nil, err
 	}
 	if reply.ValidMS == nil {
-		return nil, errNotProxy
+		return nil, fmt.Errorf("%w: %w", ErrUnavailable, errNotProxy)
 	}
 	ttl := millis(reply.TTLMS)
 	s := &session{
@@ -87,61 +60,72 @@ func (c *Client) openSession(ctx context.Context, namespace string) (*session, e
 		client:    c,
 		namespace: namespace,
 		handle:    reply.Session,
+		id:        reply.ID,
 		ttl:       ttl,
+		turns:     make(chan struct{}, turnsMax),
+		renewed:   make(chan struct{}, 1),
+		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},
 	}
-	s.extend(sentAt, reply.validity)
-	c.spawn(func() {
-		s.keepAlive()
-		s.close()
-	})
+	s.draining, s.endDraining = context.WithCancel(c.open)
+	s.confirm = s.renew
+	s.extend(r.sentAt, reply.validity)
 	return s, nil
 }
 
 // call sends a request of this session, and ends the session if the cluster has.
-func (s *session) call(ctx context.Context, r request, reply any) (time.Time, error) {
+func (s *session) call(ctx context.Context, r *request, reply any) error {
 	r.body["session"] = s.handle
-	sentAt, err := s.client.transport.call(ctx, r, reply)
+	err := s.client.transport.call(ctx, r, reply)
 	if endsSession(err) {
-		s.end(errors.New("the cluster expired or revoked this client's locks"))
+		s.end(errSessionEnded)
 	}
-	return sentAt, err
+	return err
 }
 
-// keepAlive renews the session until it ends.
+// keepAlive renews the session until it ends or is idle.
 func (s *session) keepAlive() {
-	// Reading the locks must not delay a keep-alive.
-	renewed := make(chan struct{}, 1)
-	defer close(renewed)
-	go func() {
-		for range renewed {
-			s.checkLocks()
-		}
-	}()
-
-	// The timeout leaves time for another proxy, even behind a load balancer, where probes prove nothing.
-	timeout := max(s.ttl/4, 400*time.Millisecond)
-	r := request{method: "keep-alive", name: s.namespace, body: fields{}, timeout: timeout}
+	go s.notifyLocks()
+	// A slow logger or listener can delay this goroutine, but must not delay the news of a loss.
+	context.AfterFunc(s.ctx, func() { s.loseLocks() })
 	// The next keep-alive is due when a third of the TTL has been used.
-	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) && s.err() == nil {
-		var reply struct {
-			validity
-			Changes uint64 `json:"change_counter,string"`
+	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) {
+		if s.client.endIfIdle(s); s.err() == nil {
+			s.renew()
 		}
-		sentAt, err := s.call(s.ctx, r, &reply)
-		if err != nil {
-			if s.err() == nil {
-				s.client.transport.logRetry(s.ctx, r, err)
-			}
-			continue
+	}
+}
+
+func (s *session) renew() {
+	var reply struct {
+		validity
+		Changes uint64 `json:"change_counter,string"`
+	}
+	r := &request{method: methodKeepAlive, name: s.namespace, body: fields{}}
+	if err := s.call(s.ctx, r, &reply); err != nil {
+		if s.err() == nil {
+			s.client.transport.onRetry(s.ctx, r, err)
 		}
-		s.extend(sentAt, reply.validity)
-		s.mu.Lock()
-		s.changes = reply.Changes
-		s.mu.Unlock()
+		return
+	}
+	s.extend(r.sentAt, reply.validity)
+	s.mu.Lock()
+	s.changes = reply.Changes
+	s.mu.Unlock()
+	select {
+	case s.renewed <- struct{}{}:
+	default:
+	}
+}
+
+// notifyLocks has its own goroutine, because reading the locks must not delay a keep-alive.
+func (s *session) notifyLocks() {
+	for {
 		select {
-		case renewed <- struct{}{}:
-		default:
+		case <-s.renewed:
+			s.checkLocks()
+		case <-s.ctx.Done():
+			return
 		}
 	}
 }
@@ -168,8 +152,8 @@ func (s *session) checkLocks() {
 			ReleaseRequested bool   `json:"release_requested"`
 		} `json:"claims"`
 	}
-	r := request{method: "get-session", name: s.namespace, body: fields{}}
-	if _, err := s.call(s.ctx, r, &reply); err != nil {
+	r := &request{method: methodGetSession, name: s.namespace, body: fields{}}
+	if err := s.call(s.ctx, r, &reply); err != nil {
 		return // The next keep-alive tries again.
 	}
 	requested := map[uint64]bool{}
@@ -179,18 +163,21 @@ func (s *session) checkLocks() {
 	for _, claim := range outdated {
 		claim.changes = changes
 		if isRequested, isHeld := requested[claim.requestID]; !isHeld {
-			claim.lock.lose(errors.New("it was revoked"))
+			claim.onEnded()
 		} else if isRequested {
-			claim.lock.requestRevoke()
+			claim.lock.requestRelease()
 		}
 	}
 }
 
 // close ends the session in the cluster, which frees its waits at once.
 func (s *session) close() {
-	s.mu.Lock()
-	hasLostLocks := len(s.locks) > 0 && !errors.Is(s.err(), ErrClosed)
-	s.mu.Unlock()
+	if s.err() == errSessionEnded {
+		time.AfterFunc(releaseTimeout, s.endDraining)
+	} else {
+		s.endDraining()
+	}
+	hasLostLocks := s.loseLocks() > 0 && !errors.Is(s.err(), ErrClosed)
 	// Lost locks are left to expire, because closing would skip their lock-delay.
 	if hasLostLocks {
 		return
@@ -198,73 +185,15 @@ func (s *session) close() {
 	ctx, cancel := context.WithTimeout(s.client.cleanup, max(s.ttl, 2*closeTimeout))
 	defer cancel()
 	// After a failure, the session expires instead.
-	_, _ = s.call(ctx, request{method: "close-session", name: s.namespace, body: fields{}}, nil)
+	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)
 }
 
-// acquire makes one acquire, and cancels it unless it returns the lock. The caller must be a task.
-func (s *session) acquire(ctx context.Context, name string, body fields) (*Lock, error) {
+// loseLocks passes the end of the session on to its locks, and returns their number.
+func (s *session) loseLocks() int {
 	s.mu.Lock()
-	s.lastRequestID++
-	claim := &claim{requestID: s.lastRequestID, changes: s.changes}
-	s.mu.Unlock()
-
-	ctx, cancel := join(ctx, s.ctx)
-	defer cancel()
-	body["request_id"] = claim.requestID
-	grant, err := poll(ctx, s.call, request{method: "acquire", name: name, body: body})
-	if err == nil {
-		claim.lock = newLock(s.client, name, grant, s.lifetime, errors.New("it reached its maximum hold time"))
-		err = claim.lock.Err()
+	defer s.mu.Unlock()
+	for _, claim := range s.locks {
+		claim.lock.lose(s.err())
 	}
-	if err != nil {
-		if s.err() != nil {
-			return nil, errAcquireAgain
-		}
-		if !errors.Is(err, ErrBusy) {
-			s.client.spawn(func() { s.drop(claim, request{method: "cancel", name: name, body: fields{}}) })
-		}
-		return nil, err
-	}
-
-	claim.lock.sendRelease = func() error {
-		s.drop(claim, request{method: "release", name: name, body: fields{"name": name, "token": grant.Token}})
-		return nil
-	}
-	s.mu.Lock()
-	s.locks[claim.requestID] = claim
-	s.mu.Unlock()
-	s.watch(claim)
-	return claim.lock, nil
-}
-
-// watch passes the end of the session on to a lock, and logs the lock's loss.
-func (s *session) watch(claim *claim) {
-	lock := claim.lock
-	stop := context.AfterFunc(s.ctx, func() { lock.Err() })
-	context.AfterFunc(lock.Context(), func() {
-		stop()
-		if err := lock.Err(); errors.Is(err, ErrLost) && !errors.Is(err, ErrClosed) {
-			s.client.logger.Warn("lockstep: lock lost", "name", lock.name, "fence", lock.fence, "error", err)
-		}
-	})
-}
-
-// drop sends a release or cancel for as long as the session lives, so that no lock is left without an owner.
-func (s *session) drop(claim *claim, r request) {
-	if s.err() != nil {
-		return
-	}
-	s.mu.Lock()
-	delete(s.locks, claim.requestID)
-	s.mu.Unlock()
-
-	r.body["request_id"] = claim.requestID
-	for {
-		_, err := s.call(s.ctx, r, nil)
-		if err == nil || s.err() != nil {
-			return
-		}
-		s.client.transport.logRetry(s.ctx, r, err)
-		sleep(s.ctx, s.ttl/3)
-	}
+	return len(s.locks)
 }

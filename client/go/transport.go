@@ -3,70 +3,36 @@
 package lockstep
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
-	"net/http"
+	"net/url"
+	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
+
+	"lockstep/internal/pool"
 )
 
 const (
-	// attemptTimeout exceeds the 10 s for which a long poll or a watch can be silent.
-	attemptTimeout = 15 * time.Second
-	backoffMin     = 20 * time.Millisecond
-	// replyBytesMax has room for a session with 1,024 locks, or a lock with 128 values.
-	replyBytesMax = 4 << 20
+	backoffMin = 20 * time.Millisecond
 	// rotationGrace is how long credentials that have worked may be rejected before calls fail.
 	rotationGrace = time.Minute
 	// logInterval is the shortest time between a client's warnings about retries.
 	logInterval = 10 * time.Second
 )
 
-var (
-	errNoResponse = errors.New("the proxy did not respond in time")
-	errNeedsTLS   = errors.New("the proxy requires TLS")
-)
-
-// fields is the JSON body of a request.
-type fields map[string]any
-
-type request struct {
-	method string
-	body   fields
-	// name is the lock or namespace, for logs.
-	name string
-	// timeout limits the silence of one attempt. Zero means attemptTimeout.
-	timeout time.Duration
-}
-
-type proxy struct {
-	url string
-	// heardAt is the time of the last response.
-	heardAt atomic.Pointer[time.Time]
-	// probing admits one probe at a time, and guards failedAt, the time at which the last one failed.
-	probing  sync.Mutex
-	failedAt time.Time
-}
-
 type transport struct {
-	config  Config
-	proxies []*proxy
-	// current is an index into proxies.
-	current atomic.Int32
-	// Both pools use HTTP/1.1, so no request waits behind another, and a timeout discards the connection.
-	// Sessions and probes use urgent, whose connection is already open when a burst of calls needs handshakes.
-	calls, urgent *http.Transport
-	// probeInterval is how long a proxy may be silent before a probe, and also the probe's timeout.
-	probeInterval time.Duration
+	config   Config
+	reporter reporter
+	urls     []*url.URL
+	pool     *pool.Pool
+	// silenceMax is how long a proxy may be unresponsive before calls try another.
+	silenceMax time.Duration
 
 	mu               sync.Mutex
 	hasAuthenticated bool
@@ -77,7 +43,8 @@ type transport struct {
 	retries int
 }
 
-func newTransport(config Config) (*transport, error) {
+// newTransport returns a transport that closes its connections when open ends.
+func newTransport(open context.Context, config Config, reporter reporter) (*transport, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
@@ -85,87 +52,74 @@ func newTransport(config Config) (*transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	newPool := func() *http.Transport {
-		return &http.Transport{
-			DialContext:         (&net.Dialer{Timeout: attemptTimeout}).DialContext,
-			TLSClientConfig:     tlsConfig,
-			TLSHandshakeTimeout: attemptTimeout,
-			MaxIdleConnsPerHost: 64,
-			IdleConnTimeout:     25 * time.Second,
-		}
-	}
-	t := &transport{config: config, calls: newPool(), urgent: newPool()}
-	t.probeInterval = min(max(config.TTL/10, 250*time.Millisecond), time.Second)
+	t := &transport{config: config, reporter: reporter}
+	t.silenceMax = min(max(config.TTL/5, 500*time.Millisecond), 2*time.Second)
 	for _, address := range config.Proxies {
 		url, err := config.proxyURL(address)
 		if err != nil {
 			return nil, err
 		}
-		t.proxies = append(t.proxies, &proxy{url: url})
+		t.urls = append(t.urls, url)
 	}
+	t.pool = pool.New(open, t.urls, tlsConfig, t.silenceMax)
 	return t, nil
 }
 
-func (t *transport) close() {
-	t.calls.CloseIdleConnections()
-	t.urgent.CloseIdleConnections()
-}
-
-// call sends a request until it has a reply, and decodes that unless reply is nil. It returns the time just before
-// the successful attempt, from which the reply's validity counts.
-func (t *transport) call(ctx context.Context, r request, reply any) (sentAt time.Time, err error) {
-	return t.stream(ctx, r, func(body io.Reader) error {
-		content, err := io.ReadAll(io.LimitReader(body, replyBytesMax))
-		if err != nil || reply == nil {
-			return err
-		}
-		return json.Unmarshal(content, reply)
-	})
+// call sends a request until it has a reply, and decodes that unless reply is nil.
+func (t *transport) call(ctx context.Context, r *request, reply any) error {
+	return t.stream(ctx, r, func(body io.Reader) error { return r.method.decode(body, reply) })
 }
 
 // stream repeats a request until read accepts its response, a retry cannot help, or ctx ends.
-func (t *transport) stream(ctx context.Context, r request, read func(io.Reader) error) (time.Time, error) {
+func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader) error) error {
 	var failure error
-	rejections := 0
-	for attempt := uint(1); ctx.Err() == nil; attempt++ {
-		index := t.current.Load()
-		sentAt := time.Now()
-		err := t.attempt(ctx, t.proxies[index], r, read)
+	rejectedBy := map[string]bool{}
+	for attempt := 1; ctx.Err() == nil; attempt++ {
+		route, err := t.attempt(ctx, r, read)
+		if errors.Is(err, pool.ErrNotSent) {
+			// Servers retire connections routinely, so this is no failure yet.
+			route, err = t.attempt(ctx, r, read)
+		}
 		if err == nil {
 			t.onAuthenticated()
-			return sentAt, nil
+			return nil
 		}
 		if ctx.Err() != nil {
 			break
 		}
-		failure = fmt.Errorf("%s: %w", t.proxies[index].url, err)
+		failure = fmt.Errorf("%s: %w", route.URL(), err)
 
-		delay := min(backoffMin<<min(attempt, 8), t.probeInterval/2)
-		delay = delay/2 + rand.N(delay/2)
-		var response *ServerError
-		isResponse := errors.As(err, &response)
+		delay := backoff(attempt, t.silenceMax/4)
+		response, isResponse := err.(*ServerError)
 		switch {
 		case isTLSRejection(err):
 			// One misconfigured proxy must not fail a call that another can serve.
-			if rejections++; rejections >= len(t.proxies) && !t.toleratesRejection() {
-				return sentAt, fmt.Errorf("%w: %w; %s", ErrDenied, failure, t.config.tlsAdvice())
+			rejectedBy[route.URL()] = true
+			hasAlternative := slices.ContainsFunc(t.urls, func(u *url.URL) bool { return !rejectedBy[u.String()] })
+			if !hasAlternative && attempt >= t.pool.Rotation() && !t.toleratesRejection() {
+				return fmt.Errorf("%w: %w; %s", ErrDenied, failure, t.config.tlsAdvice())
 			}
 		case errors.Is(err, ErrDenied) && (!isResponse || response.Reason == "UNAUTHENTICATED"):
 			if !t.toleratesRejection() {
-				return sentAt, err
+				return err
 			}
 		case !isResponse:
-			rejections = 0
 		case errors.Is(err, ErrUnavailable):
 			delay = max(delay, millis(response.RetryAfterMS))
 		default:
-			return sentAt, err
+			return err
 		}
-		t.current.CompareAndSwap(index, (index+1)%int32(len(t.proxies)))
-		t.logRetry(ctx, r, failure)
+		t.pool.Leave(route)
+		t.onRetry(ctx, r, failure)
 		sleep(ctx, delay)
 	}
-	return time.Time{}, interrupted(ctx, failure)
+	return interrupted(ctx, failure)
+}
+
+// backoff returns a random delay that doubles with each attempt, up to a limit.
+func backoff(attempt int, limit time.Duration) time.Duration {
+	delay := min(backoffMin<<min(attempt, 8), limit)
+	return delay/2 + rand.N(delay/2)
 }
 
 func (t *transport) onAuthenticated() {
@@ -185,8 +139,9 @@ func (t *transport) toleratesRejection() bool {
 	return t.hasAuthenticated && time.Since(t.rejectedAt) < rotationGrace
 }
 
-// logRetry counts a retry, and logs one per logInterval, however many calls an outage affects.
-func (t *transport) logRetry(ctx context.Context, r request, failure error) {
+// onRetry reports a retry, and logs one per logInterval, however many calls an outage affects.
+func (t *transport) onRetry(ctx context.Context, r *request, failure error) {
+	t.reporter.onRetry(r.method.name, failure)
 	t.mu.Lock()
 	t.retries++
 	retries, isDue := t.retries, time.Since(t.loggedAt) >= logInterval
@@ -197,7 +152,7 @@ func (t *transport) logRetry(ctx context.Context, r request, failure error) {
 	t.mu.Unlock()
 	if isDue {
 		t.config.Logger.WarnContext(ctx, "lockstep: retrying",
-			"method", r.method, "name", r.name, "retries", retries, "error", failure)
+			"method", r.method.name, "name", r.name, "retries", retries, "error", failure)
 	}
 }
 
@@ -207,112 +162,6 @@ func isTLSRejection(err error) bool {
 	var alert *net.OpError
 	return err == errNeedsTLS || errors.As(err, &untrusted) || errors.As(err, &plaintext) ||
 		errors.As(err, &alert) && alert.Op == "remote error"
-}
-
-// attempt sends a request once, and abandons it if the proxy is silent for too long or fails a probe.
-func (t *transport) attempt(ctx context.Context, p *proxy, r request, read func(io.Reader) error) error {
-	ctx, abort := context.WithCancelCause(ctx)
-	defer abort(nil)
-	timeout := cmp.Or(r.timeout, attemptTimeout)
-	silence := time.AfterFunc(timeout, func() { abort(errNoResponse) })
-	defer silence.Stop()
-	go func() {
-		// A long poll is silent by design, so only a probe can tell whether its proxy is frozen.
-		for sleep(ctx, t.probeInterval) {
-			if !t.isResponsive(p) {
-				abort(errNoResponse)
-			}
-		}
-	}()
-
-	response, err := t.post(ctx, p, r)
-	if err != nil {
-		return cmp.Or(context.Cause(ctx), err)
-	}
-	defer response.Body.Close()
-	p.onResponse()
-	// An acquire without a grant gets 423, with the usual body.
-	if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusLocked {
-		problem := &ServerError{}
-		content, err := io.ReadAll(io.LimitReader(response.Body, replyBytesMax))
-		if err != nil {
-			return err
-		}
-		_ = json.Unmarshal(content, problem) // A load balancer's error has only a status.
-		problem.Status = response.StatusCode
-		if problem.Status == http.StatusBadRequest && problem.Reason == "" && bytes.Contains(content, []byte("HTTPS")) {
-			return errNeedsTLS
-		}
-		return problem
-	}
-	return read(progressReader{response.Body, func() { silence.Reset(timeout) }})
-}
-
-func (t *transport) post(ctx context.Context, p *proxy, r request) (*http.Response, error) {
-	body, err := json.Marshal(r.body)
-	if err != nil {
-		return nil, err
-	}
-	post, err := http.NewRequestWithContext(ctx, http.MethodPost, p.url+"/v1/"+r.method, bytes.NewReader(body))
-	if err != nil {
-		return nil, err
-	}
-	post.Header.Set("Content-Type", "application/json")
-	token, err := t.config.token()
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrDenied, err)
-	}
-	if token != "" {
-		post.Header.Set("Authorization", "Bearer "+token)
-	}
-	// RoundTrip follows no redirects, which could leak the token.
-	if r.method == "open-session" || r.method == "keep-alive" {
-		return t.urgent.RoundTrip(post)
-	}
-	return t.calls.RoundTrip(post)
-}
-
-// isResponsive reports whether a proxy has responded recently, or responds to a probe. Concurrent calls share one.
-func (t *transport) isResponsive(p *proxy) bool {
-	calledAt := time.Now()
-	p.probing.Lock()
-	defer p.probing.Unlock()
-	if heardAt := p.heardAt.Load(); heardAt != nil && calledAt.Sub(*heardAt) < t.probeInterval/2 {
-		return true
-	}
-	if p.failedAt.After(calledAt) {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), t.probeInterval)
-	defer cancel()
-	probe, err := http.NewRequestWithContext(ctx, http.MethodHead, p.url+"/livez", nil)
-	if err != nil {
-		return false
-	}
-	response, err := t.urgent.RoundTrip(probe)
-	if err != nil {
-		p.failedAt = time.Now()
-		return false
-	}
-	response.Body.Close()
-	p.onResponse()
-	return true
-}
-
-func (p *proxy) onResponse() {
-	now := time.Now()
-	p.heardAt.Store(&now)
-}
-
-// A progressReader calls onRead after each read.
-type progressReader struct {
-	reader io.Reader
-	onRead func()
-}
-
-func (r progressReader) Read(buffer []byte) (int, error) {
-	defer r.onRead()
-	return r.reader.Read(buffer)
 }
 
 func millis(count int64) time.Duration {

@@ -7,13 +7,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"log"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"lockstep"
+	"lockstep/internal/clock"
 )
 
 // A task runs the commands of one ID in order.
@@ -25,10 +29,33 @@ type task struct {
 	cancel   context.CancelFunc
 	lock     *lockstep.Lock
 	lease    *lockstep.Lease
+	// fence and release belong to the lock, or to a set of locks.
+	fence   func() (uint64, error)
+	release func(context.Context) error
+}
+
+// totals has the listener's counts, and its times in nanoseconds.
+var totals struct{ grants, failures, releases, losses, retries, waited, held atomic.Int64 }
+
+var listener = lockstep.Listener{
+	OnAcquire: func(_ string, waited time.Duration, err error) {
+		totals.waited.Add(int64(waited))
+		if err == nil {
+			totals.grants.Add(1)
+		} else {
+			totals.failures.Add(1)
+		}
+	},
+	OnRelease: func(_ string, held time.Duration) {
+		totals.held.Add(int64(held))
+		totals.releases.Add(1)
+	},
+	OnLoss:  func(string, error) { totals.losses.Add(1) },
+	OnRetry: func(string, error) { totals.retries.Add(1) },
 }
 
 func main() {
-	var config lockstep.Config
+	config := lockstep.Config{Listener: listener}
 	if ttl := os.Getenv("LOCKSTEP_TTL_MS"); ttl != "" {
 		config.TTL = millis(ttl)
 	}
@@ -43,8 +70,8 @@ func main() {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := strings.Fields(lines.Text())
 		t := tasks[words[1]]
-		if t == nil || words[0] == "acquire" || words[0] == "campaign" {
-			t = &task{client: client, id: words[1], commands: make(chan []string, 1024)}
+		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run"}, words[0]) {
+			t = &task{client: client, id: words[1], commands: make(chan []string, 64)}
 			t.ctx, t.cancel = context.WithCancel(context.Background())
 			tasks[t.id] = t
 			go func() {
@@ -67,12 +94,12 @@ func (t *task) run(command string, arguments []string) {
 	case "campaign":
 		t.acquire(arguments[0], "exclusive", "forever", lockstep.Value(arguments[1]))
 	case "cancel":
-		if t.lock != nil {
-			t.lock.Release(context.Background())
+		if t.release != nil {
+			t.release(context.Background())
 		}
 		t.emit("cancelled")
 	case "fence":
-		if fence, err := t.lock.Fence(); err == nil {
+		if fence, err := t.fence(); err == nil {
 			t.emit("fence", fence)
 		} else {
 			t.emit("fence", "none")
@@ -80,20 +107,41 @@ func (t *task) run(command string, arguments []string) {
 	case "renew":
 		t.report("renewed", t.lease.Renew(t.ctx, millis(arguments[0])))
 	case "release":
-		t.report("released", t.lock.Release(t.ctx))
+		t.report("released", t.release(t.ctx))
 	case "observe":
 		t.observe(arguments[0])
+	case "run":
+		t.report("released", t.client.Do(t.ctx, arguments[0], t.work))
+	case "acquire-all":
+		t.acquireAll(arguments[0], arguments[1:])
+	case "get":
+		t.get(arguments[0])
+	case "token":
+		token, err := t.lock.Token()
+		t.report("token", err, token, t.lock.Session())
+	case "check":
+		t.check(arguments[0], arguments[1], strings.Join(arguments[2:], ""))
+	case "set-value":
+		t.report("value-set", t.lock.SetValue(t.ctx, arguments[0]))
+	case "watch":
+		t.watch(t.client.Watch(t.ctx, arguments[0]))
+	case "watch-prefix":
+		t.watch(t.client.WatchPrefix(t.ctx, arguments[0]))
+	case "escape":
+		t.emit("escaped", lockstep.EscapeSegment(strings.Join(arguments, " ")))
+	case "metrics":
+		t.emit("metrics", totals.grants.Load(), totals.failures.Load(), totals.releases.Load(), totals.losses.Load(),
+			totals.retries.Load(), totals.waited.Load()/1e6, totals.held.Load()/1e6)
+	case "step-clock":
+		clock.Step(millis(arguments[0]))
+		t.emit("stepped")
 	default:
 		log.Fatalf("unknown command %q", command)
 	}
 }
 
 func (t *task) acquire(name, mode, wait string, options ...lockstep.Option) {
-	if wait == "try" {
-		options = append(options, lockstep.Try())
-	} else if wait != "forever" {
-		options = append(options, lockstep.Wait(millis(wait)))
-	}
+	options = append(options, waitOptions(wait)...)
 	kind, argument, _ := strings.Cut(mode, ":")
 	if kind == "shared" {
 		options = append(options, lockstep.Shared())
@@ -109,30 +157,114 @@ func (t *task) acquire(name, mode, wait string, options ...lockstep.Option) {
 	}
 	var fence uint64
 	if err == nil {
-		fence, err = t.lock.Fence()
+		t.fence = t.lock.Fence
+		t.release = t.lock.Release
+		fence, err = t.fence()
 	}
-	switch {
-	case t.ctx.Err() != nil: // The cancel command reports it.
-	case errors.Is(err, lockstep.ErrBusy):
-		t.emit("busy", err)
-	case err != nil:
-		t.emit("error", err)
-	default:
-		t.emit("acquired", fence)
-		go t.notify(t.lock)
+	if t.reportAcquire(err, fence) {
+		go t.notify(t.lock.Context(), t.lock.ReleaseRequested())
 	}
 }
 
-func (t *task) notify(lock *lockstep.Lock) {
-	select {
-	case <-lock.RevokeRequested():
-		t.emit("revoke-requested")
-	case <-lock.Context().Done():
+func (t *task) acquireAll(wait string, names []string) {
+	set, err := t.client.AcquireAll(t.ctx, names, waitOptions(wait)...)
+	if err == nil {
+		t.fence = func() (uint64, error) { return set.FenceOf(names[0]) }
+		t.release = set.Release
 	}
-	<-lock.Context().Done()
-	if cause := context.Cause(lock.Context()); errors.Is(cause, lockstep.ErrLost) && !errors.Is(cause, lockstep.ErrClosed) {
+	fences := make([]any, len(names))
+	for i := 0; i < len(names) && err == nil; i++ {
+		fences[i], err = set.FenceOf(names[i])
+	}
+	if t.reportAcquire(err, fences...) {
+		go t.notify(set.Context(), nil)
+	}
+}
+
+func waitOptions(wait string) []lockstep.Option {
+	switch wait {
+	case "forever":
+		return nil
+	case "try":
+		return []lockstep.Option{lockstep.Try()}
+	default:
+		return []lockstep.Option{lockstep.Wait(millis(wait))}
+	}
+}
+
+// reportAcquire returns true if it has reported a grant.
+func (t *task) reportAcquire(err error, fences ...any) bool {
+	if t.ctx.Err() != nil {
+		return false // The cancel command reports it.
+	}
+	if errors.Is(err, lockstep.ErrBusy) {
+		t.emit("busy", err)
+	} else {
+		t.report("acquired", err, fences...)
+	}
+	return err == nil
+}
+
+// work holds a lock until the next command, which is its release.
+func (t *task) work(_ context.Context, lock *lockstep.Lock) error {
+	fence, err := lock.Fence()
+	if err == nil {
+		t.emit("acquired", fence)
+		<-t.commands
+	}
+	return err
+}
+
+func (t *task) notify(held context.Context, releaseRequested <-chan struct{}) {
+	select {
+	case <-releaseRequested:
+		t.emit("revoke-requested")
+	case <-held.Done():
+	}
+	<-held.Done()
+	if cause := context.Cause(held); errors.Is(cause, lockstep.ErrLost) && !errors.Is(cause, lockstep.ErrClosed) {
 		t.emit("lost", cause)
 	}
+}
+
+func (t *task) get(name string) {
+	info, err := t.client.Get(t.ctx, name)
+	words := []any{info.HolderCount, info.WaiterCount}
+	for _, holder := range info.Holders {
+		words = append(words, describe(holder))
+	}
+	t.report("lock", err, words...)
+}
+
+func (t *task) check(name, token, session string) {
+	info, err := t.client.Check(t.ctx, name, uint64(number(token)), session)
+	state := "stale"
+	if info.IsCurrent {
+		state = "current"
+	}
+	t.report("checked", err, state, info.LatestToken)
+}
+
+func (t *task) watch(batches iter.Seq2[lockstep.Batch, error]) {
+	for batch, err := range batches {
+		if err != nil && !errors.Is(err, lockstep.ErrClosed) && t.ctx.Err() == nil {
+			t.emit("error", err)
+		}
+		if batch.IsInitialState {
+			t.emit("reset")
+		}
+		for _, change := range batch.Changes {
+			if change.Held != nil {
+				t.emit("held", change.Name, describe(*change.Held))
+			} else {
+				t.emit("ended", change.Name, change.Ended)
+			}
+		}
+	}
+}
+
+func describe(holder lockstep.Holder) string {
+	return fmt.Sprintf("%d:%d:%s", holder.Fence, holder.Slot, holder.Value)
 }
 
 func (t *task) observe(name string) {
@@ -149,11 +281,11 @@ func (t *task) observe(name string) {
 	}
 }
 
-func (t *task) report(event string, err error) {
+func (t *task) report(event string, err error, words ...any) {
 	if err != nil {
-		t.emit("error", err)
+		t.emit("error", strings.ReplaceAll(err.Error(), "\n", "; "))
 	} else {
-		t.emit(event)
+		t.emit(event, words...)
 	}
 }
 

@@ -1,0 +1,181 @@
+// One acquire of a session, from its request to its release or cancel.
+
+package lockstep
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// The cluster rejects a request id that arrives after 64 others were skipped, so a burst of acquires takes turns.
+	// That also keeps it from starving the keep-alives of a process with little CPU time.
+	turnsMax = 48
+	// turnTimeout ends the turn of an acquire that was sent, because a queued one gets no reply.
+	turnTimeout = 20 * time.Millisecond
+)
+
+var (
+	errMaxHold   = errors.New("it reached its maximum hold time")
+	errHoldEnded = errors.New("it was revoked or has expired")
+)
+
+type claim struct {
+	session   *session
+	requestID uint64
+	lock      *Lock
+	// changes is the counter as of which the lock's state is known. It starts at the value before the acquire, so
+	// that a revoke that overtakes the grant's reply is noticed too.
+	changes      uint64
+	valueVersion atomic.Uint64
+}
+
+// acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation.
+func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
+	ctx, cancel := join(ctx, s.ctx)
+	defer cancel()
+	c := &claim{session: s}
+	grant, err := c.request(ctx, r)
+	if err == nil {
+		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)
+		c.lock.life.confirm = func() { c.confirm(r) }
+		c.lock.sendRelease = c.release
+		err = c.add()
+	}
+	if err == nil {
+		return c.lock, nil
+	}
+
+	if c.requestID == 0 || err == ErrBusy || reasonOf(err) == "STALE_REQUEST" {
+		s.client.unreserve(s)
+	} else {
+		s.client.spawn(func() { _ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil) })
+	}
+	if s.err() != nil {
+		return nil, errAcquireAgain
+	}
+	return nil, err
+}
+
+// request waits for a turn, numbers the claim, and polls for its grant.
+func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
+	s := c.session
+	select {
+	case s.turns <- struct{}{}:
+	case <-ctx.Done():
+		return nil, interrupted(ctx, nil)
+	}
+	endTurn := sync.OnceFunc(func() { <-s.turns })
+	var timer *time.Timer
+	r.onSend = func() {
+		timer = time.AfterFunc(turnTimeout, endTurn)
+		r.onSend = nil
+	}
+	defer func() {
+		if timer != nil {
+			timer.Stop()
+		}
+		endTurn()
+	}()
+
+	s.mu.Lock()
+	s.lastRequestID++
+	c.requestID = s.lastRequestID
+	c.changes = s.changes
+	s.mu.Unlock()
+	r.body["request_id"] = c.requestID
+	return poll(ctx, s.call, r)
+}
+
+// add registers the lock for the session's notifications, unless it has already ended.
+func (c *claim) add() error {
+	s := c.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := c.lock.Err()
+	if err == nil {
+		s.locks[c.requestID] = c
+	}
+	return err
+}
+
+// remove reports whether the lock was still registered. The caller then owns its reservation.
+func (c *claim) remove() bool {
+	s := c.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, isRegistered := s.locks[c.requestID]
+	delete(s.locks, c.requestID)
+	return isRegistered
+}
+
+// onEnded records that the cluster no longer has the hold. If its release has started, that is the likely cause.
+func (c *claim) onEnded() {
+	c.lock.lose(errHoldEnded)
+	if errors.Is(c.lock.Err(), ErrLost) && c.remove() {
+		c.session.client.unreserve(c.session)
+	}
+}
+
+// confirm repeats the acquire, whose reply has the rest of the maximum hold time. It is never executed twice.
+func (c *claim) confirm(acquire *request) {
+	grant, err := poll(c.lock.Context(), c.session.call, acquire)
+	if err == nil {
+		c.lock.update(grant)
+	} else if isEnded(err) {
+		c.onEnded()
+	}
+}
+
+func (c *claim) setValue(ctx context.Context, value string) error {
+	var reply struct {
+		Found bool `json:"found"`
+	}
+	body := fields{"request_id": c.requestID, "version": c.valueVersion.Add(1), "value": []byte(value)}
+	err := c.session.call(ctx, &request{method: methodSetValue, name: c.lock.name, body: body}, &reply)
+	if err == nil && !reply.Found {
+		c.onEnded()
+	}
+	return err
+}
+
+// release returns errHoldEnded if the hold had certainly ended before.
+func (c *claim) release() error {
+	ended := c.session.err()
+	if ended == errSessionEnded {
+		return errHoldEnded
+	}
+	if ended != nil || !c.remove() {
+		return nil
+	}
+	var reply struct {
+		Released bool `json:"released"`
+	}
+	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
+	err := c.drop(r, &reply)
+	// If this client has ended the session, its own close may have overtaken the release.
+	hasEnded := err == nil && !reply.Released || endsSession(err) && c.session.err() == errSessionEnded
+	if hasEnded && !r.mayHaveExecuted {
+		return errHoldEnded
+	}
+	return nil
+}
+
+// drop sends a release or cancel for as long as the session lives, so that no lock is left without an owner. It then
+// frees the claim's reservation.
+func (c *claim) drop(r *request, reply any) error {
+	s := c.session
+	defer s.client.unreserve(s)
+	r.body["request_id"] = c.requestID
+	for {
+		err := s.call(s.draining, r, reply)
+		if err == nil || s.err() != nil {
+			return err
+		}
+		s.client.transport.onRetry(s.ctx, r, err)
+		sleep(s.ctx, s.ttl/3)
+	}
+}

@@ -1,0 +1,33 @@
+// Package clock reads the monotonic clock and the wall clock together, and lets tests step the wall clock.
+package clock
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+var wallOffset atomic.Int64
+
+// An Instant is a time on both clocks.
+type Instant struct {
+	// Monotonic never jumps, but may stop while the machine is suspended.
+	Monotonic time.Time
+	// Wall keeps running during a suspend, but may jump.
+	Wall time.Time
+}
+
+// Now returns the current time.
+func Now() Instant {
+	now := time.Now()
+	return Instant{Monotonic: now, Wall: now.Round(0).Add(time.Duration(wallOffset.Load()))}
+}
+
+// Add returns a later instant.
+func (i Instant) Add(duration time.Duration) Instant {
+	return Instant{Monotonic: i.Monotonic.Add(duration), Wall: i.Wall.Add(duration)}
+}
+
+// Step moves the wall clock that [Now] reads. A forward step looks like a suspend.
+func Step(duration time.Duration) {
+	wallOffset.Add(int64(duration))
+}

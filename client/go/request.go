@@ -1,0 +1,199 @@
+// The API's methods, and one attempt at a request.
+
+package lockstep
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"lockstep/internal/clock"
+	"lockstep/internal/pool"
+)
+
+const (
+	// pollTimeout exceeds the 10 s for which a long poll or a watch can be silent.
+	pollTimeout = 15 * time.Second
+	// replyBytesMax has room for a session with 1,024 locks, or a lock with 128 values.
+	replyBytesMax = 4 << 20
+)
+
+var (
+	errNeedsTLS = errors.New("the proxy requires TLS")
+	errNotProxy = errors.New("the response is not from a Lockstep proxy; check the address and any load balancer")
+)
+
+type method struct {
+	name     string
+	priority pool.Priority
+	// marker is a part of every reply. A response without it comes from a load balancer, whatever its status.
+	marker string
+}
+
+var (
+	// Opening a session is urgent, so that its keep-alives find an open connection.
+	methodOpenSession  = method{"open-session", pool.Urgent, `"valid_ms"`}
+	methodKeepAlive    = method{"keep-alive", pool.Critical, `"valid_ms"`}
+	methodGetSession   = method{"get-session", pool.Urgent, `"claims"`}
+	methodCloseSession = method{"close-session", pool.Urgent, `"released"`}
+	methodAcquire      = method{"acquire", pool.Ordinary, `"outcome"`}
+	methodRelease      = method{"release", pool.Urgent, `"released"`}
+	methodCancel       = method{"cancel", pool.Urgent, `{}`}
+	methodSetValue     = method{"set-value", pool.Ordinary, `"found"`}
+	methodAcquireLease = method{"acquire-lease", pool.Ordinary, `"outcome"`}
+	methodRenewLease   = method{"renew-lease", pool.Critical, `"valid_ms"`}
+	methodReleaseLease = method{"release-lease", pool.Urgent, `"released"`}
+	methodGetLock      = method{"get-lock", pool.Ordinary, `"holders"`}
+	methodCheckToken   = method{"check-token", pool.Ordinary, `"current"`}
+	methodWatch        = method{name: "watch", priority: pool.Ordinary}
+)
+
+// fields is the JSON body of a request.
+type fields map[string]any
+
+// A request is one call, with the history of its attempts.
+type request struct {
+	method method
+	body   fields
+	// name is the lock or namespace, for logs.
+	name string
+	// isLongPoll means that the proxy may delay its response on purpose.
+	isLongPoll bool
+	// onSend, if set, is called when an attempt has a connection.
+	onSend func()
+
+	// sentAt is the time just before the last attempt, from which its reply's validity counts.
+	sentAt clock.Instant
+	// mayHaveExecuted means that the outcome of a failed attempt is unknown.
+	mayHaveExecuted bool
+	timeouts        int
+}
+
+// timeout limits the silence of the next attempt. It starts short, to leave a dead connection, and then grows, so that
+// a slow cluster can still answer.
+func (t *transport) timeout(r *request) time.Duration {
+	if r.isLongPoll {
+		return pollTimeout
+	}
+	limit := pollTimeout
+	if r.method == methodKeepAlive {
+		// This leaves time for another proxy, even behind a load balancer, where probes prove nothing.
+		limit = max(t.config.TTL/4, 400*time.Millisecond)
+	}
+	return min(t.silenceMax<<min(r.timeouts, 8), limit)
+}
+
+// attempt sends a request once, and passes a successful response to read.
+func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader) error) (pool.Route, error) {
+	connection, route, err := t.pool.Take(ctx, r.method.priority)
+	if err != nil {
+		return route, err
+	}
+	defer connection.Done()
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	post, err := t.newPost(ctx, route.URL(), r)
+	if err != nil {
+		return route, err
+	}
+	if r.onSend != nil {
+		r.onSend()
+	}
+
+	timeout := t.timeout(r)
+	silence := time.AfterFunc(timeout, func() { abort(pool.ErrSilent) })
+	defer silence.Stop()
+	r.sentAt = clock.Now()
+	response, err := connection.RoundTrip(post)
+	if err == nil {
+		defer response.Body.Close()
+		err = readResponse(response.StatusCode, timedReader{response.Body, silence, timeout}, read)
+	}
+	isTimedOut := context.Cause(ctx) == pool.ErrSilent
+	if isTimedOut {
+		r.timeouts++
+		connection.OnTimeout()
+	}
+	if err == nil {
+		return route, nil
+	}
+	if isTimedOut {
+		err = pool.ErrSilent
+	}
+	if reason := reasonOf(err); reason == "OUTCOME_UNKNOWN" || reason == "" && !errors.Is(err, pool.ErrNotSent) {
+		r.mayHaveExecuted = true
+	}
+	return route, err
+}
+
+func (t *transport) newPost(ctx context.Context, base string, r *request) (*http.Request, error) {
+	body, err := json.Marshal(r.body)
+	if err != nil {
+		return nil, err
+	}
+	post, err := http.NewRequestWithContext(ctx, http.MethodPost, base+"/v1/"+r.method.name, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	post.Header.Set("Content-Type", "application/json")
+	token, err := t.config.token()
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrDenied, err)
+	}
+	if token != "" {
+		post.Header.Set("Authorization", "Bearer "+token)
+	}
+	return post, nil
+}
+
+func readResponse(status int, body io.Reader, read func(io.Reader) error) error {
+	// An acquire without a grant gets 423, with the usual body.
+	if status == http.StatusOK || status == http.StatusLocked {
+		return read(body)
+	}
+	content, err := io.ReadAll(io.LimitReader(body, replyBytesMax))
+	if err != nil {
+		return err
+	}
+	// A load balancer's error may be JSON too, but a proxy's repeats the status and has an upper-case reason.
+	problem := &ServerError{}
+	if json.Unmarshal(content, problem) == nil && problem.Status == status && problem.Reason == strings.ToUpper(problem.Reason) {
+		return problem
+	}
+	if status == http.StatusBadRequest && bytes.Contains(content, []byte("HTTPS")) {
+		return errNeedsTLS
+	}
+	return &ServerError{Status: status}
+}
+
+// decode reads a reply of this method. reply may be nil.
+func (m method) decode(body io.Reader, reply any) error {
+	content, err := io.ReadAll(io.LimitReader(body, replyBytesMax))
+	if err != nil {
+		return err
+	}
+	if !bytes.Contains(content, []byte(m.marker)) || json.Unmarshal(content, cmp.Or[any](reply, &struct{}{})) != nil {
+		return errNotProxy
+	}
+	return nil
+}
+
+// A timedReader runs a timer only during each read, so that a slow consumer of a watch does not count as silence.
+type timedReader struct {
+	reader  io.Reader
+	timer   *time.Timer
+	timeout time.Duration
+}
+
+func (r timedReader) Read(buffer []byte) (int, error) {
+	r.timer.Reset(r.timeout)
+	defer r.timer.Stop()
+	return r.reader.Read(buffer)
+}
