@@ -15,6 +15,7 @@ BINARY = os.environ["LOCKSTEP_BINARY"]
 HOST = f"127.0.0.{2 + os.getpid() % 250}"
 NODES = ("node1", "node2", "node3")
 PROXIES = ("proxy1", "proxy2")
+PROXY_NAME = "locks.test"
 # The epoch is a fence's top 16 bits. This one puts fences above 2^62, where a double loses the low 10 bits.
 EPOCH = 20_000
 OWNER = "blocker-812"
@@ -64,8 +65,9 @@ class Cluster:
         return ",".join(self.addresses[server] for server in servers)
 
     def create(self):
-        for arguments in ("ca test", "ca other --dir other", "client ops", "client app", f"proxy edge --host {HOST}"):
+        for arguments in ("ca test", "ca other --dir other", "client ops", "client app"):
             self._run(f"cert {arguments}")
+        self._run(f"cert proxy edge --host {HOST},{PROXY_NAME}")
         # Only a restore sets the epoch, so start from the backup of an empty cluster.
         with self.development_server():
             self._run(f"snapshot save empty.backup --endpoints {self.addresses['dev']}")
@@ -163,6 +165,12 @@ class Cluster:
         """Stops servers for a block. Their connections stay open."""
         return paused(*(self.processes[server] for server in servers))
 
+    def publish(self, *addresses):
+        """Sets the addresses of `PROXY_NAME`. Returns the hosts file that has them."""
+        hosts = self.directory / "hosts"
+        hosts.write_text("".join(f"{address} {PROXY_NAME}\n" for address in addresses))
+        return hosts
+
     def operate(self, arguments, check=True):
         """Runs a command as the operator. Returns its output, or without `check` None if it fails."""
         return self._run(f"{arguments} {self._operator}", check)
@@ -178,6 +186,9 @@ class Cluster:
 
     def await_waiter(self, name):
         return wait_until(lambda: self.waiters(name), "no waiter is queued")[0]
+
+    def await_waiters(self, name, count):
+        wait_until(lambda: len(self.waiters(name)) == count, "some acquires are not queued", 60)
 
     def await_unused(self, name, timeout=20):
         wait_until(lambda: not self.waiters(name) and not self.holders(name), "a hold or wait remains", timeout)

@@ -9,11 +9,14 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
+
 from cluster import NODES, PROXIES, clean_environment
 
 LANGUAGES = ("go", "node", "java", "python", "rust")
 # These connect to the nodes. The others connect to proxies.
 NATIVE = ("python", "rust")
+HTTP = ("go", "node", "java", "reference")
 NOTIFICATIONS = ("lost", "revoke-requested")
 # Seconds to wait for an event that is due at once. Generous, because the machine may be busy.
 TIMEOUT = 20
@@ -21,9 +24,17 @@ TIMEOUT = 20
 Event = collections.namedtuple("Event", "kind text")
 
 
+def only(*languages):
+    """Limits a case to the languages that its rule applies to."""
+    return pytest.mark.parametrize("start", languages, indirect=True)
+
+
 class Worker:
-    def __init__(self, language, cluster, *, ttl=6, servers=None, proxies=PROXIES, **settings):
-        """`ttl` is in seconds. `settings` override `LOCKSTEP_*` variables, and None removes one."""
+    def __init__(self, language, cluster, *, ttl=6, servers=None, proxies=PROXIES, hosts=None, **settings):
+        """`ttl` is in seconds, and `hosts` replaces /etc/hosts for this worker.
+
+        `settings` override `LOCKSTEP_*` variables, and None removes one.
+        """
         self.language = language
         self.servers = servers or (NODES if language in NATIVE else proxies)
         settings = {
@@ -37,15 +48,19 @@ class Worker:
         self.log = cluster.directory / f"{language}-{time.monotonic_ns()}.log"
         self.transcript = []
         self._queues = {}
+        command = [Path(os.environ["LOCKSTEP_WORKERS"]) / f"{language}-worker"]
+        if hosts:
+            script = 'mount --bind "$0" /etc/hosts && RESOLV_MULTI=on exec "$1"'
+            command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, hosts, *command]
         with open(self.log, "w") as log:
             self.process = subprocess.Popen(
-                [Path(os.environ["LOCKSTEP_WORKERS"]) / f"{language}-worker"],
+                command,
                 cwd=cluster.directory,
                 env=clean_environment() | variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                text=True,
+                encoding="utf-8",
             )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()

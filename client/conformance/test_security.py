@@ -5,6 +5,8 @@ import shutil
 from cluster import wait_until
 from driver import NATIVE
 
+BOM = "\ufeff"
+
 
 def test_plaintext_needs_no_credentials(cluster, start, name):
     with cluster.development_server():
@@ -38,3 +40,25 @@ def test_token_file_is_read_again(cluster, start, name):
         return worker.ask(f"acquire b{next(ids)} {name} exclusive try", "acquired", "error").kind == "acquired"
 
     wait_until(is_accepted, "the new token is not used", 8)
+
+
+def test_concatenated_pem_files_are_read(cluster, start, name):
+    def read(path):
+        return (cluster.directory / path).read_text().strip()
+
+    def write(path, text):
+        (cluster.directory / path).write_bytes(text.encode())
+        return path
+
+    ours, other = read("certs/ca.crt"), read("other/ca.crt")
+    bundles = [
+        f"{BOM}{ours}\n{other}\n",
+        f"{BOM}{other}\n{BOM}{ours}\n".replace("\n", "\r\n"),
+        f"{ours}{other}",
+        f"{other}{BOM}{ours}",
+    ]
+    for i, bundle in enumerate(bundles):
+        start(TLS_CA=write(f"bundle{i}.crt", bundle)).acquire("a", f"{name}/{i}")
+    cert = write("marked.crt", BOM + read("certs/app.crt") + ours)
+    key = write("marked.key", BOM + read("certs/app.key"))
+    start(TOKEN_FILE=None, TLS_CERT=cert, TLS_KEY=key).acquire("a", name)
