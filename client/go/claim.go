@@ -5,17 +5,7 @@ package lockstep
 import (
 	"context"
 	"errors"
-	"sync"
 	"sync/atomic"
-	"time"
-)
-
-const (
-	// The cluster rejects a request id that arrives after 64 others were skipped, so a burst of acquires takes turns.
-	// That also keeps it from starving the keep-alives of a process with little CPU time.
-	turnsMax = 48
-	// turnTimeout ends the turn of an acquire that was sent, because a queued one gets no reply.
-	turnTimeout = 20 * time.Millisecond
 )
 
 var (
@@ -49,7 +39,7 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 		return c.lock, nil
 	}
 
-	if c.requestID == 0 || err == ErrBusy || reasonOf(err) == "STALE_REQUEST" {
+	if !r.isSent() || err == ErrBusy || reasonOf(err) == "STALE_REQUEST" {
 		s.client.unreserve(s)
 	} else {
 		s.client.spawn(func() { _ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil) })
@@ -60,34 +50,26 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	return nil, err
 }
 
-// request waits for a turn, numbers the claim, and polls for its grant.
+// request waits for a place in the window, numbers the claim, and polls for its grant.
 func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	s := c.session
-	select {
-	case s.turns <- struct{}{}:
-	case <-ctx.Done():
-		return nil, interrupted(ctx, nil)
+	if err := s.window.places.enter(ctx); err != nil {
+		return nil, err
 	}
-	endTurn := sync.OnceFunc(func() { <-s.turns })
-	var timer *time.Timer
-	r.onSend = func() {
-		timer = time.AfterFunc(turnTimeout, endTurn)
-		r.onSend = nil
-	}
-	defer func() {
-		if timer != nil {
-			timer.Stop()
-		}
-		endTurn()
-	}()
-
 	s.mu.Lock()
-	s.lastRequestID++
-	c.requestID = s.lastRequestID
 	c.changes = s.changes
 	s.mu.Unlock()
+	c.requestID = s.lastRequestID.Add(1)
 	r.body["request_id"] = c.requestID
-	return poll(ctx, s.call, r)
+	r.onSend = func() { s.window.onSend(c.requestID) }
+
+	grant, err := poll(ctx, s.call, r)
+	if r.isSent() {
+		s.window.onArrival(c.requestID)
+	} else {
+		s.window.places.leave()
+	}
+	return grant, err
 }
 
 // add registers the lock for the session's notifications, unless it has already ended.
@@ -171,7 +153,7 @@ func (c *claim) drop(r *request, reply any) error {
 	defer s.client.unreserve(s)
 	r.body["request_id"] = c.requestID
 	for {
-		err := s.call(s.draining, r, reply)
+		err := s.callToDrop(r, reply)
 		if err == nil || s.err() != nil {
 			return err
 		}

@@ -216,9 +216,17 @@ func (l *Lock) finishRelease(err error) {
 // reportAcquire reports the outcome of an acquire. It must be called before a lock is handed to the application.
 func (c *Client) reportAcquire(name string, startedAt time.Time, lock *Lock, err error) {
 	c.reporter.onAcquire(name, time.Since(startedAt), err)
-	if err == nil {
-		lock.takeReport = context.AfterFunc(lock.Context(), lock.reportEnd)
+	if err != nil {
+		return
 	}
+	held := lock.Context()
+	if lock.claim == nil {
+		// A lease outlives its client, but its reports do not.
+		var cancel context.CancelFunc
+		held, cancel = join(held, c.open)
+		context.AfterFunc(held, cancel)
+	}
+	lock.takeReport = context.AfterFunc(held, lock.reportEnd)
 }
 
 func (l *Lock) reportEnd() {
@@ -230,5 +238,8 @@ func (l *Lock) reportEnd() {
 
 func (l *Lock) reportLoss(err error) {
 	l.client.reporter.onLoss(l.name, err)
-	l.client.logger.Warn("lockstep: lock lost", "name", l.name, "fence", l.fence, "error", err)
+	// A lease may have been left to expire, or passed to another process.
+	if l.claim != nil {
+		l.client.logger.Warn("lockstep: lock lost", "name", l.name, "fence", l.fence, "error", err)
+	}
 }

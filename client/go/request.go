@@ -66,7 +66,7 @@ type request struct {
 	name string
 	// isLongPoll means that the proxy may delay its response on purpose.
 	isLongPoll bool
-	// onSend, if set, is called when an attempt has a connection.
+	// onSend, if set, is called before the request is sent for the first time.
 	onSend func()
 
 	// sentAt is the time just before the last attempt, from which its reply's validity counts.
@@ -75,6 +75,8 @@ type request struct {
 	mayHaveExecuted bool
 	timeouts        int
 }
+
+func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }
 
 // timeout limits the silence of the next attempt. It starts short, to leave a dead connection, and then grows, so that
 // a slow cluster can still answer.
@@ -103,12 +105,14 @@ func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader
 	if err != nil {
 		return route, err
 	}
-	if r.onSend != nil {
+	if r.onSend != nil && !r.isSent() {
 		r.onSend()
 	}
 
 	timeout := t.timeout(r)
-	silence := time.AfterFunc(timeout, func() { abort(pool.ErrSilent) })
+	onSilence := func() { abort(pool.ErrSilent) }
+	defer connection.AfterSilence(onSilence)()
+	silence := time.AfterFunc(timeout, onSilence)
 	defer silence.Stop()
 	r.sentAt = clock.Now()
 	response, err := connection.RoundTrip(post)

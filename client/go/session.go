@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -17,10 +18,12 @@ type session struct {
 	client    *Client
 	namespace string
 	// handle is a secret, and id is public.
-	handle, id string
-	ttl        time.Duration
-	// turns has an element for each acquire that may be in transit.
-	turns chan struct{}
+	handle, id    string
+	ttl           time.Duration
+	lastRequestID atomic.Uint64
+	// window limits the acquires in transit, and drops limits the releases and cancels.
+	window *window
+	drops  semaphore
 	// renewed signals a successful keep-alive.
 	renewed chan struct{}
 	// draining ends with the session, or a little later if the cluster ended it. Each release that is in flight can
@@ -32,8 +35,7 @@ type session struct {
 	claims int
 	usedAt time.Time
 
-	mu            sync.Mutex
-	lastRequestID uint64
+	mu sync.Mutex
 	// changes is the latest change counter. The cluster increments it when it revokes a lock or asks for its release.
 	changes uint64
 	locks   map[uint64]*claim
@@ -62,12 +64,13 @@ func (c *Client) openSession(ctx context.Context, namespace string) (*session, e
 		handle:    reply.Session,
 		id:        reply.ID,
 		ttl:       ttl,
-		turns:     make(chan struct{}, turnsMax),
+		drops:     make(semaphore, transitMax),
 		renewed:   make(chan struct{}, 1),
 		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},
 	}
 	s.draining, s.endDraining = context.WithCancel(c.open)
+	s.window = newWindow(s.barrier)
 	s.confirm = s.renew
 	s.extend(r.sentAt, reply.validity)
 	return s, nil
@@ -81,6 +84,21 @@ func (s *session) call(ctx context.Context, r *request, reply any) error {
 		s.end(errSessionEnded)
 	}
 	return err
+}
+
+// callToDrop sends a release or cancel. A burst of them takes turns, so that it does not delay a keep-alive.
+func (s *session) callToDrop(r *request, reply any) error {
+	if err := s.drops.enter(s.draining); err != nil {
+		return err
+	}
+	defer s.drops.leave()
+	return s.call(s.draining, r, reply)
+}
+
+// barrier cancels an unused request id. That goes through the log like an acquire, and changes no lock.
+func (s *session) barrier() {
+	body := fields{"request_id": s.lastRequestID.Add(1)}
+	_ = s.callToDrop(&request{method: methodCancel, name: s.namespace, body: body}, nil)
 }
 
 // keepAlive renews the session until it ends or is idle.

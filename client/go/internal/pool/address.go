@@ -1,10 +1,11 @@
-// One address of a proxy, and the monitor that closes its silent and idle connections.
+// One address of a proxy, and the monitor that drops its silent and idle connections.
 
 package pool
 
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -27,7 +28,9 @@ type address struct {
 	ordinary, urgent *lane
 	// callsPerConnection is the capacity of the latest connection, and so the expected capacity of the next.
 	callsPerConnection int
-	isMonitored        bool
+	// http1 is shared by all HTTP/1.1 connections. A busy one cannot carry a probe, and a cancelled call closes its own.
+	http1       activity
+	isMonitored bool
 }
 
 func newAddress(pool *Pool, proxy *proxy, ip string) *address {
@@ -51,7 +54,7 @@ func (a *address) take(ctx context.Context, priority Priority) (*Connection, err
 	return a.urgent.take(ctx, priority)
 }
 
-// startMonitor runs the monitor for as long as the address has connections or dials.
+// startMonitor runs the monitor for as long as the address has connections, dials or unanswered requests.
 func (a *address) startMonitor() {
 	if a.isMonitored {
 		return
@@ -78,13 +81,16 @@ func (a *address) tick() bool {
 		return false
 	}
 
-	a.checkSilence()
+	a.checkHTTP1()
 	for _, c := range a.connections() {
-		if c.calls == 0 && (!c.isUsable() || time.Since(c.usedAt) >= idleTimeout) {
+		if c.isMultiplexed() {
+			a.checkHTTP2(c)
+		}
+		if c.calls == 0 && (c.isFinished() || time.Since(c.usedAt) >= idleTimeout) {
 			c.close()
 		}
 	}
-	isNeeded := false
+	isNeeded := a.http1.isAwaited.Load()
 	for _, lane := range a.lanes() {
 		lane.checkStall()
 		isNeeded = isNeeded || len(lane.connections) > 0 || lane.dials > 0
@@ -93,41 +99,40 @@ func (a *address) tick() bool {
 	return isNeeded
 }
 
-// checkSilence probes quiet connections, and drops those that stay quiet. A busy HTTP/1.1 connection cannot carry a
-// probe, so any response from its address counts for it.
-func (a *address) checkSilence() {
-	connections := a.connections()
-	isAddressHeard := false
-	for _, c := range connections {
-		if c.socket.hasRead.Swap(false) {
-			isAddressHeard = true
-			c.quietTicks = 0
-		} else if c.calls > 0 || c.socket.isAwaited.Load() {
-			c.quietTicks++
-		}
-	}
-
-	var needsProbe, isSilent bool
-	for _, c := range connections {
-		switch {
-		case !c.isMultiplexed() && isAddressHeard:
-			c.quietTicks = 0
-		case c.quietTicks >= silenceTicks:
-			c.isSilent.Store(true)
-			c.close()
-			isSilent = true
-		case c.quietTicks == probeTicks && c.isMultiplexed():
-			go c.probe(a.pool.open)
-		case c.quietTicks == probeTicks:
-			needsProbe = true
-		}
-	}
-	if isSilent {
-		a.closeIdle()
-		a.leave()
-	} else if needsProbe {
+func (a *address) checkHTTP1() {
+	busy := slices.DeleteFunc(a.connections(), func(c *Connection) bool { return c.isMultiplexed() || c.calls == 0 })
+	a.http1.tick(len(busy) > 0)
+	switch a.http1.quietTicks {
+	case probeTicks:
 		go a.probe()
+	case silenceTicks:
+		a.http1.isAwaited.Store(false)
+		a.http1.quietTicks = 0
+		a.onSilence(busy...)
 	}
+}
+
+func (a *address) checkHTTP2(c *Connection) {
+	isHeard := c.socket.tick(c.calls > 0)
+	switch {
+	case c.isDropped():
+		if isHeard {
+			c.markResponsive()
+			c.lane.offer(c)
+		}
+	case c.socket.quietTicks == probeTicks:
+		go c.probe(a.pool.open)
+	case c.socket.quietTicks == silenceTicks:
+		a.onSilence(c)
+	}
+}
+
+func (a *address) onSilence(silent ...*Connection) {
+	for _, c := range silent {
+		c.drop()
+	}
+	a.dropIdle()
+	a.leave()
 }
 
 // probe asks for a response on any urgent connection.
@@ -140,11 +145,11 @@ func (a *address) probe() {
 	}
 }
 
-// closeIdle follows a silent connection, because the idle ones have probably died with it.
-func (a *address) closeIdle() {
+// dropIdle follows a silent connection, because the idle ones have probably died with it.
+func (a *address) dropIdle() {
 	for _, c := range a.connections() {
-		if c.calls == 0 {
-			c.close()
+		if c.calls == 0 && !c.isDropped() {
+			c.drop()
 		}
 	}
 }
@@ -152,4 +157,25 @@ func (a *address) closeIdle() {
 // leave moves on even if no call is left to report the failure, because all callers have short deadlines.
 func (a *address) leave() {
 	a.pool.leave(Route{a.proxy, a})
+}
+
+// An activity measures how long one or more sockets have owed a response.
+type activity struct {
+	// hasRead means that data has arrived since the last tick.
+	hasRead atomic.Bool
+	// isAwaited means that no data has arrived since the last request, even if its caller has given up.
+	isAwaited atomic.Bool
+	// The pool's mutex guards quietTicks.
+	quietTicks int
+}
+
+// tick reports whether data has arrived.
+func (a *activity) tick(hasCalls bool) bool {
+	isHeard := a.hasRead.Swap(false)
+	if !isHeard && (hasCalls || a.isAwaited.Load()) {
+		a.quietTicks++
+	} else {
+		a.quietTicks = 0
+	}
+	return isHeard
 }

@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"slices"
@@ -16,6 +17,9 @@ import (
 
 // streamsMax leaves room for probes and unconfirmed resets within the 100 streams that common load balancers allow.
 const streamsMax = 90
+
+// probeBytesMax has room for a load balancer's error page.
+const probeBytesMax = 64 << 10
 
 // ErrNotSent means that a connection takes no more requests, and that this one was not executed.
 var ErrNotSent = errors.New("the proxy is closing the connection")
@@ -29,13 +33,15 @@ type Connection struct {
 	callsMax  int
 	// isRetired means that the connection gets no new calls, and closes after its last one.
 	isRetired atomic.Bool
-	// isSilent means that the monitor has closed the connection.
-	isSilent atomic.Bool
 
 	// The pool's mutex guards these.
-	calls      int
-	usedAt     time.Time
-	quietTicks int
+	calls  int
+	usedAt time.Time
+	// responsive ends when the connection goes silent, and is replaced if it responds after all.
+	responsive    context.Context
+	endResponsive context.CancelFunc
+	// needsSuccessor means that the lane's next new connection retires this one.
+	needsSuccessor bool
 }
 
 func connect(l *lane) (*Connection, error) {
@@ -47,7 +53,7 @@ func connect(l *lane) (*Connection, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Connection{lane: l, socket: &socket{Conn: tcp}, callsMax: 1}
+	c := &Connection{lane: l, socket: &socket{Conn: tcp, activity: &a.http1}, callsMax: 1}
 	if a.proxy.url.Scheme == "http" {
 		c.transport = newTransport(c.socket)
 	} else if err := c.handshake(ctx); err != nil {
@@ -55,6 +61,7 @@ func connect(l *lane) (*Connection, error) {
 		return nil, err
 	}
 	c.usedAt = time.Now()
+	c.markResponsive()
 	return c, nil
 }
 
@@ -72,6 +79,7 @@ func (c *Connection) handshake(ctx context.Context) error {
 		return nil
 	}
 	c.callsMax = streamsMax
+	c.socket.activity = &activity{}
 	// The transport shares a connection only after a first request has set it up.
 	return c.probe(ctx)
 }
@@ -107,20 +115,47 @@ func (c *Connection) RoundTrip(request *http.Request) (*http.Response, error) {
 	if !c.isMultiplexed() || request.Context().Err() == nil {
 		c.isRetired.Store(true)
 	}
-	if c.isSilent.Load() && !errors.Is(err, ErrNotSent) {
-		return nil, ErrSilent
+	if errors.Is(err, net.ErrClosed) {
+		return nil, ErrSilent // The monitor has closed the socket.
 	}
 	return nil, err
 }
 
-// OnTimeout records that a call got no response. A new connection may take another path, or reach another proxy behind
-// a load balancer.
+// AfterSilence calls abort if the connection goes silent before stop is called.
+func (c *Connection) AfterSilence(abort func()) (stop func() bool) {
+	mu := &c.lane.address.pool.mu
+	mu.Lock()
+	defer mu.Unlock()
+	return context.AfterFunc(c.responsive, abort)
+}
+
+// OnTimeout records that a call got no response.
 func (c *Connection) OnTimeout() {
 	a := c.lane.address
 	a.pool.mu.Lock()
 	defer a.pool.mu.Unlock()
-	c.isRetired.Store(true)
-	a.closeIdle()
+	if c.isMultiplexed() {
+		// Even if probes succeed, a new connection may reach a better proxy behind a load balancer.
+		c.needsSuccessor = true
+	} else {
+		a.dropIdle()
+	}
+}
+
+// drop aborts the connection's calls, and gives it no more. An HTTP/2 connection stays open until it has a successor,
+// and is used again if it answers a probe first: an overloaded proxy may need longer for a handshake than a TTL allows.
+func (c *Connection) drop() {
+	c.endResponsive()
+	if !c.isMultiplexed() {
+		c.close()
+	} else if c.socket.quietTicks < probeTicks {
+		go c.probe(c.lane.address.pool.open)
+	}
+}
+
+func (c *Connection) markResponsive() {
+	c.responsive, c.endResponsive = context.WithCancel(context.Background())
+	c.needsSuccessor = false
 }
 
 // Done ends a call, whose response must be closed.
@@ -134,7 +169,7 @@ func (c *Connection) Done() {
 }
 
 func (c *Connection) probe(ctx context.Context) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodHead, c.lane.address.proxy.base+"/livez", nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.lane.address.proxy.base+"/livez", nil)
 	if err != nil {
 		return err
 	}
@@ -142,14 +177,18 @@ func (c *Connection) probe(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return response.Body.Close()
+	defer response.Body.Close()
+	_, err = io.Copy(io.Discard, io.LimitReader(response.Body, probeBytesMax))
+	return err
 }
 
 func (c *Connection) isMultiplexed() bool { return c.callsMax > 1 }
 
-func (c *Connection) isUsable() bool { return !c.isRetired.Load() && !c.socket.isClosed.Load() }
+func (c *Connection) isDropped() bool { return c.responsive.Err() != nil }
 
-func (c *Connection) hasRoom() bool { return c.calls < c.callsMax && c.isUsable() }
+func (c *Connection) isFinished() bool { return c.isRetired.Load() || c.socket.isClosed.Load() }
+
+func (c *Connection) hasRoom() bool { return c.calls < c.callsMax && !c.isFinished() && !c.isDropped() }
 
 // close fails the connection's calls, and ends the transport's goroutines. It does not block.
 func (c *Connection) close() {
@@ -160,11 +199,8 @@ func (c *Connection) close() {
 // A socket records its activity for the monitor.
 type socket struct {
 	net.Conn
-	// hasRead means that data has arrived since the monitor's last tick.
-	hasRead atomic.Bool
-	// isAwaited means that no data has arrived since the last request, even if its caller has given up.
-	isAwaited atomic.Bool
-	isClosed  atomic.Bool
+	*activity
+	isClosed atomic.Bool
 }
 
 func (s *socket) Read(buffer []byte) (int, error) {

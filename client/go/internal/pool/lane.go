@@ -33,6 +33,9 @@ func (l *lane) take(ctx context.Context, priority Priority) (*Connection, error)
 	for _, c := range l.connections {
 		if c.hasRoom() {
 			c.calls++
+			if c.needsSuccessor && l.dials == 0 && time.Since(l.dialedAt) > l.address.pool.silenceMax {
+				l.startDial()
+			}
 			mu.Unlock()
 			return c, nil
 		}
@@ -98,11 +101,15 @@ func (l *lane) grow() {
 		if isCovered && !isOverdue {
 			return
 		}
-		l.dials++
-		l.dialedAt = time.Now()
-		l.address.startMonitor()
-		go l.dial()
+		l.startDial()
 	}
+}
+
+func (l *lane) startDial() {
+	l.dials++
+	l.dialedAt = time.Now()
+	l.address.startMonitor()
+	go l.dial()
 }
 
 func (l *lane) dial() {
@@ -119,6 +126,11 @@ func (l *lane) dial() {
 		c.close()
 		l.fail(pool.open.Err())
 	default:
+		for _, old := range l.connections {
+			if old.needsSuccessor || old.isDropped() {
+				old.isRetired.Store(true)
+			}
+		}
 		l.address.callsPerConnection = c.callsMax
 		l.connections = append(l.connections, c)
 		l.offer(c)
