@@ -5,10 +5,13 @@ package lockstep_test
 import (
 	"context"
 	"errors"
+	"expvar"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 	"time"
 
@@ -182,4 +185,113 @@ func ExampleEscapeSegment() {
 	// Output:
 	// /ls/shop/users/a%2Fb%20%C3%A9
 	// /ls/shop/users/%
+}
+
+func ExampleClient_DoAll() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	names := []string{"/ls/bank/accounts/7", "/ls/bank/accounts/3"}
+	err = client.DoAll(ctx, names, func(ctx context.Context, locks *lockstep.LockSet) error {
+		fence, err := locks.FenceOf("/ls/bank/accounts/7") // Fails once any of them is lost.
+		if err != nil {
+			return err
+		}
+		return write(ctx, fence)
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Output: wrote with a fence: true
+}
+
+func ExampleClient_WatchPrefix() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	if _, err := client.Acquire(ctx, "/ls/shop/workers/1", lockstep.Value("10.0.0.1:80")); err != nil {
+		log.Fatal(err)
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	setBackends := func(addresses []string) {
+		fmt.Println(addresses)
+		stop()
+	}
+
+	addresses := map[string]string{}
+	for batch, err := range client.WatchPrefix(ctx, "/ls/shop/workers") {
+		if err != nil {
+			log.Println("stopped watching:", err)
+			break
+		}
+		if batch.IsInitialState {
+			clear(addresses)
+		}
+		for _, change := range batch.Changes {
+			if change.Held != nil {
+				addresses[change.HoldID] = change.Held.Value
+			} else {
+				delete(addresses, change.HoldID)
+			}
+		}
+		setBackends(slices.Collect(maps.Values(addresses)))
+	}
+	// Output: [10.0.0.1:80]
+}
+
+func ExampleClient_Check() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	lock, err := client.Acquire(ctx, "/ls/shop/catalog", lockstep.Shared())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer lock.Release(ctx)
+	token, err := lock.Token()
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	// In any process:
+	info, err := client.Check(ctx, "/ls/shop/catalog", token, lock.Session())
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(info.IsCurrent)
+	// Output: true
+}
+
+func ExampleListener() {
+	metrics := expvar.NewMap("lockstep")
+	client, err := lockstep.New(lockstep.Config{Listener: lockstep.Listener{
+		OnAcquire: func(_ string, waited time.Duration, _ error) { metrics.AddFloat("wait_seconds", waited.Seconds()) },
+		OnRelease: func(_ string, held time.Duration) { metrics.AddFloat("hold_seconds", held.Seconds()) },
+		OnLoss:    func(string, error) { metrics.Add("losses", 1) },
+		OnRetry:   func(string, error) { metrics.Add("retries", 1) },
+	}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	_, err = client.Acquire(context.Background(), "/ls/shop/import")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(metrics.Get("wait_seconds") != nil)
+	// Output: true
 }
