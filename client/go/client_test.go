@@ -25,6 +25,10 @@ var (
 )
 
 func TestMain(m *testing.M) {
+	if os.Getenv(burstVariable) != "" {
+		runBurst()
+		return
+	}
 	var err error
 	if server, err = locksteptest.Start(); err != nil {
 		log.Fatal(err)
@@ -70,6 +74,15 @@ func receive[T any](t *testing.T, channel <-chan T) T {
 	case <-time.After(20 * time.Second):
 		t.Fatal("timed out")
 		panic("unreachable")
+	}
+}
+
+func eventually(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(20 * time.Second); !condition(); time.Sleep(20 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("timed out waiting until", what)
+		}
 	}
 }
 
@@ -255,6 +268,12 @@ func TestInvalidArgumentsStateWhatIsValid(t *testing.T) {
 		"(INVALID)":           errorOf(client.Acquire(background, name+"//a")),
 		"between 1 and 65535": errorOf(client.Acquire(background, name, lockstep.Semaphore(0))),
 		"between 1s and 24h":  errorOf(client.AcquireLease(background, name, 30)),
+		"at least one":        errorOf(client.AcquireAll(background, nil)),
+		"a single lock":       errorOf(client.AcquireAll(background, []string{name, name + "2"}, lockstep.MinHold(time.Hour))),
+		"not in this set":     errorOf(must(client.AcquireAll(background, []string{name + "/set"})).FenceOf(name)),
+		"between 0 and 1024":  must(client.Acquire(background, name+"/lock")).SetValue(background, strings.Repeat("a", 1025)),
+		"cannot change":       must(client.AcquireLease(background, name+"/lease", time.Minute)).SetValue(background, "a"),
+		"must be positive":    create(lockstep.Config{CallTimeout: -1}),
 		"between 1s and 1m":   create(lockstep.Config{TTL: 10}),
 		"https://HOST:PORT":   create(lockstep.Config{Proxies: []string{"grpc://a:1"}}),
 		"token to a:1":        create(lockstep.Config{Proxies: []string{"a:1"}, Token: "secret"}),

@@ -6,7 +6,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -75,18 +74,7 @@ func TestOnlyCredentialsThatHaveWorkedAreRetried(t *testing.T) {
 
 func TestMissingCANamesTheSetting(t *testing.T) {
 	t.Parallel()
-	directory := t.TempDir()
-	must(command(directory, "cert ca test").Output())
-	must(command(directory, "cert proxy edge --host 127.0.0.1").Output())
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	address := listener.Addr().String()
-	listener.Close()
-	proxy := command(directory, "proxy --endpoints 127.0.0.1:1 --listen "+address+
-		" --tls-ca certs/ca.crt --tls-cert certs/edge.crt --tls-key certs/edge.key")
-	expect(t, proxy.Start(), nil)
-	defer proxy.Wait()
-	defer proxy.Process.Kill()
-
+	address := startSecured(t).Proxies[0]
 	for _, scheme := range []string{"", "https://"} {
 		client := connect(t, scheme+address)
 		err := receive(t, start(func() error { return errorOf(client.Acquire(background, "/ls/test/a")) }))
@@ -94,5 +82,27 @@ func TestMissingCANamesTheSetting(t *testing.T) {
 		if !strings.Contains(err.Error(), "set LOCKSTEP_TLS_CA") {
 			t.Errorf("got %v, want the name of the setting", err)
 		}
+	}
+}
+
+func TestRejectedClientCertificateIsDenied(t *testing.T) {
+	t.Parallel()
+	config, directory := startSecured(t), t.TempDir()
+	must(command(directory, "cert ca other").Output())
+	must(command(directory, "cert client app").Output())
+	config.CertFile = directory + "/certs/app.crt"
+	config.KeyFile = directory + "/certs/app.key"
+	expect(t, receive(t, start(func() error { return errorOf(open(t, config).Acquire(background, "/ls/test/a")) })), lockstep.ErrDenied)
+}
+
+func TestBundleWithAnUnreadableCertificateIsRejected(t *testing.T) {
+	t.Parallel()
+	directory := t.TempDir()
+	must(command(directory, "cert ca test").Output())
+	good := string(must(os.ReadFile(directory + "/certs/ca.crt")))
+	for _, body := range []string{"AAAA", "not base64!"} {
+		bundle := good + "-----BEGIN CERTIFICATE-----\n" + body + "\n-----END CERTIFICATE-----\n"
+		expect(t, os.WriteFile(directory+"/bundle", []byte(bundle), 0o600), nil)
+		expect(t, errorOf(lockstep.New(lockstep.Config{CAFile: directory + "/bundle", IgnoreEnvironment: true})), lockstep.ErrInvalid)
 	}
 }

@@ -8,3 +8,21 @@ func (c *Client) EndRotationGrace() {
 	defer c.transport.mu.Unlock()
 	c.transport.rejectedAt = c.transport.rejectedAt.Add(-rotationGrace)
 }
+
+// AgeSessions makes the client's sessions look unused for as long as the idle timeout.
+func (c *Client) AgeSessions() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range c.namespaces {
+		for _, s := range n.sessions {
+			s.usedAt = s.usedAt.Add(-sessionIdleTimeout)
+		}
+	}
+}
+
+// NamespaceCount returns the number of namespaces for which the client has state.
+func (c *Client) NamespaceCount() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.namespaces)
+}

@@ -35,6 +35,10 @@ func relay(t *testing.T, onResponse func(ctx context.Context, method string) err
 func connect(t *testing.T, proxies ...string) *lockstep.Client {
 	config := server.Config()
 	config.Proxies = proxies
+	return open(t, config)
+}
+
+func open(t *testing.T, config lockstep.Config) *lockstep.Client {
 	client := must(lockstep.New(config))
 	t.Cleanup(func() { client.Close() })
 	return client
@@ -52,9 +56,11 @@ func TestOutageBoundsEveryTimedCall(t *testing.T) {
 	standby := start(func() error { return errorOf(client.Acquire(background, name)) })
 	try := start(func() error { return errorOf(client.Acquire(background, name, lockstep.Try())) })
 	wait := start(func() error { return errorOf(client.Acquire(background, name, lockstep.Wait(time.Second))) })
+	get := start(func() error { return errorOf(client.Get(background, name)) })
 	expect(t, errorOf(client.Acquire(ctx, name, lockstep.Try())), context.DeadlineExceeded)
 	expect(t, receive(t, wait), lockstep.ErrUnavailable)
 	expect(t, receive(t, try), lockstep.ErrUnavailable)
+	expect(t, receive(t, get), lockstep.ErrUnavailable)
 	receive(t, lock.Context().Done())
 
 	resume()
