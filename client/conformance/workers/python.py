@@ -12,15 +12,54 @@ def emit(*words):
     print(*words, flush=True)
 
 
+def describe(holder):
+    return f"{holder.fence}:{holder.slot}:{holder.value.decode()}"
+
+
+def timeout_of(wait):
+    return None if wait == "forever" else 0 if wait == "try" else int(wait) / 1000
+
+
+class Metrics(lockstep.Listener):
+    """Any thread may call a listener, and appending to a list is atomic."""
+
+    def __init__(self):
+        self.grants = []
+        self.failures = []
+        self.releases = []
+        self.losses = []
+        self.retries = []
+
+    def on_acquire(self, name, waited, error):
+        (self.failures if error else self.grants).append(waited)
+
+    def on_release(self, name, held):
+        self.releases.append(held)
+
+    def on_loss(self, name, error):
+        self.losses.append(name)
+
+    def on_retry(self, operation, error):
+        self.retries.append(operation)
+
+    def totals(self):
+        counts = map(len, (self.grants, self.failures, self.releases, self.losses, self.retries))
+        return *counts, int(sum(self.grants + self.failures) * 1000), int(sum(self.releases) * 1000)
+
+
 class Worker:
-    def __init__(self, client):
+    def __init__(self, client, metrics):
         self.client = client
+        self.metrics = metrics
         self.tasks = {}
         self.holds = {}
+        # By ID, the first name of an `acquire-all`, and the event that ends the work of a `run`.
+        self.first_names = {}
+        self.work_ends = {}
 
     async def acquire(self, id, name, mode, wait, value=""):
         kind, _, number = mode.partition(":")
-        timeout = None if wait == "forever" else 0 if wait == "try" else int(wait) / 1000
+        timeout = timeout_of(wait)
         if kind == "semaphore":
             lock = self.client.semaphore(name, int(number), timeout=timeout)
         else:
@@ -28,10 +67,36 @@ class Worker:
         hold = self.holds[id] = await (lock.lease(int(number) / 1000) if kind == "lease" else lock.acquire())
         emit("acquired", id, hold.fence)
         if kind != "lease":
-            if await hold.wait_release_requested():
-                emit("revoke-requested", id)
-            await hold.wait_lost()
-            emit("lost", id, "the lock was lost")
+            await self.notify(id, hold)
+
+    async def acquire_all(self, id, wait, names):
+        hold = self.holds[id] = await self.client.lock(*names, timeout=timeout_of(wait)).acquire()
+        self.first_names[id] = names[0]
+        emit("acquired", id, *map(hold.fence_of, names))
+        await self.notify(id, hold)
+
+    async def notify(self, id, hold):
+        if await hold.wait_release_requested():
+            emit("revoke-requested", id)
+        await hold.wait_lost()
+        emit("lost", id, "the lock was lost")
+
+    async def run(self, id, name):
+        self.work_ends[id] = asyncio.Event()
+        async with self.client.lock(name) as hold:
+            emit("acquired", id, hold.fence)
+            await self.work_ends[id].wait()
+        emit("released", id)
+
+    async def watch(self, id, name, is_prefix):
+        async for batch in self.client.watch(name, prefix=is_prefix):
+            if batch.is_initial_state:
+                emit("reset", id)
+            for change in batch.changes:
+                if isinstance(change, lockstep.Held):
+                    emit("held", id, change.name, describe(change))
+                else:
+                    emit("ended", id, change.name, change.reason)
 
     async def stop_task(self, id):
         self.tasks[id].cancel()
@@ -43,6 +108,10 @@ class Worker:
                 await self.acquire(id, name, mode, wait)
             case "campaign", name, value:
                 await self.acquire(id, name, "exclusive", "forever", value)
+            case "acquire-all", wait, *names:
+                await self.acquire_all(id, wait, names)
+            case "run", name:
+                await self.run(id, name)
             case ("cancel",):
                 await self.stop_task(id)
                 if id in self.holds:
@@ -50,13 +119,16 @@ class Worker:
                         await self.holds.pop(id).release()
                 emit("cancelled", id)
             case ("fence",):
+                hold = self.holds[id]
                 try:
-                    emit("fence", id, self.holds[id].fence)
+                    emit("fence", id, hold.fence_of(self.first_names[id]) if id in self.first_names else hold.fence)
                 except lockstep.LockLostError:
                     emit("fence", id, "none")
             case "renew", ttl_ms:
                 await self.holds[id].renew(int(ttl_ms) / 1000)
                 emit("renewed", id)
+            case ("release",) if id in self.work_ends:
+                self.work_ends[id].set()
             case ("release",):
                 await self.stop_task(id)
                 await self.holds.pop(id).release()
@@ -64,6 +136,23 @@ class Worker:
             case "observe", name:
                 async for leader in self.client.observe(name):
                     emit("leader", id, leader.value.decode() if leader else "-")
+            case "watch" | "watch-prefix", name:
+                await self.watch(id, name, command == "watch-prefix")
+            case ("token",):
+                emit("token", id, self.holds[id].token, self.holds[id].session)
+            case "set-value", value:
+                await self.holds[id].set_value(value)
+                emit("value-set", id)
+            case "get", name:
+                lock = await self.client.get(name)
+                emit("lock", id, lock.holder_count, lock.waiter_count, *map(describe, lock.holders))
+            case "check", name, token, *session:
+                info = await self.client.check(name, int(token), *session)
+                emit("checked", id, "current" if info.is_current else "stale", info.latest_token)
+            case "escape", *text:
+                emit("escaped", id, lockstep.escape_segment("".join(text)))
+            case ("metrics",):
+                emit("metrics", id, *self.metrics.totals())
             case _:
                 sys.exit(f"unknown command: {command}")
 
@@ -72,13 +161,14 @@ class Worker:
             await self.execute(command, id, *arguments)
         except lockstep.LockBusyError as error:
             emit("busy", id, error)
-        except lockstep.LockstepError as error:
+        except (lockstep.LockstepError, TypeError) as error:
             emit("error", id, error)
 
 
 async def main():
-    async with lockstep.AsyncClient(ttl=int(os.environ["LOCKSTEP_TTL_MS"]) / 1000) as client:
-        worker = Worker(client)
+    metrics = Metrics()
+    async with lockstep.AsyncClient(ttl=int(os.environ["LOCKSTEP_TTL_MS"]) / 1000, listener=metrics) as client:
+        worker = Worker(client, metrics)
         async with asyncio.TaskGroup() as group:
             emit("ready")
             while words := (await asyncio.to_thread(sys.stdin.readline)).split():

@@ -1,9 +1,13 @@
 //! The conformance worker of the Rust client. Each ID is a task, which receives that ID's later commands.
 
 use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use lockstep_client::{Client, Config, Error, ErrorKind, FencingToken, Lease, Lock, LockGuard};
+use lockstep_client::{
+    Change, Client, Config, Error, ErrorKind, FencingToken, Lease, Listener, Lock, LockGuard, Watch,
+    escape_segment,
+};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 
@@ -13,15 +17,70 @@ enum Command {
     Fence,
     Renew(Duration),
     Release,
+    SetValue(String),
+    Token,
 }
 
 type Commands = UnboundedReceiver<Command>;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    grants: u32,
+    failures: u32,
+    releases: u32,
+    losses: u32,
+    retries: u32,
+    waited: Duration,
+    held: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Metrics(Mutex<Totals>);
+
+impl Metrics {
+    fn totals(&self) -> MutexGuard<'_, Totals> {
+        self.0.lock().expect("no update panics")
+    }
+
+    fn print(&self, id: &str) {
+        let Totals { grants, failures, releases, losses, retries, waited, held } = *self.totals();
+        let counts = format!("{grants} {failures} {releases} {losses} {retries}");
+        println!("metrics {id} {counts} {} {}", waited.as_millis(), held.as_millis());
+    }
+}
+
+impl Listener for Metrics {
+    fn on_acquire(&self, _name: &str, waited: Duration, error: Option<&Error>) {
+        let mut totals = self.totals();
+        totals.waited += waited;
+        match error {
+            None => totals.grants += 1,
+            Some(_) => totals.failures += 1,
+        }
+    }
+
+    fn on_release(&self, _name: &str, held: Duration) {
+        let mut totals = self.totals();
+        totals.releases += 1;
+        totals.held += held;
+    }
+
+    fn on_loss(&self, _name: &str, _error: &Error) {
+        self.totals().losses += 1;
+    }
+
+    fn on_retry(&self, _operation: &str, _error: &Error) {
+        self.totals().retries += 1;
+    }
+}
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let ttl = millis(&std::env::var("LOCKSTEP_TTL_MS")?);
-    let client = Client::connect_lazy(Config { ttl, ..Config::from_env()? })?;
+    let metrics = Arc::new(Metrics::default());
+    let listener = Some(Arc::clone(&metrics) as Arc<dyn Listener>);
+    let client = Client::connect_lazy(Config { ttl, listener, ..Config::from_env()? })?;
     let (line_sender, mut lines) = unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| line_sender.send(line)));
     let mut senders = HashMap::new();
@@ -35,6 +94,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             ["fence", _] => Command::Fence,
             ["renew", _, ttl] => Command::Renew(millis(ttl)),
             ["release", _] => Command::Release,
+            ["set-value", _, value] => Command::SetValue(value.to_owned()),
+            ["token", _] => Command::Token,
+            ["metrics", id] => {
+                metrics.print(id);
+                continue;
+            }
+            ["escape", id, ref text @ ..] => {
+                println!("escaped {id} {}", escape_segment(text.concat()));
+                continue;
+            }
             _ => {
                 let (sender, commands) = unbounded_channel();
                 senders.insert(words[1].to_owned(), sender);
@@ -42,7 +111,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 continue;
             }
         };
-        senders[words[1]].send(command)?;
+        // A `run` that has lost its lock has already reported that, and ended.
+        let _ = senders[words[1]].send(command);
     }
     tasks.shutdown().await;
     client.close().await;
@@ -57,17 +127,22 @@ async fn run(client: Client, line: String, commands: Commands) {
     let words: Vec<_> = line.split(' ').collect();
     let result = match words[..] {
         ["acquire", id, name, mode, wait] => {
-            let lock = match wait {
-                "forever" => client.lock(name),
-                "try" => client.lock(name).wait(Duration::ZERO),
-                _ => client.lock(name).wait(millis(wait)),
-            };
-            acquire(id, lock, mode, commands).await
+            acquire(id, &[name], with_wait(client.lock(name), wait), mode, commands).await
+        }
+        ["acquire-all", id, wait, ref names @ ..] => {
+            let lock = with_wait(client.locks(names.iter().copied()), wait);
+            acquire(id, names, lock, "exclusive", commands).await
         }
         ["campaign", id, name, value] => {
-            acquire(id, client.lock(name).value(value), "exclusive", commands).await
+            acquire(id, &[name], client.lock(name).value(value), "exclusive", commands).await
         }
         ["observe", id, name] => observe(id, &client, name).await,
+        ["run", id, name] => run_work(id, client.lock(name), commands).await,
+        ["watch", id, name] => follow(id, client.watch(name)).await,
+        ["watch-prefix", id, path] => follow(id, client.watch_prefix(path)).await,
+        ["get", id, name] => get(id, &client, name).await,
+        ["check", id, name, token] => check(id, &client, name, token, None).await,
+        ["check", id, name, token, session] => check(id, &client, name, token, Some(session)).await,
         _ => panic!("unknown command: {line}"),
     };
     match result {
@@ -77,7 +152,33 @@ async fn run(client: Client, line: String, commands: Commands) {
     }
 }
 
-async fn acquire(id: &str, lock: Lock, mode: &str, mut commands: Commands) -> Result<(), Error> {
+fn with_wait(lock: Lock, wait: &str) -> Lock {
+    match wait {
+        "forever" => lock,
+        "try" => lock.wait(Duration::ZERO),
+        _ => lock.wait(millis(wait)),
+    }
+}
+
+async fn run_work(id: &str, lock: Lock, mut commands: Commands) -> Result<(), Error> {
+    let acquired = format!("acquired {id}");
+    lock.run(async move |handle| {
+        println!("{acquired} {}", handle.fence()?);
+        commands.recv().await;
+        Ok::<_, Error>(())
+    })
+    .await?;
+    println!("released {id}");
+    Ok(())
+}
+
+async fn acquire(
+    id: &str,
+    names: &[&str],
+    lock: Lock,
+    mode: &str,
+    mut commands: Commands,
+) -> Result<(), Error> {
     let lock = match mode.split_once(':') {
         Some(("lease", ttl)) => {
             let builder = lock.lease(millis(ttl));
@@ -92,14 +193,18 @@ async fn acquire(id: &str, lock: Lock, mode: &str, mut commands: Commands) -> Re
         None => lock,
     };
     tokio::select! {
-        guard = lock.acquire() => return hold_lock(id, guard?, commands).await,
+        guard = lock.acquire() => return hold_lock(id, names, guard?, commands).await,
         _ = commands.recv() => println!("cancelled {id}"),
     }
     Ok(())
 }
 
-async fn hold_lock(id: &str, guard: LockGuard, mut commands: Commands) -> Result<(), Error> {
-    println!("acquired {id} {}", guard.fence()?);
+async fn hold_lock(id: &str, names: &[&str], guard: LockGuard, mut commands: Commands) -> Result<(), Error> {
+    let mut fences = Vec::new();
+    for name in names {
+        fences.push(guard.fence_of(name)?.to_string());
+    }
+    println!("acquired {id} {}", fences.join(" "));
     let mut is_lost = false;
     let mut is_requested = false;
     loop {
@@ -113,7 +218,12 @@ async fn hold_lock(id: &str, guard: LockGuard, mut commands: Commands) -> Result
                 println!("revoke-requested {id}");
             }
             command = commands.recv() => match command {
-                Some(Command::Fence) => print_fence(id, guard.fence()),
+                Some(Command::Fence) => print_fence(id, guard.fence_of(names[0])),
+                Some(Command::Token) => println!("token {id} {} {}", guard.token()?, guard.session()?),
+                Some(Command::SetValue(value)) => match guard.set_value(value).await {
+                    Ok(()) => println!("value-set {id}"),
+                    Err(error) => println!("error {id} {error}"),
+                },
                 Some(Command::Renew(_)) => println!("error {id} not a lease"),
                 Some(Command::Release) => return guard.release().await.map(|()| println!("released {id}")),
                 Some(Command::Cancel) | None => {
@@ -134,6 +244,7 @@ async fn hold_lease(id: &str, mut lease: Lease, mut commands: Commands) -> Resul
                 Ok(()) => println!("renewed {id}"),
                 Err(error) => println!("error {id} {error}"),
             },
+            Command::SetValue(_) | Command::Token => println!("error {id} a lease has no session"),
             Command::Release => return lease.release().await.map(|()| println!("released {id}")),
             Command::Cancel => return lease.release().await.map(|()| println!("cancelled {id}")),
         }
@@ -156,4 +267,46 @@ async fn observe(id: &str, client: &Client, name: &str) -> Result<(), Error> {
             None => println!("leader {id} -"),
         }
     }
+}
+
+fn describe(fence: FencingToken, slot: u16, value: &[u8]) -> String {
+    format!("{fence}:{slot}:{}", String::from_utf8_lossy(value))
+}
+
+async fn follow(id: &str, mut watch: Watch) -> Result<(), Error> {
+    loop {
+        let batch = watch.next().await?;
+        if batch.is_initial_state {
+            println!("reset {id}");
+        }
+        for change in batch.changes {
+            match change {
+                Change::Held(hold) => {
+                    println!("held {id} {} {}", hold.name, describe(hold.fence, hold.slot, &hold.value));
+                }
+                Change::Ended { name, reason, .. } => println!("ended {id} {name} {}", reason.name()),
+            }
+        }
+    }
+}
+
+async fn get(id: &str, client: &Client, name: &str) -> Result<(), Error> {
+    let lock = client.get(name).await?;
+    let holders = lock.holders.iter().map(|holder| describe(holder.fence, holder.slot, &holder.value));
+    println!("lock {id} {} {} {}", lock.holders_total, lock.waiters_total, Vec::from_iter(holders).join(" "));
+    Ok(())
+}
+
+async fn check(
+    id: &str,
+    client: &Client,
+    name: &str,
+    token: &str,
+    session: Option<&str>,
+) -> Result<(), Error> {
+    let token = FencingToken(token.parse().expect("a token"));
+    let session = session.map(|session| session.parse().expect("a session"));
+    let info = client.check(name, token, session).await?;
+    println!("checked {id} {} {}", if info.is_current { "current" } else { "stale" }, info.latest_token);
+    Ok(())
 }
