@@ -1,11 +1,15 @@
 """client/shell/with-lock, the script for CI jobs."""
 
 import contextlib
+import http.server
 import os
 import pathlib
 import signal
+import ssl
 import subprocess
+import threading
 import time
+import urllib.request
 
 import pytest
 from deployment import BINARY, wait_until
@@ -17,7 +21,7 @@ WORK = '(trap "" TERM INT HUP; echo $LOCKSTEP_FENCE; exec sleep 100) & wait'
 
 @pytest.fixture
 def run(deployment, name):
-    def start(work, *options, ttl=5, **variables):
+    def start(work, *options, ttl=5, after_name=(), **variables):
         defaults = {
             "PROXY": deployment.balancer,
             "TLS_CA": deployment.ca,
@@ -25,7 +29,7 @@ def run(deployment, name):
         }
         environment = {f"LOCKSTEP_{key}": value for key, value in {**defaults, **variables}.items()}
         process = subprocess.Popen(
-            [SCRIPT, "--ttl", str(ttl), *options, name, "bash", "-c", work],
+            [SCRIPT, "--ttl", str(ttl), *options, name, *after_name, "bash", "-c", work],
             env={"PATH": os.environ["PATH"], **environment},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -89,10 +93,62 @@ def test_waits_beyond_a_long_poll_and_holds_beyond_the_ttl(deployment, run, name
     assert deployment.admin.get(name).holders == []
 
 
-@pytest.mark.parametrize("wait", ["0", "1"])
+@pytest.mark.parametrize("wait", ["--try", "--wait 0", "--wait 1", "--wait=1s500ms"])
 def test_busy_lock_names_its_holder(deployment, run, name, wait):
     with deployment.admin.lock(name):
-        assert finish(run(WORK, "--wait", wait), 75, f'is busy: held by "{deployment.admin.id}"') == ""
+        assert finish(run(WORK, *wait.split()), 75, f'is busy: held by "{deployment.admin.id}"') == ""
+
+
+@pytest.mark.parametrize("option", ["--wait", "--min-hold"])
+def test_invalid_duration_is_rejected(run, option):
+    for duration in ("", "-1", "1.5s", "5x", "1m30", "86401", "1d1ms", "25h", "1441m", "9" * 30, "$(true)"):
+        assert finish(run(WORK, option, duration), 2, f"{option} must be a duration from 0s to 24h") == ""
+
+
+def test_min_hold_outlasts_the_command(deployment, run, name):
+    options = ["--try", "--min-hold", "1h08m", "--"]
+    assert finish(run("echo ran", after_name=options), 0) == "ran\n"
+    (delay,) = deployment.admin.get(name).delays
+    assert 67 * 60 < delay.remaining < 69 * 60
+    assert finish(run("echo ran", after_name=options), 75, "min-hold") == ""
+
+
+def test_try_survives_a_restart_of_its_proxy(deployment, run):
+    deployment.kill("proxy1")
+    process = run("true", "--try", PROXY=deployment.proxies[1])
+    failure = process.stderr.readline()
+    deployment.start_proxy(1)
+    assert "acquire-lease failed" in failure
+    finish(process, 0)
+
+
+@pytest.mark.parametrize("status", [200, 401, 404, 410])
+def test_balancers_own_response_is_retried(deployment, run, name, status):
+    refused = set()
+    tls = ssl.create_default_context(cafile=deployment.ca)
+
+    class Balancer(http.server.BaseHTTPRequestHandler):
+        """Answers the first call of each method itself."""
+
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["content-length"]))
+            if self.path not in refused:
+                refused.add(self.path)
+                self.send_error(status)
+                return
+            request = urllib.request.Request(f"https://{deployment.balancer}{self.path}", body, self.headers)
+            with urllib.request.urlopen(request, timeout=30, context=tls) as reply:
+                self.send_response(reply.status)
+                self.end_headers()
+                self.wfile.write(reply.read())
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Balancer) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            finish(run("sleep 5", ttl=9, PROXY=f"http://127.0.0.1:{server.server_port}"), 0, f"HTTP {status}")
+        finally:
+            server.shutdown()
+    assert len(refused) == 3 and deployment.admin.get(name).holders == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -213,7 +269,9 @@ def test_command_does_not_run_without_the_lock(run):
         (run(WORK, "--wait", "1", PROXY="127.0.0.1:1"), 69, "unavailable"),
         (run(WORK, PROXY="http://192.0.2.1:7410"), 2, "without TLS"),
         (run(WORK, "--timeout", "1"), 2, "the options are --wait"),
-        (run(WORK, "--wait", "5m"), 2, "0 to 86400"),
+        (run(WORK, "--try", "--wait", "1"), 2, "cannot be used with"),
+        (run(WORK, "--try=no"), 2, "takes no value"),
+        (run(WORK, ttl="4999ms"), 2, "5s to 24h"),
         (run(WORK, "--owner", "x" * 200), 2, ""),
     ]:
         assert finish(process, code, message) == ""
