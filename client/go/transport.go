@@ -110,6 +110,10 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 			return err
 		}
 		t.pool.Leave(route)
+		// A proxy need not listen on all addresses of its name, such as ::1 for localhost.
+		if dial, isNetwork := err.(*net.OpError); isNetwork && dial.Op == "dial" && attempt < route.Candidates {
+			continue
+		}
 		t.onRetry(ctx, r, failure)
 		sleep(ctx, delay)
 	}

@@ -156,7 +156,7 @@ func (a *address) dropIdle() {
 
 // leave moves on even if no call is left to report the failure, because all callers have short deadlines.
 func (a *address) leave() {
-	a.pool.leave(Route{a.proxy, a})
+	a.pool.leave(Route{proxy: a.proxy, address: a})
 }
 
 // An activity measures how long one or more sockets have owed a response.

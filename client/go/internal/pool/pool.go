@@ -77,6 +77,8 @@ type Route struct {
 	proxy *proxy
 	// address is nil if the name has not been resolved.
 	address *address
+	// Candidates is the number of addresses that the name has.
+	Candidates int
 }
 
 // URL returns the proxy's base URL.
@@ -119,7 +121,7 @@ func (p *Pool) route(ctx context.Context) (Route, error) {
 	if len(proxy.addresses) == 0 {
 		return Route{proxy: proxy}, cmp.Or(proxy.lookupErr, errSlowLookup)
 	}
-	return Route{proxy, proxy.addresses[0]}, nil
+	return Route{proxy: proxy, address: proxy.addresses[0], Candidates: len(proxy.addresses)}, nil
 }
 
 // Leave moves on from a route that has failed, unless another call already has, and resolves its name again.
