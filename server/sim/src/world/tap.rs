@@ -168,7 +168,7 @@ struct Connection {
     repeats: BTreeSet<Correlation>,
     /// The send time of each write that has had no reply.
     unanswered_writes: BTreeMap<Correlation, SimTime>,
-    /// A write has had a reply that needs no retry.
+    /// A write has had a reply that needs no retry, or the leader has accepted it and owes the reply to a duplicate.
     has_served_write: bool,
 }
 
@@ -236,8 +236,10 @@ impl Checkers {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
                     let correlation = frame.header.correlation;
                     if connection.unanswered_writes.remove(&correlation).is_some() {
-                        connection.has_served_write |=
-                            matches!(reply.status().retry(), Retry::Done | Retry::Never);
+                        let is_final = matches!(reply.status().retry(), Retry::Done | Retry::Never);
+                        let is_superseded =
+                            matches!(reply, Reply::Rejected(it) if it.detail.starts_with("superseded"));
+                        connection.has_served_write |= is_final || is_superseded;
                     }
                     let is_last = !matches!(reply, Reply::Queued { .. });
                     let pending = if is_last {
