@@ -172,6 +172,7 @@ impl<S: Copy> Exchanger<'_, S> {
         let own = self.config.identity.node;
         let mut contacts = self.exchanges.contacts.iter().filter(|contact| contact.node != own).peekable();
         let has_left_contacts = contacts.peek().is_some()
+            && host.directory().all_members().next().is_some()
             && contacts
                 .all(|contact| host.directory().all_members().all(|member| member.node != contact.node));
         if leaderless.is_empty() && !((has_remote_cells || has_left_contacts) && self.config.shard == 0) {
