@@ -145,13 +145,15 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         // completions before the mailbox, so that no wake-up is consumed without its message.
         let completions = driver.completions();
         let handoffs = mailbox.take_batch();
-        let now = time_since(plan.origin, Instant::now());
+        let instant = Instant::now();
+        let now = time_since(plan.origin, instant);
         shard.begin_iteration(now);
         let end = completions
             .into_iter()
             .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
             .and_then(|()| handoffs.into_iter().try_for_each(|handoff| host.on_handoff(handoff, &mut shard)))
             .and_then(|()| host.check_certificates(now, &mut shard))
+            .and_then(|()| host.check_connects(instant, &mut shard))
             .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })
             .and_then(|()| shard.end_iteration(&mut host));
         if end? {

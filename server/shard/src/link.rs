@@ -73,6 +73,7 @@ pub(crate) struct Link {
     pub(crate) heartbeats: Vec<Heartbeat>,
     /// The next attempt while down, or the connect deadline while dialing.
     pub(crate) due: Time,
+    dialed_at: Time,
     backoff: Span,
     pub(crate) last_error: String,
 }
@@ -154,6 +155,7 @@ impl Link {
             is_up: false,
             heartbeats: Vec::new(),
             due: now,
+            dialed_at: now,
             backoff: RETRY_MIN,
             last_error: String::new(),
         }
@@ -197,6 +199,7 @@ impl Link {
 
     pub(crate) fn on_dialed(&mut self, lane: Lane, id: ConnectionId, now: Time) {
         *self.lane_mut(lane) = LaneState::Dialing(id);
+        self.dialed_at = now;
         self.due = now + CONNECT_TIMEOUT;
     }
 
@@ -220,8 +223,10 @@ impl Link {
         self.last_error.clear();
     }
 
-    /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise.
+    /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise. The backoff
+    /// counts from the start of the attempt, so a slow failure adds no delay.
     pub(crate) fn on_down(&mut self, now: Time) {
+        let attempted_at = if self.is_idle() { now } else { self.dialed_at };
         self.control = LaneState::Down;
         self.bulk = LaneState::Down;
         self.heartbeats.clear();
@@ -229,7 +234,7 @@ impl Link {
             self.due = now;
         } else {
             self.failures = self.failures.wrapping_add(1);
-            self.due = now + self.backoff;
+            self.due = now.max(attempted_at + self.backoff);
             self.backoff = Span(self.backoff.0 * 2).min(RETRY_MAX);
         }
     }
@@ -252,6 +257,16 @@ mod tests {
         assert_eq!(link.due, NOW + RETRY_MIN);
         link.on_dial_not_started(NOW);
         assert!(link.due > NOW + RETRY_MIN, "the backoff grows");
+    }
+
+    #[test]
+    fn backoff_counts_from_the_start_of_an_attempt() {
+        for (failed_at, due) in [(NOW, NOW + RETRY_MIN), (later(1), later(1))] {
+            let mut link = Link::new(CellSet::all(1), NOW);
+            link.on_dialed(Lane::Control, ConnectionId(1), NOW);
+            link.on_down(failed_at);
+            assert_eq!(link.due, due);
+        }
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Executes a shard's I/O on a driver and translates completions into events. Contains no protocol logic.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::Shutdown;
+use std::net::{Shutdown, SocketAddr};
 use std::ops::DerefMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, Directory};
@@ -35,6 +36,9 @@ const DISK: Token = Token(FIRST_RESERVED_TOKEN + 8);
 /// heals for as long as the partition lasted.
 const PEER_USER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How often an unanswered connect is compared with the current addresses of its name.
+const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A socket operation, stored in the low bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOp {
@@ -55,6 +59,13 @@ fn connection(token: Token) -> ConnectionId {
     ConnectionId(token.0 >> OP_BITS)
 }
 
+/// A TCP connect that has had no answer.
+struct Connect {
+    name: String,
+    address: SocketAddr,
+    checked_at: Instant,
+}
+
 /// The [`Host`] of a real node, on either backend.
 pub(super) struct SystemHost<'d> {
     pub(super) driver: &'d dyn Driver,
@@ -64,6 +75,7 @@ pub(super) struct SystemHost<'d> {
     pub(super) streams: Streams,
     disk: LogDisk,
     resolver: Resolver,
+    connects: BTreeMap<ConnectionId, Connect>,
     locations: Locations,
     shard: u16,
     ingress: Arc<Ingress>,
@@ -93,9 +105,36 @@ impl<'d> SystemHost<'d> {
             streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
             resolver: plan.resolver.clone(),
+            connects: BTreeMap::new(),
             locations: plan.locations.clone(),
             reporter: Reporter::new(plan.identity.node),
         })
+    }
+
+    /// Fails the connects whose name has moved. The address of a deleted pod or machine usually drops packets, so they
+    /// would otherwise last until their timeout.
+    pub(super) fn check_connects(
+        &mut self,
+        now: Instant,
+        shard: &mut Shard<Socket>,
+    ) -> Result<(), ShardExit> {
+        let mut moved = Vec::new();
+        for (id, connect) in &mut self.connects {
+            if now >= connect.checked_at + CONNECT_CHECK_INTERVAL {
+                connect.checked_at = now;
+                if !self.resolver.look_up(&connect.name, now).contains(&connect.address) {
+                    moved.push(*id);
+                }
+            }
+        }
+        for id in moved {
+            // Failing one lane of a link closes the other.
+            if let Some(Connect { name, .. }) = self.connects.remove(&id) {
+                let error = format!("{name} no longer has this address");
+                shard.on_event(Event::DialFailed { id, error, is_refused: false }, self)?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends bytes without encrypting them.
@@ -130,7 +169,10 @@ pub(super) fn deliver(
         }
         Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Disconnected { id },
         Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_complete: result.is_ok() },
-        Completion::Connected { result: Ok(()), .. } => Event::Connected { id },
+        Completion::Connected { result: Ok(()), .. } => {
+            host.connects.remove(&id);
+            Event::Connected { id }
+        }
         Completion::Connected { result: Err(error), .. } => Event::DialFailed {
             id,
             is_refused: error.kind() == io::ErrorKind::ConnectionRefused,
@@ -146,7 +188,8 @@ impl Network for SystemHost<'_> {
     type Socket = Socket;
 
     fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(Socket, String), String> {
-        let addresses = self.resolver.look_up(target.address);
+        let now = Instant::now();
+        let addresses = self.resolver.look_up(target.address, now);
         if addresses.is_empty() {
             return Err(format!("cannot resolve {}", target.address));
         }
@@ -159,6 +202,7 @@ impl Network for SystemHost<'_> {
         let socket = self.driver.adopt_socket(fd);
         self.streams.on_dial(id, socket, target.node);
         self.driver.connect(socket, address, token(id, SocketOp::Connect));
+        self.connects.insert(id, Connect { name: target.address.to_owned(), address, checked_at: now });
         Ok((socket, address.to_string()))
     }
 
@@ -196,6 +240,7 @@ impl Network for SystemHost<'_> {
     fn close(&mut self, id: ConnectionId, socket: Socket) {
         self.streams.bind(id, socket);
         self.streams.end(id);
+        self.connects.remove(&id);
         self.driver.close(socket, token(id, SocketOp::Close));
     }
 
