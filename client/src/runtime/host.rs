@@ -12,7 +12,7 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::runtime::{Builder, Handle};
 use tokio::time::Sleep;
 
@@ -124,7 +124,8 @@ impl Host for SystemHost {
     fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
         let credentials = credentials.clone();
         Box::pin(async move {
-            let stream = connect_tcp(&endpoint).await?;
+            let choice = getrandom::u32().unwrap_or_default() as usize;
+            let stream = connect_tcp(endpoint.as_str(), choice).await?;
             stream.set_nodelay(true)?;
             credentials.check_destination(stream.peer_addr()?)?;
             if let Some(reload) = credentials.reload_token() {
@@ -146,18 +147,49 @@ impl Host for SystemHost {
 ///
 /// The kernel doubles the interval between its SYNs, which would prolong a partition. A dropped SYN has no place in any
 /// queue, so a new one loses nothing. The first connect continues, in case the resolver or the network is only slow.
-async fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
+///
+/// One dead address must not hide a name's others. `choice` picks the first among those of the preferred IP version,
+/// and each repeat starts with the next.
+async fn connect_tcp(endpoint: impl ToSocketAddrs + Copy, choice: usize) -> io::Result<TcpStream> {
+    let connect_from = move |turn: usize| async move {
+        let mut addresses: Vec<_> = lookup_host(endpoint).await?.collect();
+        let preferred = addresses.iter().take_while(|it| it.is_ipv4() == addresses[0].is_ipv4()).count();
+        let first = (choice % preferred.max(1) + turn) % addresses.len().max(1);
+        addresses.rotate_left(first);
+        TcpStream::connect(addresses.as_slice()).await
+    };
     let repeated = async {
         tokio::time::sleep(CONNECT_INTERVAL).await;
+        let mut turn = 1;
         loop {
-            if let Ok(result) = tokio::time::timeout(CONNECT_INTERVAL, TcpStream::connect(endpoint)).await {
+            if let Ok(result) = tokio::time::timeout(CONNECT_INTERVAL, connect_from(turn)).await {
                 return result;
             }
+            turn += 1;
         }
     };
     tokio::select! {
         biased;
-        result = TcpStream::connect(endpoint) => result,
+        result = connect_from(0) => result,
         result = repeated => result,
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn address_that_drops_packets_does_not_hide_the_next() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listeners = [socket.listen(0).unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap()];
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        // Linux drops SYNs while the backlog is full.
+        let _queued = TcpStream::connect(addresses[0]).await.unwrap();
+        let stream = tokio::time::timeout(20 * CONNECT_INTERVAL, connect_tcp(&addresses[..], 0)).await;
+        assert_eq!(stream.unwrap().unwrap().peer_addr().unwrap(), addresses[1]);
     }
 }
