@@ -11,6 +11,7 @@ pub(crate) mod exit;
 pub(crate) mod guard;
 pub(crate) mod hold;
 pub(crate) mod lease;
+pub(crate) mod listener;
 pub(crate) mod lock;
 pub(crate) mod name;
 pub(crate) mod operation;

@@ -67,6 +67,7 @@ pub use api::client::{Client, Config, is_endpoint};
 pub use api::election::{Campaign, Leadership, Shutdown};
 pub use api::guard::{LockGuard, LockHandle};
 pub use api::lease::{Lease, LeaseBuilder, LeaseStatus};
+pub use api::listener::Listener;
 pub use api::lock::Lock;
 pub use api::name::escape_segment;
 pub use api::token::TokenInfo;

@@ -51,6 +51,7 @@ use tokio::runtime::Handle;
 
 use self::network::Network;
 use crate::api::client::{Client, Config, Discovery};
+use crate::api::listener::Listener;
 use crate::runtime::host::{self, Host};
 
 /// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.
@@ -86,8 +87,17 @@ impl Cell {
 
     /// Creates an independent client with a TTL of 1 s to 60 s.
     pub fn client_with_ttl(&self, ttl: Duration) -> Client {
+        self.start_client(Config { ttl, ..Config::from(replica::ENDPOINT) })
+    }
+
+    /// Creates an independent client that reports to `listener`.
+    pub fn client_with_listener(&self, listener: Arc<dyn Listener>) -> Client {
+        self.start_client(Config { listener: Some(listener), ..Config::from(replica::ENDPOINT) })
+    }
+
+    fn start_client(&self, config: Config) -> Client {
         let seed = self.0.next_client();
-        let config = Config { client_id: format!("client-{seed}"), ttl, ..Config::from(replica::ENDPOINT) };
+        let config = Config { client_id: format!("client-{seed}"), ..config };
         let host = self.0.host_of(&config.client_id);
         let discovery = Discovery {
             cluster: replica::CLUSTER,

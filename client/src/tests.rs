@@ -5,6 +5,7 @@ mod documented;
 mod election;
 mod hold_options;
 mod lease;
+mod listener;
 mod lock;
 mod session;
 mod tcp;

@@ -1,13 +1,16 @@
 //! The client and its configuration.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_client::admin::{Listing, PageRows};
 use lockstep_client::{Config, Credentials, Error, FencingToken, SessionName, TlsOptions};
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 
 use crate::error::{Result, invalid};
+use crate::listener::Events;
 use crate::local::{Local, Slot};
 use crate::lock::{Lease, Lock, LockOptions};
 use crate::record::{Record, records};
@@ -57,12 +60,15 @@ impl Settings {
 }
 
 #[pyclass(frozen, weakref, module = "lockstep._native")]
-pub(crate) struct Client(Local<Slot<lockstep_client::Client>>);
+pub(crate) struct Client {
+    inner: Local<Slot<lockstep_client::Client>>,
+    events: Local<Arc<Events>>,
+}
 
 impl Client {
     fn client(&self) -> Result<lockstep_client::Client> {
         Ok(self
-            .0
+            .inner
             .get()?
             .cloned()
             .ok_or_else(|| Error::Closed { operation: "sending a request".to_owned() })?)
@@ -72,12 +78,23 @@ impl Client {
 #[pymethods]
 impl Client {
     #[new]
-    fn new(settings: Settings) -> Result<Client> {
-        Ok(Client(Local::new(Slot::new(lockstep_client::Client::connect_lazy(settings.into_config()?)?))))
+    fn new(settings: Settings, has_listener: bool) -> Result<Client> {
+        let mut config = settings.into_config()?;
+        let events = Arc::new(Events::default());
+        if has_listener {
+            config.listener = Some(Arc::<Events>::clone(&events));
+        }
+        let client = lockstep_client::Client::connect_lazy(config)?;
+        Ok(Client { inner: Local::new(Slot::new(client)), events: Local::new(events) })
+    }
+
+    /// A forked child gets none of its parent's events.
+    fn take_events<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyTuple>>> {
+        self.events.get().map_or(Ok(Vec::new()), |events| events.take(py))
     }
 
     fn is_inherited(&self) -> bool {
-        self.0.is_inherited()
+        self.inner.is_inherited()
     }
 
     fn id(&self) -> Result<String> {
@@ -91,7 +108,7 @@ impl Client {
 
     /// Also drops the client, which flushes the cancellation of any lease acquire.
     fn close(&self) -> Task {
-        let client = self.0.get().ok().and_then(Slot::take);
+        let client = self.inner.get().ok().and_then(Slot::take);
         Task::new(async move {
             if let Some(client) = client {
                 client.close().await;

@@ -7,6 +7,7 @@
 
 mod client;
 mod error;
+mod listener;
 mod local;
 mod lock;
 mod log;

@@ -286,3 +286,20 @@ def test_invalid_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_unreachable_cluster() -> None:
     with Client("127.0.0.1:1", call_timeout=0.3) as client, pytest.raises(lockstep.UnavailableError):
         client.connect()
+
+
+def test_listener_gets_events_and_cannot_fail_a_call(lockstep_server: Server) -> None:
+    events: list[object] = []
+
+    class Recorder(lockstep.Listener):
+        def on_acquire(self, name: str, waited: float, error: lockstep.LockstepError | None) -> None:
+            events.append(type(error) if error else name)
+            raise RuntimeError("a faulty listener")
+
+        def on_release(self, name: str, held: float) -> None:
+            events.append(held >= 0.1)
+
+    with Client(lockstep_server.endpoints, listener=Recorder()) as client, client.lock(NAME):
+        assert client.lock(NAME).try_acquire() is None
+        time.sleep(0.1)
+    assert events == [NAME, LockBusyError, True]

@@ -152,7 +152,7 @@ impl SnapshotDownload {
             first_endpoint: Some(0),
             ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
-        let mut handles = start(&system()?, vec![config], None, credentials);
+        let mut handles = start(&system()?, vec![config], None, credentials, None);
         let handle = handles.pop().expect("one configuration has one handle");
         Ok(SnapshotDownload { handle, operation })
     }
@@ -216,5 +216,5 @@ async fn query_once(
     operation: &str,
     credentials: &Credentials,
 ) -> Result<Outcome, Error> {
-    start(&system()?, vec![config], None, credentials)[0].query(query, operation).await
+    start(&system()?, vec![config], None, credentials, None)[0].query(query, operation).await
 }

@@ -14,6 +14,7 @@ use crate::api::claim::Owners;
 use crate::api::discovery::Finder;
 use crate::api::driver::{Command, Handle, Spare, start};
 use crate::api::election::{Shutdown, unless};
+use crate::api::listener::{Listener, Reporter};
 use crate::api::lock::{BACKOFF_MAX, Lock};
 use crate::api::route::{Router, SharedRoutes};
 use crate::api::session::{Session, unexpected_outcome};
@@ -43,6 +44,8 @@ pub struct Config {
     pub grace: Duration,
     /// Encryption and authentication.
     pub credentials: Credentials,
+    /// Receives wait times, hold times, losses and retries.
+    pub listener: Option<Arc<dyn Listener>>,
 }
 
 impl Config {
@@ -58,6 +61,7 @@ impl Config {
             call_timeout: Duration::from_secs(10),
             grace: Duration::from_secs(45),
             credentials: Credentials::default(),
+            listener: None,
         }
     }
 
@@ -149,6 +153,7 @@ struct Shared {
     host: Arc<dyn Host>,
     owners: Owners,
     config: Config,
+    reporter: Option<Reporter>,
     /// Indexed by cell id. Unset until the cluster is discovered.
     cells: OnceLock<Vec<Cell>>,
     /// Set just before `cells`.
@@ -167,7 +172,14 @@ struct Cell {
     handle: Handle,
     /// Shared sessions, opened on demand. The mutex is held while opening one, so concurrent callers reuse
     /// it.
-    sessions: Mutex<Vec<Session>>,
+    sessions: Mutex<SharedSessions>,
+}
+
+#[derive(Debug, Default)]
+struct SharedSessions {
+    open: Vec<Session>,
+    /// The latest failure to open one. Callers that were waiting for it share it, so their timeouts do not add up.
+    failure: Option<(Time, Error)>,
 }
 
 impl Client {
@@ -213,7 +225,18 @@ impl Client {
 
     pub(crate) fn new(host: Arc<dyn Host>, config: Config) -> Client {
         let (owners, cells, router, discovery, discovery_drivers, closed) = Default::default();
-        Client(Arc::new(Shared { host, owners, config, cells, router, discovery, discovery_drivers, closed }))
+        let reporter = config.listener.clone().map(|listener| Reporter { listener, host: Arc::clone(&host) });
+        Client(Arc::new(Shared {
+            host,
+            owners,
+            config,
+            reporter,
+            cells,
+            router,
+            discovery,
+            discovery_drivers,
+            closed,
+        }))
     }
 
     /// Returns the cells, discovering the cluster first if necessary.
@@ -275,7 +298,8 @@ impl Client {
         let cell = |handle| Cell { handle, sessions: Mutex::default() };
         self.0.cells.get_or_init(|| {
             let routes = SharedRoutes::new(cells);
-            let handles = start(self.host(), configs.collect(), Some(&routes), &config.credentials);
+            let handles =
+                start(self.host(), configs.collect(), Some(&routes), &config.credentials, self.reporter());
             if let Some(spare) = spare {
                 handles[0].notify(Command::UseConnection(spare));
             }
@@ -286,6 +310,17 @@ impl Client {
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {
         &self.0.host
+    }
+
+    pub(crate) fn reporter(&self) -> Option<&Reporter> {
+        self.0.reporter.as_ref()
+    }
+
+    pub(crate) fn on_acquire_retried(&self, name: &str, error: &Error) {
+        tracing::warn!(lock = name, %error, "acquire failed; retrying");
+        if let Some(reporter) = self.reporter() {
+            reporter.report(|it| it.on_retry("acquire", error));
+        }
     }
 
     pub(crate) fn router(&self) -> &Router {
@@ -413,7 +448,8 @@ impl Client {
     /// Returns a shared session with spare capacity in the cell that owns `name`.
     pub(crate) async fn session(&self, name: &str) -> Result<Session, Error> {
         let cell = self.cell_of(name).await?;
-        let mut sessions = cell.sessions.lock().await;
+        let started = self.host().now();
+        let SharedSessions { open: sessions, failure } = &mut *cell.sessions.lock().await;
         sessions.retain(|session| !matches!(session.condition(), Condition::Ended(_)));
         if let Some(index) = sessions.iter().position(Session::has_capacity) {
             let session = sessions[index].clone();
@@ -422,7 +458,11 @@ impl Client {
             sessions.retain(|session| indices.next() <= Some(index) || !session.is_unused());
             return Ok(session);
         }
-        let session = open_session(&cell.handle, ttl_ms(self.0.config.ttl)?).await?;
+        if let Some((_, error)) = failure.as_ref().filter(|(at, _)| *at > started) {
+            return Err(error.clone());
+        }
+        let opened = open_session(&cell.handle, ttl_ms(self.0.config.ttl)?).await;
+        let session = opened.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
         sessions.push(session.clone());
         Ok(session)
     }

@@ -47,7 +47,7 @@ impl Finder<'_> {
 
     fn start_for(&self, endpoints: &[String], cell: (ClusterId, CellId)) -> Result<Vec<Handle>, Error> {
         let configs = endpoints.iter().map(|endpoint| pinned_config(endpoint, cell, self.timeout));
-        Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials))
+        Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials, None))
     }
 
     /// Returns the index and description of the first endpoint to respond, with the members of a cell that is up.

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use self::handle::HandleInner;
 pub(crate) use self::handle::{Command, Handle, ReplySender, Spare};
 use crate::api::hold::{Hold, HoldState, LossNotifier};
+use crate::api::listener::Reporter;
 use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
 use crate::api::session::{Session, SessionState};
@@ -48,10 +49,11 @@ pub(crate) fn start(
     configs: Vec<ClientConfig>,
     routes: Option<&SharedRoutes>,
     credentials: &Credentials,
+    reporter: Option<&Reporter>,
 ) -> Vec<Handle> {
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, routes.cloned());
+        let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), reporter.cloned());
         let config = ClientConfig { token: credentials.token.clone(), ..config };
         let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());
@@ -71,6 +73,7 @@ enum PendingCall {
 struct Driver {
     host: Arc<dyn Host>,
     credentials: Credentials,
+    reporter: Option<Reporter>,
     core: ClientCore,
     cell: lockstep_wire::CellId,
     inbox: mpsc::UnboundedReceiver<Command>,
@@ -102,6 +105,7 @@ impl Driver {
             cell: config.cell,
             host: Arc::clone(&inner.host),
             credentials,
+            reporter: inner.reporter.clone(),
             core: ClientCore::new(config, inner.host.now()),
             inbox,
             inner: Arc::downgrade(inner),
@@ -319,6 +323,7 @@ impl Driver {
         if self.core.poll_retry() {
             tracing::warn!(last_error = self.core.last_error(), "cannot reach the cluster; retrying");
         }
+        self.report_retries();
         if self.core.poll_denial() {
             self.credentials.reload_token();
         }
@@ -335,6 +340,21 @@ impl Driver {
                 }
             }
             self.deliver(event);
+        }
+    }
+
+    fn report_retries(&mut self) {
+        let Some(reporter) = &self.reporter else { return };
+        let report = |operation: &str, last_error: String| {
+            let error = Error::Unavailable { operation: operation.to_owned(), last_error };
+            reporter.report(|it| it.on_retry(operation, &error));
+        };
+        let counts = self.core.take_retry_counts();
+        for _ in 0..counts.connects {
+            report("connect", self.core.last_error());
+        }
+        for _ in 0..counts.requests {
+            report("request", "the leader asked for a retry".to_owned());
         }
     }
 

@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use lockstep_wire::FencingToken;
-use lockstep_wire::reply::Grant;
+use lockstep_wire::reply::{EndReason, Grant};
 use tokio::sync::Notify;
 
 use crate::api::driver::Command;
 use crate::api::exit;
+use crate::api::listener::HoldTimer;
 use crate::api::operation::Operation;
 use crate::api::session::{Session, loss_of, unexpected_outcome};
 use crate::core::{CallId, Condition, LossReason, Outcome, Time};
@@ -131,6 +132,14 @@ impl Hold {
         }
     }
 
+    /// Starts reporting to the listener. A grant that never reaches its caller is not reported.
+    pub(crate) fn start_timer(&self) {
+        if let Some(reporter) = self.session.handle().reporter() {
+            self.state.timer.get_or_init(|| HoldTimer::start(reporter));
+            self.state.report_end();
+        }
+    }
+
     pub(crate) fn grant(&self) -> &Grant {
         &self.grant
     }
@@ -241,6 +250,9 @@ impl Hold {
         // The driver logs the losses that it saw before the release.
         if has_ended && self.state.loss().is_none() {
             log_loss(&self.state.name, self.grant.fence, "ended before its release");
+            if let Some(timer) = self.state.timer.get() {
+                timer.finish(self.name(), true);
+            }
         }
         match outcome? {
             Outcome::Released => Ok(()),
@@ -273,11 +285,20 @@ pub(crate) struct HoldState {
     ended: Notify,
     is_release_requested: AtomicBool,
     release_requested: Notify,
+    timer: OnceLock<HoldTimer>,
 }
 
 impl HoldState {
     pub(crate) fn new(name: &str) -> Arc<HoldState> {
         Arc::new(HoldState { name: name.to_owned(), ..HoldState::default() })
+    }
+
+    /// Called after setting `end` or `timer`. The fence ensures that one of the two callers sees both.
+    fn report_end(&self) {
+        std::sync::atomic::fence(Ordering::SeqCst);
+        if let (Some(timer), Some(end)) = (self.timer.get(), self.end.get()) {
+            timer.finish(&self.name, end.is_some_and(|loss| loss != LossReason::Ended(EndReason::Closed)));
+        }
     }
 
     fn loss(&self) -> Option<LossReason> {
@@ -307,6 +328,7 @@ impl LossNotifier {
 impl Drop for LossNotifier {
     fn drop(&mut self) {
         self.state.end.get_or_init(|| None);
+        self.state.report_end();
         self.state.ended.notify_waiters();
     }
 }

@@ -11,6 +11,7 @@ use lockstep_wire::{FencingToken, Status};
 use crate::api::client::{Client, fill_random};
 use crate::api::driver::{Command, Handle};
 use crate::api::election::unless;
+use crate::api::listener::AcquireTimer;
 use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock};
 use crate::api::route::Redirects;
 use crate::api::session::{TICKETS, unexpected_outcome};
@@ -108,9 +109,11 @@ impl LeaseBuilder {
         let host = self.lock.client.host();
         let (deadline, mut backoff) = (host.after(self.lock.wait), BACKOFF_MIN);
         let cutoff = self.cutoff();
+        let (name, _) = self.lock.single("a lease")?;
+        let timer = AcquireTimer::start(self.lock.client.reporter(), name);
         loop {
             let error = match self.attempt_until(cutoff, deadline).await {
-                Ok(lease) => return Ok(lease),
+                Ok(lease) => return timer.finish(Ok(lease)),
                 Err(error) => error,
             };
             let can_retry = match error.kind() {
@@ -119,9 +122,9 @@ impl LeaseBuilder {
                 ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
             };
             if !can_retry || host.until(deadline) <= backoff {
-                return Err(self.lock.client.explain_busy(error).await);
+                return timer.finish(Err(self.lock.client.explain_busy(error).await));
             }
-            tracing::warn!(%error, "acquire failed; retrying");
+            self.lock.client.on_acquire_retried(name, &error);
             host.sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
@@ -132,7 +135,9 @@ impl LeaseBuilder {
     /// # Errors
     /// See [`LeaseBuilder::acquire`].
     pub async fn try_acquire(&self) -> Result<Option<Lease>, Error> {
-        match self.attempt_until(self.cutoff(), Time(0)).await {
+        let (name, _) = self.lock.single("a lease")?;
+        let timer = AcquireTimer::start(self.lock.client.reporter(), name);
+        match timer.finish(self.attempt_until(self.cutoff(), Time(0)).await) {
             Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
             result => result.map(Some),
         }
@@ -352,6 +357,13 @@ impl Client {
         loop {
             match self.call_lease_in_cell(name, key, operation.clone()).await {
                 Ok(outcome) => return Ok(outcome),
+                Err(error) if error.is_loss() => {
+                    let is_check = matches!(operation, LeaseOperation::Renew { ttl_ms: 0 });
+                    if let Some(reporter) = self.reporter().filter(|_| !is_check) {
+                        reporter.report(|it| it.on_loss(name, &error));
+                    }
+                    return Err(error);
+                }
                 Err(error) => self.follow(name, error, &mut redirects).await?,
             }
         }

@@ -19,6 +19,7 @@ use crate::api::claim::Claim;
 use crate::api::client::{Client, parse_name};
 use crate::api::guard::{LockGuard, LockHandle};
 use crate::api::hold::HoldState;
+use crate::api::listener::AcquireTimer;
 use crate::api::route::Redirects;
 use crate::api::session::{Hold, Session};
 use crate::core::{AcquireOptions, Time, describe_ms};
@@ -29,7 +30,7 @@ pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Allowed max-hold durations. A shorter hold could end before its grant arrives.
 const MAX_HOLD_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 /// How long finished work waits for its release, which then continues in the background.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A builder for acquiring one or more locks. Nothing is sent until [`Lock::run`], [`Lock::lead`] or
 /// [`Lock::acquire`] is called.
@@ -185,7 +186,9 @@ impl Lock {
                     None => Claim::new(mode),
                 };
                 if claim.hold.get().is_none() {
-                    let hold = self.acquire_one(name, mode, deadline, queue_max).await?;
+                    let timer = AcquireTimer::start(self.client.reporter(), name);
+                    let hold = timer.finish(self.acquire_one(name, mode, deadline, queue_max).await)?;
+                    hold.start_timer();
                     claim.hold.get_or_init(|| Arc::new(hold));
                 }
                 claims.push(claim);
@@ -291,7 +294,7 @@ impl Lock {
             if queue_max.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
                 return Err(error);
             }
-            tracing::warn!(lock = name, %error, "acquire failed; retrying");
+            self.client.on_acquire_retried(name, &error);
             host.sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }

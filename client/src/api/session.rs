@@ -24,6 +24,7 @@ use crate::api::driver::{Command, Handle};
 use crate::api::exit;
 pub use crate::api::hold::Hold;
 use crate::api::hold::HoldState;
+use crate::api::listener::AcquireTimer;
 use crate::api::operation::Operation;
 use crate::core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
 pub use crate::core::{ClaimInfo, Condition, SessionInfo, Time};
@@ -204,13 +205,15 @@ impl Session {
     /// Acquires a lock in this session's cell. After a redirect, the client's next session opens in the new one.
     pub(crate) async fn acquire_here(&self, options: AcquireOptions) -> Result<Hold, Error> {
         let state = HoldState::new(&options.name);
-        match (self.acquire_with(options, Arc::clone(&state)).await, self.handle().routes()) {
+        let timer = AcquireTimer::start(self.handle().reporter(), &state.name);
+        let result = match (self.acquire_with(options, Arc::clone(&state)).await, self.handle().routes()) {
             (Err(Error::Moved { route, .. }), Some(routes)) => {
                 routes.learn(&state.name, route);
                 Err(Error::WrongCell { name: state.name.clone() })
             }
             (result, _) => result,
-        }
+        };
+        timer.finish(result).inspect(Hold::start_timer)
     }
 
     /// Acquires a lock and reports its progress in `state`.

@@ -22,7 +22,7 @@ use crate::core::collections::{IdMap, SortedSet};
 use crate::core::config::ClientConfig;
 use crate::core::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use crate::core::outcome::{Action, CallId, ConnectionId, Event, Failure, LeaseGrant, Outcome};
-use crate::core::retry::{self, Attempts, Decision, Effect, Sender};
+use crate::core::retry::{self, Attempts, Decision, Effect, RetryCounts, Sender};
 use crate::core::time::{LazyTimers, Time};
 
 /// Number of pending lease calls at which new ones are rejected.
@@ -105,6 +105,7 @@ pub struct Leases {
     call_timeout_ms: u64,
     calls: IdMap<CallId, Pending>,
     unsent: SortedSet<CallId>,
+    pub(super) retry_counts: RetryCounts,
     /// Each call's next attempt or deadline.
     timers: LazyTimers<CallId>,
     refusals: u64,
@@ -123,6 +124,7 @@ impl Leases {
             call_timeout_ms: config.call_timeout_ms,
             calls: IdMap::default(),
             unsent: SortedSet::new(),
+            retry_counts: RetryCounts::default(),
             timers: LazyTimers::default(),
             refusals: 0,
             events: VecDeque::new(),
@@ -187,7 +189,8 @@ impl Leases {
     pub fn flush(&mut self, now: Time) {
         while let Some(event) = self.link.poll_event() {
             match event {
-                LinkEvent::Ready | LinkEvent::Retrying(_) => {}
+                LinkEvent::Ready => {}
+                LinkEvent::Retrying(_) => self.retry_counts.connects += 1,
                 LinkEvent::Lost(calls) => calls.into_iter().for_each(|id| self.resend(id)),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
@@ -267,6 +270,7 @@ impl Leases {
     /// Schedules a new attempt with exponential backoff and jitter.
     fn back_off(&mut self, id: CallId, retry_after_ms: u32, now: Time) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
+        self.retry_counts.requests += 1;
         let ms = pending.attempts.next_delay_ms(retry_after_ms, now);
         self.timers.set(id, now.plus_ms(ms + self.link.rng().below(ms / 2)).min(pending.deadline));
     }

@@ -72,6 +72,15 @@ pub enum Decision {
     OutcomeUnknown,
 }
 
+/// Numbers of retries, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RetryCounts {
+    /// Attempts to connect again.
+    pub(crate) connects: u64,
+    /// Requests that were delayed after a temporary rejection.
+    pub(crate) requests: u64,
+}
+
 /// What is known about the attempts of one call.
 #[derive(Debug)]
 pub struct Attempts {

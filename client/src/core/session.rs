@@ -24,6 +24,7 @@ use super::lease::Leases;
 use super::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
 use super::outcome::{Action, CallId, ConnectionId, Event, SessionKey};
 use super::query::Query;
+use super::retry::RetryCounts;
 use super::time::{LazyTimers, Time, Timers};
 use super::watch::{WatchEvent, Watches};
 
@@ -47,6 +48,7 @@ pub struct ClientCore {
     events: VecDeque<Event>,
     /// See [`ClientCore::poll_denial`].
     was_denied: bool,
+    retry_counts: RetryCounts,
     /// See [`ClientCore::poll_retry`].
     has_retry_to_log: bool,
     calls: IdMap<CallId, Call>,
@@ -89,6 +91,7 @@ impl ClientCore {
             now,
             events: VecDeque::new(),
             was_denied: false,
+            retry_counts: RetryCounts::default(),
             has_retry_to_log: false,
             calls: IdMap::default(),
             unsent: SortedSet::new(),
@@ -240,6 +243,13 @@ impl ClientCore {
         std::mem::take(&mut self.has_retry_to_log)
     }
 
+    /// Returns the retries since the last call, without those of watches.
+    pub(crate) fn take_retry_counts(&mut self) -> RetryCounts {
+        let own = std::mem::take(&mut self.retry_counts);
+        let leases = std::mem::take(&mut self.leases.retry_counts);
+        RetryCounts { connects: own.connects + leases.connects, requests: own.requests + leases.requests }
+    }
+
     /// Returns the number of pending calls, including cancelled ones that await a reply.
     pub fn outstanding_total(&self) -> usize {
         self.calls.len() + self.leases.outstanding_total()
@@ -320,6 +330,7 @@ impl ClientCore {
                 LinkEvent::Lost(requests) => self.on_connection_lost(requests),
                 // A failover takes a few retries, and a pinned member may well be down.
                 LinkEvent::Retrying(count) => {
+                    self.retry_counts.connects += 1;
                     self.has_retry_to_log |=
                         !self.config.is_pinned && count > 2 && (count - 1).is_power_of_two();
                 }

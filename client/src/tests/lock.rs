@@ -452,3 +452,14 @@ async fn close_fails_a_waiter_without_a_retry() {
     });
     assert_eq!(result.unwrap_err(), Error::Closed { operation: format!("acquiring {NAME}") });
 }
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_tries_in_an_outage_fail_together() {
+    let cell = Cell::new();
+    let client = cell.client();
+    cell.partition(&client);
+    let (lock, started) = (client.lock(NAME), tokio::time::Instant::now());
+    let (first, second) = tokio::join!(lock.try_acquire(), lock.try_acquire());
+    assert!(first.is_err() && second.is_err());
+    assert_eq!(started.elapsed().as_secs(), client.call_timeout().as_secs());
+}

@@ -23,6 +23,7 @@ from ._errors import (
     QuotaExceededError,
     UnavailableError,
 )
+from ._listener import Listener
 from ._records import (
     Batch,
     Delay,
@@ -58,6 +59,7 @@ __all__ = [
     "Holder",
     "InvalidRequestError",
     "Lease",
+    "Listener",
     "Lock",
     "LockBusyError",
     "LockInfo",

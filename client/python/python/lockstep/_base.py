@@ -24,6 +24,7 @@ from ._errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
+from ._listener import Listener, listeners
 from ._wait import begin_exit, block, checkpoint
 
 Duration: TypeAlias = float | timedelta
@@ -31,7 +32,7 @@ Duration: TypeAlias = float | timedelta
 StrPath: TypeAlias = str | os.PathLike[str]
 
 # How long the end of a `with` block waits for its release, which then continues in the background.
-RELEASE_TIMEOUT = 1.0
+RELEASE_TIMEOUT = 2.0
 _UNCONFIRMED = (TimeoutError, UnavailableError, OutcomeUnknownError)
 _NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
 
@@ -139,6 +140,7 @@ class BaseClient:
         token: str | None = None,
         token_file: StrPath | None = None,
         trust_env: bool = True,
+        listener: Listener | None = None,
     ) -> None:
         """Create a client, which connects on first use.
 
@@ -153,6 +155,7 @@ class BaseClient:
                 `LOCKSTEP_AUTH_TOKEN`.
             token_file: A file that contains the token.
             trust_env: Set this to `False` to ignore all of these variables.
+            listener: Receives wait times, hold times, losses and retries.
         """
         if endpoints is None and trust_env:
             # Tests must be able to import a module-level client without a cluster.
@@ -171,6 +174,7 @@ class BaseClient:
             token_file=token_file,
             trust_env=trust_env,
         )
+        self._listener = listener
         self._is_closed = False
         self._is_redirected = False
         self._current: _native.Client | None = None
@@ -208,7 +212,9 @@ class BaseClient:
     def _open(self) -> _native.Client | None:
         if not self._settings.endpoints:
             return None
-        client = _native.Client(self._settings)
+        client = _native.Client(self._settings, self._listener is not None)
+        if self._listener is not None:
+            listeners[client] = self._listener
         _native_clients.add(client)
         return client
 

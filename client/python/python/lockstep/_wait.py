@@ -15,6 +15,7 @@ import time
 import weakref
 from typing import TypeVar, cast
 
+from ._listener import deliver_events
 from ._native import Task, Wakeups, take_logs
 from ._records import build
 
@@ -29,10 +30,11 @@ _exiting_thread: int | None = None
 
 
 def checkpoint() -> None:
-    """Log the client's warnings, or stop a daemon thread if the interpreter is exiting."""
+    """Deliver the client's warnings and events, or stop a daemon thread if the interpreter is exiting."""
     if _exiting_thread is None:
         for line in take_logs():
             logger.warning("%s", line)
+        deliver_events()
     elif _exiting_thread != threading.get_ident():
         # The exit ends the thread's locks and calls. Unlike their errors, this prints no traceback.
         raise SystemExit

@@ -10,6 +10,7 @@ use lockstep_wire::policy::BearerToken;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::hold::{Hold, HoldState};
+use crate::api::listener::Reporter;
 use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
 use crate::api::session::Session;
@@ -125,6 +126,7 @@ pub(crate) struct HandleInner {
     process: Process,
     /// `None` for handles that do not route by name.
     routes: Option<SharedRoutes>,
+    pub(super) reporter: Option<Reporter>,
 }
 
 impl Drop for HandleInner {
@@ -142,8 +144,9 @@ impl Handle {
         host: Arc<dyn Host>,
         commands: mpsc::UnboundedSender<Command>,
         routes: Option<SharedRoutes>,
+        reporter: Option<Reporter>,
     ) -> Handle {
-        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes }))
+        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes, reporter }))
     }
 
     pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
@@ -156,6 +159,10 @@ impl Handle {
 
     pub(crate) fn routes(&self) -> Option<&SharedRoutes> {
         self.0.routes.as_ref()
+    }
+
+    pub(crate) fn reporter(&self) -> Option<&Reporter> {
+        self.0.reporter.as_ref()
     }
 
     pub(crate) fn is_forked(&self) -> bool {

@@ -49,6 +49,7 @@ impl ClientCore {
     /// Schedules a call's retry, with jitter. A cancelled acquire is not retried.
     pub(super) fn back_off(&mut self, call: CallId, retry_after_ms: u32) {
         let Some(state) = self.calls.get_mut(&call).filter(|state| !state.is_cancelled) else { return };
+        self.retry_counts.requests += 1;
         let ms = state.attempts.next_delay_ms(retry_after_ms, self.now);
         state.not_before = self.now.plus_ms(ms + self.link.rng().below(ms / 2 + 1));
         self.arm_call_timer(call);

@@ -1,0 +1,41 @@
+"""Reports waits, holds, losses and retries to the application's metrics."""
+
+import logging
+import weakref
+
+from . import _native
+from ._errors import LockstepError
+
+
+class Listener:
+    """Receives a client's events, for metrics. Override any of the methods. Durations are in seconds.
+
+    The client's own thread runs no Python code. Events are therefore delivered during calls to the library,
+    on the calling thread or event loop, and the methods must not block. An exception is logged.
+    """
+
+    def on_acquire(self, name: str, waited: float, error: LockstepError | None) -> None:
+        """The acquire of one lock or lease has ended. `error` is `None` for a grant."""
+
+    def on_release(self, name: str, held: float) -> None:
+        """A granted lock has ended for any reason, including a loss. Not called for a lease."""
+
+    def on_loss(self, name: str, error: LockstepError) -> None:
+        """A lock was lost, or a renewal or release found that its lease had ended."""
+
+    def on_retry(self, operation: str, error: LockstepError) -> None:
+        """An attempt failed and will be repeated. `operation` is `connect`, `request` or `acquire`."""
+
+
+listeners: weakref.WeakKeyDictionary[_native.Client, Listener] = weakref.WeakKeyDictionary()
+
+
+def deliver_events() -> None:
+    # Unlike iteration, `keyrefs` tolerates other threads that add clients.
+    for reference in listeners.keyrefs():
+        if client := reference():
+            for method, *arguments in client.take_events():
+                try:
+                    getattr(listeners[client], method)(*arguments)
+                except Exception:
+                    logging.getLogger("lockstep").exception("the listener's %s failed", method)
