@@ -160,6 +160,10 @@ impl Account {
         }
     }
 
+    pub(crate) fn is_http1(&self) -> bool {
+        self.is_http1.load(Relaxed)
+    }
+
     pub(crate) fn identify(&self, credentials: &Credentials) -> Digest {
         let hasher = &self.budget.hasher;
         Digest(match credentials {

@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
-use axum::http::{HeaderMap, header};
-use futures_util::StreamExt;
+use axum::http::{HeaderMap, Method, Version, header};
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryFutureExt};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -26,8 +27,8 @@ use tokio::time::{sleep, timeout};
 use crate::budget::{Account, Permit};
 use crate::concurrency::{Concurrency, Observed};
 use crate::limits::{
-    BUFFER_BYTES_MAX, CLOSE_TIMEOUT, CROWDED_CLOSE_TIMEOUT, PING_INTERVAL, STREAMS_MAX, WATCHDOG_INTERVAL,
-    WINDOW_BYTES,
+    BUFFER_BYTES_MAX, CLOSE_TIMEOUT, CROWDED_CLOSE_TIMEOUT, DRAIN_LINGER, PING_INTERVAL, STREAMS_MAX,
+    WATCHDOG_INTERVAL, WINDOW_BYTES,
 };
 use crate::metrics::Closure;
 use crate::problem::Problem;
@@ -203,7 +204,14 @@ async fn serve_http(
     let queue = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let mut reading: BoxFuture<'static, ()> =
         Box::pin(queue.for_each_concurrent(None, std::convert::identity));
-    let service = service_fn(move |request| router::respond(connection, &readers, request));
+    let is_http2 = AtomicBool::new(false);
+    let service = service_fn(|request| {
+        is_http2.store(request.version() == Version::HTTP_2, Relaxed);
+        // hyper omits the body only for HTTP/1.
+        let omits_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        router::respond(connection, &readers, request)
+            .map_ok(move |response| if omits_body { response.map(router::Reply::emptied) } else { response })
+    });
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
     // A protocol error concerns only this caller.
     let result = tokio::select! {
@@ -211,7 +219,7 @@ async fn serve_http(
         never = concurrency.turns(meter) => match never {},
         () = &mut reading => return Ok(()),
         _ = &mut http => return Ok(()),
-        _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
+        () = drained(&mut draining, &is_http2) => Ok(()),
         closure = watchdog(account) => Err(closure),
         () = concurrency.crowded() => Err(Closure::Memory),
     };
@@ -226,6 +234,15 @@ async fn serve_http(
         }
     }
     result
+}
+
+/// Completes when a drain should close the connection. HTTP/1 can announce that only in a response, so a caller gets
+/// time for one more request. Closing at once could cross that request, and leave its outcome unknown.
+async fn drained(draining: &mut watch::Receiver<bool>, is_http2: &AtomicBool) {
+    drop(draining.wait_for(|is_draining| *is_draining).await);
+    if !is_http2.load(Relaxed) {
+        sleep(DRAIN_LINGER).await;
+    }
 }
 
 async fn watchdog(account: &Account) -> Closure {

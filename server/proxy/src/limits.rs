@@ -99,6 +99,7 @@ impl Pool {
 
 /// A connection, including TLS. It counts as HTTP/2 until it makes an HTTP/1 request.
 pub(crate) const HTTP1_BYTES: usize = 32 * 1024;
+/// An idle one has about 39 KiB resident after its first request, and 43 KiB after many.
 pub(crate) const HTTP2_BYTES: usize = 48 * 1024;
 /// A request, without its headers, its body and a large response.
 pub(crate) const REQUEST_BYTES: usize = 5 * 1024;
@@ -163,6 +164,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const CROWDED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drain waits for the requests in progress. Callers can repeat any that remain.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a drain waits for the last request of an HTTP/1 connection.
+pub(crate) const DRAIN_LINGER: Duration = Duration::from_secs(1);
 
 // Requests.
 

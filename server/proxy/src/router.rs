@@ -299,6 +299,9 @@ fn finish(
         guard::protect(response.headers_mut());
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
+    if connection.account.is_http1() && *connection.shared.draining.borrow() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     let charges = Arc::new(Charges { account: Arc::clone(&connection.account), permit, _slot: slot });
     response.map(|body| Reply { body, charges, buffer_bytes: None })
 }
@@ -461,6 +464,12 @@ struct Charges {
     /// An error has none.
     permit: Option<Arc<Permit>>,
     _slot: Slot,
+}
+
+impl Reply {
+    pub(crate) fn emptied(self) -> Reply {
+        Reply { body: Body::empty(), ..self }
+    }
 }
 
 impl HttpBody for Reply {

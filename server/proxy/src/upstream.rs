@@ -174,7 +174,7 @@ impl Upstream {
         )
     }
 
-    /// Releases a hold. Returns `false` if it had already ended, possibly through a retry of this call.
+    /// Releases a hold. Returns `false` only if this call cannot have been what ended it.
     /// `acquire_id` is needed only if the session has several holds with this token.
     pub fn release(
         &self,

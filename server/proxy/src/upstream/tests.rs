@@ -1,5 +1,8 @@
 //! Tests of two proxies against the in-memory cell, in paused time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use lockstep_client::runtime::Connecting;
 use lockstep_client::testing::Cell;
 use lockstep_client::{BearerToken, Change, EndReason, Mode};
 use lockstep_flow::Flow;
@@ -7,6 +10,7 @@ use lockstep_relay::{Credentials, Validity};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::transport::KeyPrefix;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -268,4 +272,60 @@ async fn calls_fail_as_unavailable_without_a_cluster() {
     };
     let proxy = Upstream::start(config).unwrap();
     assert_eq!((status(proxy.get_lock(ME, NAME).await), proxy.stats().is_ready), (Status::NoQuorum, false));
+}
+
+/// A host that, once armed, breaks a connection instead of delivering its next reply.
+#[derive(Debug)]
+struct LossyHost {
+    inner: Arc<dyn Host>,
+    is_armed: Arc<AtomicBool>,
+}
+
+impl Host for LossyHost {
+    fn runtime(&self) -> &tokio::runtime::Handle {
+        self.inner.runtime()
+    }
+
+    fn now(&self) -> lockstep_client::core::Time {
+        self.inner.now()
+    }
+
+    fn connect(&self, endpoint: String, credentials: &lockstep_client::Credentials) -> Connecting {
+        let connecting = self.inner.connect(endpoint, credentials);
+        let is_armed = Arc::clone(&self.is_armed);
+        let (near, far) = tokio::io::duplex(4_096);
+        tokio::spawn(async move {
+            let (mut from_cell, mut to_cell) = tokio::io::split(connecting.await.unwrap());
+            let (mut from_proxy, mut to_proxy) = tokio::io::split(far);
+            let replies = async {
+                let mut buffer = [0; 4_096];
+                while let Ok(count @ 1..) = from_cell.read(&mut buffer).await
+                    && !is_armed.swap(false, Ordering::Relaxed)
+                {
+                    drop(to_proxy.write_all(&buffer[..count]).await);
+                }
+            };
+            tokio::select! {
+                () = replies => {}
+                _ = tokio::io::copy(&mut from_proxy, &mut to_cell) => {}
+            }
+        });
+        Box::pin(async { Ok(Box::new(near) as _) })
+    }
+
+    fn runs_on_other_thread(&self) -> bool {
+        false
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn resent_release_is_not_reported_as_a_loss() {
+    let (cell, _proxies, session) = start(60_000).await;
+    let is_armed = Arc::new(AtomicBool::new(false));
+    let host = LossyHost { inner: cell.host(PROXY), is_armed: Arc::clone(&is_armed) };
+    let proxy = Upstream::start_on(Arc::new(host), config(), 3);
+    let token = granted(proxy.acquire(ME, &session, RequestId(1), exclusive(NAME, 0)).await).token;
+    is_armed.store(true, Ordering::Relaxed);
+    assert_eq!(proxy.release(ME, &session, NAME, token, None).await, Ok(true));
+    assert!(!is_armed.load(Ordering::Relaxed) && !cell.is_held(NAME));
 }

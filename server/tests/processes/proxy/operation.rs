@@ -3,6 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::stream;
+use hyper::Request;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use lockstep_local::latency::latency_limit;
 use lockstep_proxy::v1::{
     CloseSessionRequest, KeepAliveRequest, KeepAliveStreamRequest, Outcome, WatchRequest,
@@ -16,6 +19,36 @@ use tonic_health::pb::health_client::HealthClient;
 use super::{ApiClient, LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
 use crate::WAIT_TIMEOUT;
 use crate::process::Signal;
+
+#[test]
+fn head_response_has_no_body_over_http2() {
+    let dev = dev();
+    run(async {
+        let request = Request::head("http://localhost/livez").body(tonic::body::Body::empty()).unwrap();
+        let response = dev.caller.channel().await.sender.send_request(request).await.unwrap();
+        assert!(response.status().is_success() && hyper::body::Body::is_end_stream(response.body()));
+    });
+}
+
+#[test]
+fn drain_announces_the_close_to_a_busy_http1_connection() {
+    let dev = dev();
+    let (process, caller) = start_proxy(&dev.endpoint, "--drain-delay 100ms");
+    run(async {
+        let stream = TokioIo::new(caller.connect(b"http/1.1").await.unwrap());
+        let (mut sender, connection) = http1::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        let mut is_closing = async || {
+            let request = Request::head("/livez").header("host", "localhost").body(String::new()).unwrap();
+            sender.ready().await.expect("the connection is open");
+            let response = sender.send_request(request).await.expect("every request is answered");
+            response.headers().get("connection").is_some_and(|value| value == "close")
+        };
+        assert!(!is_closing().await);
+        process.signal(Signal::TERM);
+        until(is_closing).await;
+    });
+}
 
 #[test]
 fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
