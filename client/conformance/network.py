@@ -96,6 +96,7 @@ class Balancer(Listener):
         # By method, the responses that replace the proxy's next ones.
         self.faults = collections.defaultdict(list)
         self._target = cluster.addresses[PROXIES[0]]
+        self._idle = []
         certs = cluster.directory / "certs"
         self._client_tls = ssl.create_default_context(cafile=certs / "ca.crt")
         self._server_tls = None
@@ -115,11 +116,20 @@ class Balancer(Listener):
         fault = faults.pop(0) if faults else None
         if fault and not fault.is_forwarded:
             return fault
-        upstream = http.client.HTTPSConnection(self._target, timeout=30, context=self._client_tls)
-        with contextlib.closing(upstream):
-            upstream.request(verb, path, body, headers)
-            reply = upstream.getresponse()
-            return fault or Response(reply.status, reply.read(), reply.getheader("content-type", "text/plain"))
+        try:
+            upstream = self._idle.pop()
+        except IndexError:
+            upstream = http.client.HTTPSConnection(self._target, timeout=30, context=self._client_tls)
+        upstream.request(verb, path, body, headers)
+        reply = upstream.getresponse()
+        response = Response(reply.status, reply.read(), reply.getheader("content-type", "text/plain"))
+        self._idle.append(upstream)
+        return fault or response
+
+    def server_close(self):
+        super().server_close()
+        for upstream in self._idle:
+            upstream.close()
 
 
 class Exchange(http.server.BaseHTTPRequestHandler):

@@ -90,7 +90,7 @@ def test_leader_change_during_a_release_is_no_loss(cluster, start, name):
 def test_call_timeout_bounds_concurrent_tries(cluster, start, name):
     worker = start(ttl=10)
     # A lease connects the client, but opens no session.
-    worker.acquire("other", f"{name}-other", "lease:1000")
+    worker.acquire("other", f"{name}-other", "lease:60000")
     with cluster.frozen(*worker.servers):
         started = time.monotonic()
         for id in "abc":
