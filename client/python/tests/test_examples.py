@@ -41,10 +41,11 @@ async def test_async_write_is_cancelled_at_a_loss(server: Server) -> None:
 
 def test_report_is_sent_once(server: Server) -> None:
     reports = []
-    for _ in range(2):
+    for day in ("2026-01-01", "2026-01-01", "2026-01-02"):
         with Client() as client:
-            exec(example("send_report"), {"client": client, "send_report": lambda: reports.append(1)})
-    assert reports == [1]
+            names = {"client": client, "day": day, "send_report": lambda day=day: reports.append(day)}
+            exec(example("send_report"), names)
+    assert reports == ["2026-01-01", "2026-01-02"]
 
 
 def test_dependency_keeps_the_other_requests_hold(lockstep_client: Client) -> None:

@@ -115,12 +115,14 @@ fn lease_script_works_only_under_its_lease() {
 }
 
 #[test]
-fn cron_job_runs_once() {
+fn cron_job_runs_once_per_period() {
     let directory = directory();
     let host = Host::start(directory.path());
-    host.save(code_block("docs/guide/leases.md", "./report.sh").strip_prefix("0 3 * * *").unwrap());
-    host.expect("sh script.sh", true, &["report"]);
-    host.expect("sh script.sh", false, &[]);
+    let script = code_block("docs/guide/recipes.md", "./report.sh");
+    host.save(&format!("date() {{ echo $NOW; }}\n{script}"));
+    host.expect("NOW=3 sh script.sh", true, &["report"]);
+    host.expect("NOW=3 sh script.sh", false, &[]);
+    host.expect("NOW=4 sh script.sh", true, &["report"]);
 }
 
 #[test]
