@@ -170,10 +170,12 @@ class Proxies:
         """Makes one attempt. After a failure, the next one goes to another address."""
         pool = self.pool(self.current, method in URGENT)
         deadline = now() + timeout
+        # A long poll's timeout starts with its send. Otherwise a crowd would close connections as fast as they open.
+        is_long_poll = timeout == POLL_TIMEOUT
         try:
             with contextlib.ExitStack() as cleanup:
-                connection = cleanup.enter_context(contextlib.closing(pool.take(timeout)))
-                connection.sock.settimeout(max(deadline - now(), 0.1))
+                connection = cleanup.enter_context(contextlib.closing(pool.take(None if is_long_poll else timeout)))
+                connection.sock.settimeout(timeout if is_long_poll else max(deadline - now(), 0.1))
                 connection.request("POST", f"/v1/{method}", json.dumps(body), self.headers())
                 response = connection.getresponse()
                 check(response)
