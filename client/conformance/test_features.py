@@ -4,6 +4,7 @@ import collections
 import time
 
 from cluster import PROXIES, wait_until
+from driver import NATIVE
 from test_locks import LONG_TTL
 
 Metrics = collections.namedtuple("Metrics", "grants failures releases losses retries waited_ms held_ms")
@@ -167,7 +168,8 @@ def test_listener_reports_waits_holds_losses_and_retries(cluster, start, name):
     worker.ask("release c", "error")
     worker.acquire("d", name, "lease:60000")
     worker.release("d")
-    await_counts(grants=3, failures=1, releases=3, losses=1)
+    # A native client reports no hold time for a lease.
+    await_counts(grants=3, failures=1, releases=2 if worker.language in NATIVE else 3, losses=1)
 
     retries = metrics().retries
     with cluster.killed(*worker.servers):
