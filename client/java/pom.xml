@@ -67,9 +67,7 @@
         <artifactId>maven-surefire-plugin</artifactId>
         <version>${surefire.version}</version>
         <configuration>
-          <!-- One test fills the common pool, which CompletableFuture uses only if it has several threads. -->
-          <argLine>-XX:TieredStopAtLevel=1 -Djava.util.concurrent.ForkJoinPool.common.parallelism=2
-            "-Djava.io.tmpdir=${project.build.directory}"</argLine>
+          <argLine>-XX:TieredStopAtLevel=1 "-Djava.io.tmpdir=${project.build.directory}"</argLine>
           <trimStackTrace>false</trimStackTrace>
         </configuration>
       </plugin>

@@ -5,26 +5,90 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.time.Duration;
+import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
+import java.util.function.LongSupplier;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+import lockstep.Batch;
+import lockstep.Change;
 import lockstep.Hold;
-import lockstep.Leader;
+import lockstep.HoldSet;
+import lockstep.Holder;
 import lockstep.LeaderWatch;
 import lockstep.Lease;
+import lockstep.Listener;
 import lockstep.LockBusyException;
+import lockstep.LockInfo;
 import lockstep.LockLostException;
 import lockstep.LockRequest;
 import lockstep.LockstepClient;
+import lockstep.LockstepException;
+import lockstep.TokenInfo;
+import lockstep.UnavailableException;
+import lockstep.WallClock;
+import lockstep.Watch;
 
-/** The conformance suite's worker. It is outside the library's package, so it can use only the public API. */
+/** The conformance suite's worker. Apart from the wall clock, it uses only the public API. */
 public final class Worker {
     private interface Task {
         void run() throws InterruptedException;
     }
 
+    private static final class Totals implements Listener {
+        private long grants;
+        private long failures;
+        private long releases;
+        private long losses;
+        private long retries;
+        private Duration totalWaited = Duration.ZERO;
+        private Duration totalHeld = Duration.ZERO;
+
+        @Override
+        public synchronized void onAcquire(String name, Duration waited, Exception error) {
+            if (error == null) {
+                grants++;
+            } else {
+                failures++;
+            }
+            totalWaited = totalWaited.plus(waited);
+        }
+
+        @Override
+        public synchronized void onRelease(String name, Duration held) {
+            releases++;
+            totalHeld = totalHeld.plus(held);
+        }
+
+        @Override
+        public synchronized void onLoss(String name, LockLostException error) {
+            losses++;
+        }
+
+        @Override
+        public synchronized void onRetry(String operation, LockstepException error) {
+            retries++;
+        }
+
+        @Override
+        public synchronized String toString() {
+            return join(Stream.of(
+                grants, failures, releases, losses, retries, totalWaited.toMillis(), totalHeld.toMillis()));
+        }
+    }
+
+    /** What the commands {@code fence} and {@code release} do for an id. */
+    private record Grant(LongSupplier fence, Runnable release) {}
+
+    private static final Totals TOTALS = new Totals();
+
     private final PrintStream out = new PrintStream(System.out, true, UTF_8);
     private final Map<String, Thread> acquires = new ConcurrentHashMap<>();
     private final Map<String, Hold> holds = new ConcurrentHashMap<>();
+    private final Map<String, Grant> grants = new ConcurrentHashMap<>();
     private final LockstepClient client;
     private volatile boolean isExiting;
 
@@ -34,7 +98,7 @@ public final class Worker {
 
     public static void main(String[] args) throws IOException {
         Duration ttl = millis(System.getenv().getOrDefault("LOCKSTEP_TTL_MS", "10000"));
-        try (var client = LockstepClient.builder().ttl(ttl).build()) {
+        try (var client = LockstepClient.builder().ttl(ttl).listener(TOTALS).build()) {
             var worker = new Worker(client);
             worker.emit("ready");
             var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
@@ -52,15 +116,39 @@ public final class Worker {
             case "campaign" ->
                 acquires.put(id, spawn(id, () -> granted(id, client.lock(words[2]).withValue(words[3]).acquire())));
             case "cancel" -> spawn(id, () -> cancel(id));
-            case "fence" -> emit("fence " + id + " " + fence(holds.get(id)));
+            case "fence" -> emit("fence " + id + " " + fence(grants.get(id)));
             case "renew" -> spawn(id, () -> {
                 ((Lease) holds.get(id)).renew(millis(words[2]));
                 emit("renewed " + id);
             });
-            case "release" -> spawn(id, () -> {
-                holds.get(id).close();
-                emit("released " + id);
+            case "release" -> spawn(id, () -> grants.get(id).release().run());
+            case "run" -> spawn(id, () -> run(id, words[2]));
+            case "acquire-all" ->
+                acquires.put(id, spawn(id, () -> acquireAll(id, words[2], List.of(words).subList(3, words.length))));
+            case "get" -> spawn(id, () -> {
+                LockInfo lock = client.get(words[2]);
+                String holders = join(lock.holders().stream().map(Worker::describe));
+                emit(("lock " + id + " " + lock.holderCount() + " " + lock.waiterCount() + " " + holders).strip());
             });
+            case "token" ->
+                spawn(id, () -> emit("token " + id + " " + holds.get(id).token() + " " + holds.get(id).session()));
+            case "check" -> spawn(id, () -> {
+                TokenInfo token = client.check(words[2], Long.parseLong(words[3]), words.length > 4 ? words[4] : "");
+                emit("checked " + id + (token.isCurrent() ? " current " : " stale ") + token.latestToken());
+            });
+            case "set-value" -> spawn(id, () -> {
+                holds.get(id).setValue(words[2]);
+                emit("value-set " + id);
+            });
+            case "watch" -> spawn(id, () -> follow(id, client.watch(words[2])));
+            case "watch-prefix" -> spawn(id, () -> follow(id, client.watchPrefix(words[2])));
+            case "escape" ->
+                emit("escaped " + id + " " + LockstepClient.escapeSegment(words.length > 2 ? words[2] : ""));
+            case "metrics" -> emit("metrics " + id + " " + TOTALS);
+            case "step-clock" -> {
+                WallClock.step(millis(words[2]));
+                emit("stepped " + id);
+            }
             case "observe" -> spawn(id, () -> observe(id, words[2]));
             default -> emit("error " + id + " unknown command " + words[0]);
         }
@@ -84,9 +172,55 @@ public final class Worker {
 
     private void granted(String id, Hold hold) {
         holds.put(id, hold);
+        grants.put(id, new Grant(hold::fence, () -> {
+            hold.close();
+            emit("released " + id);
+        }));
         emit("acquired " + id + " " + hold.fence());
         hold.lost().thenAccept(loss -> emit("lost " + id + " " + loss.getMessage()));
-        hold.revokeRequested().thenRun(() -> emit("revoke-requested " + id));
+        hold.releaseRequested().thenRun(() -> emit("revoke-requested " + id));
+    }
+
+    private void run(String id, String name) throws InterruptedException {
+        try (Hold hold = client.lock(name).acquire()) {
+            var finish = new Semaphore(0);
+            holds.put(id, hold);
+            grants.put(id, new Grant(hold::fence, finish::release));
+            emit("acquired " + id + " " + hold.fence());
+            finish.acquire();
+        }
+        emit("released " + id);
+    }
+
+    private void acquireAll(String id, String wait, List<String> names) throws InterruptedException {
+        HoldSet set = switch (wait) {
+            case "forever" -> client.locks(names).acquire();
+            case "try" -> client.locks(names).acquire(Duration.ZERO);
+            default -> client.locks(names).acquire(millis(wait));
+        };
+        grants.put(id, new Grant(() -> set.fenceOf(names.get(0)), () -> {
+            set.close();
+            emit("released " + id);
+        }));
+        emit("acquired " + id + " " + join(names.stream().map(set::fenceOf)));
+        set.lost().thenAccept(loss -> emit("lost " + id + " " + loss.getMessage()));
+    }
+
+    private void follow(String id, Watch watch) throws InterruptedException {
+        try (watch) {
+            while (true) {
+                Batch batch = watch.next();
+                if (batch.isInitialState()) {
+                    emit("reset " + id);
+                }
+                for (Change change : batch.changes()) {
+                    String subject = id + " " + change.name() + " ";
+                    change.held().ifPresent(holder -> emit("held " + subject + describe(holder)));
+                    change.ended().map(reason -> reason.name().toLowerCase(Locale.ROOT).replace('_', '-'))
+                        .ifPresent(reason -> emit("ended " + subject + reason));
+                }
+            }
+        }
     }
 
     private void cancel(String id) throws InterruptedException {
@@ -102,15 +236,23 @@ public final class Worker {
     private void observe(String id, String name) throws InterruptedException {
         try (LeaderWatch watch = client.observe(name)) {
             while (true) {
-                emit("leader " + id + " " + watch.next().map(Leader::value).orElse("-"));
+                emit("leader " + id + " " + watch.next().map(Holder::value).orElse("-"));
             }
         }
     }
 
-    private static String fence(Hold hold) {
+    private static String describe(Holder holder) {
+        return holder.fence() + ":" + holder.slot() + ":" + holder.value();
+    }
+
+    private static String join(Stream<?> words) {
+        return words.map(String::valueOf).collect(Collectors.joining(" "));
+    }
+
+    private static String fence(Grant grant) {
         try {
-            return hold == null ? "none" : Long.toString(hold.fence());
-        } catch (LockLostException lost) {
+            return grant == null ? "none" : Long.toString(grant.fence().getAsLong());
+        } catch (LockLostException | UnavailableException withheld) {
             return "none";
         }
     }

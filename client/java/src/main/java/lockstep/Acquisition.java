@@ -1,8 +1,7 @@
 package lockstep;
 
-import com.google.gson.JsonArray;
-import com.google.gson.JsonObject;
 import java.time.Duration;
+import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -14,9 +13,13 @@ final class Acquisition {
     private static final Duration DESCRIBE_TIMEOUT = Duration.ofSeconds(1);
     private static final long REPEAT_DELAY_MS = 20;
 
-    /** One session request or lease key. It returns null if it was not granted, and leaves nothing behind. */
-    private interface Attempt<T> {
-        T run() throws InterruptedException;
+    /** When an acquire leaves the queue, and when it gives up on an answer. */
+    record Wait(Deadline until, Deadline limit) {
+        static Wait of(LockstepClient client, Duration timeout) {
+            Arguments.require(!timeout.isNegative(), "a timeout must be zero or positive, got " + timeout);
+            Deadline until = Deadline.after(timeout);
+            return new Wait(until, until.plus(timeout.isZero() ? client.callTimeout : OUTCOME_TIMEOUT));
+        }
     }
 
     private final LockstepClient client;
@@ -24,55 +27,63 @@ final class Acquisition {
     private final Deadline waitUntil;
     private final Deadline limit;
     private boolean isBusy;
+    /** Whether the current attempt may hold or await the lock. */
+    private boolean needsCancel;
 
-    Acquisition(LockstepClient client, LockRequest request, Duration timeout) {
-        Arguments.require(!timeout.isNegative(), "a timeout must be zero or positive, got " + timeout);
+    Acquisition(LockstepClient client, LockRequest request, Wait wait) {
         this.client = client;
         this.request = request;
-        this.waitUntil = Deadline.after(timeout);
-        this.limit = waitUntil.plus(timeout.isZero() ? client.requestTimeout : OUTCOME_TIMEOUT);
+        this.waitUntil = wait.until();
+        this.limit = wait.limit();
     }
 
     Optional<Hold> hold() throws InterruptedException {
-        return repeat(this::attemptHold);
+        return run(this::attemptHold);
     }
 
     Optional<Lease> lease(Duration ttl) throws InterruptedException {
         Arguments.leaseTtl(ttl);
-        return repeat(() -> attemptLease(ttl));
+        return run(() -> attemptLease(ttl));
     }
 
     /** Returns the error for an empty outcome. The caller may lack the permission to see the holder. */
     LockBusyException busy() {
         String state = "is busy";
+        List<Reply> holders = List.of();
         try {
-            Reply lock = new Call(client.transport, "get-lock", Deadline.after(DESCRIBE_TIMEOUT), client::isClosed)
+            Reply lock = new Call(client.transport, Method.GET_LOCK, Deadline.after(DESCRIBE_TIMEOUT), client::isClosed)
                 .with("name", request.name()).send();
-            JsonArray holders = lock.body().getAsJsonArray("holders");
+            holders = lock.objects("holders");
             if (!holders.isEmpty()) {
-                JsonObject holder = holders.get(0).getAsJsonObject();
                 long others = lock.number("holders_total") - 1;
-                state = "is held by " + holder.get("client_id").getAsString() + " as "
-                    + holder.get("principal").getAsString() + (others > 0 ? ", and by " + others + " more" : "");
+                state = "is held by " + holders.get(0).text("client_id") + " as " + holders.get(0).text("principal")
+                    + (others > 0 ? ", and by " + others + " more" : "");
             }
         } catch (LockstepException error) {
             state += "; cannot read its holder (" + error.reason() + ")";
         } catch (InterruptedException error) {
             Thread.currentThread().interrupt();
         }
-        return new LockBusyException(request.name() + " " + state);
+        return new LockBusyException(
+            request.name() + " " + state, holders.stream().map(Holder::parse).toArray(Holder[]::new));
     }
 
-    private <T> Optional<T> repeat(Attempt<T> attempt) throws InterruptedException {
+    /** An attempt is one session request or lease key. Without a grant, it returns null and leaves nothing behind. */
+    private <T> Optional<T> run(Background.Blocking<T> attempt) throws InterruptedException {
+        return Optional.ofNullable(client.events.measure(request.name(), () -> repeat(attempt)));
+    }
+
+    private <T> T repeat(Background.Blocking<T> attempt) throws InterruptedException {
         if (Thread.interrupted()) {
             throw new InterruptedException();
         }
         while (true) {
             client.checkOpen();
+            needsCancel = false;
             try {
                 T granted = attempt.run();
                 if (granted != null || isBusy) {
-                    return Optional.ofNullable(granted);
+                    return granted;
                 }
             } catch (UnavailableException error) {
                 if (limit.hasPassed()) {
@@ -85,37 +96,36 @@ final class Acquisition {
     }
 
     private Hold attemptHold() throws InterruptedException {
-        Session session = client.session(request.name().split("/")[2]);
-        Session.Claim claim = session.claim();
+        Session.Claim claim = client.claim(request.name().split("/")[2]);
+        Session session = claim.session();
         try {
             Reply grant = poll(session.acquire(claim, limit));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
-            if (!error.reason().matches("SESSION_(EXPIRED|UNKNOWN|MOVED)")) {
+            if (!session.onError(error)) {
                 throw error;
             }
-            session.end("the cluster ended it (" + error.reason() + ")");
             return null;
         } finally {
-            session.forget(claim, isBusy);
+            session.forget(claim, needsCancel);
         }
     }
 
     private Lease attemptLease(Duration ttl) throws InterruptedException {
         String key = UUID.randomUUID().toString();
         // Closing the client ends this wait, and must then deliver its release.
-        CompletableFuture<Void> settled = client.transport.track(new CompletableFuture<>());
+        CompletableFuture<Void> settled = client.transport.cleanups.track(new CompletableFuture<>());
         Lease lease = null;
         try {
-            Reply grant = poll(new Call(client.transport, "acquire-lease", limit, client::isClosed)
+            Reply grant = poll(new Call(client.transport, Method.ACQUIRE_LEASE, limit, client::isClosed)
                 .with("key", key).with("ttl_ms", ttl.toMillis()).with("owner", client.clientId));
-            if (grant != null && !grant.validUntil().hasPassed()) {
+            if (grant != null && !grant.validity().deadline().hasPassed()) {
                 lease = new Lease(client, request.name(), key, grant, request.lockDelay());
             }
             return lease;
         } finally {
-            if (lease == null && !isBusy) {
-                Lease.release(client, request.name(), key, ttl);
+            if (lease == null && needsCancel) {
+                client.transport.cleanups.deliver(Lease.releaseCall(client, request.name(), key, ttl));
             }
             settled.complete(null);
         }
@@ -133,12 +143,14 @@ final class Acquisition {
             // The cluster ends a wait after 24 h, which a longer timeout must survive.
             isBusy = reply.text("outcome").equals("OUTCOME_TIMED_OUT")
                 && waitUntil.remaining().compareTo(OUTCOME_TIMEOUT) < 0;
-            return reply.text("outcome").equals("OUTCOME_GRANTED") ? reply.grant() : null;
+            return reply.text("outcome").equals("OUTCOME_GRANTED") ? reply.object("grant") : null;
         } catch (LockstepException error) {
             if (error.reason().matches("LOST|STALE_REQUEST")) {
                 return null;
             }
             throw error;
+        } finally {
+            needsCancel = call.wasSent() && !isBusy;
         }
     }
 }

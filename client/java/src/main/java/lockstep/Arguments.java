@@ -11,6 +11,7 @@ import java.util.regex.Pattern;
 /** Validates arguments before anything is sent, so that a mistake is reported even during an outage. */
 final class Arguments {
     private static final Pattern NAME = Pattern.compile("/ls(/[^/\\p{Cc}\\p{Cs}]+){2,}");
+    private static final Pattern PREFIX = Pattern.compile("/ls(/[^/\\p{Cc}\\p{Cs}]+)+");
 
     private Arguments() {}
 
@@ -24,6 +25,16 @@ final class Arguments {
         require(NAME.matcher(text("a lock name", name, 0, 512)).matches(), "a lock name must have the form "
             + "/ls/<namespace>/<segment>..., without empty segments or control characters, got \"" + name + "\"");
         return name;
+    }
+
+    static String prefix(String path) {
+        require(PREFIX.matcher(text("a prefix", path, 0, 512)).matches(), "a prefix must be /ls/<namespace> or a path "
+            + "below it, without empty segments or control characters, got \"" + path + "\"");
+        return path;
+    }
+
+    static String value(String value) {
+        return text("a value", value, 0, 1_024);
     }
 
     /** The error omits the text, which may be a secret. */

@@ -1,17 +1,18 @@
 package lockstep;
 
-import java.time.Duration;
-import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /** The library's daemon threads, which end when idle. The common pool is avoided, as the application can fill it. */
 final class Background {
-    /** Short, because a burst of replies or losses can start a thread for each. */
+    /** Short, because a burst of losses can start a thread for each. */
     private static final long IDLE_MS = 500;
 
     static final System.Logger LOG = System.getLogger("lockstep");
@@ -25,16 +26,53 @@ final class Background {
         TIMER.allowCoreThreadTimeOut(true);
     }
 
+    /** An action that an interrupt ends. */
+    interface Blocking<T> {
+        T run() throws InterruptedException;
+    }
+
     private Background() {}
+
+    /** Returns an executor that queues the tasks for which it has no thread. */
+    static Executor boundedPool(int threadsMax) {
+        var pool = new ThreadPoolExecutor(
+            threadsMax, threadsMax, IDLE_MS, TimeUnit.MILLISECONDS, new LinkedBlockingQueue<>(), Background::daemon);
+        pool.allowCoreThreadTimeOut(true);
+        return pool;
+    }
 
     /** Schedules a task, which must not block. */
     static Future<?> at(Deadline time, Runnable task) {
         return TIMER.schedule(task, time.remaining().toNanos(), TimeUnit.NANOSECONDS);
     }
 
-    /** Returns a future's result, or null after the timeout. Cleanup uses this, so it works despite an interrupt. */
-    static <T> T await(CompletableFuture<T> future, Duration timeout) {
-        return future.copy().completeOnTimeout(null, timeout.toNanos(), TimeUnit.NANOSECONDS).join();
+    /** Waits until a future has any outcome. Cleanup uses this, so it works despite an interrupt. */
+    static void await(Future<?> future, Deadline limit) {
+        uninterruptibly(() -> {
+            try {
+                return future.get(limit.remaining().toNanos(), TimeUnit.NANOSECONDS);
+            } catch (ExecutionException | TimeoutException ended) {
+                return null;
+            }
+        });
+    }
+
+    /** Repeats an action after each interrupt, and restores the interrupt afterwards. */
+    static <T> T uninterruptibly(Blocking<T> action) {
+        boolean wasInterrupted = false;
+        try {
+            while (true) {
+                try {
+                    return action.run();
+                } catch (InterruptedException interrupt) {
+                    wasInterrupted = true;
+                }
+            }
+        } finally {
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
     }
 
     private static Thread daemon(Runnable task) {

@@ -1,36 +1,40 @@
 package lockstep;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
+import com.google.gson.JsonPrimitive;
 import java.io.IOException;
-import java.lang.System.Logger.Level;
-import java.net.ConnectException;
-import java.net.http.HttpClient;
-import java.net.http.HttpTimeoutException;
+import java.net.SocketTimeoutException;
 import java.time.Duration;
-import java.util.concurrent.CompletableFuture;
+import java.util.Base64;
+import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
 
 /**
  * A request that is repeated, on each proxy in turn, until it is answered. Every method of the API is safe to repeat.
  *
- * <p>The call ends with an {@link UnavailableException} at its limit, or once it is obsolete. One thread uses it.
+ * <p>The call ends with an {@link UnavailableException} at its limit, or once it is obsolete. One thread uses it at a
+ * time, apart from {@link #onTick}.
  */
 final class Call implements AutoCloseable {
-    /** How often a waiting call checks whether it is obsolete, and whether its proxy is frozen. */
-    private static final Duration CHECK_INTERVAL = Duration.ofMillis(200);
     /** The longest silence of a proxy during a long poll or a watch, which is 10 s, with a margin. */
     private static final Duration SILENCE_MAX = Duration.ofSeconds(12);
     private static final Duration WAIT_MAX = Duration.ofHours(24);
     private static final int TIMEOUT_GROWTH_MAX = 20;
 
+    /** A read in progress. */
+    private record Read(Proxy proxy, Exchange exchange, Deadline started, Duration timeout, boolean isLongPoll) {}
+
     private final Transport transport;
-    private final String method;
+    private final Method method;
     private final JsonObject body = new JsonObject();
     private final Deadline limit;
     private final BooleanSupplier isObsolete;
-    private HttpClient http;
     private Deadline waitUntil;
     private boolean isPersistent;
 
@@ -38,26 +42,29 @@ final class Call implements AutoCloseable {
     private int failures;
     private int timeouts;
     private int rejections;
+    private boolean wasSent;
+    private boolean mayHaveExecuted;
+    /** When the current attempt began to wait for a connection, or when its backoff ends. */
+    private Deadline attemptStart = Deadline.now();
     private Exchange exchange;
+    private volatile Read read;
 
-    Call(Transport transport, String method, Deadline limit, BooleanSupplier isObsolete) {
+    Call(Transport transport, Method method, Deadline limit, BooleanSupplier isObsolete) {
         this.transport = transport;
         this.method = method;
         this.limit = limit;
         this.isObsolete = isObsolete;
-        this.http = transport.requests;
         this.proxyIndex = transport.preferred;
     }
 
     /** Sets a field. The API accepts numbers as strings. */
     Call with(String field, Object value) {
-        body.addProperty(field, value.toString());
+        body.add(field, value instanceof JsonElement json ? json : new JsonPrimitive(value.toString()));
         return this;
     }
 
-    Call with(String field, JsonObject value) {
-        body.add(field, value);
-        return this;
+    Call withValue(String value) {
+        return with("value", Base64.getEncoder().encodeToString(value.getBytes(UTF_8)));
     }
 
     /** Makes each attempt ask for the remaining time in the lock's queue. */
@@ -72,70 +79,155 @@ final class Call implements AutoCloseable {
         return this;
     }
 
-    Call over(HttpClient connections) {
-        http = connections;
-        return this;
+    boolean wasSent() {
+        return wasSent;
     }
 
-    /** Whether an earlier attempt may have been executed. */
-    boolean wasRepeated() {
-        return failures > 0;
+    /** Whether an attempt that failed may have been executed. */
+    boolean mayHaveExecuted() {
+        return mayHaveExecuted;
     }
 
+    /** Returns the result, or a stream's next message. After a failure, it sends the current fields again. */
     Reply send() throws InterruptedException {
-        try (this) {
-            return next();
+        attemptStart = attemptStart.max(Deadline.now());
+        return poll(Deadline.never());
+    }
+
+    /** Like {@link #send}, but returns null at {@code pause}. Any thread can then continue the same attempt. */
+    Reply poll(Deadline pause) throws InterruptedException {
+        transport.onCallStart(this);
+        try {
+            Reply result = null;
+            while (result == null && !pause.hasPassed()) {
+                checkWanted();
+                if (attemptStart.hasPassed()) {
+                    result = attempt(transport.proxies.get(proxyIndex), pause.min(limit));
+                } else {
+                    Deadline wake = attemptStart.min(pause).min(limit).min(Deadline.after(Transport.TICK));
+                    TimeUnit.NANOSECONDS.sleep(wake.remaining().toNanos());
+                }
+            }
+            return result;
+        } catch (InterruptedException | RuntimeException error) {
+            mayHaveExecuted |= exchange != null;
+            close();
+            throw error;
+        } finally {
+            transport.onCallEnd(this);
         }
     }
 
-    /** Sends a release in the background. The result is null if the call was given up. */
-    CompletableFuture<Reply> deliver() {
-        return transport.track(CompletableFuture.supplyAsync(() -> {
-            try {
-                return persistent().send();
-            } catch (LockstepException | InterruptedException error) {
-                Background.LOG.log(Level.DEBUG, "gave up " + method + ": " + error.getMessage());
-                return null;
-            }
-        }, Background.POOL));
-    }
-
-    /** Returns the next reply of a stream. After a failure, the request is sent again with its current fields. */
-    Reply next() throws InterruptedException {
-        while (true) {
-            Proxy proxy = transport.proxies.get(proxyIndex);
-            try {
-                Reply reply = receive(proxy);
-                rejections = 0;
-                if (!reply.isError()) {
-                    timeouts = 0;
-                    transport.onSuccess(proxyIndex);
-                    return reply;
-                }
-                if (!shouldRetry(reply)) {
-                    throw reply.error(proxy);
-                }
-                long delayMs = reply.body().has("retry_after_ms") ? reply.number("retry_after_ms") : 0;
-                failOver(new IOException(proxy.url + ": " + reply.error(proxy).getMessage()), delayMs);
-            } catch (IOException error) {
-                String diagnosis = Tls.diagnose(error);
-                rejections = diagnosis == null ? 0 : rejections + 1;
-                if (rejections >= transport.proxies.size() && !isPersistent) {
-                    throw new LockstepException(
-                        "TLS", proxy.url + " " + diagnosis + " (" + error.getMessage() + ")", error);
-                }
-                String why = error instanceof ConnectException ? "cannot connect" : error.getMessage();
-                failOver(new IOException(proxy.url + ": " + why, error), 0);
-            }
+    /** Ends a blocked read that is no longer wanted, or whose proxy is frozen. Runs on the timer's thread. */
+    void onTick() {
+        Read current = read;
+        if (current == null) {
+            return;
+        }
+        if (!isWanted() || current.isLongPoll() && current.proxy().isFrozenSince(current.started())) {
+            current.exchange().abort();
         }
     }
 
     @Override
     public void close() {
+        read = null;
         if (exchange != null) {
             exchange.close();
             exchange = null;
         }
+    }
+
+    /** Returns null at the pause, or after a failure that is worth a retry. */
+    private Reply attempt(Proxy proxy, Deadline pause) throws InterruptedException {
+        try {
+            if (exchange == null && !start(proxy, pause)) {
+                return null;
+            }
+            Reply reply = receive(proxy, pause);
+            if (reply == null) {
+                return null;
+            }
+            if (!method.isAnsweredBy(reply)) {
+                onErrorReply(proxy, reply);
+                return null;
+            }
+            if (method != Method.WATCH || !exchange.isStream()) {
+                close();
+            }
+            timeouts = 0;
+            rejections = 0;
+            transport.onSuccess(proxyIndex);
+            return reply;
+        } catch (IOException error) {
+            // An interrupt or an abort shows as a closed connection, which is not the proxy's fault.
+            checkWanted();
+            onConnectionFailure(proxy, error);
+            return null;
+        }
+    }
+
+    /** Sends the request. Returns false if it has no connection at the pause. */
+    private boolean start(Proxy proxy, Deadline pause) throws IOException, InterruptedException {
+        // A queue that moves is no reason to leave this proxy.
+        Supplier<Deadline> due = () -> attemptStart.max(proxy.pool.lastProgress()).plus(timeout());
+        Supplier<Deadline> until = () -> isWanted() ? due.get().min(pause) : Deadline.now();
+        Connection connection = proxy.pool.take(method.priority, until);
+        if (connection == null) {
+            if (due.get().hasPassed()) {
+                throw new IOException("no connection yet");
+            }
+            return false;
+        }
+        exchange = new Exchange(proxy.pool, connection);
+        if (waitUntil != null) {
+            with("wait_ms", waitUntil.min(Deadline.after(WAIT_MAX)).remaining().toMillis());
+        }
+        wasSent = true;
+        exchange.send(proxy.post(method, transport.token(), body.toString()));
+        beginRead(proxy, waitUntil == null ? Duration.ZERO : waitUntil.min(Deadline.after(SILENCE_MAX)).remaining());
+        return true;
+    }
+
+    private void beginRead(Proxy proxy, Duration expectedSilence) {
+        read = new Read(proxy, exchange, Deadline.now(), expectedSilence.plus(timeout()), !expectedSilence.isZero());
+    }
+
+    private Reply receive(Proxy proxy, Deadline pause) throws IOException {
+        if (read == null) {
+            beginRead(proxy, SILENCE_MAX);
+        }
+        Deadline due = read.started().plus(read.timeout());
+        Reply reply = exchange.poll(due.min(pause), read.timeout());
+        if (reply != null) {
+            read = null;
+            proxy.onReply();
+        } else if (due.isBefore(pause)) {
+            throw new SocketTimeoutException("no response");
+        }
+        return reply;
+    }
+
+    /** Grows with each round over the proxies, so that a slow cluster can still answer. */
+    private Duration timeout() {
+        int growth = Math.min(1 + timeouts / transport.proxies.size(), TIMEOUT_GROWTH_MAX);
+        return Duration.ofNanos(transport.attemptTimeout.toNanos() * growth);
+    }
+
+    private void onErrorReply(Proxy proxy, Reply reply) {
+        LockstepException error = reply.error();
+        if (error.reason().matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN")) {
+            exchange.closeAndAvoid();
+        }
+        close();
+        if (reply.isProxyError() && !shouldRetry(reply)) {
+            throw error;
+        }
+        String advice = "rejected a plaintext request; to enable TLS, set LOCKSTEP_TLS_CA to the cluster's ca.crt";
+        checkTls(proxy, reply.demandsTls() && !proxy.isEncrypted() ? advice : null, null);
+        mayHaveExecuted |= error.reason().matches("PROTOCOL|OUTCOME_UNKNOWN");
+        long delayMs = reply.isProxyError() && reply.has("retry_after_ms") ? reply.number("retry_after_ms") : 0;
+        failOver(new LockstepException(error.reason(), proxy.url + ": " + error.getMessage(), null), delayMs);
     }
 
     private boolean shouldRetry(Reply reply) {
@@ -146,61 +238,47 @@ final class Call implements AutoCloseable {
         };
     }
 
-    private Reply receive(Proxy proxy) throws IOException, InterruptedException {
-        checkWanted();
-        boolean isLongPoll = exchange != null || waitUntil != null && !waitUntil.hasPassed();
-        if (exchange == null) {
-            if (waitUntil != null) {
-                with("wait_ms", waitUntil.min(Deadline.after(WAIT_MAX)).remaining().toMillis());
-            }
-            exchange = new Exchange(http, proxy, transport.request(proxy, method, body.toString()));
+    private void onConnectionFailure(Proxy proxy, IOException error) {
+        if (exchange != null) {
+            mayHaveExecuted = true;
+            exchange.fail();
+            close();
         }
-        // The timeout grows with each round over the proxies, so that a slow cluster can still answer.
-        int growth = Math.min(1 + timeouts / transport.proxies.size(), TIMEOUT_GROWTH_MAX);
-        Duration timeout = transport.attemptTimeout.multipliedBy(growth);
-        Deadline started = Deadline.now();
-        Deadline due = started.plus(isLongPoll ? timeout.plus(SILENCE_MAX) : timeout);
-        do {
-            Reply reply = exchange.poll(nextCheck(due));
-            if (reply != null) {
-                return reply;
-            }
-            checkWanted();
-        } while (!due.hasPassed() && !(isLongPoll && isFrozen(proxy, started, timeout)));
-        timeouts++;
-        throw new HttpTimeoutException("no response");
+        if (error instanceof SocketTimeoutException) {
+            timeouts++;
+        }
+        checkTls(proxy, Tls.diagnose(error), error);
+        String why = Objects.requireNonNullElse(error.getMessage(), "no response");
+        failOver(new UnavailableException(proxy.url + ": " + why, error), 0);
     }
 
-    /** A long poll is silent even on a healthy proxy, so a probe must tell whether another proxy would do better. */
-    private boolean isFrozen(Proxy proxy, Deadline started, Duration timeout) {
-        Deadline probeTime = started.max(proxy.lastHeard).plus(timeout);
-        if (transport.proxies.size() == 1 || !probeTime.hasPassed()) {
-            return false;
+    /** Fails once every proxy in a row has shown that the TLS settings are wrong. */
+    private void checkTls(Proxy proxy, String diagnosis, IOException cause) {
+        rejections = diagnosis == null ? 0 : rejections + 1;
+        if (rejections >= transport.proxies.size() && !isPersistent) {
+            String detail = cause == null ? "" : " (" + cause.getMessage() + ")";
+            throw new LockstepException("TLS", proxy.url + " " + diagnosis + detail, cause);
         }
-        proxy.probe(transport.requests, timeout);
-        return probeTime.plus(timeout).plus(CHECK_INTERVAL).hasPassed();
     }
 
-    private void failOver(IOException failure, long delayMs) throws InterruptedException {
-        close();
+    private void failOver(LockstepException failure, long delayMs) {
         transport.onRetry(method, failure);
         failures++;
         proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         long backoffMs = Math.min(25L * failures, transport.attemptTimeout.toMillis() / 4);
         long jitteredMs = ThreadLocalRandom.current().nextLong(backoffMs / 2, backoffMs + 1);
-        Deadline retry = Deadline.after(Duration.ofMillis(Math.max(delayMs, jitteredMs)));
-        while (!retry.hasPassed()) {
-            checkWanted();
-            TimeUnit.NANOSECONDS.sleep(nextCheck(retry).toNanos());
+        attemptStart = Deadline.after(Duration.ofMillis(Math.max(delayMs, jitteredMs)));
+    }
+
+    private boolean isWanted() {
+        return !limit.hasPassed() && !transport.isClosed && !isObsolete.getAsBoolean();
+    }
+
+    private void checkWanted() throws InterruptedException {
+        if (Thread.interrupted()) {
+            throw new InterruptedException();
         }
-    }
-
-    private Duration nextCheck(Deadline due) {
-        return Deadline.after(CHECK_INTERVAL).min(due).min(limit).remaining();
-    }
-
-    private void checkWanted() {
-        if (limit.hasPassed() || transport.isClosed || isObsolete.getAsBoolean()) {
+        if (!isWanted()) {
             throw transport.unavailable();
         }
     }

@@ -11,6 +11,10 @@ record Deadline(long nanos) {
         return new Deadline(System.nanoTime());
     }
 
+    static Deadline never() {
+        return after(FOREVER);
+    }
+
     static Deadline after(Duration duration) {
         return now().plus(duration);
     }
@@ -19,16 +23,24 @@ record Deadline(long nanos) {
         return new Deadline(nanos + (duration.compareTo(FOREVER) < 0 ? duration : FOREVER).toNanos());
     }
 
+    boolean isBefore(Deadline other) {
+        return nanos - other.nanos < 0;
+    }
+
     Deadline min(Deadline other) {
-        return nanos - other.nanos < 0 ? this : other;
+        return isBefore(other) ? this : other;
     }
 
     Deadline max(Deadline other) {
-        return nanos - other.nanos < 0 ? other : this;
+        return isBefore(other) ? other : this;
     }
 
     Duration remaining() {
         return Duration.ofNanos(Math.max(0, nanos - System.nanoTime()));
+    }
+
+    Duration elapsed() {
+        return Duration.ofNanos(System.nanoTime() - nanos);
     }
 
     boolean hasPassed() {

@@ -5,17 +5,19 @@ import java.time.Duration;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BooleanSupplier;
 
 /**
  * A campaign for leadership, from {@link LockRequest#lead}. Its thread keeps the JVM running.
  *
  * <p>The work is interrupted when the lock is lost, when an operator asks for it, and when the election is closed. The
- * lock is released only after the work has stopped. In the first two cases, the client then campaigns again. If the
- * work returns or throws for a reason of its own, the election ends.
+ * lock is released only after the work has stopped. In the first two cases, the client then campaigns again, as it
+ * does if the work stops because it got no {@linkplain Hold#fence() fence} after a suspend. If the work
+ * returns or throws for a reason of its own, the election ends.
  */
 public final class Election implements AutoCloseable {
     private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(20);
-    private static final Duration CANCEL_TIMEOUT = Duration.ofSeconds(2);
     private static final long REJOIN_DELAY_MS = 100;
 
     /** The work of a leader. */
@@ -35,7 +37,7 @@ public final class Election implements AutoCloseable {
     private final Work work;
     private final Thread thread;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
-    private volatile boolean isClosed;
+    private final AtomicBoolean isClosed = new AtomicBoolean();
 
     Election(LockstepClient client, LockRequest request, Work work) {
         this.client = client;
@@ -63,7 +65,7 @@ public final class Election implements AutoCloseable {
     public void close() {
         stop();
         if (Thread.currentThread() != thread) {
-            Background.await(ended.exceptionally(failure -> null), CLOSE_TIMEOUT);
+            Background.await(ended, Deadline.after(CLOSE_TIMEOUT));
             if (!ended.isDone()) {
                 Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
             }
@@ -75,28 +77,27 @@ public final class Election implements AutoCloseable {
     }
 
     /** Interrupts only once, because a second interrupt would disturb the work's cleanup. */
-    synchronized void stop() {
-        if (!isClosed) {
-            isClosed = true;
+    void stop() {
+        if (!isClosed.getAndSet(true)) {
             thread.interrupt();
         }
     }
 
     private void run() {
         try {
-            while (!isClosed && serveTerm(request.acquire())) {
+            while (!isClosed.get() && serveTerm(request.acquire())) {
                 // The work may have restored its interrupt. One from close() is also recorded in isClosed.
                 Thread.interrupted();
                 Thread.sleep(REJOIN_DELAY_MS);
             }
         } catch (Exception | Error failure) {
-            if (!(isClosed && failure instanceof InterruptedException)) {
+            if (!(isClosed.get() && failure instanceof InterruptedException)) {
                 Background.LOG.log(Level.ERROR, "the election for " + request.name() + " failed", failure);
                 ended.completeExceptionally(failure);
             }
         } finally {
             // A standby's cancel is still in transit, and the process may exit as soon as close() returns.
-            Background.await(client.transport.cleanups(), CANCEL_TIMEOUT);
+            client.transport.cleanups.await(Deadline.after(Cleanups.TIMEOUT));
             client.onElectionEnd(this);
             ended.complete(null);
         }
@@ -104,19 +105,20 @@ public final class Election implements AutoCloseable {
 
     /** Returns whether the term was cut short, so that the client campaigns again. */
     private boolean serveTerm(Hold hold) throws Exception {
-        CompletableFuture<Void> revokeRequested = hold.revokeRequested().toCompletableFuture();
+        CompletableFuture<Void> releaseRequested = hold.releaseRequested().toCompletableFuture();
+        BooleanSupplier wasCutShort = () -> hold.isLost() || hold.wasFenceWithheld() || releaseRequested.isDone();
         try (hold) {
             hold.interruptOnLoss();
-            revokeRequested.thenRun(hold::interruptWorker);
-            if (!isClosed) {
+            releaseRequested.thenRun(hold::interruptWorker);
+            if (!isClosed.get()) {
                 work.run(hold);
             }
         } catch (Exception failure) {
-            if (!isClosed && !hold.isLost() && !revokeRequested.isDone()) {
+            if (!isClosed.get() && !wasCutShort.getAsBoolean()) {
                 throw failure;
             }
             Background.LOG.log(Level.DEBUG, "the leader of " + request.name() + " stopped", failure);
         }
-        return !isClosed && (hold.isLost() || revokeRequested.isDone());
+        return !isClosed.get() && wasCutShort.getAsBoolean();
     }
 }

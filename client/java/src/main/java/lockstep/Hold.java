@@ -1,9 +1,12 @@
 package lockstep;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A granted lock. It belongs to this object, never to a thread: any thread may use or close it, and a second acquire
@@ -12,45 +15,51 @@ import java.util.concurrent.Future;
  * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, if it reaches its
  * max-hold, or if its client is closed (except for a {@link Lease}). A loss is final.
  */
-public abstract sealed class Hold implements AutoCloseable permits Lease, Session.SessionHold {
-    private static final Duration RELEASE_TIMEOUT = Duration.ofSeconds(2);
-
+public abstract sealed class Hold implements AutoCloseable permits Lease, SessionHold {
     final LockstepClient client;
+    final long token;
     private final String name;
     private final long fence;
     private final int slot;
-    private final Deadline maxHoldEnd;
     private final Duration lockDelay;
+    private final Deadline granted = Deadline.now();
     private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
-    private final CompletableFuture<Void> revokeRequested = new CompletableFuture<>();
+    private final CompletableFuture<Void> releaseRequested = new CompletableFuture<>();
+    private final AtomicBoolean isConfirming = new AtomicBoolean();
+    private final AtomicBoolean isEndReported = new AtomicBoolean();
+    private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
+    private volatile boolean wasFenceWithheld;
 
-    // Guarded by this monitor, under which no application code runs.
-    private final Object state = new Object();
-    private Deadline deadline;
+    // Guarded by this mutex, under which no application code runs.
+    private final Mutex mutex = new Mutex();
+    private Validity validity;
+    private Validity maxHold;
     private Future<?> timer;
     private String lossCause;
     private boolean isClosed;
     private Thread worker;
     private boolean hasInterrupted;
 
-    Hold(LockstepClient client, String name, Reply grant, Deadline deadline, Deadline maxHoldEnd, Duration lockDelay) {
+    Hold(LockstepClient client, String name, Reply grant, Validity validity, Validity maxHold, Duration lockDelay) {
         this.client = client;
         this.name = name;
+        this.token = grant.number("token");
         this.fence = grant.number("fence");
         this.slot = (int) grant.number("slot");
-        this.maxHoldEnd = maxHoldEnd;
+        this.validity = validity;
+        this.maxHold = maxHold;
         this.lockDelay = lockDelay;
-        this.deadline = deadline.min(maxHoldEnd);
         if (grant.flag("release_requested")) {
-            revokeRequested.complete(null);
+            releaseRequested.complete(null);
         }
-        synchronized (state) {
-            timer = Background.at(this.deadline, this::onTimer);
-        }
+        mutex.run(() -> timer = Background.at(deadline(), this::onTimer));
     }
 
-    /** Starts the release. The result is false if the cluster had already ended the hold. */
-    abstract CompletableFuture<Boolean> release();
+    /** Releases, from {@code handOver} on in the background. Returns false if the hold had certainly ended before. */
+    abstract boolean release(Deadline handOver);
+
+    /** Asks the cluster how long a hold that is in doubt still lasts. */
+    abstract void confirm() throws InterruptedException;
 
     /**
      * Returns the lock's name.
@@ -62,21 +71,51 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     }
 
     /**
-     * Returns the number to send with a write. Call this for each write: it checks the monotonic clock, so a process
-     * that was paused past its deadline gets no fence.
+     * Returns the number to send with a write. Call this for each write: it checks the clocks, so a process
+     * that was paused or suspended past its deadline gets no fence.
      *
      * @return a positive number that increases with each new holder, and which is too large for a {@code double}.
      *     Concurrent shared holders have the same one
      * @throws LockLostException if the lock was lost or released
+     * @throws UnavailableException if only the wall clock has passed the deadline, as after a suspend. The client asks
+     *     the cluster at once, and the fence returns if the lock is still held
      */
     public final long fence() {
-        synchronized (state) {
-            if (!isHeld()) {
-                throw new LockLostException(name, lossCause == null ? "it was released" : lossCause);
-            }
-            return fence;
+        if (!isHeld()) {
+            checkLive();
+            throw new UnavailableException(name + " is unconfirmed, because the machine was suspended or its clock "
+                + "was set; try again when the cluster has answered", null);
         }
+        return fence;
     }
+
+    /**
+     * Returns the number for {@link LockstepClient#check}. It fails like {@link #fence()}.
+     *
+     * @return the grant's token, which equals the fence unless the lock is shared
+     */
+    public final long token() {
+        fence();
+        return token;
+    }
+
+    /**
+     * Returns the public id of the hold's session, which is needed to check a shared lock's or semaphore's token.
+     *
+     * @return the id, which is no secret. Empty for a lease
+     */
+    public abstract String session();
+
+    /**
+     * Replaces the value that readers and watchers see. Of concurrent calls, the one that started last wins.
+     *
+     * @param value up to 1,024 bytes of UTF-8
+     * @throws LockLostException if the lock was lost or released
+     * @throws UnavailableException after the call timeout. The value may still change
+     * @throws IllegalArgumentException if the value is too long, or this is a lease
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public abstract void setValue(String value) throws InterruptedException;
 
     /**
      * Returns the permit of a semaphore that this hold occupies. A resource keeps one fence per slot.
@@ -90,26 +129,28 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     /**
      * Checks the lock like {@link #fence()}, without an exception.
      *
-     * @return false if the lock was lost or released
+     * @return false if the lock was lost or released, or is unconfirmed after a suspend
      */
     public final boolean isHeld() {
-        synchronized (state) {
-            if (deadline.hasPassed()) {
-                lose(deadline.equals(maxHoldEnd) ? "it reached its max-hold" : "it was not renewed in time");
-            }
-            return lossCause == null && !isClosed;
+        // Reading the wall clock first makes an ordinary expiry a loss.
+        boolean isInDoubt = mutex.get(() -> validity.isInDoubt() || maxHold.isInDoubt());
+        if (!isLive()) {
+            return false;
         }
+        wasFenceWithheld = isInDoubt;
+        if (isInDoubt && isConfirming.compareAndSet(false, true)) {
+            Background.POOL.execute(this::tryConfirm);
+        }
+        return !isInDoubt;
     }
 
     /**
      * Returns the time for which the lock lasts without another renewal, unless it is revoked by force.
      *
-     * @return zero if the lock was lost or released
+     * @return zero unless the lock {@linkplain #isHeld() is held}
      */
     public final Duration remaining() {
-        synchronized (state) {
-            return isHeld() ? deadline.remaining() : Duration.ZERO;
-        }
+        return isHeld() ? mutex.get(() -> validity.earliest().min(maxHold.earliest()).remaining()) : Duration.ZERO;
     }
 
     /**
@@ -127,8 +168,8 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return a stage that completes at the next renewal after {@code lockstep revoke}, or after the start of a move
      *     of the lock's namespace
      */
-    public final CompletionStage<Void> revokeRequested() {
-        return revokeRequested.minimalCompletionStage();
+    public final CompletionStage<Void> releaseRequested() {
+        return releaseRequested.minimalCompletionStage();
     }
 
     /**
@@ -138,12 +179,12 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return this hold
      */
     public final Hold interruptOnLoss() {
-        synchronized (state) {
+        mutex.run(() -> {
             worker = Thread.currentThread();
             if (lossCause != null) {
                 interruptWorker();
             }
-        }
+        });
         return this;
     }
 
@@ -155,28 +196,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      */
     @Override
     public final void close() {
-        String cause;
-        synchronized (state) {
-            if (isClosed) {
-                return;
-            }
-            cause = isHeld() ? null : lossCause;
-            isClosed = true;
-            timer.cancel(false);
-            if (hasInterrupted && worker == Thread.currentThread()) {
-                Thread.interrupted();
-            }
-        }
-        CompletableFuture<Boolean> released = isInLockDelay() ? CompletableFuture.completedFuture(true) : release();
-        if (cause == null && Boolean.FALSE.equals(Background.await(released, RELEASE_TIMEOUT))) {
-            cause = "it had ended before its release";
-            synchronized (state) {
-                lossCause = cause;
-            }
-        }
-        if (cause != null) {
-            throw new LockLostException(name, cause);
-        }
+        close(Deadline.after(Cleanups.TIMEOUT));
     }
 
     @Override
@@ -184,68 +204,166 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
         return name + " with fence " + fence;
     }
 
-    final boolean isLost() {
-        synchronized (state) {
-            return !isHeld() && lossCause != null;
+    final void close(Deadline handOver) {
+        if (!mutex.get(this::markClosed)) {
+            return;
         }
+        reportEnd();
+        if (isLost()) {
+            if (!isInLockDelay()) {
+                release(Deadline.now());
+            }
+        } else if (release(handOver)) {
+            return;
+        } else {
+            mutex.run(() -> recordLoss("it had ended before its release"));
+            reportEnd();
+        }
+        throw endedError();
+    }
+
+    /** Whether the hold has not ended. It may be in doubt. */
+    final boolean isLive() {
+        return mutex.get(() -> {
+            if (deadline().hasPassed()) {
+                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : "it was not renewed in time");
+            }
+            return lossCause == null && !isClosed;
+        });
+    }
+
+    final void checkLive() {
+        if (!isLive()) {
+            throw endedError();
+        }
+    }
+
+    final boolean isLost() {
+        return mutex.get(() -> !isLive() && lossCause != null);
+    }
+
+    /** Whether the application's latest check failed only because the hold was in doubt. */
+    final boolean wasFenceWithheld() {
+        return wasFenceWithheld;
     }
 
     /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
     final boolean isInLockDelay() {
-        synchronized (state) {
-            return isLost() && deadline.hasPassed() && !deadline.plus(lockDelay).hasPassed();
-        }
+        return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
     }
 
     /** Moves the deadline, unless it has passed. */
-    final void extend(Deadline validUntil) {
-        synchronized (state) {
-            if (isHeld()) {
-                deadline = deadline.max(validUntil).min(maxHoldEnd);
+    final void extend(Validity renewal) {
+        mutex.run(() -> {
+            if (isLive()) {
+                validity = validity.extendedBy(renewal);
             }
-        }
-    }
-
-    final void lose(String cause) {
-        synchronized (state) {
-            if (lossCause != null || isClosed) {
-                return;
-            }
-            lossCause = cause;
-            timer.cancel(false);
-            interruptWorker();
-        }
-        Background.POOL.execute(() -> {
-            var loss = new LockLostException(name, cause);
-            // After a close, a loss is expected, and a lease may have continued in another process.
-            if (!client.isClosed()) {
-                client.losses.log(loss.getMessage());
-            }
-            lost.complete(loss);
         });
     }
 
-    final void onRevokeRequest() {
-        if (isHeld() && !revokeRequested.isDone()) {
-            revokeRequested.completeAsync(() -> null, Background.POOL);
+    final boolean isMaxHoldInDoubt() {
+        return mutex.get(() -> maxHold.isInDoubt());
+    }
+
+    final void correctMaxHold(Validity confirmed) {
+        mutex.run(() -> {
+            if (isLive()) {
+                maxHold = confirmed;
+                timer.cancel(false);
+                onTimer();
+            }
+        });
+    }
+
+    /** The caller may hold a mutex, so the application is notified on another thread. */
+    final void lose(String cause) {
+        mutex.run(() -> {
+            if (lossCause != null || isClosed) {
+                return;
+            }
+            recordLoss(cause);
+            timer.cancel(false);
+            interruptWorker();
+            Background.POOL.execute(() -> {
+                reportEnd();
+                lost.complete(endedError());
+            });
+        });
+    }
+
+    /** Gives the listener the events of an ended hold that it has not had yet. */
+    final void reportEnd() {
+        if (!isEndReported.getAndSet(true)) {
+            client.events.onRelease(name, granted.elapsed());
+        }
+        String cause = unreportedLoss.getAndSet(null);
+        if (cause != null) {
+            client.events.onLoss(name, new LockLostException(name, cause));
+        }
+    }
+
+    final void onReleaseRequest() {
+        if (isLive() && !releaseRequested.isDone()) {
+            releaseRequested.completeAsync(() -> null, Background.POOL);
         }
     }
 
     final void interruptWorker() {
-        synchronized (state) {
+        mutex.run(() -> {
             // A pending interrupt is the application's own, which close() must not clear.
             if (worker != null && !isClosed && !worker.isInterrupted()) {
                 hasInterrupted = true;
                 worker.interrupt();
             }
+        });
+    }
+
+    private Deadline deadline() {
+        return validity.deadline().min(maxHold.deadline());
+    }
+
+    /** Returns false if the hold was closed before. */
+    private boolean markClosed() {
+        // This also records a deadline that has just passed.
+        if (!isLive() && isClosed) {
+            return false;
+        }
+        isClosed = true;
+        timer.cancel(false);
+        if (hasInterrupted && worker == Thread.currentThread()) {
+            Thread.interrupted();
+        }
+        return true;
+    }
+
+    private void recordLoss(String cause) {
+        lossCause = cause;
+        // After the client's close, a loss is expected, and a lease may have continued in another process.
+        if (!client.isClosed()) {
+            unreportedLoss.set(cause);
+        }
+    }
+
+    private LockLostException endedError() {
+        return new LockLostException(name, mutex.get(() -> lossCause == null ? "it was released" : lossCause));
+    }
+
+    private void tryConfirm() {
+        try {
+            confirm();
+        } catch (LockstepException | IllegalStateException | InterruptedException error) {
+            // The hold stays in doubt, so the next check asks again.
+            Background.LOG.log(Level.DEBUG, "cannot confirm " + name + ": " + error.getMessage());
+        } finally {
+            isConfirming.set(false);
         }
     }
 
     private void onTimer() {
-        synchronized (state) {
-            if (isHeld()) {
-                timer = Background.at(deadline, this::onTimer);
+        mutex.run(() -> {
+            if (isLive()) {
+                timer = Background.at(deadline(), this::onTimer);
             }
-        }
+        });
     }
 }

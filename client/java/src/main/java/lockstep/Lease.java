@@ -1,7 +1,6 @@
 package lockstep;
 
 import java.time.Duration;
-import java.util.concurrent.CompletableFuture;
 
 /**
  * A lock that lasts for a fixed time, and can outlive its client and process. Nothing renews it automatically.
@@ -19,9 +18,9 @@ public final class Lease extends Hold {
 
     Lease(LockstepClient client, String name, String key, Reply grant, Duration lockDelay) {
         // The cluster applies a max-hold to each renewal.
-        super(client, name, grant, grant.validUntil(), Deadline.after(Deadline.FOREVER), lockDelay);
+        super(client, name, grant, grant.validity(), Validity.unlimited(), lockDelay);
         this.key = key;
-        this.expiry = grant.validUntil();
+        this.expiry = grant.validity().deadline();
     }
 
     /**
@@ -38,39 +37,59 @@ public final class Lease extends Hold {
      *
      * @param ttl the new duration from now, from 1 s to 24 h
      * @throws LockLostException if the lease has ended
-     * @throws UnavailableException after the request timeout. The lease keeps its previous deadline
+     * @throws UnavailableException after the call timeout. The lease keeps its previous deadline
      * @throws InterruptedException if the thread is interrupted
      */
     public void renew(Duration ttl) throws InterruptedException {
-        Call call = client.call("renew-lease", () -> !isHeld());
         expiry = expiry.max(Deadline.after(Arguments.leaseTtl(ttl)));
+        refresh(ttl);
+        // A renewal that arrives after the deadline does not revive the lease.
+        checkLive();
+    }
+
+    @Override
+    public String session() {
+        return "";
+    }
+
+    @Override
+    public void setValue(String value) {
+        throw new IllegalArgumentException("a lease's value cannot change; set it with withValue before the acquire");
+    }
+
+    @Override
+    void confirm() throws InterruptedException {
+        refresh(Duration.ZERO);
+    }
+
+    @Override
+    boolean release(Deadline handOver) {
+        client.checkOpen();
+        Call call = releaseCall(client, name(), key, expiry.remaining());
+        Reply reply = client.transport.cleanups.deliver(call, handOver).exceptionally(failure -> null).getNow(null);
+        return reply == null || reply.flag("released") || call.mayHaveExecuted();
+    }
+
+    /** A TTL of zero only reads the remaining time. */
+    private void refresh(Duration ttl) throws InterruptedException {
         try {
-            Reply grant = renew(call, name(), key, ttl);
-            extend(grant.validUntil());
+            Reply grant = renew(client.call(Method.RENEW_LEASE, () -> !isLive()), name(), key, ttl);
+            extend(grant.validity());
             if (grant.flag("release_requested")) {
-                onRevokeRequest();
+                onReleaseRequest();
             }
         } catch (LockLostException error) {
             lose("the lease has expired, or was released or revoked");
         } catch (UnavailableException error) {
-            if (isHeld()) {
+            if (isLive()) {
                 throw error;
             }
         }
-        // A renewal that arrives after the deadline does not revive the lease.
-        fence();
-    }
-
-    @Override
-    CompletableFuture<Boolean> release() {
-        client.checkOpen();
-        return release(client, name(), key, expiry.remaining())
-            .thenApply(reply -> reply == null || reply.flag("released"));
     }
 
     static Reply renew(Call call, String name, String key, Duration ttl) throws InterruptedException {
         try {
-            return call.with("name", name).with("key", key).with("ttl_ms", ttl.toMillis()).send().grant();
+            return call.with("name", name).with("key", key).with("ttl_ms", ttl.toMillis()).send().object("grant");
         } catch (LockstepException error) {
             if (error.reason().matches("LOST|STALE_TOKEN")) {
                 throw new LockLostException(name, "the lease has ended, or its key is wrong");
@@ -79,9 +98,9 @@ public final class Lease extends Hold {
         }
     }
 
-    /** Ends a key in the background, whether it holds the lock or waits for it. */
-    static CompletableFuture<Reply> release(LockstepClient client, String name, String key, Duration ttl) {
-        return new Call(client.transport, "release-lease", Deadline.after(ttl.plus(LATENESS_MAX)), () -> false)
-            .with("name", name).with("key", key).deliver();
+    /** Returns the call that ends a key, whether it holds the lock or waits for it. */
+    static Call releaseCall(LockstepClient client, String name, String key, Duration ttl) {
+        return new Call(client.transport, Method.RELEASE_LEASE, Deadline.after(ttl.plus(LATENESS_MAX)), () -> false)
+            .with("name", name).with("key", key);
     }
 }

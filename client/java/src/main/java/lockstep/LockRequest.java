@@ -1,9 +1,6 @@
 package lockstep;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
 import java.time.Duration;
-import java.util.Base64;
 import java.util.Optional;
 
 /**
@@ -37,7 +34,7 @@ public final class LockRequest {
      * @return a new request
      */
     public LockRequest withValue(String text) {
-        return new LockRequest(client, name, mode, permits, Arguments.text("a value", text, 0, 1_024), limits);
+        return new LockRequest(client, name, mode, permits, Arguments.value(text), limits);
     }
 
     /**
@@ -90,7 +87,7 @@ public final class LockRequest {
      * @throws InterruptedException if the thread is interrupted
      */
     public Hold acquire(Duration timeout) throws InterruptedException {
-        var acquisition = new Acquisition(client, this, timeout);
+        var acquisition = start(timeout);
         return acquisition.hold().orElseThrow(acquisition::busy);
     }
 
@@ -98,11 +95,11 @@ public final class LockRequest {
      * Takes the lock if it is free.
      *
      * @return the hold, or nothing if the lock is taken
-     * @throws UnavailableException after the {@linkplain LockstepClient.Builder#requestTimeout request timeout}
+     * @throws UnavailableException after the {@linkplain LockstepClient.Builder#callTimeout call timeout}
      * @throws InterruptedException if the thread is interrupted
      */
     public Optional<Hold> tryAcquire() throws InterruptedException {
-        return new Acquisition(client, this, Duration.ZERO).hold();
+        return start(Duration.ZERO).hold();
     }
 
     /**
@@ -125,7 +122,7 @@ public final class LockRequest {
      * @throws InterruptedException if the thread is interrupted
      */
     public Lease acquireLease(Duration ttl, Duration timeout) throws InterruptedException {
-        var acquisition = new Acquisition(client, this, timeout);
+        var acquisition = start(timeout);
         return acquisition.lease(ttl).orElseThrow(acquisition::busy);
     }
 
@@ -137,7 +134,7 @@ public final class LockRequest {
      * @throws InterruptedException if the thread is interrupted
      */
     public Optional<Lease> tryAcquireLease(Duration ttl) throws InterruptedException {
-        return new Acquisition(client, this, Duration.ZERO).lease(ttl);
+        return start(Duration.ZERO).lease(ttl);
     }
 
     /**
@@ -160,7 +157,11 @@ public final class LockRequest {
 
     Call addFields(Call call) {
         return call.with("name", name).with("mode", mode).with("permits", permits).with("options", limits.toJson())
-            .with("value", Base64.getEncoder().encodeToString(value.getBytes(UTF_8)));
+            .withValue(value);
+    }
+
+    private Acquisition start(Duration timeout) {
+        return new Acquisition(client, this, Acquisition.Wait.of(client, timeout));
     }
 
     private LockRequest with(TimeLimits changed) {

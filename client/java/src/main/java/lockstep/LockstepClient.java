@@ -1,12 +1,17 @@
 package lockstep;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.HashMap;
 import java.util.HashSet;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -32,19 +37,22 @@ public final class LockstepClient implements AutoCloseable {
     final Transport transport;
     final String clientId;
     final Duration ttl;
-    final Duration requestTimeout;
-    final Warnings losses = new Warnings(Duration.ofSeconds(1));
+    final Duration callTimeout;
+    final Events events;
 
-    // Guarded by this.
-    private final Map<String, Session> sessions = new HashMap<>();
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    /** By namespace, oldest first. */
+    private final Map<String, List<Session>> sessions = new HashMap<>();
     private final Set<Election> elections = new HashSet<>();
     private volatile boolean isClosed;
 
-    private LockstepClient(Builder settings, Transport transport) {
-        this.transport = transport;
+    private LockstepClient(Builder settings, List<Proxy> proxies, Supplier<String> token) {
+        this.events = new Events(settings.listener);
+        this.transport = new Transport(proxies, token, settings.ttl, events);
         this.clientId = settings.clientId;
         this.ttl = settings.ttl;
-        this.requestTimeout = settings.requestTimeout;
+        this.callTimeout = settings.callTimeout;
     }
 
     /**
@@ -76,6 +84,27 @@ public final class LockstepClient implements AutoCloseable {
      */
     public static Builder builder(Map<String, String> environment) {
         return new Builder(environment);
+    }
+
+    /**
+     * Escapes any text into exactly one segment of a lock name, as every Lockstep library does. Distinct texts give
+     * distinct segments. A name has at most 512 bytes, so hash long texts instead.
+     *
+     * @param text for example, a user's input
+     * @return its UTF-8 bytes, percent-encoded except for ASCII letters, digits and {@code -._~}, or {@code %} if empty
+     * @throws IllegalArgumentException if the text has an unpaired surrogate
+     */
+    public static String escapeSegment(String text) {
+        Arguments.require(UTF_8.newEncoder().canEncode(text), "a segment must not have an unpaired surrogate");
+        var escaped = new StringBuilder();
+        for (byte next : text.getBytes(UTF_8)) {
+            if (next > 0 && (Character.isLetterOrDigit(next) || "-._~".indexOf(next) >= 0)) {
+                escaped.append((char) next);
+            } else {
+                escaped.append('%').append(HexFormat.of().withUpperCase().toHexDigits(next));
+            }
+        }
+        return text.isEmpty() ? "%" : escaped.toString();
     }
 
     /**
@@ -111,6 +140,26 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /**
+     * Describes several exclusive locks, which are acquired in an order that cannot deadlock.
+     *
+     * @param names at least one lock, of any namespaces. Duplicates count once
+     * @return a request, which acquires nothing yet
+     */
+    public LockSetRequest locks(Collection<String> names) {
+        return LockSetRequest.of(this, names, this::lock);
+    }
+
+    /**
+     * Like {@link #locks}, but describes reader locks.
+     *
+     * @param names at least one lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockSetRequest sharedLocks(Collection<String> names) {
+        return LockSetRequest.of(this, names, this::sharedLock);
+    }
+
+    /**
      * Continues a lease that any process acquired, and renews it.
      *
      * @param name the lock
@@ -118,15 +167,85 @@ public final class LockstepClient implements AutoCloseable {
      * @param ttl the new duration from now, from 1 s to 24 h. This never shortens the lease
      * @return the lease
      * @throws LockLostException if the lease has ended, or the key is wrong
-     * @throws UnavailableException after the request timeout
+     * @throws UnavailableException after the call timeout
      * @throws InterruptedException if the thread is interrupted
      */
     public Lease resumeLease(String name, String key, Duration ttl) throws InterruptedException {
         Arguments.name(name);
         Arguments.text("a lease's key", key, 16, 128);
         Arguments.leaseTtl(ttl);
-        Reply grant = Lease.renew(call("renew-lease", this::isClosed), name, key, ttl);
-        return new Lease(this, name, key, grant, Duration.ZERO);
+        return events.measure(name, () -> {
+            Reply grant = Lease.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
+            return new Lease(this, name, key, grant, Duration.ZERO);
+        });
+    }
+
+    /**
+     * Reads a lock's holders. The read is linearizable.
+     *
+     * @param name the lock, which may be free
+     * @return its state
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public LockInfo get(String name) throws InterruptedException {
+        return LockInfo.parse(call(Method.GET_LOCK, this::isClosed).with("name", Arguments.name(name)).send());
+    }
+
+    /**
+     * Checks whether a token belongs to the holder of an exclusive lock. The hold can end right after the check.
+     *
+     * @param name the lock
+     * @param token the holder's {@link Hold#token()}
+     * @return the token's state
+     * @throws IllegalArgumentException if the lock is shared or a semaphore, which needs the holder's session
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public TokenInfo check(String name, long token) throws InterruptedException {
+        return check(name, token, "");
+    }
+
+    /**
+     * Checks whether a token belongs to a current hold of a session, in any mode.
+     *
+     * @param name the lock
+     * @param token the holder's {@link Hold#token()}
+     * @param session the holder's {@link Hold#session()}
+     * @return the token's state
+     * @throws IllegalArgumentException if the token or session is malformed
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public TokenInfo check(String name, long token, String session) throws InterruptedException {
+        try {
+            Reply reply = call(Method.CHECK_TOKEN, this::isClosed).with("name", Arguments.name(name))
+                .with("token", token).with("session_id", Arguments.text("a session id", session, 0, 128)).send();
+            return new TokenInfo(reply.flag("current"), reply.number("latest_token"), reply.number("fence_floor"));
+        } catch (LockstepException error) {
+            throw error.reason().equals("INVALID") ? new IllegalArgumentException(error.getMessage(), error) : error;
+        }
+    }
+
+    /**
+     * Follows the holds of a lock.
+     *
+     * @param name the lock
+     * @return a watch, which connects at its first {@link Watch#next()}
+     */
+    public Watch watch(String name) {
+        return new Watch(this, Arguments.name(name), false);
+    }
+
+    /**
+     * Follows the holds of all locks at or below a path. {@code /ls/a/b} covers {@code /ls/a/b/1}, but not
+     * {@code /ls/a/b-old}.
+     *
+     * @param path a namespace such as {@code /ls/shop}, or a path below one
+     * @return a watch, which connects at its first {@link Watch#next()}
+     */
+    public Watch watchPrefix(String path) {
+        return new Watch(this, Arguments.prefix(path), true);
     }
 
     /**
@@ -136,27 +255,24 @@ public final class LockstepClient implements AutoCloseable {
      * @return a watch, which connects at its first {@link LeaderWatch#next()}
      */
     public LeaderWatch observe(String name) {
-        checkOpen();
-        return new LeaderWatch(this, name);
+        return new LeaderWatch(watch(name));
     }
 
     /**
      * Closes the elections, ends all waits, and releases all locks except leases. Work that still uses a lock sees a
-     * loss. Waits up to 5 s for the cluster; after that, the locks expire with their TTL.
+     * loss. Waits up to 2 s for the cluster; after that, the locks expire with their TTL. No connection stays open.
      */
     @Override
     public void close() {
-        List<Election> running;
-        synchronized (this) {
-            running = List.copyOf(elections);
-        }
+        List<Election> running = mutex.get(() -> List.copyOf(elections));
         // A leader keeps its lock and the use of this client until its work has stopped.
         running.forEach(Election::stop);
         running.forEach(Election::close);
-        synchronized (this) {
+        List<Session> open = mutex.get(() -> {
             isClosed = true;
-            sessions.values().forEach(session -> session.end("its client was closed"));
-        }
+            return sessions.values().stream().flatMap(List::stream).toList();
+        });
+        open.forEach(session -> session.end("its client was closed"));
         transport.close();
     }
 
@@ -171,35 +287,51 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /** Returns a call that does not wait for a lock. */
-    Call call(String method, BooleanSupplier isObsolete) {
+    Call call(Method method, BooleanSupplier isObsolete) {
         checkOpen();
-        return new Call(transport, method, Deadline.after(requestTimeout), isObsolete);
+        return new Call(transport, method, Deadline.after(callTimeout), isObsolete);
     }
 
-    synchronized Session session(String namespace) {
-        checkOpen();
-        Session session = sessions.get(namespace);
-        if (session == null || session.isOver()) {
-            session = new Session(this, namespace);
-            sessions.put(namespace, session);
+    /** Starts an acquire in the oldest session that has room, so that the others become idle after a peak. */
+    Session.Claim claim(String namespace) {
+        return mutex.get(() -> {
+            checkOpen();
+            List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
+            for (Session session : candidates) {
+                Session.Claim claim = session.claim();
+                if (claim != null) {
+                    return claim;
+                }
+            }
+            var session = new Session(this, namespace);
+            Session.Claim claim = session.claim();
             Background.POOL.execute(session);
-        }
-        return session;
+            candidates.add(session);
+            return claim;
+        });
     }
 
-    synchronized void onSessionEnd(String namespace, Session session) {
-        sessions.remove(namespace, session);
+    void onSessionEnd(String namespace, Session session) {
+        mutex.run(() -> {
+            List<Session> remaining = sessions.get(namespace);
+            remaining.remove(session);
+            if (remaining.isEmpty()) {
+                sessions.remove(namespace);
+            }
+        });
     }
 
-    synchronized Election start(Election election) {
-        checkOpen();
-        elections.add(election);
-        election.start();
+    Election start(Election election) {
+        mutex.run(() -> {
+            checkOpen();
+            elections.add(election);
+            election.start();
+        });
         return election;
     }
 
-    synchronized void onElectionEnd(Election election) {
-        elections.remove(election);
+    void onElectionEnd(Election election) {
+        mutex.run(() -> elections.remove(election));
     }
 
     /** The settings of a client. Each replaces the default from the environment. */
@@ -213,7 +345,8 @@ public final class LockstepClient implements AutoCloseable {
         private String token;
         private String clientId = hostName() + ":" + ProcessHandle.current().pid();
         private Duration ttl = Duration.ofSeconds(10);
-        private Duration requestTimeout = Duration.ofSeconds(10);
+        private Duration callTimeout = Duration.ofSeconds(10);
+        private Listener listener = new Listener() {};
 
         private Builder(Map<String, String> environment) {
             String addresses = environment.getOrDefault("LOCKSTEP_PROXY", "");
@@ -321,14 +454,26 @@ public final class LockstepClient implements AutoCloseable {
         }
 
         /**
-         * Limits the calls that do not wait for a lock, including their retries: a try, and a lease's renewal.
+         * Limits the calls that do not wait for a lock, including their retries: a try, a read, a check, a value's
+         * update, and a lease's renewal.
          *
          * @param duration a positive time. The default is 10 s
          * @return this builder
          */
-        public Builder requestTimeout(Duration duration) {
+        public Builder callTimeout(Duration duration) {
             Arguments.require(duration.compareTo(Duration.ZERO) > 0, "the timeout must be positive, got " + duration);
-            requestTimeout = duration;
+            callTimeout = duration;
+            return this;
+        }
+
+        /**
+         * Reports wait times, hold times, losses and retries.
+         *
+         * @param receiver for example, an adapter to the application's metrics
+         * @return this builder
+         */
+        public Builder listener(Listener receiver) {
+            listener = Objects.requireNonNull(receiver);
             return this;
         }
 
@@ -340,19 +485,22 @@ public final class LockstepClient implements AutoCloseable {
          *     in plaintext to another host
          */
         public LockstepClient build() {
-            SSLContext tls = sslContext;
-            if (tls == null && (ca != null || cert != null || key != null)) {
-                Arguments.require((cert == null) == (key == null), "set both LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY");
-                tls = Tls.context(ca, cert, key);
-            }
-            boolean isTls = tls != null;
-            List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, isTls)).toList();
+            SSLContext tls = tls();
+            List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, tls)).toList();
             Supplier<String> bearer = bearer();
             for (Proxy proxy : parsed) {
                 Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),
                     "a token needs TLS to reach " + proxy.url + "; set LOCKSTEP_TLS_CA, or use an https URL");
             }
-            return new LockstepClient(this, new Transport(parsed, tls, bearer, ttl));
+            return new LockstepClient(this, parsed, bearer);
+        }
+
+        private SSLContext tls() {
+            if (sslContext != null || ca == null && cert == null && key == null) {
+                return sslContext;
+            }
+            Arguments.require((cert == null) == (key == null), "set both LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY");
+            return Tls.context(ca, cert, key);
         }
 
         private Supplier<String> bearer() {

@@ -16,8 +16,8 @@ public class LockstepException extends RuntimeException {
      * Returns a stable name for the failure.
      *
      * @return {@code BUSY}, {@code LOST} or {@code UNAVAILABLE} for the subclasses, {@code TLS} for wrong TLS
-     *     settings, {@code PROTOCOL} if the server is not a Lockstep proxy, or else the proxy's reason, such as
-     *     {@code UNAUTHENTICATED}, {@code DENIED}, {@code LIMIT} or {@code INVALID}
+     *     settings, {@code PROTOCOL} for a retried response that is not from a Lockstep proxy, or else the proxy's
+     *     reason, such as {@code UNAUTHENTICATED}, {@code DENIED}, {@code LIMIT} or {@code INVALID}
      */
     public String reason() {
         return reason;

@@ -1,40 +1,71 @@
 package lockstep;
 
+import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
-import java.time.Duration;
+import com.google.gson.JsonParseException;
+import com.google.gson.JsonParser;
+import com.google.gson.JsonPrimitive;
+import java.util.List;
 
-/** A message from a proxy, with its HTTP status and the time just before its request was sent. */
-record Reply(int status, JsonObject body, Deadline sent) {
-    /** Status 423 is an acquire's ordinary reply without a grant. */
-    boolean isError() {
-        return status != 200 && status != 423;
+/**
+ * A message from a proxy or a balancer.
+ *
+ * @param body null unless {@code raw} is a JSON object
+ * @param sent the time just before its request was sent
+ */
+record Reply(int status, String raw, JsonObject body, Validity sent) {
+    static Reply parse(int status, String raw, Validity sent) {
+        try {
+            return new Reply(status, raw, JsonParser.parseString(raw) instanceof JsonObject json ? json : null, sent);
+        } catch (JsonParseException notJson) {
+            return new Reply(status, raw, null, sent);
+        }
+    }
+
+    /** An error event carries its own status. */
+    Reply withStatusOfEvent() {
+        return isProxyError() && has("status") ? new Reply((int) number("status"), raw, body, sent) : this;
+    }
+
+    /** Only such an error says anything about a session or lock. Any other may come from a balancer. */
+    boolean isProxyError() {
+        return has("reason") && has("detail") && text("reason").matches("[A-Z_]+");
+    }
+
+    /** Whether this is how a proxy's TLS port answers plaintext. */
+    boolean demandsTls() {
+        return status == 400 && raw.contains("this port requires HTTPS");
     }
 
     boolean isRetryable() {
         return status >= 500 || status == 408 || status == 429;
     }
 
-    LockstepException error(Proxy proxy) {
-        if (body.has("reason") && body.has("detail")) {
-            String advice = status != 401 ? "" : "; set LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN to a token that "
-                + "the cluster's policy lists, or else LOCKSTEP_TLS_CERT to such a certificate";
-            return new LockstepException(text("reason"), text("detail") + advice, null);
+    LockstepException error() {
+        if (!isProxyError()) {
+            return new LockstepException("PROTOCOL", "HTTP status " + status + ", not from a Lockstep proxy", null);
         }
-        // This is how a TLS port answers plaintext.
-        if (status == 400 && !proxy.isEncrypted()) {
-            return new LockstepException("TLS", proxy.url + " rejected a plaintext request; to enable TLS, set "
-                + "LOCKSTEP_TLS_CA to the cluster's ca.crt", null);
-        }
-        return new LockstepException("PROTOCOL", "HTTP status " + status + ", not from a Lockstep proxy", null);
+        String advice = status != 401 ? "" : "; set LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN to a token that "
+            + "the cluster's policy lists, or else LOCKSTEP_TLS_CERT to such a certificate";
+        return new LockstepException(text("reason"), text("detail") + advice, null);
     }
 
-    /** The end of a session's or lease's validity. It counts from the send, because the reply may have been delayed. */
-    Deadline validUntil() {
-        return sent.plus(Duration.ofMillis(number("waited_ms") + number("valid_ms")));
+    /** The end of a session or hold. It counts from the send, because the reply may have been delayed. */
+    Validity validity() {
+        return sent.plusMillis(number("waited_ms") + number("valid_ms"));
     }
 
-    Reply grant() {
-        return new Reply(status, body.getAsJsonObject("grant"), sent);
+    Reply object(String field) {
+        return part(body.get(field));
+    }
+
+    List<Reply> objects(String field) {
+        return body.getAsJsonArray(field).asList().stream().map(this::part).toList();
+    }
+
+    /** Whether the field is a string, number or boolean. */
+    boolean has(String field) {
+        return body != null && body.get(field) instanceof JsonPrimitive;
     }
 
     String text(String field) {
@@ -47,5 +78,9 @@ record Reply(int status, JsonObject body, Deadline sent) {
 
     boolean flag(String field) {
         return body.get(field).getAsBoolean();
+    }
+
+    private Reply part(JsonElement element) {
+        return new Reply(status, raw, element.getAsJsonObject(), sent);
     }
 }

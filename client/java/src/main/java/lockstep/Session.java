@@ -1,37 +1,46 @@
 package lockstep;
 
-import com.google.gson.JsonElement;
-import com.google.gson.JsonObject;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.Condition;
 
 /**
- * Keeps all of a client's locks in one namespace alive. Its thread opens it, and renews it until it ends.
+ * Keeps a client's locks in one namespace alive. Its thread opens it, and renews it until it ends.
  *
- * <p>It ends at its local deadline even if the cluster still knows it. The client then opens another one.
+ * <p>It ends at its local deadline even if the cluster still knows it. The client then opens another one, as it does
+ * when this one is full. Mutexes are taken in the order client, session, hold.
  */
 final class Session implements Runnable {
     private static final Duration IDLE_TIMEOUT = Duration.ofMinutes(1);
     /** The longest TTL. After that, the session expires about as soon as it could be closed. */
     private static final Duration CLOSE_TIMEOUT = Duration.ofMinutes(1);
+    /** Below the cluster's limit of 1,024 holds and waits per session. */
+    private static final int CLAIMS_MAX = 1_000;
 
     /** An acquire, with the session's change counter from before it was sent. */
-    record Claim(long id, long changes) {}
+    record Claim(Session session, long id, long changes) {}
 
-    private final LockstepClient client;
+    final LockstepClient client;
     private final String namespace;
+    /** The acquires, holds, and unconfirmed releases and cancels. */
+    private final AtomicInteger claims = new AtomicInteger();
+    private volatile String publicId;
+    private volatile boolean wasEndedByCluster;
 
-    // Guarded by this.
-    private final Set<Claim> pending = new HashSet<>();
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    private final Condition changed = mutex.newCondition();
+    private final Set<Long> pendingIds = new HashSet<>();
     private final Set<SessionHold> holds = new HashSet<>();
     private String handle;
-    private Deadline deadline;
+    private Validity validity;
     private Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
     private long lastId;
     private long changes;
@@ -43,67 +52,138 @@ final class Session implements Runnable {
         this.namespace = namespace;
     }
 
-    /** Whether the session can serve no further acquire. */
-    synchronized boolean isOver() {
-        if (!pending.isEmpty() || !holds.isEmpty()) {
-            idleDeadline = Deadline.after(IDLE_TIMEOUT);
-        }
-        hasEnded |= idleDeadline.hasPassed() || deadline != null && deadline.hasPassed();
-        return hasEnded;
+    String publicId() {
+        return publicId;
     }
 
-    /** Starts an acquire. The caller must pass the result to {@link #hold} or {@link #forget}. */
-    synchronized Claim claim() {
-        Claim claim = new Claim(++lastId, changes);
-        pending.add(claim);
-        return claim;
+    /** Whether the session can serve no further call. */
+    boolean isOver() {
+        return mutex.get(() -> {
+            if (!pendingIds.isEmpty() || !holds.isEmpty()) {
+                idleDeadline = Deadline.after(IDLE_TIMEOUT);
+            }
+            hasEnded |= idleDeadline.hasPassed() || validity != null && validity.deadline().hasPassed();
+            return hasEnded;
+        });
     }
 
-    /** Waits until the session is open, and returns the call that acquires a lock. */
-    synchronized Call acquire(Claim claim, Deadline limit) throws InterruptedException {
-        while (handle == null && !hasEnded && !limit.hasPassed()) {
-            TimeUnit.NANOSECONDS.timedWait(this, limit.remaining().toNanos());
+    /** Starts an acquire, or returns null if the session is full or over. Pass the result to {@link #forget}. */
+    Claim claim() {
+        return mutex.get(() -> {
+            if (isOver() || claims.get() >= CLAIMS_MAX) {
+                return null;
+            }
+            claims.incrementAndGet();
+            pendingIds.add(++lastId);
+            return new Claim(this, lastId, changes);
+        });
+    }
+
+    /** Waits until the session is open and not in doubt, and returns the call that acquires a lock. */
+    Call acquire(Claim claim, Deadline limit) throws InterruptedException {
+        mutex.lock();
+        try {
+            confirm();
+            while ((handle == null || validity.isInDoubt()) && !hasEnded && !limit.hasPassed()) {
+                changed.awaitNanos(limit.remaining().toNanos());
+            }
+            if (openFailure != null) {
+                throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
+            }
+            return call(Method.ACQUIRE, limit).with("request_id", claim.id());
+        } finally {
+            mutex.unlock();
         }
-        if (handle == null) {
-            throw openFailure == null
-                ? client.transport.unavailable()
-                : new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
-        }
-        return call("acquire", limit).with("request_id", claim.id());
     }
 
     /** Returns the hold for a grant, or null if the session has ended. */
-    synchronized Hold hold(Claim claim, LockRequest request, Reply grant) {
-        if (isOver()) {
-            return null;
-        }
-        Deadline maxHoldEnd = grant.body().has("valid_ms") ? grant.validUntil() : Deadline.after(Deadline.FOREVER);
-        SessionHold hold = new SessionHold(claim, request, grant, maxHoldEnd);
-        pending.remove(claim);
-        holds.add(hold);
-        return hold;
+    Hold hold(Claim claim, LockRequest request, Reply grant) {
+        return mutex.get(() -> {
+            if (isOver()) {
+                return null;
+            }
+            var hold = new SessionHold(claim, request, grant, validity);
+            pendingIds.remove(claim.id());
+            holds.add(hold);
+            return hold;
+        });
     }
 
-    /** Ends an acquire that has no hold. Unless it is known to have failed, it is cancelled in the background. */
-    synchronized void forget(Claim claim, boolean hasFailed) {
-        if (pending.remove(claim) && !hasFailed && handle != null) {
-            call("cancel", Deadline.after(Deadline.FOREVER)).with("request_id", claim.id()).deliver();
+    /** Ends an acquire, unless it has a hold. If it may hold or await the lock, it is cancelled in the background. */
+    void forget(Claim claim, boolean needsCancel) {
+        if (!mutex.get(() -> pendingIds.remove(claim.id()))) {
+            return;
+        }
+        if (needsCancel) {
+            endClaim(call(Method.CANCEL, Deadline.never()).with("request_id", claim.id()), Deadline.now());
+        } else {
+            claims.decrementAndGet();
         }
     }
 
-    /** Reports the holds as lost, and only then lets the cluster release them. */
-    synchronized void end(String cause) {
-        hasEnded = true;
-        notifyAll();
-        // Closing counts as a release, so such a session is left to expire.
-        boolean isInLockDelay = holds.stream().anyMatch(Hold::isInLockDelay);
-        holds.forEach(hold -> hold.lose(cause));
-        holds.clear();
-        if (handle != null && !isInLockDelay) {
-            new Call(client.transport, "close-session", Deadline.after(CLOSE_TIMEOUT), () -> false)
-                .with("session", handle).deliver();
+    /** Stops renewing a hold. Returns whether the caller must still release it, with {@link #endClaim}. */
+    boolean remove(SessionHold hold) {
+        return mutex.get(() -> holds.remove(hold));
+    }
+
+    /** Delivers a release or cancel. Its claim counts against the cluster's limit until then. */
+    CompletableFuture<Reply> endClaim(Call call, Deadline handOver) {
+        CompletableFuture<Reply> result = client.transport.cleanups.deliver(call, handOver);
+        result.whenComplete((reply, failure) -> claims.decrementAndGet());
+        return result;
+    }
+
+    /** Sends a keep-alive at once if the session is in doubt. */
+    void confirm() {
+        mutex.run(() -> {
+            if (validity != null && validity.isInDoubt()) {
+                changed.signalAll();
+            }
+        });
+    }
+
+    /** Ends the session if a call's error says that the cluster no longer has it. Returns whether it says so. */
+    boolean onError(LockstepException error) {
+        if (!error.reason().matches("SESSION_(EXPIRED|UNKNOWN|MOVED)")) {
+            return false;
         }
-        handle = null;
+        if (!isOver()) {
+            wasEndedByCluster = true;
+        }
+        end("the cluster ended its session (" + error.reason() + ")");
+        return true;
+    }
+
+    /** False if this client ended the session first. Its own close may then have overtaken a release. */
+    boolean wasEndedByCluster() {
+        return wasEndedByCluster;
+    }
+
+    /** Marks the holds as lost, and only then lets the cluster release them. */
+    void end(String cause) {
+        List<SessionHold> ended = new ArrayList<>();
+        mutex.run(() -> {
+            hasEnded = true;
+            changed.signalAll();
+            // Closing counts as a release, so such a session is left to expire.
+            boolean isInLockDelay = holds.stream().anyMatch(Hold::isInLockDelay);
+            holds.forEach(hold -> hold.lose(cause));
+            ended.addAll(holds);
+            holds.clear();
+            if (handle != null && !isInLockDelay) {
+                Deadline limit = Deadline.after(CLOSE_TIMEOUT);
+                var close = new Call(client.transport, Method.CLOSE_SESSION, limit, () -> false);
+                client.transport.cleanups.deliver(close.with("session", handle));
+            }
+            handle = null;
+        });
+        ended.forEach(Hold::reportEnd);
+    }
+
+    /** Returns a call that ends with the session. If that has ended, the call sends nothing. */
+    Call call(Method method, Deadline limit) {
+        return new Call(client.transport, method, limit, this::isOver)
+            .with("session", mutex.get(() -> handle == null ? "" : handle));
     }
 
     @Override
@@ -117,6 +197,7 @@ final class Session implements Runnable {
         } catch (UnavailableException | InterruptedException error) {
             // The session is over.
         } catch (LockstepException error) {
+            onError(error);
             cause = "the cluster did not renew it (" + error.reason() + ")";
         } finally {
             end(cause);
@@ -126,53 +207,58 @@ final class Session implements Runnable {
 
     private void open() throws InterruptedException {
         try {
-            Reply reply = new Call(client.transport, "open-session", Deadline.after(Deadline.FOREVER), this::isOver)
-                .over(client.transport.keepAlives).with("namespace", namespace).with("client_id", client.clientId)
-                .with("ttl_ms", client.ttl.toMillis()).send();
-            synchronized (this) {
+            Reply reply = new Call(client.transport, Method.OPEN_SESSION, Deadline.never(), this::isOver)
+                .with("namespace", namespace).with("client_id", client.clientId).with("ttl_ms", client.ttl.toMillis())
+                .send();
+            publicId = reply.text("session_id");
+            mutex.run(() -> {
+                validity = reply.validity();
                 handle = reply.text("session");
-                deadline = reply.validUntil();
-                notifyAll();
-            }
+                changed.signalAll();
+            });
         } catch (LockstepException error) {
-            synchronized (this) {
-                openFailure = error instanceof UnavailableException ? null : error;
-            }
+            mutex.run(() -> openFailure = error instanceof UnavailableException ? null : error);
             throw error;
         }
     }
 
-    /** Waits until a third of the TTL has passed, and returns the call that renews the session. */
-    private synchronized Call awaitRenewal() throws InterruptedException {
-        Deadline due = deadline.plus(client.ttl.multipliedBy(-2).dividedBy(3));
-        while (!hasEnded && !due.hasPassed()) {
-            TimeUnit.NANOSECONDS.timedWait(this, due.remaining().toNanos());
+    /** Waits until a third of the TTL has passed or the session is in doubt, and returns the call that renews it. */
+    private Call awaitRenewal() throws InterruptedException {
+        mutex.lock();
+        try {
+            Deadline due = validity.deadline().plus(client.ttl.multipliedBy(-2).dividedBy(3));
+            while (!hasEnded && !due.hasPassed() && !validity.isInDoubt()) {
+                changed.awaitNanos(due.remaining().toNanos());
+            }
+            return call(Method.KEEP_ALIVE, validity.deadline()).persistent();
+        } finally {
+            mutex.unlock();
         }
-        return call("keep-alive", deadline).over(client.transport.keepAlives).persistent();
     }
 
     private void keepAlive(Call call) throws InterruptedException {
         Reply reply = call.send();
+        Validity renewal = reply.validity();
         long counter = reply.number("change_counter");
-        List<SessionHold> current;
-        synchronized (this) {
+        List<SessionHold> current = mutex.get(() -> {
             if (isOver()) {
-                return;
+                return List.of();
             }
-            deadline = deadline.max(reply.validUntil());
+            validity = validity.extendedBy(renewal);
             changes = counter;
-            current = List.copyOf(holds);
-        }
+            changed.signalAll();
+            return List.copyOf(holds);
+        });
         // A hold that may have been revoked is not extended until the cluster has confirmed it.
         if (current.stream().anyMatch(hold -> hold.checkedChanges != counter)) {
             check(current, counter);
         }
         for (SessionHold hold : current) {
             if (hold.checkedChanges == counter) {
-                hold.extend(reply.validUntil());
+                hold.extend(renewal);
             }
             if (hold.isLost() && !hold.isInLockDelay()) {
-                hold.release();
+                hold.release(Deadline.now());
             }
         }
     }
@@ -181,10 +267,9 @@ final class Session implements Runnable {
     private void check(List<SessionHold> current, long counter) throws InterruptedException {
         Map<Long, Boolean> isRequestedById = new HashMap<>();
         try {
-            Call call = call("get-session", Deadline.after(client.ttl.dividedBy(3))).persistent();
-            for (JsonElement element : call.send().body().getAsJsonArray("claims")) {
-                JsonObject claim = element.getAsJsonObject();
-                isRequestedById.put(claim.get("request_id").getAsLong(), claim.get("release_requested").getAsBoolean());
+            Call call = call(Method.GET_SESSION, Deadline.after(client.ttl.dividedBy(3))).persistent();
+            for (Reply claim : call.send().objects("claims")) {
+                isRequestedById.put(claim.number("request_id"), claim.flag("release_requested"));
             }
         } catch (UnavailableException error) {
             // The next keep-alive is due, and repeats this check.
@@ -193,42 +278,10 @@ final class Session implements Runnable {
         for (SessionHold hold : current) {
             hold.checkedChanges = counter;
             if (!isRequestedById.containsKey(hold.id)) {
-                hold.lose("an operator revoked it");
-                hold.release();
+                hold.lose(SessionHold.ENDED);
+                hold.release(Deadline.now());
             } else if (isRequestedById.get(hold.id)) {
-                hold.onRevokeRequest();
-            }
-        }
-    }
-
-    /** Returns a call that ends with the session. If that has ended, the call sends nothing. */
-    private synchronized Call call(String method, Deadline limit) {
-        return new Call(client.transport, method, limit, this::isOver).with("session", handle == null ? "" : handle);
-    }
-
-    /** A hold that lasts while its session is renewed. */
-    final class SessionHold extends Hold {
-        private final long id;
-        private final long token;
-        /** The change counter up to which this hold's state is known. Only the session's thread updates it. */
-        private long checkedChanges;
-
-        private SessionHold(Claim claim, LockRequest request, Reply grant, Deadline maxHoldEnd) {
-            super(Session.this.client, request.name(), grant, Session.this.deadline, maxHoldEnd, request.lockDelay());
-            this.id = claim.id();
-            this.token = grant.number("token");
-            this.checkedChanges = claim.changes();
-        }
-
-        @Override
-        CompletableFuture<Boolean> release() {
-            synchronized (Session.this) {
-                if (!holds.remove(this)) {
-                    return CompletableFuture.completedFuture(true);
-                }
-                Call call = call("release", Deadline.after(Deadline.FOREVER));
-                return call.with("name", name()).with("token", token).with("request_id", id).deliver()
-                    .thenApply(reply -> reply == null || reply.flag("released") || call.wasRepeated());
+                hold.onReleaseRequest();
             }
         }
     }

@@ -16,12 +16,13 @@ import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
 import java.security.spec.PKCS8EncodedKeySpec;
+import java.util.Arrays;
 import java.util.Base64;
+import java.util.Locale;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.SSLContext;
-import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLException;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
@@ -30,6 +31,7 @@ import javax.net.ssl.X509ExtendedKeyManager;
 /** Builds a TLS context from PEM files, and explains failed handshakes. */
 final class Tls {
     private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-----END");
+    private static final String CERTIFICATE_START = "-----BEGIN CERTIFICATE-----";
 
     private Tls() {}
 
@@ -54,7 +56,7 @@ final class Tls {
             } else if (message.contains("Received fatal alert")) {
                 return "rejected this client's certificate; set LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY to an unexpired "
                     + "one from the cluster's CA";
-            } else if (message.contains("plaintext connection")) {
+            } else if (message.toLowerCase(Locale.ROOT).contains("unrecognized ssl message")) {
                 return "does not use TLS; correct the address, or unset the LOCKSTEP_TLS_* variables";
             }
         }
@@ -82,14 +84,22 @@ final class Tls {
         return new KeyManager[] {new Identity(chain, keys.generatePrivate(encoded))};
     }
 
+    /** Finds the blocks itself, because the JDK silently skips one that does not start its line. */
     private static X509Certificate[] certificates(String what, Path file) {
-        var input = new ByteArrayInputStream(Arguments.file(what, file));
+        String[] blocks = new String(Arguments.file(what, file), ISO_8859_1).split(CERTIFICATE_START, -1);
+        Arguments.require(blocks.length > 1, file + " has no PEM certificate");
+        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, file)).toArray(X509Certificate[]::new);
+    }
+
+    private static X509Certificate certificate(String block, Path file) {
         try {
-            var certificates = CertificateFactory.getInstance("X.509").generateCertificates(input);
-            Arguments.require(!certificates.isEmpty(), file + " has no PEM certificate");
-            return certificates.toArray(X509Certificate[]::new);
-        } catch (CertificateException error) {
-            throw new IllegalArgumentException(file + " has no valid PEM certificate: " + error.getMessage(), error);
+            int end = block.indexOf("-----END CERTIFICATE-----");
+            Arguments.require(end >= 0, "it is truncated");
+            byte[] der = Base64.getDecoder().decode(block.substring(0, end).replaceAll("\\s", ""));
+            var factory = CertificateFactory.getInstance("X.509");
+            return (X509Certificate) factory.generateCertificate(new ByteArrayInputStream(der));
+        } catch (CertificateException | IllegalArgumentException error) {
+            throw new IllegalArgumentException(file + " has an unreadable certificate: " + error.getMessage(), error);
         }
     }
 
@@ -107,7 +117,7 @@ final class Tls {
         }
 
         @Override
-        public String chooseEngineClientAlias(String[] keyTypes, Principal[] issuers, SSLEngine engine) {
+        public String chooseClientAlias(String[] keyTypes, Principal[] issuers, Socket socket) {
             return "client";
         }
 
@@ -121,12 +131,7 @@ final class Tls {
             return key;
         }
 
-        // HttpClient calls none of the following.
-
-        @Override
-        public String chooseClientAlias(String[] keyTypes, Principal[] issuers, Socket socket) {
-            return null;
-        }
+        // A client socket calls none of the following.
 
         @Override
         public String chooseServerAlias(String keyType, Principal[] issuers, Socket socket) {

@@ -1,24 +1,20 @@
 package lockstep;
 
 import java.lang.System.Logger.Level;
-import java.net.http.HttpClient;
-import java.net.http.HttpRequest;
 import java.time.Duration;
 import java.util.List;
 import java.util.Set;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
-import javax.net.ssl.SSLContext;
 
-/** The state that a client's calls share: proxies, connections, credentials and unfinished cleanup. */
+/** The state that a client's calls share: proxies, credentials, unfinished cleanup, and a timer that runs in use. */
 final class Transport {
-    private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(5);
+    /** How soon a waiting call notices that it is obsolete, or that its proxy is frozen. */
+    static final Duration TICK = Duration.ofMillis(200);
 
     final List<Proxy> proxies;
-    final HttpClient requests;
-    /** A separate connection pool, so that waiting acquires cannot take the connection of the keep-alives. */
-    final HttpClient keepAlives;
+    final Cleanups cleanups = new Cleanups();
     /** How long a first attempt may take. It leaves a keep-alive time to try several proxies within the TTL. */
     final Duration attemptTimeout;
     /** The index of the proxy that answered last. */
@@ -26,33 +22,33 @@ final class Transport {
     volatile boolean isClosed;
 
     private final Supplier<String> token;
-    private final Set<CompletableFuture<?>> cleanups = ConcurrentHashMap.newKeySet();
-    private final Warnings retries = new Warnings(Duration.ofSeconds(10));
+    private final Events events;
+    private final Set<Call> calls = ConcurrentHashMap.newKeySet();
+    private final AtomicBoolean isTickScheduled = new AtomicBoolean();
     /** The latest failure, unless a call has succeeded since. */
     private volatile Exception lastFailure;
     private volatile boolean hasSucceeded;
 
-    /** {@code tls} and {@code token} may be null. */
-    Transport(List<Proxy> proxies, SSLContext tls, Supplier<String> token, Duration ttl) {
-        HttpClient.Builder http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1);
-        if (tls != null) {
-            http.sslContext(tls);
-        }
+    /** {@code token} may be null. */
+    Transport(List<Proxy> proxies, Supplier<String> token, Duration ttl, Events events) {
         this.proxies = proxies;
-        this.requests = http.executor(Background.POOL).build();
-        this.keepAlives = http.build();
         this.token = token;
+        this.events = events;
         this.attemptTimeout = Duration.ofMillis(Math.min(ttl.toMillis() / 6, 2_000));
     }
 
-    HttpRequest request(Proxy proxy, String method, String json) {
-        HttpRequest.Builder request = HttpRequest.newBuilder(proxy.url.resolve("v1/" + method));
-        if (token != null) {
-            request.header("authorization", "Bearer " + token.get());
-        }
-        return request.header("content-type", "application/json")
-            .POST(HttpRequest.BodyPublishers.ofString(json))
-            .build();
+    /** Returns the current bearer token, or null. */
+    String token() {
+        return token == null ? null : token.get();
+    }
+
+    void onCallStart(Call call) {
+        calls.add(call);
+        scheduleTick();
+    }
+
+    void onCallEnd(Call call) {
+        calls.remove(call);
     }
 
     void onSuccess(int proxyIndex) {
@@ -61,9 +57,9 @@ final class Transport {
         hasSucceeded = true;
     }
 
-    void onRetry(String method, Exception failure) {
+    void onRetry(Method method, LockstepException failure) {
         lastFailure = failure;
-        retries.log("retrying " + method + ": " + failure.getMessage());
+        events.onRetry(method.path, failure);
     }
 
     /** Whether a rejected token is worth a retry: its file has worked before, and is read again for each request. */
@@ -78,26 +74,26 @@ final class Transport {
             "no answer in time from " + proxies.stream().map(proxy -> proxy.url).toList() + why, failure);
     }
 
-    /** Makes {@link #close} wait for a future. */
-    <T> CompletableFuture<T> track(CompletableFuture<T> cleanup) {
-        cleanups.add(cleanup);
-        cleanup.whenComplete((result, failure) -> cleanups.remove(cleanup));
-        return cleanup;
-    }
-
-    CompletableFuture<Void> cleanups() {
-        return CompletableFuture.allOf(cleanups.toArray(CompletableFuture<?>[]::new));
-    }
-
     void close() {
-        Deadline limit = Deadline.after(CLOSE_TIMEOUT);
-        // A cleanup can start another before it ends.
-        while (!cleanups.isEmpty() && !limit.hasPassed()) {
-            Background.await(cleanups(), limit.remaining());
-        }
-        if (!cleanups.isEmpty()) {
+        if (!cleanups.drain()) {
             Background.LOG.log(Level.WARNING, "closed with unconfirmed releases; those locks expire with their TTL");
         }
         isClosed = true;
+        proxies.forEach(proxy -> proxy.pool.close());
+    }
+
+    private void scheduleTick() {
+        if (isTickScheduled.compareAndSet(false, true)) {
+            Background.at(Deadline.after(TICK), this::onTick);
+        }
+    }
+
+    private void onTick() {
+        isTickScheduled.set(false);
+        if (!calls.isEmpty() || proxies.stream().anyMatch(proxy -> proxy.pool.needsTicks())) {
+            scheduleTick();
+        }
+        calls.forEach(Call::onTick);
+        proxies.forEach(proxy -> proxy.pool.onTick());
     }
 }

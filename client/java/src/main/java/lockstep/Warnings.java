@@ -2,11 +2,12 @@ package lockstep;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.concurrent.atomic.AtomicReference;
 
 /** Logs one warning per interval, and the rest at debug level, because an outage affects all calls and locks. */
 final class Warnings {
     private final Duration interval;
-    private Deadline next = Deadline.now();
+    private final AtomicReference<Deadline> next = new AtomicReference<>(Deadline.now());
 
     Warnings(Duration interval) {
         this.interval = interval;
@@ -16,11 +17,8 @@ final class Warnings {
         Background.LOG.log(takeTurn() ? Level.WARNING : Level.DEBUG, message);
     }
 
-    private synchronized boolean takeTurn() {
-        if (!next.hasPassed()) {
-            return false;
-        }
-        next = Deadline.after(interval);
-        return true;
+    private boolean takeTurn() {
+        Deadline turn = next.get();
+        return turn.hasPassed() && next.compareAndSet(turn, Deadline.after(interval));
     }
 }

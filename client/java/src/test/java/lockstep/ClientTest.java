@@ -128,7 +128,7 @@ class ClientTest {
                 ForkJoinPool.commonPool().execute(blocker::acquireUninterruptibly);
             }
             Hold hold = client.lock(name).acquire();
-            hold.revokeRequested().thenRun(blocker::acquireUninterruptibly);
+            hold.releaseRequested().thenRun(blocker::acquireUninterruptibly);
             server.requestRevoke(name);
             Thread.sleep(4_500);
             assertTrue(hold.isHeld());
@@ -148,7 +148,7 @@ class ClientTest {
             assertTrue(resumed.remaining().compareTo(ofMinutes(4)) > 0);
             server.requestRevoke(name);
             resumed.renew(ofMinutes(5));
-            resumed.revokeRequested().toCompletableFuture().get();
+            resumed.releaseRequested().toCompletableFuture().get();
         }
         assertThrows(LockLostException.class, () -> other.resumeLease(name, lease.key(), ofMinutes(1)));
     }
@@ -194,7 +194,8 @@ class ClientTest {
         long third = terms.take();
         assertTrue(first < second && second < third);
         try (LeaderWatch watch = other.observe(name)) {
-            assertEquals(Optional.of(new Leader("é", third, "first")), watch.next());
+            Holder leader = watch.next().orElseThrow();
+            assertEquals(List.of("é", third, "first"), List.of(leader.value(), leader.fence(), leader.clientId()));
             client.close();
             assertEquals(Optional.empty(), watch.next());
         }
@@ -241,7 +242,7 @@ class ClientTest {
         logger.setFilter(record -> messages.add(record.getMessage()));
         try (var frozen = silentListener();
              var lonely = server.clientBuilder().proxies(address(frozen)).ttl(ofSeconds(1))
-                 .requestTimeout(ofSeconds(1)).build()) {
+                 .callTimeout(ofSeconds(1)).build()) {
             var error = assertThrows(UnavailableException.class, () -> lonely.lock(name).acquire(ZERO));
             assertTrue(error.getMessage().contains(address(frozen)), error.getMessage());
             assertTrue(messages.stream().anyMatch(message -> message.startsWith("retrying")), messages.toString());

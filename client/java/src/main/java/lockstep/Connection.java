@@ -1,0 +1,127 @@
+package lockstep;
+
+import java.io.EOFException;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.Socket;
+import java.net.SocketTimeoutException;
+import java.nio.ByteBuffer;
+import java.nio.channels.SocketChannel;
+import java.time.Duration;
+import javax.net.ssl.SSLParameters;
+import javax.net.ssl.SSLSocket;
+import javax.net.ssl.SSLSocketFactory;
+
+/**
+ * A TCP or TLS connection. One thread uses it at a time, and any thread may close it.
+ *
+ * <p>Its socket comes from a channel, because an interrupt does not end a read from a plain socket.
+ */
+final class Connection {
+    private final byte[] buffer = new byte[2_048];
+    private int position;
+    private int end;
+    private Socket socket;
+    private boolean wasUsed;
+    private volatile SocketChannel channel;
+    private volatile boolean isClosed;
+
+    /** Null until the proxy's name is resolved. */
+    volatile InetAddress address;
+    /** When the dial started, and later when the connection became idle. Guarded by its pool. */
+    Deadline since = Deadline.now();
+
+    /** Blocks until the connection is ready or closed. {@code tls} is null for plaintext. */
+    void open(String host, InetSocketAddress target, SSLSocketFactory tls) throws IOException {
+        address = target.getAddress();
+        channel = SocketChannel.open();
+        if (isClosed) {
+            channel.close();
+        }
+        channel.connect(target);
+        socket = channel.socket();
+        socket.setTcpNoDelay(true);
+        if (tls != null) {
+            var secured = (SSLSocket) tls.createSocket(socket, host, target.getPort(), true);
+            SSLParameters parameters = secured.getSSLParameters();
+            parameters.setEndpointIdentificationAlgorithm("HTTPS");
+            secured.setSSLParameters(parameters);
+            secured.startHandshake();
+            socket = secured;
+        }
+    }
+
+    /**
+     * Checks that the server has not closed an idle connection. Once a request is written, it may have executed.
+     *
+     * @throws IOException if it was closed before its first use, which is how TLS 1.3 rejects a client's certificate
+     */
+    boolean isUsable() throws IOException {
+        if (!wasUsed) {
+            // This reads through TLS, because session tickets may be waiting.
+            if (awaitInput(Duration.ZERO)) {
+                throw new EOFException("the connection was closed before its first request");
+            }
+            return true;
+        }
+        try {
+            channel.configureBlocking(false);
+            boolean isQuiet = position == end && channel.read(ByteBuffer.allocate(1)) == 0;
+            channel.configureBlocking(true);
+            return isQuiet;
+        } catch (IOException reset) {
+            return false;
+        }
+    }
+
+    void write(byte[] bytes) throws IOException {
+        wasUsed = true;
+        socket.getOutputStream().write(bytes);
+    }
+
+    /** Waits for a byte or the end of the input. It reads even with no time left, so a late thread sees its reply. */
+    boolean awaitInput(Duration timeout) throws IOException {
+        setReadTimeout(timeout);
+        try {
+            fill();
+            return true;
+        } catch (SocketTimeoutException silent) {
+            return false;
+        }
+    }
+
+    void setReadTimeout(Duration timeout) throws IOException {
+        // Rounds up, also because 0 would disable the timeout.
+        socket.setSoTimeout(Math.toIntExact(timeout.toMillis() + 1));
+    }
+
+    /** Returns the next byte, or -1 at the end of the input. */
+    int read() throws IOException {
+        fill();
+        return position < end ? buffer[position++] & 0xff : -1;
+    }
+
+    boolean isClosed() {
+        return isClosed;
+    }
+
+    /** Skips the closing alert of TLS, which could block. */
+    void close() {
+        isClosed = true;
+        try {
+            if (channel != null) {
+                channel.close();
+            }
+        } catch (IOException error) {
+            // The descriptor is freed regardless.
+        }
+    }
+
+    private void fill() throws IOException {
+        if (position == end) {
+            end = socket.getInputStream().read(buffer);
+            position = 0;
+        }
+    }
+}

@@ -1,0 +1,261 @@
+package lockstep;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.TreeSet;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
+import java.util.function.Predicate;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLSocketFactory;
+
+/**
+ * The connections to all addresses of one proxy's name.
+ *
+ * <p>A dial belongs to the pool, so no call's timeout discards a handshake. Only a few run at once, and the most urgent
+ * waiter gets the next connection, whether new or returned. Ordinary calls, which can occupy a connection for a long
+ * time, never take the last idle one.
+ */
+final class Pool {
+    /** In order of urgency. */
+    enum Priority { RENEWAL, CONTROL, ORDINARY }
+
+    private static final int DIALS_MAX = 4;
+    /** A dial that takes longer may never finish. It continues, but one more may start, preferably elsewhere. */
+    private static final Duration SLOW_DIAL = Duration.ofSeconds(1);
+    private static final Duration DIAL_TIMEOUT = Duration.ofSeconds(20);
+    /** Below the usual idle timeouts of balancers. */
+    private static final Duration IDLE_TIMEOUT = Duration.ofSeconds(25);
+    /** Limits the handshakes that error replies cause while every address gives them. */
+    private static final Duration AVOID_INTERVAL = Duration.ofSeconds(1);
+
+    private record Waiter(Priority priority, long arrival, CompletableFuture<Connection> result) {}
+
+    private final String host;
+    private final int port;
+    private final SSLSocketFactory tls;
+    private volatile Deadline lastProgress = Deadline.now();
+
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    private final TreeSet<Waiter> waiters =
+        new TreeSet<>(Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::arrival));
+    private final Set<Connection> dialing = new HashSet<>();
+    private final Set<Connection> busy = new HashSet<>();
+    /** The most recently used is last. */
+    private final List<Connection> idle = new ArrayList<>();
+    /** The most recently failed is last. */
+    private final List<InetAddress> failed = new ArrayList<>();
+    private Deadline nextAvoid = Deadline.now();
+    private long arrivals;
+    private boolean isClosed;
+
+    /** {@code tls} is null for plaintext. */
+    Pool(String host, int port, SSLSocketFactory tls) {
+        this.host = host;
+        this.port = port;
+        this.tls = tls;
+    }
+
+    /** When a connection last became available. */
+    Deadline lastProgress() {
+        return lastProgress;
+    }
+
+    /** Waits for a connection, or returns null at a deadline, which may move. Throws the error of a failed dial. */
+    Connection take(Priority priority, Supplier<Deadline> until) throws IOException, InterruptedException {
+        while (true) {
+            Connection connection = await(priority, until);
+            try {
+                if (connection == null || connection.isUsable()) {
+                    return connection;
+                }
+            } catch (IOException error) {
+                onFailure(connection, connection.since);
+                throw error;
+            }
+            discard(connection);
+        }
+    }
+
+    void put(Connection connection) {
+        mutex.run(() -> {
+            dialing.remove(connection);
+            busy.remove(connection);
+            if (!connection.isClosed()) {
+                lastProgress = Deadline.now();
+                connection.since = lastProgress;
+                idle.add(connection);
+            }
+            dispatch();
+        });
+    }
+
+    void discard(Connection connection) {
+        connection.close();
+        mutex.run(() -> busy.remove(connection));
+    }
+
+    /** Drops a failed connection, with the idle ones to its address that have not worked since the given time. */
+    void onFailure(Connection connection, Deadline since) {
+        discard(connection);
+        mutex.run(() -> {
+            demote(connection.address);
+            closeIdle(other -> other.address.equals(connection.address) && other.since.isBefore(since));
+        });
+    }
+
+    /** Makes later calls resolve the name again, and prefer another address. */
+    void avoid(InetAddress address) {
+        mutex.run(() -> {
+            if (nextAvoid.hasPassed()) {
+                nextAvoid = Deadline.after(AVOID_INTERVAL);
+                demote(address);
+                closeIdle(connection -> connection.address.equals(address));
+            }
+        });
+    }
+
+    /** Applies the timeouts. */
+    void onTick() {
+        mutex.run(() -> {
+            dialing.stream().filter(dial -> dial.since.plus(DIAL_TIMEOUT).hasPassed()).forEach(Connection::close);
+            closeIdle(connection -> connection.since.plus(IDLE_TIMEOUT).hasPassed());
+        });
+    }
+
+    boolean needsTicks() {
+        return mutex.get(() -> !isClosed && !(dialing.isEmpty() && busy.isEmpty() && idle.isEmpty()));
+    }
+
+    void close() {
+        mutex.run(() -> {
+            isClosed = true;
+            dialing.forEach(Connection::close);
+            busy.forEach(Connection::close);
+            closeIdle(connection -> true);
+        });
+    }
+
+    private Connection await(Priority priority, Supplier<Deadline> until) throws IOException, InterruptedException {
+        Waiter waiter = mutex.get(() -> enqueue(priority));
+        Connection connection = null;
+        try {
+            do {
+                Duration wait = until.get().min(Deadline.after(Transport.TICK)).remaining();
+                try {
+                    connection = waiter.result().get(wait.toNanos(), TimeUnit.NANOSECONDS);
+                } catch (TimeoutException notYet) {
+                    // The deadline may have moved.
+                }
+            } while (connection == null && !until.get().hasPassed());
+            return connection;
+        } catch (ExecutionException error) {
+            throw (IOException) error.getCause();
+        } finally {
+            if (connection == null) {
+                mutex.run(() -> waiters.remove(waiter));
+                waiter.result().thenAccept(this::put);
+            }
+        }
+    }
+
+    private Waiter enqueue(Priority priority) {
+        var waiter = new Waiter(priority, arrivals++, new CompletableFuture<>());
+        waiters.add(waiter);
+        dispatch();
+        return waiter;
+    }
+
+    /** Hands idle connections to waiters, and dials for the remaining ones. */
+    private void dispatch() {
+        if (isClosed) {
+            failWaiters(new IOException("the client is closed"));
+        }
+        while (!waiters.isEmpty() && idle.size() > reserve(waiters.first())) {
+            Waiter waiter = waiters.pollFirst();
+            // Using the newest lets a surplus expire. Renewals use the one before it, which keeps the reserve open.
+            int depth = waiter.priority() == Priority.RENEWAL ? 2 : 1;
+            Connection connection = idle.remove(Math.max(0, idle.size() - depth));
+            busy.add(connection);
+            waiter.result().complete(connection);
+        }
+        while (!waiters.isEmpty() && shouldDial()) {
+            var connection = new Connection();
+            Background.POOL.execute(() -> dial(connection));
+            dialing.add(connection);
+        }
+    }
+
+    /** The number of idle connections that a waiter must leave to more urgent calls. */
+    private static int reserve(Waiter waiter) {
+        return waiter.priority() == Priority.ORDINARY ? 1 : 0;
+    }
+
+    private boolean shouldDial() {
+        int missing = waiters.size() + reserve(waiters.last()) - idle.size();
+        return dialing.size() < Math.min(missing, DIALS_MAX) || dialing.stream().allMatch(Pool::isSlow);
+    }
+
+    private static boolean isSlow(Connection dial) {
+        return dial.since.plus(SLOW_DIAL).hasPassed();
+    }
+
+    private void dial(Connection connection) {
+        try {
+            List<InetAddress> addresses = List.of(InetAddress.getAllByName(host));
+            connection.open(host, new InetSocketAddress(mutex.get(() -> choose(addresses)), port), tls);
+            put(connection);
+        } catch (IOException | RuntimeException error) {
+            String why = connection.isClosed() ? "timed out" : error.getMessage();
+            connection.close();
+            mutex.run(() -> onDialFailure(connection, new IOException("cannot connect: " + why, error)));
+        }
+    }
+
+    /** Prefers the address with the fewest slow dials, and then the one that has not failed for longest. */
+    private InetAddress choose(List<InetAddress> addresses) {
+        failed.retainAll(addresses);
+        Comparator<InetAddress> bySlowDials = Comparator.comparingLong(
+            address -> dialing.stream().filter(dial -> isSlow(dial) && address.equals(dial.address)).count());
+        return Collections.min(addresses, bySlowDials.thenComparingInt(failed::indexOf));
+    }
+
+    private void onDialFailure(Connection dial, IOException error) {
+        dialing.remove(dial);
+        if (dial.address != null) {
+            demote(dial.address);
+        }
+        boolean wasOvertaken = isSlow(dial) && dial.since.isBefore(lastProgress);
+        if (!wasOvertaken) {
+            failWaiters(error);
+        }
+        dispatch();
+    }
+
+    private void failWaiters(IOException error) {
+        waiters.forEach(waiter -> waiter.result().completeExceptionally(error));
+        waiters.clear();
+    }
+
+    private void demote(InetAddress address) {
+        failed.remove(address);
+        failed.add(address);
+    }
+
+    private void closeIdle(Predicate<Connection> shouldClose) {
+        idle.stream().filter(shouldClose).forEach(Connection::close);
+        idle.removeIf(Connection::isClosed);
+        dispatch();
+    }
+}

@@ -1,0 +1,88 @@
+package lockstep;
+
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.atomic.AtomicLong;
+
+/** A hold that lasts while its session is renewed. */
+final class SessionHold extends Hold {
+    static final String ENDED = "an operator revoked it, or it reached its max-hold";
+
+    final long id;
+    /** The change counter up to which this hold's state is known. Only the session's thread updates it. */
+    long checkedChanges;
+    private final Session session;
+    private final LockRequest request;
+    private final AtomicLong valueVersion = new AtomicLong();
+
+    SessionHold(Session.Claim claim, LockRequest request, Reply grant, Validity validity) {
+        super(claim.session().client, request.name(), grant, validity,
+            grant.has("valid_ms") ? grant.validity() : Validity.unlimited(), request.lockDelay());
+        this.id = claim.id();
+        this.checkedChanges = claim.changes();
+        this.session = claim.session();
+        this.request = request;
+    }
+
+    @Override
+    public String session() {
+        return session.publicId();
+    }
+
+    @Override
+    public void setValue(String value) throws InterruptedException {
+        Arguments.value(value);
+        checkLive();
+        try {
+            Call call = call(Method.SET_VALUE, Deadline.after(client.callTimeout));
+            if (!call.with("version", valueVersion.incrementAndGet()).withValue(value).send().flag("found")) {
+                lose(ENDED);
+            }
+        } catch (LockstepException error) {
+            if (!session.onError(error) && isLive()) {
+                throw error;
+            }
+        }
+        checkLive();
+    }
+
+    @Override
+    void confirm() throws InterruptedException {
+        session.confirm();
+        if (!isMaxHoldInDoubt()) {
+            return;
+        }
+        // A keep-alive does not say how much of a max-hold is left, but a repeat of the acquire does.
+        try {
+            Reply reply = request.addFields(call(Method.ACQUIRE, Deadline.after(client.callTimeout))).send();
+            if (reply.text("outcome").equals("OUTCOME_GRANTED")) {
+                correctMaxHold(reply.object("grant").validity());
+            }
+        } catch (LockstepException error) {
+            if (!error.reason().matches("LOST|STALE_REQUEST")) {
+                throw error;
+            }
+            lose(ENDED);
+        }
+    }
+
+    @Override
+    boolean release(Deadline handOver) {
+        if (!session.remove(this)) {
+            return !session.wasEndedByCluster();
+        }
+        Call call = call(Method.RELEASE, Deadline.never()).with("name", name()).with("token", token);
+        try {
+            Reply reply = session.endClaim(call, handOver).getNow(null);
+            return reply == null || reply.flag("released") || call.mayHaveExecuted();
+        } catch (CompletionException failure) {
+            if (failure.getCause() instanceof LockstepException error) {
+                session.onError(error);
+            }
+            return !session.wasEndedByCluster() || call.mayHaveExecuted();
+        }
+    }
+
+    private Call call(Method method, Deadline limit) {
+        return session.call(method, limit).with("request_id", id);
+    }
+}
