@@ -4,9 +4,11 @@ import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.time.Duration;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Comparator;
+import java.util.Deque;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
@@ -33,6 +35,7 @@ final class Pool {
     private static final int DIALS_MAX = 4;
     /** A dial that takes longer may never finish. It continues, but one more may start, preferably elsewhere. */
     private static final Duration SLOW_DIAL = Duration.ofSeconds(1);
+    private static final Duration EXTRA_DIAL_INTERVAL_MAX = Duration.ofSeconds(4);
     private static final Duration DIAL_TIMEOUT = Duration.ofSeconds(20);
     /** Below the usual idle timeouts of balancers. */
     private static final Duration IDLE_TIMEOUT = Duration.ofSeconds(25);
@@ -50,7 +53,8 @@ final class Pool {
     private final Mutex mutex = new Mutex();
     private final TreeSet<Waiter> waiters =
         new TreeSet<>(Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::arrival));
-    private final Set<Connection> dialing = new HashSet<>();
+    /** The newest is last. */
+    private final Deque<Connection> dialing = new ArrayDeque<>();
     private final Set<Connection> busy = new HashSet<>();
     /** The most recently used is last. */
     private final List<Connection> idle = new ArrayList<>();
@@ -204,7 +208,15 @@ final class Pool {
 
     private boolean shouldDial() {
         int missing = waiters.size() + reserve(waiters.last()) - idle.size();
-        return dialing.size() < Math.min(missing, DIALS_MAX) || dialing.stream().allMatch(Pool::isSlow);
+        return dialing.size() < Math.min(missing, DIALS_MAX) || nextExtraDial().hasPassed();
+    }
+
+    /** The interval doubles while nothing progresses, because the cause may be a lack of CPU time at either end. */
+    private Deadline nextExtraDial() {
+        Deadline stalledSince = dialing.getFirst().since.max(lastProgress);
+        Deadline newest = dialing.getLast().since;
+        Duration stalledFor = Duration.ofNanos(newest.nanos() - stalledSince.nanos());
+        return newest.plus(stalledFor).max(newest.plus(SLOW_DIAL)).min(newest.plus(EXTRA_DIAL_INTERVAL_MAX));
     }
 
     private static boolean isSlow(Connection dial) {
