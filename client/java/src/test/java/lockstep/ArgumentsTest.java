@@ -27,6 +27,10 @@ class ArgumentsTest {
             }
             LockRequest lock = client.lock("/ls/shop/\ud83d\udd12");
             rejects("512 bytes", () -> client.observe("/ls/shop/" + "é".repeat(252)));
+            rejects("/ls/<namespace>", () -> client.watchPrefix("/ls/shop/"));
+            rejects("at least one", () -> client.locks(List.of()));
+            rejects("/ls/<namespace>/<segment>", () -> client.locks(List.of("/ls/a/b", "job")));
+            rejects("surrogate", () -> LockstepClient.escapeSegment("\ud800"));
             rejects("1 to 65535", () -> client.semaphore("/ls/a/b", 0));
             rejects("1024 bytes", () -> lock.withValue("x".repeat(1_025)));
             rejects("zero or positive", () -> lock.acquire(Duration.ofSeconds(-1)));

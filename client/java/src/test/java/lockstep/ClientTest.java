@@ -25,6 +25,8 @@ import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.IntStream;
@@ -58,6 +60,7 @@ class ClientTest {
     void closeClients() {
         client.close();
         other.close();
+        Validity.wallClock = System::currentTimeMillis;
     }
 
     @Test
@@ -68,6 +71,7 @@ class ClientTest {
         var busy = assertThrows(LockBusyException.class, () -> lock.acquire(ofMillis(50)));
         assertTrue(busy.getMessage().contains("held by first"), busy.getMessage());
         long fence = hold.fence();
+        assertEquals(other.get(name).holders(), busy.holders());
         spawn(() -> {
             hold.close();
             return null;
@@ -293,6 +297,78 @@ class ClientTest {
         client.lock(name).withLockDelay(ofMinutes(1)).acquire().close();
         client.lock(name).withMinHold(ofMinutes(1)).tryAcquireLease(ofMinutes(1)).orElseThrow().close();
         assertEquals(Optional.empty(), other.lock(name).tryAcquire());
+    }
+
+    @Test
+    void failingListenerAffectsNoLock() throws Exception {
+        var events = new CopyOnWriteArrayList<String>();
+        var listener = (Listener) java.lang.reflect.Proxy.newProxyInstance(
+            getClass().getClassLoader(), new Class<?>[] {Listener.class}, (self, method, arguments) -> {
+                events.addIfAbsent(method.getName());
+                throw new NoClassDefFoundError("metrics");
+            });
+        try (var observed = server.clientBuilder().proxies("127.0.0.1:1", server.proxy()).listener(listener).build()) {
+            observed.lock(name).acquire().close();
+            Hold hold = observed.lock(name).tryAcquire().orElseThrow();
+            server.revoke(name);
+            hold.lost().toCompletableFuture().get();
+        }
+        assertEquals(List.of("onRetry", "onAcquire", "onRelease", "onLoss"), events);
+    }
+
+    @Test
+    void suspendPastTheMaxHoldWithholdsTheFenceUntilTheClusterConfirmsIt() throws Exception {
+        // The step is shorter than the TTL, so only the max-hold is in doubt.
+        try (var slow = server.clientBuilder().ttl(ofSeconds(60)).build()) {
+            Hold kept = slow.lock(name + "/kept").withMaxHold(ofSeconds(30)).acquire();
+            Hold ended = slow.lock(name).withMaxHold(ofSeconds(30)).acquire();
+            server.revoke(name);
+            WallClock.step(ofSeconds(31));
+            assertThrows(UnavailableException.class, kept::fence);
+            assertFalse(ended.isHeld());
+            ended.lost().toCompletableFuture().get(10, TimeUnit.SECONDS);
+            while (!kept.isHeld()) {
+                Thread.sleep(20);
+            }
+            kept.close();
+        }
+    }
+
+    @Test
+    void leaderCampaignsAgainIfASuspendStopsItsWork() throws Exception {
+        var terms = new AtomicInteger();
+        other.lock(name).lead(hold -> {
+            if (terms.incrementAndGet() == 1) {
+                WallClock.step(ofMinutes(2));
+            }
+            hold.fence();
+        }).await();
+        assertEquals(2, terms.get());
+    }
+
+    @Test
+    void failedOrInterruptedSetLeavesNothing() throws Exception {
+        other.lock(name + "/b").acquire();
+        LockSetRequest both = client.locks(List.of(name + "/b", name + "/a"));
+        assertEquals(Optional.empty(), both.tryAcquire());
+        assertEquals(0, other.get(name + "/a").holderCount());
+        FutureTask<HoldSet> wait = spawn(both::acquire);
+        while (other.get(name + "/b").waiterCount() == 0) {
+            Thread.sleep(20);
+        }
+        wait.cancel(true);
+        other.lock(name + "/a").acquire(ofSeconds(5));
+    }
+
+    @Test
+    void interruptedWatchMissesNothing() throws Exception {
+        try (Watch watch = client.watchPrefix(name)) {
+            assertEquals(new Batch(true, List.of()), watch.next());
+            Background.at(Deadline.after(ofMillis(100)), Thread.currentThread()::interrupt);
+            assertThrows(InterruptedException.class, watch::next);
+            other.lock(name + "/a").acquire();
+            assertEquals(name + "/a", watch.next().changes().get(0).name());
+        }
     }
 
     private static ServerSocket silentListener() throws IOException {

@@ -48,7 +48,7 @@ class ReadmeTest {
             Path source = directory.resolve(program.group(2) + ".java");
             arguments.add(Files.writeString(source, program.group(1)).toString());
         }
-        assertEquals(List.of("Import", "Scheduler", "Follower", "Deploy", "Secured", "ImportTest"), names);
+        assertEquals(List.of("Import", "Transfer", "Scheduler", "Follower", "Deploy", "Secured", "ImportTest"), names);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
     }
 
@@ -61,6 +61,7 @@ class ReadmeTest {
     void lockAndLeaseHaveFences() throws Exception {
         try (var server = TestServer.start()) {
             assertPrintsFence(java("Import", server.proxy()));
+            assertPrintsFence(java("Transfer", server.proxy()));
             assertPrintsFence(java("Deploy", server.proxy()));
         }
     }

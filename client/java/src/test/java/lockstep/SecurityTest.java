@@ -3,16 +3,19 @@ package lockstep;
 import static java.time.Duration.ofSeconds;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.lang.ProcessBuilder.Redirect;
+import java.net.InetSocketAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import javax.net.ssl.SSLSocketFactory;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -20,9 +23,11 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
 
-/** Credentials and their errors, against a node with TLS and a policy. */
+/** Credentials, their errors and the use of resources, against a node with TLS and a policy. */
 @Timeout(60)
 class SecurityTest {
+    private static final String JAVA_HOME = System.getProperty("java.home");
+
     @TempDir
     static Path directory;
     private static Process node;
@@ -105,6 +110,57 @@ class SecurityTest {
         var error = assertThrows(IllegalArgumentException.class,
             trusting(Map.of()).tlsCertificate(cert, Path.of("hunter2"))::build);
         assertFalse(error.getMessage().contains("hunter2"), error.getMessage());
+    }
+
+    @Test
+    void certificateMustListTheHost() throws Exception {
+        var target = new InetSocketAddress("127.0.0.17", Integer.parseInt(proxy.split(":")[1]));
+        SSLSocketFactory tls = Tls.context(directory.resolve("certs/ca.crt"), null, null).getSocketFactory();
+        var connection = new Connection();
+        var error = assertThrows(IOException.class, () -> connection.open("other.example.com", target, tls));
+        connection.close();
+        assertTrue(Tls.diagnose(error).contains("host name"), error.toString());
+    }
+
+    @Test
+    void bundleWithAnUnreadableCertificateIsRejected() throws Exception {
+        String ca = Files.readString(directory.resolve("certs/ca.crt"));
+        for (String broken : List.of(ca.substring(0, 200), ca.replace("\nMI", "\n!"), ca.replace("\nMI", "\nAA"))) {
+            Path bundle = Files.writeString(directory.resolve("broken.crt"), ca + broken);
+            assertThrows(IllegalArgumentException.class, trusting(Map.of()).tlsCa(bundle)::build);
+        }
+    }
+
+    @Test
+    void pairsStartNoThreadsOnTwoCores() throws Exception {
+        Scenario.run(JAVA_HOME, environment(), "pairs");
+    }
+
+    @Test
+    void closeLeavesNoThreadOrSocket() throws Exception {
+        Scenario.run(JAVA_HOME, environment(), "close");
+    }
+
+    @Test
+    @Timeout(180)
+    void waitingVirtualThreadsDoNotStopTheApplication() throws Exception {
+        String home = System.getenv("JAVA21_HOME");
+        assertNotNull(home, "set JAVA21_HOME to a JDK 21, whose monitors pin virtual threads");
+        Scenario.run(home, environment(), "virtual");
+    }
+
+    /** Under a CPU limit, the CPU time determines the duration. */
+    @Test
+    @Timeout(180)
+    void burstOnANewClientCostsAboutAsMuchAsFewThreads() throws Exception {
+        long fewMs = Long.parseLong(Scenario.run(JAVA_HOME, environment(), "burst", "8"));
+        long manyMs = Long.parseLong(Scenario.run(JAVA_HOME, environment(), "burst", "200"));
+        assertTrue(manyMs < 2 * fewMs, manyMs + " ms of CPU time with 200 threads, and " + fewMs + " ms with 8");
+    }
+
+    private static Map<String, String> environment() {
+        String ca = directory.resolve("certs/ca.crt").toString();
+        return Map.of("LOCKSTEP_PROXY", proxy, "LOCKSTEP_TLS_CA", ca, "LOCKSTEP_AUTH_TOKEN", token);
     }
 
     private static LockstepClient.Builder trusting(Map<String, String> environment) {
