@@ -64,8 +64,7 @@ final class Acquisition {
         } catch (InterruptedException error) {
             Thread.currentThread().interrupt();
         }
-        return new LockBusyException(
-            request.name() + " " + state, holders.stream().map(Holder::parse).toArray(Holder[]::new));
+        return new LockBusyException(request.name() + " " + state, holders.stream().map(Holder::parse).toList());
     }
 
     /** An attempt is one session request or lease key. Without a grant, it returns null and leaves nothing behind. */

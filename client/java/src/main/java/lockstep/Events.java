@@ -1,6 +1,7 @@
 package lockstep;
 
 import java.time.Duration;
+import java.util.List;
 
 /** Passes a client's events to the log and to the application's listener. The caller must hold no mutex. */
 final class Events implements Listener {
@@ -18,7 +19,8 @@ final class Events implements Listener {
         Deadline started = Deadline.now();
         try {
             T hold = acquire.run();
-            onAcquire(name, started.elapsed(), hold == null ? new LockBusyException(name + " is busy") : null);
+            Exception busy = hold == null ? new LockBusyException(name + " is busy", List.of()) : null;
+            onAcquire(name, started.elapsed(), busy);
             return hold;
         } catch (InterruptedException | RuntimeException error) {
             onAcquire(name, started.elapsed(), error);

@@ -2,7 +2,6 @@ package lockstep;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import java.io.Serializable;
 import java.util.Base64;
 
 /**
@@ -16,8 +15,8 @@ import java.util.Base64;
  * @param slot its semaphore slot, or 0
  * @param value the value that it published, decoded as UTF-8
  */
-public record Holder(String clientId, String session, long requestId, long token, long fence, int slot, String value)
-    implements Serializable {
+public record Holder(
+    String clientId, String session, long requestId, long token, long fence, int slot, String value) {
     static Holder parse(Reply holder) {
         String value = new String(Base64.getDecoder().decode(holder.text("value")), UTF_8);
         return new Holder(holder.text("client_id"), holder.text("session_id"), holder.number("request_id"),

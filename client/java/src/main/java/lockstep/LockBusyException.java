@@ -6,10 +6,9 @@ import java.util.List;
 public final class LockBusyException extends LockstepException {
     private static final long serialVersionUID = 1;
 
-    /** An array, because a list is not declared serializable. */
-    private final Holder[] holders;
+    private final transient List<Holder> holders;
 
-    LockBusyException(String message, Holder... holders) {
+    LockBusyException(String message, List<Holder> holders) {
         super("BUSY", message, null);
         this.holders = holders;
     }
@@ -17,9 +16,9 @@ public final class LockBusyException extends LockstepException {
     /**
      * Returns the lock's holders just after the timeout.
      *
-     * @return up to 128, in grant order. Empty if they could not be read
+     * @return up to 128, in grant order. Empty if they could not be read, and after deserialization
      */
     public List<Holder> holders() {
-        return List.of(holders);
+        return holders == null ? List.of() : holders;
     }
 }
