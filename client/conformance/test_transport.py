@@ -97,7 +97,7 @@ def test_silent_connections_are_dropped_together(cluster, start, name):
         worker.expect_held("kept", fence)
 
 
-@only("go", "node", "reference")
+@only(*HTTP)
 def test_holder_fails_over_between_the_addresses_of_a_name(cluster, start, name):
     with Relay(cluster) as first, Relay(cluster, PROXIES[1], SECOND_HOST, first.port):
         worker = start(ttl=10, hosts=cluster.publish(HOST, SECOND_HOST), PROXY=f"{PROXY_NAME}:{first.port}")
