@@ -1,28 +1,44 @@
 //! The entry point of the API, and the loop that makes an acquire outlast sessions and lease keys.
 
-import { ClosedError, checkKeys, InvalidArgumentError, invalid, LockBusyError } from "./errors.js";
-import { followLeader, type Holder, toHolder } from "./holders.js";
+import {
+  ClosedError,
+  checkText,
+  InvalidArgumentError,
+  invalid,
+  LockBusyError,
+  UnavailableError,
+} from "./errors.js";
+import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
 import { CLIENT_CLOSED, type Hold, type Lock } from "./lock.js";
+import { HoldSet, type LockSet } from "./lockset.js";
+import { checkPrefix, orderNames, parseName } from "./name.js";
 import {
   type AbortOptions,
-  checkSignal,
+  checkAbortOptions,
   LEAD_KEYS,
   type LeaseOptions,
   LOCK_KEYS,
   type LockOptions,
   LockRequest,
   type Miss,
-  parseName,
 } from "./request.js";
+import { Scope } from "./scope.js";
 import { Session } from "./session.js";
 import { type ClientOptions, resolveSettings } from "./settings.js";
-import { keepProcessAlive, Scope, sleep } from "./time.js";
-import { CALL_TIMEOUT_MS, Transport } from "./transport.js";
+import { keepProcessAlive, sleep } from "./time.js";
+import { Transport } from "./transport.js";
+import { type Batch, followLeader, watch } from "./watch.js";
 
 /** How long a busy error is delayed to name the holders. */
 const HOLDERS_TIMEOUT_MS = 1_000;
 const RESTART_DELAY_MS_MAX = 100;
+
+/** How to check a token. */
+export interface CheckOptions extends AbortOptions {
+  /** The holder's {@link Lock.session}. Required for shared locks and semaphores, whose holders can share a token. */
+  session?: string;
+}
 
 /**
  * A connection to a Lockstep cluster through its proxies. Create one per process.
@@ -32,8 +48,8 @@ const RESTART_DELAY_MS_MAX = 100;
  */
 export class Client implements AsyncDisposable {
   readonly #transport: Transport;
-  /** The keys are namespaces. */
-  readonly #sessions = new Map<string, Session>();
+  /** The keys are namespaces. A namespace gets another session when its others are full. */
+  readonly #sessions = new Map<string, Set<Session>>();
   readonly #closed = new Scope();
   #closing: Promise<void> | undefined;
 
@@ -58,16 +74,17 @@ export class Client implements AsyncDisposable {
     options: LockOptions = {},
   ): Promise<T> {
     checkWork(work);
-    const hold = await this.#acquireHold(new LockRequest(name, options));
-    try {
-      const result = await keepProcessAlive(Promise.resolve(work(hold)));
-      if (!(await hold.release())) throw hold.loss;
-      return result;
-    } catch (error) {
-      throw isAbortOf(hold.signal, error) ? hold.signal.reason : error;
-    } finally {
-      await hold.release();
-    }
+    return runHolding(await this.#acquireHold(new LockRequest(name, options)), work);
+  }
+
+  /** Like {@link withLock}, for the locks of {@link acquireAll}. */
+  async withLocks<T>(
+    names: readonly string[],
+    work: (locks: LockSet) => T | PromiseLike<T>,
+    options: LockOptions = {},
+  ): Promise<T> {
+    checkWork(work);
+    return runHolding(await this.#acquireSet(names, options), work);
   }
 
   /**
@@ -83,7 +100,17 @@ export class Client implements AsyncDisposable {
   /** Like {@link acquire} with `wait: false`, but returns `null` if the lock is taken. */
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
-    return this.#acquire(request, (signal) => this.#session(request).acquire(request, signal));
+    return this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+  }
+
+  /**
+   * Acquires all of several locks, or none. Every Lockstep library takes them one at a time in the same order, so
+   * such calls cannot deadlock with each other. `timeoutMs` limits the whole call, and `minHoldMs` is not allowed.
+   *
+   * @throws The errors of {@link acquire}.
+   */
+  async acquireAll(names: readonly string[], options: LockOptions = {}): Promise<LockSet> {
+    return this.#acquireSet(names, options);
   }
 
   /** Like {@link acquire}, but for a lease, which outlives this client and lasts for `ttlMs` unless renewed. */
@@ -91,8 +118,8 @@ export class Client implements AsyncDisposable {
     checkLeaseTtl(options?.ttlMs);
     const { ttlMs } = options;
     const request = new LockRequest(name, options, ["ttlMs", ...LOCK_KEYS]);
-    const lease = await this.#acquire(request, (signal) =>
-      acquireLease(this.#transport, request, ttlMs, signal),
+    const lease = await this.#acquire(request, (scope) =>
+      acquireLease(this.#transport, request, ttlMs, scope),
     );
     return lease ?? this.#throwBusy(name);
   }
@@ -101,12 +128,15 @@ export class Client implements AsyncDisposable {
    * Continues the lease that has this {@link Lease.key}, usually in another process. It does not renew the lease.
    *
    * @throws {@link LockLostError} if the lease has ended, or the key is wrong.
-   * @throws {@link UnavailableError} after 10 s without an answer.
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
    */
   async resumeLease(name: string, key: string, options: AbortOptions = {}): Promise<Lease> {
     checkRead(name, options);
     if (typeof key !== "string") throw new InvalidArgumentError("key must be the string from lease.key");
-    return this.#run(options, ({ signal }) => resumeLease(this.#transport, { name, key }, signal));
+    return this.#report(
+      name,
+      this.#run(options, (scope) => resumeLease(this.#transport, { name, key }, scope)),
+    );
   }
 
   /**
@@ -125,14 +155,16 @@ export class Client implements AsyncDisposable {
   ): Promise<void> {
     checkWork(work);
     const request = new LockRequest(name, options, LEAD_KEYS);
-    const { signal } = options;
+    const shutdown = new Scope(options.signal);
     try {
-      for (;;) {
+      while (!shutdown.aborted) {
         const hold = await this.#acquireHold(request);
-        if (!(await keepProcessAlive(this.#leadOnce(hold, work, signal)))) return;
+        if (!(await keepProcessAlive(this.#leadOnce(hold, work, shutdown)))) return;
       }
     } catch (error) {
-      if (!isAbortOf(signal, error)) throw error;
+      if (!shutdown.hasCaused(error)) throw error;
+    } finally {
+      shutdown.close();
     }
   }
 
@@ -144,27 +176,63 @@ export class Client implements AsyncDisposable {
    */
   async *observe(name: string, options: AbortOptions = {}): AsyncGenerator<Holder | null, void> {
     checkRead(name, options);
-    this.#closed.signal.throwIfAborted();
-    const scope = new Scope(this.#closed.signal, options.signal);
-    const leaders = followLeader(this.#transport, name, scope.signal);
-    try {
-      while (!scope.signal.aborted) yield (await keepProcessAlive(leaders.next())).value;
-    } catch (error) {
-      if (!isAbortOf(scope.signal, error)) throw error;
-    } finally {
-      await leaders.return(undefined);
-      scope.close();
-    }
+    yield* this.#follow(options, (scope) => followLeader(watch(this.#transport, { name }, scope)));
   }
 
   /**
-   * Returns the first 128 holders of a lock, oldest first.
+   * Yields the holds of a lock, and then their changes, in order and without gaps.
    *
-   * @throws {@link UnavailableError} after 10 s without an answer.
+   * It continues through outages. It ends when `options.signal` aborts or the client is closed.
    */
-  async holders(name: string, options: AbortOptions = {}): Promise<Holder[]> {
+  async *watch(name: string, options: AbortOptions = {}): AsyncGenerator<Batch, void> {
     checkRead(name, options);
-    return this.#holders(name, options, CALL_TIMEOUT_MS);
+    yield* this.#follow(options, (scope) => watch(this.#transport, { name }, scope));
+  }
+
+  /**
+   * Like {@link watch}, for all locks at or below a path or a namespace.
+   * `/ls/a/b` covers `/ls/a/b/1`, but not `/ls/a/b-old`.
+   */
+  async *watchPrefix(path: string, options: AbortOptions = {}): AsyncGenerator<Batch, void> {
+    checkPrefix(path);
+    checkAbortOptions(options);
+    yield* this.#follow(options, (scope) => watch(this.#transport, { name: path, prefix: true }, scope));
+  }
+
+  /**
+   * Reads a lock's holders, and counts its waiters. Linearizable.
+   *
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
+   */
+  async get(name: string, options: AbortOptions = {}): Promise<LockInfo> {
+    checkRead(name, options);
+    return this.#get(name, options, this.#transport.settings.callTimeoutMs);
+  }
+
+  /**
+   * Checks whether a {@link Lock.token} belongs to a current hold. Linearizable, but the hold can end directly
+   * afterwards, so a resource that can store the fence should do that instead.
+   *
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
+   */
+  async check(name: string, token: bigint, options: CheckOptions = {}): Promise<TokenInfo> {
+    parseName(name);
+    checkAbortOptions(options, ["session"]);
+    if (typeof token !== "bigint" || BigInt.asUintN(64, token) !== token) {
+      throw invalid("token", "an unsigned 64-bit bigint", token);
+    }
+    const { session = "" } = options;
+    checkText("session", session, 128);
+    const request = { name, token: String(token), session_id: session };
+    const timeoutMs = this.#transport.settings.callTimeoutMs;
+    const { body } = await this.#run(options, (scope) =>
+      this.#transport.call("check-token", request, { scope, timeoutMs }),
+    );
+    return {
+      isCurrent: body.current,
+      latestToken: BigInt(body.latest_token),
+      fenceFloor: BigInt(body.fence_floor),
+    };
   }
 
   /**
@@ -172,10 +240,12 @@ export class Client implements AsyncDisposable {
    * In an outage it resolves after 2 s, and the locks expire with their TTL.
    */
   close(): Promise<void> {
-    if (!this.#closed.signal.aborted) {
+    if (!this.#closed.aborted) {
       const error = new ClosedError("the client is closed");
       this.#closed.abort(error);
-      for (const session of this.#sessions.values()) session.end(CLIENT_CLOSED);
+      for (const sessions of this.#sessions.values()) {
+        for (const session of sessions) session.end(CLIENT_CLOSED);
+      }
       this.#closing = keepProcessAlive(this.#transport.close(error));
     }
     return Promise.resolve(this.#closing);
@@ -187,16 +257,17 @@ export class Client implements AsyncDisposable {
   }
 
   /** Returns whether `work` was asked to stop, rather than ending by itself. */
-  async #leadOnce(hold: Hold, work: (lock: Lock) => unknown, signal?: AbortSignal): Promise<boolean> {
-    const resign = new Scope(signal, hold.releaseRequested);
-    resign.signal.addEventListener("abort", () => hold.stopWork(resign.signal.reason));
+  async #leadOnce(hold: Hold, work: (lock: Lock) => unknown, shutdown: Scope): Promise<boolean> {
+    const resign = new Scope(shutdown, hold.releaseRequested);
+    // The lock stays held, so that the work can finish its writes.
+    resign.subscribe((reason) => hold.stop.abort(reason));
     try {
-      if (resign.signal.aborted) return true;
+      if (resign.aborted) return true;
       await work(hold);
-      return hold.signal.aborted;
+      return hold.stop.aborted || hold.hasDoubtStopped();
     } catch (error) {
-      if (isAbortOf(hold.signal, error)) return true;
-      if (!hold.signal.aborted || hold.isHeld) throw error;
+      if (hold.stop.hasCaused(error)) return true;
+      if (!hold.loss && !hold.hasDoubtStopped(error)) throw error;
       // For example, the resource has rejected the old fence.
       this.#transport.log.warn(`the former leader of ${hold.name} failed: ${error}`);
       return true;
@@ -207,43 +278,111 @@ export class Client implements AsyncDisposable {
   }
 
   async #acquireHold(request: LockRequest): Promise<Hold> {
-    const hold = await this.#acquire(request, (signal) => this.#session(request).acquire(request, signal));
+    const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
     return hold ?? this.#throwBusy(request.name);
+  }
+
+  async #acquireSet(names: readonly string[], options: LockOptions): Promise<HoldSet> {
+    // Each request's timeout starts here.
+    const requests = orderNames(names).map((name) => new LockRequest(name, options));
+    if (requests.length > 1 && options.minHoldMs) {
+      throw new InvalidArgumentError(
+        "minHoldMs needs a single lock, because a failed call could not free the others",
+      );
+    }
+    for (;;) {
+      const holds: Hold[] = [];
+      const releaseAll = () => Promise.all(holds.map((hold) => hold.release()));
+      try {
+        for (const request of requests) holds.push(await this.#acquireHold(request));
+      } catch (error) {
+        const released = releaseAll();
+        if (!(error instanceof UnavailableError)) await released;
+        throw error;
+      }
+      // An earlier lock may have been lost during the wait for a later one.
+      if (!holds.some((hold) => hold.hasEnded)) return new HoldSet(holds);
+      await releaseAll();
+    }
   }
 
   /** Returns `null` if the lock is busy. */
   #acquire<T extends Lock>(
     request: LockRequest,
-    attempt: (signal: AbortSignal) => Promise<T | Miss>,
+    attempt: (scope: Scope) => Promise<T | Miss>,
   ): Promise<T | null> {
-    return this.#run(request.options, async (scope) => {
-      scope.abortAfter(request.limitMs, () => this.#transport.unavailable(`acquiring ${request.name}`));
+    const acquired = this.#run(request.options, async (scope) => {
+      const limitMs = request.limitMs(this.#transport.settings.callTimeoutMs);
+      scope.abortAfter(limitMs, () => this.#transport.unavailable(`acquiring ${request.name}`));
       for (;;) {
-        const result = await attempt(scope.signal);
+        const result = await attempt(scope);
         if (typeof result === "object") return result;
         if (result === "busy" && request.isWaitOver) return null;
-        await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope.signal);
+        await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope);
       }
     });
+    return this.#report(request.name, acquired);
+  }
+
+  /** Tells the listener how an acquire has ended. */
+  async #report<T extends Lock | null>(name: string, acquired: Promise<T>): Promise<T> {
+    const { listener } = this.#transport;
+    const startedAtMs = performance.now();
+    try {
+      const lock = await acquired;
+      listener.onAcquire?.(
+        name,
+        performance.now() - startedAtMs,
+        lock ? undefined : new LockBusyError(name, []),
+      );
+      return lock;
+    } catch (cause) {
+      const error = cause instanceof Error ? cause : new Error("the acquire was aborted", { cause });
+      listener.onAcquire?.(name, performance.now() - startedAtMs, error);
+      throw cause;
+    }
   }
 
   async #throwBusy(name: string): Promise<never> {
     // The caller may lack the permission to read the lock.
-    throw new LockBusyError(name, await this.#holders(name, {}, HOLDERS_TIMEOUT_MS).catch(() => []));
+    const info = await this.#get(name, {}, HOLDERS_TIMEOUT_MS).catch(() => undefined);
+    throw new LockBusyError(name, info?.holders ?? []);
   }
 
-  #holders(name: string, options: AbortOptions, timeoutMs: number): Promise<Holder[]> {
-    return this.#run(options, async ({ signal }) => {
-      const { body } = await this.#transport.call("get-lock", { name }, { signal, timeoutMs });
-      return body.holders.map(toHolder);
-    });
+  async #get(name: string, options: AbortOptions, timeoutMs: number): Promise<LockInfo> {
+    const { body } = await this.#run(options, (scope) =>
+      this.#transport.call("get-lock", { name }, { scope, timeoutMs }),
+    );
+    return {
+      holders: body.holders.map(toHolder),
+      holderCount: body.holders_total,
+      waiterCount: body.waiters_total,
+    };
+  }
+
+  /** Yields from an endless source, until the caller's signal aborts or the client is closed. */
+  async *#follow<T>(
+    options: AbortOptions,
+    open: (scope: Scope) => AsyncGenerator<T>,
+  ): AsyncGenerator<T, void> {
+    this.#closed.throwIfAborted();
+    const scope = new Scope(this.#closed, options.signal);
+    const source = open(scope);
+    try {
+      while (!scope.aborted) yield (await keepProcessAlive(source.next())).value;
+    } catch (error) {
+      if (!scope.hasCaused(error)) throw error;
+    } finally {
+      await source.return(undefined);
+      scope.close();
+    }
   }
 
   /** Runs a call that `close` aborts, and then waits for. */
   async #run<T>(options: AbortOptions, call: (scope: Scope) => Promise<T>): Promise<T> {
-    const scope = new Scope(options.signal, this.#closed.signal);
+    const scope = new Scope(options.signal, this.#closed);
     try {
-      scope.signal.throwIfAborted();
+      scope.throwIfAborted();
       return await keepProcessAlive(this.#transport.track(call(scope)));
     } finally {
       scope.close();
@@ -251,12 +390,31 @@ export class Client implements AsyncDisposable {
   }
 
   #session({ namespace }: LockRequest): Session {
-    let session = this.#sessions.get(namespace);
-    if (!session) {
-      session = new Session(this.#transport, namespace, () => this.#sessions.delete(namespace));
-      this.#sessions.set(namespace, session);
+    const sessions = this.#sessions.get(namespace) ?? new Set();
+    // The oldest come first, so that the extra sessions of a burst become idle.
+    for (const session of sessions) {
+      if (session.hasRoom) return session;
     }
+    const session = new Session(this.#transport, namespace, () => {
+      sessions.delete(session);
+      if (sessions.size === 0) this.#sessions.delete(namespace);
+    });
+    this.#sessions.set(namespace, sessions.add(session));
     return session;
+  }
+}
+
+async function runHolding<H extends Hold | HoldSet, T>(
+  held: H,
+  work: (held: H) => T | PromiseLike<T>,
+): Promise<T> {
+  try {
+    const result = await keepProcessAlive(work(held));
+    if (!(await held.release())) throw held.loss;
+    return result;
+  } catch (error) {
+    await held.release();
+    throw held.stop.hasCaused(error) ? held.stop.reason : error;
   }
 }
 
@@ -266,12 +424,5 @@ function checkWork(work: unknown): void {
 
 function checkRead(name: string, options: AbortOptions): void {
   parseName(name);
-  checkKeys(options, ["signal"]);
-  checkSignal(options.signal);
-}
-
-/** `fetch` rejects with a signal's reason, and the APIs of Node.js with an error that it caused. */
-function isAbortOf(signal: AbortSignal | undefined, error: unknown): boolean {
-  if (!signal?.aborted) return false;
-  return error === signal.reason || (error as Error | undefined)?.cause === signal.reason;
+  checkAbortOptions(options);
 }

@@ -1,13 +1,17 @@
-//! Reading and following the holders of a lock.
+//! The results of reads.
 
-import type { Change, HolderRow, HoldId } from "./protocol.js";
-import { POLL_MS } from "./request.js";
-import type { Transport } from "./transport.js";
+import type { HolderRow } from "./protocol.js";
 
 /** A holder of a lock, such as the leader of an election. */
 export interface Holder {
   /** The holder's {@link ClientOptions.clientId}. */
   readonly clientId: string;
+  /** The public id of the holder's session or lease. */
+  readonly session: string;
+  /** Tells apart the holds of one session. 0 for a lease. */
+  readonly requestId: bigint;
+  /** The holder's {@link Lock.token}. */
+  readonly token: bigint;
   /** The holder's {@link LockOptions.value}, decoded as UTF-8. */
   readonly value: string;
   /** The holder's fence. In an election, it serves as the term. */
@@ -16,54 +20,34 @@ export interface Holder {
   readonly slot: number;
 }
 
+/** The state of a lock. */
+export interface LockInfo {
+  /** The first 128 holders, oldest first. */
+  readonly holders: readonly Holder[];
+  /** The number of all holders. */
+  readonly holderCount: number;
+  /** The number of queued acquires. */
+  readonly waiterCount: number;
+}
+
+/** The result of checking a token. */
+export interface TokenInfo {
+  /** Whether a current hold has the token. */
+  readonly isCurrent: boolean;
+  /** The highest token of a current hold, or 0. */
+  readonly latestToken: bigint;
+  /** If the lock has no holder, all past tokens are at most this, and all future ones are greater. Otherwise 0. */
+  readonly fenceFloor: bigint;
+}
+
 export function toHolder(row: HolderRow): Holder {
-  const value = Buffer.from(row.value, "base64").toString();
-  return { clientId: row.client_id, value, fence: BigInt(row.fence), slot: row.slot };
-}
-
-function keyOf(hold: HoldId): string {
-  return `${hold.session_id}/${hold.request_id}`;
-}
-
-/** Yields the oldest holder at first, and then whenever it or its value changes. */
-export async function* followLeader(
-  transport: Transport,
-  name: string,
-  signal: AbortSignal,
-): AsyncGenerator<Holder | null> {
-  let reported: string | undefined;
-  for await (const row of watchOldest(transport, name, signal)) {
-    const state = row ? `${keyOf(row)}/${row.value}` : "vacant";
-    if (state !== reported) yield row ? toHolder(row) : null;
-    reported = state;
-  }
-}
-
-async function* watchOldest(
-  transport: Transport,
-  name: string,
-  signal: AbortSignal,
-): AsyncGenerator<HolderRow | undefined> {
-  // In grant order.
-  const holders = new Map<string, HolderRow>();
-  let cursor = "";
-  let batch: Change[] = [];
-  const request = () => {
-    // A new stream repeats an incomplete batch.
-    batch = [];
-    return { name, cursor };
+  return {
+    clientId: row.client_id,
+    session: row.session_id,
+    requestId: BigInt(row.request_id),
+    token: BigInt(row.token),
+    value: Buffer.from(row.value, "base64").toString(),
+    fence: BigInt(row.fence),
+    slot: row.slot,
   };
-  for await (const { body } of transport.stream("watch", request, { signal, pollMs: POLL_MS })) {
-    batch.push(...body.changes);
-    if (!body.cursor) continue;
-    cursor = body.cursor;
-    if (body.resync) holders.clear();
-    for (const { held, ended } of batch.splice(0)) {
-      if (ended) holders.delete(keyOf(ended));
-      if (held) holders.set(keyOf(held), held);
-      if (held && !body.resync) yield holders.values().next().value;
-    }
-    // A vacancy is reported only here, so that a direct handover shows none.
-    yield holders.values().next().value;
-  }
 }

@@ -6,7 +6,7 @@
 
 /// <reference lib="esnext.disposable" preserve="true" />
 
-export { Client } from "./client.js";
+export { type CheckOptions, Client } from "./client.js";
 export {
   ClosedError,
   InvalidArgumentError,
@@ -16,8 +16,12 @@ export {
   PermissionDeniedError,
   UnavailableError,
 } from "./errors.js";
-export type { Holder } from "./holders.js";
+export type { Holder, LockInfo, TokenInfo } from "./holders.js";
 export type { Lease } from "./lease.js";
+export type { Listener } from "./listener.js";
 export type { Lock } from "./lock.js";
+export type { LockSet } from "./lockset.js";
+export { escapeSegment } from "./name.js";
 export type { AbortOptions, LeaseOptions, LockOptions } from "./request.js";
 export type { ClientOptions, Logger, TlsOptions } from "./settings.js";
+export type { Batch, Change, EndReason } from "./watch.js";

@@ -1,12 +1,13 @@
 //! Leases: locks that last for a fixed time and are identified by a secret key, without a session.
 
 import { randomUUID } from "node:crypto";
-import { checkKeys, checkRange, hasCode, LockLostError, UnavailableError } from "./errors.js";
+import { checkRange, hasCode, InvalidArgumentError, LockLostError, UnavailableError } from "./errors.js";
 import { Hold, type Lock } from "./lock.js";
 import { type Grant, validUntil } from "./protocol.js";
-import { type AbortOptions, checkSignal, DAY_MS, type LockRequest, type Miss, missOf } from "./request.js";
-import { CLEANUP_WAIT_MS, Deadline, keepProcessAlive, Scope, waitAtMost } from "./time.js";
-import { CALL_TIMEOUT_MS, type Transport } from "./transport.js";
+import { type AbortOptions, DAY_MS, type LockRequest, type Miss, missOf } from "./request.js";
+import type { Scope } from "./scope.js";
+import { CLEANUP_WAIT_MS, Deadline, type Instant, waitAtMost } from "./time.js";
+import type { Transport } from "./transport.js";
 
 /** A lock that lasts for a fixed time, even after its process exits. Nothing renews it automatically. */
 export interface Lease extends Lock {
@@ -16,14 +17,14 @@ export interface Lease extends Lock {
    * Makes the lease last at least `ttlMs` from now, from 1 s to 24 h. The fence stays the same.
    *
    * @throws {@link LockLostError} if the lease has ended.
-   * @throws {@link UnavailableError} after 10 s without an answer. The lease keeps its previous deadline.
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer. The lease keeps its previous deadline.
    */
   renew(ttlMs: number, options?: AbortOptions): Promise<void>;
   /**
    * Releases the lease, as does the end of an `await using` block. Calling it again is harmless.
    *
    * @returns `false` if the lease had been lost.
-   * @throws {@link UnavailableError} after 10 s without an answer. The release continues in the background.
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer. The release continues in the background.
    */
   release(): Promise<boolean>;
 }
@@ -45,14 +46,17 @@ class LeaseHold extends Hold implements Lease {
   readonly #transport: Transport;
   readonly #id: LeaseId;
   readonly #deadline: Deadline;
+  #isConfirming = false;
 
-  constructor(transport: Transport, id: LeaseId, grant: Grant, sentAtMs: number) {
-    const deadline = new Deadline(validUntil(sentAtMs, grant), EXPIRED, () => this.onLost(EXPIRED));
-    super(transport, id.name, grant, [deadline], async () => {
-      deadline.stop();
-      const reply = await waitAtMost(CALL_TIMEOUT_MS, sendRelease(transport, id, deadline.remainingMs));
-      if (!reply) throw transport.unavailable(`releasing ${id.name}`);
-      return reply.body.released;
+  constructor(transport: Transport, id: LeaseId, grant: Grant, sentAt: Instant) {
+    const deadline = new Deadline(validUntil(sentAt, grant), EXPIRED, () => this.onLost(EXPIRED));
+    super(transport, id.name, grant, {
+      session: "",
+      deadlines: [deadline],
+      confirm: () => this.#confirm(),
+      setValue: () =>
+        Promise.reject(new InvalidArgumentError("a lease's value is fixed when it is acquired")),
+      release: () => this.#release(),
     });
     this.#transport = transport;
     this.#id = id;
@@ -65,23 +69,36 @@ class LeaseHold extends Hold implements Lease {
 
   async renew(ttlMs: number, options: AbortOptions = {}): Promise<void> {
     checkLeaseTtl(ttlMs);
-    checkKeys(options, ["signal"]);
-    checkSignal(options.signal);
-    this.throwIfEnded();
-    const scope = new Scope(this.signal, options.signal);
+    await this.update(options, (scope) => this.#renew(ttlMs, scope));
+  }
+
+  /** Resolves to `false` if the lease has ended. */
+  async #renew(ttlMs: number, scope: Scope): Promise<boolean> {
+    const reply = await sendRenewal(this.#transport, this.#id, ttlMs, scope);
+    if (!reply) return false;
+    this.#deadline.extend(validUntil(reply.sentAt, reply.body.grant));
+    if (reply.body.grant.release_requested) this.onReleaseRequested();
+    return true;
+  }
+
+  async #confirm(): Promise<void> {
+    if (this.#isConfirming) return;
+    this.#isConfirming = true;
     try {
-      const { body, sentAtMs } = await keepProcessAlive(
-        sendRenewal(this.#transport, this.#id, ttlMs, scope.signal),
-      );
-      this.#deadline.extend(validUntil(sentAtMs, body.grant));
-      if (body.grant.release_requested) this.onReleaseRequested();
-    } catch (error) {
-      if (!(error instanceof LockLostError)) throw error;
-      this.onLost("its lease expired, or was revoked or released");
+      if (!(await this.#renew(0, this.stop))) this.onLost(EXPIRED);
+    } catch {
+      // The doubt remains, so the next read of the fence asks again.
     } finally {
-      scope.close();
+      this.#isConfirming = false;
     }
-    this.throwIfEnded();
+  }
+
+  async #release(): Promise<boolean> {
+    this.#deadline.stop();
+    const delivery = sendRelease(this.#transport, this.#id, this.#deadline.remainingMs);
+    const wasHeld = await waitAtMost(this.#transport.settings.callTimeoutMs, delivery);
+    if (wasHeld === undefined) throw this.#transport.unavailable(`releasing ${this.name}`);
+    return wasHeld;
   }
 }
 
@@ -90,15 +107,15 @@ export async function acquireLease(
   transport: Transport,
   request: LockRequest,
   ttlMs: number,
-  signal: AbortSignal,
+  scope: Scope,
 ): Promise<Lease | Miss> {
   const id = { name: request.name, key: randomUUID() };
   const identity = () => ({ key: id.key, ttl_ms: ttlMs, owner: transport.settings.clientId });
   try {
-    const { body, sentAtMs } = await request.poll(transport, "acquire-lease", identity, signal);
+    const { body, sentAt } = await request.poll(transport, "acquire-lease", identity, scope);
     if (!body.grant) return missOf(body.outcome);
-    if (validUntil(sentAtMs, body.grant) > performance.now()) {
-      return new LeaseHold(transport, id, body.grant, sentAtMs);
+    if (isValid(body.grant, sentAt)) {
+      return new LeaseHold(transport, id, body.grant, sentAt);
     }
     await abandon(transport, id, ttlMs);
     return "interrupted";
@@ -111,29 +128,38 @@ export async function acquireLease(
   }
 }
 
-export async function resumeLease(transport: Transport, id: LeaseId, signal: AbortSignal): Promise<Lease> {
-  // A TTL of 0 only reads the lease.
-  const { body, sentAtMs } = await sendRenewal(transport, id, 0, signal);
-  const lease = new LeaseHold(transport, id, body.grant, sentAtMs);
-  lease.throwIfEnded();
-  return lease;
+export async function resumeLease(transport: Transport, id: LeaseId, scope: Scope): Promise<Lease> {
+  const reply = await sendRenewal(transport, id, 0, scope);
+  if (!reply || !isValid(reply.body.grant, reply.sentAt)) {
+    throw new LockLostError(`lost ${id.name}: its lease has ended, or the key is wrong`);
+  }
+  return new LeaseHold(transport, id, reply.body.grant, reply.sentAt);
 }
 
-async function sendRenewal(transport: Transport, id: LeaseId, ttlMs: number, signal: AbortSignal) {
+function isValid(grant: Grant, sentAt: Instant): boolean {
+  return validUntil(sentAt, grant).monotonicMs > performance.now();
+}
+
+/** A TTL of 0 only reads the lease. Resolves to `undefined` if the lease has ended, or the key is unknown. */
+async function sendRenewal(transport: Transport, id: LeaseId, ttlMs: number, scope: Scope) {
+  const timeoutMs = transport.settings.callTimeoutMs;
   try {
-    return await transport.call(
-      "renew-lease",
-      { ...id, ttl_ms: ttlMs },
-      { signal, timeoutMs: CALL_TIMEOUT_MS },
-    );
-  } catch (cause) {
-    if (!hasCode(cause, ["LOST", "STALE_TOKEN"])) throw cause;
-    throw new LockLostError(`lost ${id.name}: its lease has ended, or the key is wrong`, { cause });
+    return await transport.call("renew-lease", { ...id, ttl_ms: ttlMs }, { scope, timeoutMs });
+  } catch (error) {
+    if (hasCode(error, ["LOST", "STALE_TOKEN"])) return undefined;
+    throw error;
   }
 }
 
-function sendRelease(transport: Transport, id: LeaseId, ttlMs: number) {
-  return transport.track(transport.call("release-lease", id, { timeoutMs: ttlMs + RELEASE_MARGIN_MS }));
+/** Resolves to `false` if the lease is known to have ended in another way. */
+async function sendRelease(transport: Transport, id: LeaseId, ttlMs: number): Promise<boolean> {
+  let mayHaveExecuted = false;
+  const onUnknownOutcome = () => {
+    mayHaveExecuted = true;
+  };
+  const options = { timeoutMs: ttlMs + RELEASE_MARGIN_MS, onUnknownOutcome };
+  const { body } = await transport.track(transport.call("release-lease", id, options));
+  return body.released || mayHaveExecuted;
 }
 
 /** Never fails, because the caller reports the acquire's own error. */

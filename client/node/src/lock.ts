@@ -1,8 +1,10 @@
 //! A granted lock. Every read checks the deadlines itself, because timers do not fire in a blocked event loop.
 
-import { LockLostError } from "./errors.js";
+import { LockLostError, UnavailableError } from "./errors.js";
 import type { Grant } from "./protocol.js";
-import { type Deadline, keepProcessAlive, Scope } from "./time.js";
+import { type AbortOptions, checkAbortOptions, encodeValue } from "./request.js";
+import { Scope } from "./scope.js";
+import { type Deadline, keepProcessAlive } from "./time.js";
 import type { Transport } from "./transport.js";
 
 /** One acquisition of a lock. It belongs to this object, so a second acquire in the same process waits for it. */
@@ -14,8 +16,13 @@ export interface Lock extends AsyncDisposable {
    * to the protected resource. It can exceed 2^53, so never convert it to a `number`.
    *
    * @throws {@link LockLostError} once the lock is lost or released.
+   * @throws {@link UnavailableError} after a suspend or a step of the wall clock, until the cluster confirms the lock.
    */
   readonly fence: bigint;
+  /** Identifies this grant, for {@link Client.check}. It equals {@link fence} unless shared, and throws like it. */
+  readonly token: bigint;
+  /** The public id of the lock's session, for {@link Client.check}. Empty for a lease. */
+  readonly session: string;
   /** The permit of a semaphore, from 0. A resource keeps one fence per slot. 0 in other modes. */
   readonly slot: number;
   /**
@@ -30,6 +37,14 @@ export interface Lock extends AsyncDisposable {
   /** How long the lock lasts if it is never renewed again, or 0. */
   readonly remainingMs: number;
   /**
+   * Replaces the value that readers and watchers see, with up to 1,024 bytes. Of concurrent calls, the last one wins.
+   *
+   * @throws {@link LockLostError} if the lock has ended.
+   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer. The update may still take effect.
+   * @throws {@link InvalidArgumentError} for a lease, whose value is fixed.
+   */
+  setValue(value: string, options?: AbortOptions): Promise<void>;
+  /**
    * Releases the lock, as does the end of an `await using` block. Calling it again is harmless.
    * In an outage it resolves after 2 s, and the release continues in the background.
    *
@@ -41,73 +56,123 @@ export interface Lock extends AsyncDisposable {
 /** The one reason for a loss that the application has asked for, and that needs no warning. */
 export const CLIENT_CLOSED = "the client was closed";
 
+/** What a hold needs from its session or lease. */
+export interface Backing {
+  session: string;
+  deadlines: Deadline[];
+  /** Asks the cluster about a deadline that is in doubt. */
+  confirm(): void;
+  /** Resolves to `false` if the cluster had already ended the hold. */
+  setValue(encoded: string, scope: Scope): Promise<boolean>;
+  /** Resolves to `false` if the cluster had already ended the hold. */
+  release(): Promise<boolean>;
+}
+
 export class Hold implements Lock {
   readonly name: string;
   readonly slot: number;
-  readonly #fence: bigint;
+  readonly #grant: Grant;
+  readonly #grantedAtMs = performance.now();
   readonly #transport: Transport;
-  readonly #deadlines: Deadline[];
-  readonly #sendRelease: () => Promise<boolean>;
+  readonly #backing: Backing;
   readonly #stop = new Scope();
+  readonly #lost = new Scope();
   readonly #releaseRequested = new Scope();
   #loss: LockLostError | undefined;
+  #doubt: UnavailableError | undefined;
+  #wasLastReadInDoubt = false;
   #release: Promise<boolean> | undefined;
 
-  /** `sendRelease` resolves to `false` if the cluster had already ended the hold. */
-  constructor(
-    transport: Transport,
-    name: string,
-    grant: Grant,
-    deadlines: Deadline[],
-    sendRelease: () => Promise<boolean>,
-  ) {
+  constructor(transport: Transport, name: string, grant: Grant, backing: Backing) {
     this.name = name;
     this.slot = grant.slot;
-    this.#fence = BigInt(grant.fence);
+    this.#grant = grant;
     this.#transport = transport;
-    this.#deadlines = deadlines;
-    this.#sendRelease = sendRelease;
+    this.#backing = backing;
     if (grant.release_requested) this.onReleaseRequested();
   }
 
   get fence(): bigint {
-    this.throwIfEnded();
-    return this.#fence;
+    this.throwUnlessHeld();
+    return BigInt(this.#grant.fence);
+  }
+
+  get token(): bigint {
+    this.throwUnlessHeld();
+    return BigInt(this.#grant.token);
+  }
+
+  get session(): string {
+    return this.#backing.session;
+  }
+
+  /** Aborts when the work should stop. */
+  get stop(): Scope {
+    this.checkDeadlines();
+    return this.#stop;
   }
 
   get signal(): AbortSignal {
-    this.#checkDeadlines();
-    return this.#stop.signal;
+    return this.stop.signal;
   }
 
   get releaseRequested(): AbortSignal {
     return this.#releaseRequested.signal;
   }
 
+  get hasEnded(): boolean {
+    this.checkDeadlines();
+    return Boolean(this.#loss || this.#release);
+  }
+
   get isHeld(): boolean {
-    this.#checkDeadlines();
-    return !this.#loss && !this.#release;
+    if (this.hasEnded) return false;
+    this.#wasLastReadInDoubt = this.#backing.deadlines.some((deadline) => deadline.isInDoubt);
+    if (this.#wasLastReadInDoubt) this.#backing.confirm();
+    return !this.#wasLastReadInDoubt;
   }
 
   get remainingMs(): number {
-    return this.isHeld ? Math.min(...this.#deadlines.map((deadline) => deadline.remainingMs)) : 0;
+    return this.isHeld ? Math.min(...this.#backing.deadlines.map((deadline) => deadline.remainingMs)) : 0;
   }
 
-  /** The error for a lock that is no longer held. */
-  get loss(): LockLostError {
-    return this.#loss ?? new LockLostError(`${this.name} was released`);
+  /** Why the lock was lost, if it was. */
+  get loss(): LockLostError | undefined {
+    return this.#loss;
+  }
+
+  /** Whether work that has returned, or has thrown `error`, did so because a deadline was in doubt. */
+  hasDoubtStopped(error?: unknown): boolean {
+    return this.#wasLastReadInDoubt || (this.#doubt !== undefined && error === this.#doubt);
   }
 
   throwIfEnded(): void {
-    if (!this.isHeld) throw this.loss;
+    if (this.hasEnded) throw this.#loss ?? new LockLostError(`${this.name} was released`);
+  }
+
+  throwUnlessHeld(): void {
+    if (this.isHeld) return;
+    this.throwIfEnded();
+    this.#doubt ??= new UnavailableError(
+      `${this.name} has expired by the wall clock, after a suspend or a clock step; retry once the cluster has confirmed it`,
+    );
+    throw this.#doubt;
+  }
+
+  async setValue(value: string, options: AbortOptions = {}): Promise<void> {
+    const encoded = encodeValue(value);
+    await this.update(options, (scope) => this.#backing.setValue(encoded, scope));
   }
 
   release(): Promise<boolean> {
-    this.#checkDeadlines();
-    this.#release ??= keepProcessAlive(this.#sendRelease()).then((wasHeld) => {
-      if (!wasHeld) this.#loss ??= new LockLostError(`lost ${this.name}: it had ended before its release`);
+    if (this.#release) return this.#release;
+    const hadEnded = this.hasEnded;
+    // That check runs the application's abort listeners, which may have released the lock.
+    this.#release ??= keepProcessAlive(this.#backing.release()).then((wasHeld) => {
+      if (!wasHeld && !this.#loss) this.#recordLoss("it had ended before its release");
       return !this.#loss;
     });
+    if (!hadEnded) this.#reportEnd();
     return this.#release;
   }
 
@@ -117,22 +182,42 @@ export class Hold implements Lock {
 
   onLost(reason: string): void {
     if (this.#loss || this.#release) return;
-    this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
+    this.#recordLoss(reason);
+    this.#reportEnd();
+    this.#lost.abort(this.#loss);
     this.#stop.abort(this.#loss);
-    if (reason !== CLIENT_CLOSED) this.#transport.log.onLost(this.name, reason);
   }
 
   onReleaseRequested(): void {
     if (!this.#release) this.#releaseRequested.abort(new Error(`the release of ${this.name} was requested`));
   }
 
-  /** Tells the work to stop. The lock stays held, so that the work can finish its writes. */
-  stopWork(reason: unknown): void {
-    this.#stop.abort(reason);
+  /** Runs a call that a loss abandons. `send` resolves to `false` if the cluster has ended the hold. */
+  protected async update(options: AbortOptions, send: (scope: Scope) => Promise<boolean>): Promise<void> {
+    checkAbortOptions(options);
+    this.throwIfEnded();
+    const scope = new Scope(this.#lost, options.signal);
+    try {
+      if (!(await keepProcessAlive(send(scope)))) this.onLost("it expired, or was revoked or released");
+    } finally {
+      scope.close();
+    }
+    this.throwIfEnded();
   }
 
-  #checkDeadlines(): void {
-    const passed = this.#deadlines.find((deadline) => deadline.remainingMs === 0);
+  #recordLoss(reason: string): void {
+    this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
+    if (reason === CLIENT_CLOSED) return;
+    this.#transport.log.onLost(this.name, reason);
+    this.#transport.listener.onLoss?.(this.name, this.#loss);
+  }
+
+  #reportEnd(): void {
+    this.#transport.listener.onRelease?.(this.name, performance.now() - this.#grantedAtMs);
+  }
+
+  checkDeadlines(): void {
+    const passed = this.#backing.deadlines.find((deadline) => deadline.hasPassed);
     if (passed) this.onLost(passed.reason);
   }
 }

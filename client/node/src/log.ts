@@ -2,7 +2,7 @@
 
 import type { Logger } from "./settings.js";
 
-const RETRY_INTERVAL_MS_MIN = 2_000;
+const RETRY_INTERVAL_MS_MIN = 10_000;
 const RETRY_INTERVAL_MS_MAX = 60_000;
 
 export class Log {

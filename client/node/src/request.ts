@@ -1,8 +1,10 @@
 //! An acquire's options, and the long poll that sessions and leases share.
 
 import { checkKeys, checkRange, checkText, invalid } from "./errors.js";
+import { parseName } from "./name.js";
 import type { Replies } from "./protocol.js";
-import { CALL_TIMEOUT_MS, type Reply, type Transport } from "./transport.js";
+import type { Scope } from "./scope.js";
+import type { Reply, Transport } from "./transport.js";
 
 /** The options of a call that can be abandoned. */
 export interface AbortOptions {
@@ -20,7 +22,7 @@ export interface LockOptions extends AbortOptions {
   wait?: boolean;
   /**
    * Limits the call, also in an outage, when it may take 1 s longer. 0 means `wait: false`.
-   * Default: no limit, or 10,000 with `wait: false`.
+   * Default: no limit, or {@link ClientOptions.callTimeoutMs} with `wait: false`.
    */
   timeoutMs?: number;
   /** Up to 1,024 bytes that observers see, such as a leader's address. */
@@ -47,16 +49,17 @@ const MODES = ["exclusive", "shared", "semaphore"];
 export const LEAD_KEYS = ["signal", "mode", "permits", "value", "minHoldMs", "maxHoldMs", "lockDelayMs"];
 export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
 
-/** Checks a lock's name, and returns its namespace. */
-export function parseName(name: string): string {
-  checkText("a lock name", name, 512);
-  const namespace = /^\/ls\/([^/\p{Cc}]+)(\/[^/\p{Cc}]+)+$/u.exec(name)?.[1];
-  if (namespace === undefined)
-    throw invalid("a lock name", "/ls/NAMESPACE/PATH, such as /ls/shop/import", name);
-  return namespace;
+export function encodeValue(value: string): string {
+  checkText("value", value, 1_024);
+  return value && Buffer.from(value).toString("base64");
 }
 
-export function checkSignal(signal: AbortSignal | undefined): void {
+export function checkAbortOptions(options: AbortOptions, otherKeys: string[] = []): void {
+  checkKeys(options, ["signal", ...otherKeys]);
+  checkSignal(options.signal);
+}
+
+function checkSignal(signal: AbortSignal | undefined): void {
   if (signal !== undefined && typeof signal?.aborted !== "boolean")
     throw invalid("signal", "an AbortSignal", signal);
 }
@@ -65,8 +68,7 @@ export class LockRequest {
   readonly name: string;
   readonly namespace: string;
   readonly options: LockOptions;
-  /** When to give up on the cluster, in ms after the start. */
-  readonly limitMs: number;
+  readonly #startedAtMs = performance.now();
   readonly #isTry: boolean;
   readonly #waitUntilMs: number;
   readonly #fields: object;
@@ -85,7 +87,6 @@ export class LockRequest {
     if (timeoutMs !== undefined && !(typeof timeoutMs === "number" && timeoutMs >= 0)) {
       throw invalid("timeoutMs", "a number of at least 0", timeoutMs);
     }
-    checkText("value", value, 1_024);
     checkSignal(options.signal);
     checkRange("minHoldMs", minHoldMs, 0, DAY_MS);
     if (maxHoldMs !== 0) checkRange("maxHoldMs", maxHoldMs, 1_000, 30 * DAY_MS);
@@ -93,15 +94,22 @@ export class LockRequest {
 
     this.#isTry = !wait || timeoutMs === 0;
     const waitMs = this.#isTry ? 0 : (timeoutMs ?? Infinity);
-    this.#waitUntilMs = performance.now() + waitMs;
-    this.limitMs = this.#isTry ? timeoutMs || CALL_TIMEOUT_MS : waitMs + VERDICT_WAIT_MS;
+    this.#waitUntilMs = this.#startedAtMs + waitMs;
     this.#fields = {
       name,
       mode: `MODE_${mode.toUpperCase()}`,
       permits,
-      value: Buffer.from(value).toString("base64"),
+      value: encodeValue(value),
       options: { min_hold_ms: minHoldMs, max_hold_ms: maxHoldMs, lock_delay_ms: lockDelayMs },
     };
+  }
+
+  /** Returns the time left until the acquire gives up on the cluster. */
+  limitMs(callTimeoutMs: number): number {
+    const untilMs = this.#isTry
+      ? this.#startedAtMs + (this.options.timeoutMs || callTimeoutMs)
+      : this.#waitUntilMs + VERDICT_WAIT_MS;
+    return Math.max(0, Math.ceil(untilMs - performance.now()));
   }
 
   get isWaitOver(): boolean {
@@ -113,12 +121,12 @@ export class LockRequest {
     transport: Transport,
     method: "acquire" | "acquire-lease",
     identity: () => object,
-    signal: AbortSignal,
+    scope: Scope,
   ): Promise<Reply<Replies["acquire"]>> {
-    const body = () => ({ ...this.#fields, ...identity(), wait_ms: this.#waitMs() });
+    const body = () => Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
     for (;;) {
-      const reply = await transport.call(method, body, { signal, pollMs: Math.min(this.#waitMs(), POLL_MS) });
-      signal.throwIfAborted();
+      const reply = await transport.call(method, body, { scope, pollMs: Math.min(this.#waitMs(), POLL_MS) });
+      scope.throwIfAborted();
       if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
     }
   }

@@ -1,20 +1,24 @@
-//! A session, which keeps all of a client's locks in one namespace alive.
+//! A session, which keeps a client's locks in one namespace alive.
 //!
 //! It follows the rules in docs/guide/proxy.md. An ended session is never revived: its waiters start over in a new one.
 
 import { hasCode, UnavailableError } from "./errors.js";
 import { Hold } from "./lock.js";
-import { type Grant, validUntil } from "./protocol.js";
+import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
-import { abortable, CLEANUP_WAIT_MS, Deadline, Gate, Scope, sleep, waitAtMost } from "./time.js";
+import { Scope } from "./scope.js";
+import { CLEANUP_WAIT_MS, Deadline, Gate, type Instant, waitAtMost } from "./time.js";
 import type { Transport } from "./transport.js";
 
-const SESSION_ENDED = ["SESSION_EXPIRED", "SESSION_UNKNOWN", "SESSION_MOVED"];
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
 /** How many acquires may be in transit. The cluster remembers only 64 request ids that were overtaken. */
 const TRANSIT_MAX = 48;
 /** An acquire without a reply counts as queued after this time. */
 const TRANSIT_MS = 100;
+/** The cluster allows 1,024 holds and waits per session. */
+const CLAIMS_MAX = 1_000;
+const IDLE_MS_MAX = 60_000;
+const GONE = "it expired, or an operator ended it";
 const NOT_RENEWED = "it was not renewed within ttlMs, because of an outage, a pause or a blocked event loop";
 
 /** An acquire that waits for a lock or holds it. */
@@ -23,6 +27,7 @@ interface Claim {
   /** 0 until the acquire is sent. */
   requestId: number;
   hold?: Hold;
+  maxHold?: Deadline;
   /** The session's change counter, as last seen before the cluster confirmed this claim's state. */
   changeCounter: string;
 }
@@ -31,40 +36,58 @@ export class Session {
   readonly #transport: Transport;
   readonly #onEnd: () => void;
   readonly #life = new Scope();
-  readonly #opened: Promise<Deadline>;
+  /** Outlasts a session that the cluster has ended, so that each pending release learns whether it was in time. */
+  readonly #calls = new Scope();
+  /** The acquires that wait for the open. A shared promise would retain abandoned ones throughout an outage. */
+  readonly #openWaiters = new Set<(opened: Promise<Deadline>) => void>();
   readonly #claims = new Set<Claim>();
   readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
+  readonly #idleTimer = setTimeout(() => this.#endIfIdle(), IDLE_MS_MAX).unref();
   /** A secret. Empty until the session is open. */
   #handle = "";
+  #publicId = "";
   #deadline: Deadline | undefined;
+  /** The number of unconfirmed releases and cancels, whose claims the cluster may still count. */
+  #deliveries = 0;
   #lastRequestId = 0;
   #changeCounter = "0";
   #isRefreshing = false;
-  #idleTimer: NodeJS.Timeout | undefined;
+  /** Ends the pause before the next keep-alive. */
+  #wake: (() => void) | undefined;
 
   constructor(transport: Transport, namespace: string, onEnd: () => void) {
     this.#transport = transport;
     this.#onEnd = onEnd;
-    this.#opened = this.#open(namespace);
-    this.#opened.catch(() => this.end("its session could not be opened"));
+    const opened = this.#open(namespace);
+    const notify = () => {
+      for (const resolve of this.#openWaiters) resolve(opened);
+      this.#openWaiters.clear();
+    };
+    opened.then(notify, () => {
+      notify();
+      this.end("its session could not be opened");
+    });
   }
 
-  async acquire(request: LockRequest, signal: AbortSignal): Promise<Hold | Miss> {
+  get hasRoom(): boolean {
+    return this.#claims.size + this.#deliveries < CLAIMS_MAX;
+  }
+
+  async acquire(request: LockRequest, caller: Scope): Promise<Hold | Miss> {
     const claim: Claim = { request, requestId: 0, changeCounter: this.#changeCounter };
     this.#claims.add(claim);
-    clearTimeout(this.#idleTimer);
-    const scope = new Scope(signal, this.#life.signal);
+    const scope = new Scope(caller, this.#life);
     try {
-      const deadline = await abortable(this.#opened, signal);
-      const { body, sentAtMs } = await this.#send(claim, scope.signal);
+      const deadline = this.#deadline ?? (await this.#awaitOpen(scope));
+      const { body, sentAt } = await this.#send(claim, scope);
       if (!body.grant) return missOf(body.outcome);
-      if (deadline.remainingMs === 0) this.#onDeadline();
-      scope.signal.throwIfAborted();
-      claim.hold = this.#hold(claim, body.grant, sentAtMs, deadline);
+      if (deadline.hasPassed) this.#onDeadline();
+      scope.throwIfAborted();
+      claim.hold = this.#hold(claim, body.grant, sentAt, deadline);
       return claim.hold;
     } catch (error) {
       this.#endIfGone(error);
-      if (error === this.#life.signal.reason || hasCode(error, ACQUIRE_ENDED)) return "interrupted";
+      if (this.#life.hasCaused(error) || hasCode(error, ACQUIRE_ENDED)) return "interrupted";
       if (claim.requestId !== 0) {
         // An earlier attempt may be queued, granted or in transit.
         const cancelled = this.#deliver("cancel", { request_id: claim.requestId });
@@ -79,12 +102,18 @@ export class Session {
 
   /** Loses all locks, and frees them in the cluster unless `shouldClose` is false. */
   end(reason: string, shouldClose = true): void {
-    if (this.#life.signal.aborted) return;
-    this.#life.abort();
+    if (this.#life.aborted) return;
+    this.#life.abort(new Error(`the session has ended: ${reason}`));
+    if (reason === GONE) this.#calls.abortAfter(CLEANUP_WAIT_MS, () => new Error(reason));
+    else this.#calls.abort(this.#life.reason);
+    this.#wake?.();
     this.#onEnd();
     this.#deadline?.stop();
     clearTimeout(this.#idleTimer);
-    for (const { hold } of this.#claims) hold?.onLost(reason);
+    for (const { hold, maxHold } of this.#claims) {
+      maxHold?.stop();
+      hold?.onLost(reason);
+    }
     if (this.#handle && shouldClose) {
       // The session expires by itself if this is not delivered.
       const options = { timeoutMs: this.#transport.settings.ttlMs };
@@ -95,37 +124,55 @@ export class Session {
   async #open(namespace: string): Promise<Deadline> {
     const { clientId, ttlMs } = this.#transport.settings;
     const request = { namespace, client_id: clientId, ttl_ms: ttlMs };
-    const { body, sentAtMs } = await this.#transport.call("open-session", request, {
-      signal: this.#life.signal,
-    });
-    this.#life.signal.throwIfAborted();
+    const { body, sentAt } = await this.#transport.call("open-session", request, { scope: this.#life });
+    this.#life.throwIfAborted();
     this.#handle = body.session;
-    this.#deadline = new Deadline(validUntil(sentAtMs, body), NOT_RENEWED, () => this.#onDeadline());
-    this.#keepAlive(this.#deadline, sentAtMs).catch((error) => {
+    this.#publicId = body.session_id;
+    this.#deadline = new Deadline(validUntil(sentAt, body), NOT_RENEWED, () => this.#onDeadline());
+    this.#keepAlive(this.#deadline, sentAt).catch((error) => {
       this.#endIfGone(error);
       this.end(`it could not be renewed: ${error.message}`);
     });
     return this.#deadline;
   }
 
+  #awaitOpen(scope: Scope): Promise<Deadline> {
+    return new Promise((resolve, reject) => {
+      this.#openWaiters.add(resolve);
+      scope.subscribe((reason) => {
+        this.#openWaiters.delete(resolve);
+        reject(reason);
+      });
+    });
+  }
+
   /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */
-  async #send(claim: Claim, signal: AbortSignal) {
+  #send(claim: Claim, scope: Scope) {
     const identity = () => {
       claim.requestId ||= ++this.#lastRequestId;
       return { session: this.#handle, request_id: claim.requestId };
     };
-    const leave = await this.#transit.enter(signal);
-    return claim.request.poll(this.#transport, "acquire", identity, signal).finally(leave);
+    return this.#transit.run(scope, () => claim.request.poll(this.#transport, "acquire", identity, scope));
   }
 
-  async #keepAlive(deadline: Deadline, openedAtMs: number): Promise<never> {
-    let lastSentAtMs = openedAtMs;
+  async #keepAlive(deadline: Deadline, openedAt: Instant): Promise<never> {
+    let lastSentAt = openedAt;
     for (;;) {
-      await sleep(lastSentAtMs + this.#transport.settings.ttlMs / 3 - performance.now(), this.#life.signal);
-      const { body, sentAtMs } = await this.#call("keep-alive", {});
-      lastSentAtMs = sentAtMs;
-      deadline.extend(validUntil(sentAtMs, body));
+      const woken = new Promise<void>((resolve) => {
+        this.#wake = resolve;
+      });
+      const dueAtMs = lastSentAt.monotonicMs + this.#transport.settings.ttlMs / 3;
+      if (!deadline.isInDoubt) await waitAtMost(dueAtMs - performance.now(), woken);
+      this.#life.throwIfAborted();
+      const doubted = [...this.#claims].filter((claim) => claim.maxHold?.isInDoubt);
+      const { body, sentAt } = await this.#call("keep-alive", {});
+      lastSentAt = sentAt;
+      deadline.extend(validUntil(sentAt, body));
       this.#changeCounter = body.change_counter;
+      for (const { changeCounter, maxHold } of doubted) {
+        // The counter would have changed if the cluster had ended the hold.
+        if (changeCounter === body.change_counter) maxHold?.confirm(sentAt);
+      }
       // After another failure, the next keep-alive repeats the refresh.
       this.#refresh().catch((error) => this.#endIfGone(error));
     }
@@ -145,7 +192,7 @@ export class Session {
         const row = rows.get(claim.requestId);
         if (row?.release_requested) claim.hold?.onReleaseRequested();
         if (!row) {
-          claim.hold?.onLost("it was revoked");
+          claim.hold?.onLost(claim.maxHold?.isInDoubt ? claim.maxHold.reason : "it was revoked");
           this.#forget(claim);
         }
       }
@@ -154,21 +201,37 @@ export class Session {
     }
   }
 
-  #hold(claim: Claim, grant: Grant, sentAtMs: number, sessionDeadline: Deadline): Hold {
+  #hold(claim: Claim, grant: Grant, sentAt: Instant, sessionDeadline: Deadline): Hold {
     const { name } = claim.request;
     const deadlines = [sessionDeadline];
-    let maxHold: Deadline | undefined;
     if (grant.valid_ms !== undefined) {
       const reason = "it reached maxHoldMs";
-      maxHold = new Deadline(validUntil(sentAtMs, grant), reason, () => hold.onLost(reason));
-      deadlines.push(maxHold);
+      claim.maxHold = new Deadline(validUntil(sentAt, grant), reason, () => claim.hold?.onLost(reason));
+      deadlines.push(claim.maxHold);
     }
-    const hold = new Hold(this.#transport, name, grant, deadlines, async () => {
-      maxHold?.stop();
-      this.#forget(claim);
-      return this.#deliver("release", { name, token: grant.token, request_id: claim.requestId });
+    let version = 0;
+    return new Hold(this.#transport, name, grant, {
+      session: this.#publicId,
+      deadlines,
+      confirm: () => this.#wake?.(),
+      setValue: (value, scope) => this.#setValue(claim, { version: ++version, value }, scope),
+      release: () => {
+        this.#forget(claim);
+        return this.#deliver("release", { name, token: grant.token, request_id: claim.requestId });
+      },
     });
-    return hold;
+  }
+
+  async #setValue(claim: Claim, fields: object, scope: Scope): Promise<boolean> {
+    const request = { session: this.#handle, request_id: claim.requestId, ...fields };
+    const timeoutMs = this.#transport.settings.callTimeoutMs;
+    try {
+      return (await this.#transport.call("set-value", request, { scope, timeoutMs })).body.found;
+    } catch (error) {
+      if (!hasCode(error, SESSION_ENDED)) throw error;
+      this.#endIfGone(error);
+      return false;
+    }
   }
 
   /**
@@ -176,28 +239,42 @@ export class Session {
    * Resolves to `false` if the hold is known to have ended in another way.
    */
   async #deliver(method: "release" | "cancel", fields: object): Promise<boolean> {
-    const delivery = this.#call(method, fields).then(
-      // A repeat finds nothing to release if an earlier attempt was executed.
-      ({ body, retries }) => retries > 0 || body.released !== false,
+    // A repeat finds nothing to release if an earlier attempt was executed.
+    let mayHaveExecuted = false;
+    const onUnknownOutcome = () => {
+      mayHaveExecuted = true;
+    };
+    this.#deliveries++;
+    const delivery = this.#call(method, fields, onUnknownOutcome).then(
+      ({ body }) => {
+        this.#deliveries--;
+        return mayHaveExecuted || body.released !== false;
+      },
       (error) => {
         this.#endIfGone(error);
-        // Otherwise the keep-alives would preserve a hold that has no owner.
-        this.end(`a ${method} in its session failed: ${error.message}`);
-        return !hasCode(error, SESSION_ENDED);
+        return mayHaveExecuted || !hasCode(error, SESSION_ENDED);
       },
     );
     return (await waitAtMost(CLEANUP_WAIT_MS, delivery)) ?? true;
   }
 
-  #call<M extends "keep-alive" | "get-session" | "release" | "cancel">(method: M, fields: object) {
-    const options = { signal: this.#life.signal, outlastsDenial: true };
+  /** Fails only if the session ends. */
+  #call<M extends "keep-alive" | "get-session" | "release" | "cancel">(
+    method: M,
+    fields: object,
+    onUnknownOutcome?: () => void,
+  ) {
+    const options = { scope: this.#calls, isPersistent: true, onUnknownOutcome };
     return this.#transport.call(method, { session: this.#handle, ...fields }, options);
   }
 
   #forget(claim: Claim): void {
-    if (this.#claims.delete(claim) && this.#claims.size === 0 && !this.#life.signal.aborted) {
-      this.#idleTimer = setTimeout(() => this.end("it was idle"), this.#transport.settings.ttlMs).unref();
-    }
+    claim.maxHold?.stop();
+    if (this.#claims.delete(claim) && this.#claims.size === 0) this.#idleTimer.refresh();
+  }
+
+  #endIfIdle(): void {
+    if (this.#claims.size === 0) this.end("it was idle");
   }
 
   #onDeadline(): void {
@@ -207,6 +284,6 @@ export class Session {
   }
 
   #endIfGone(error: unknown): void {
-    if (hasCode(error, SESSION_ENDED)) this.end("it expired, or an operator ended it");
+    if (hasCode(error, SESSION_ENDED)) this.end(GONE);
   }
 }

@@ -1,11 +1,11 @@
 //! The client's options, checked and combined with the environment.
 //!
-//! Errors name a path or an address by its setting and never quote it, because it may be a misplaced secret.
+//! Errors name an address by its setting and never quote it, because it may be a misplaced secret.
 
-import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
-import { type ConnectionOptions, createSecureContext } from "node:tls";
+import { Credentials } from "./credentials.js";
 import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid } from "./errors.js";
+import { checkListener, type Listener } from "./listener.js";
 
 /** The settings of a client. An option takes precedence over its environment variable. */
 export interface ClientOptions {
@@ -16,6 +16,11 @@ export interface ClientOptions {
   proxy?: string | readonly string[];
   /** How long locks outlast a crash, an outage or a blocked event loop: 1,000 to 60,000 ms. Default: 10,000. */
   ttlMs?: number;
+  /**
+   * Limits a call that does not wait for a lock, including its retries: a try, a read, an update of a value, and a
+   * lease's renewal or release. From 1 ms to 1 h. Default: 10,000.
+   */
+  callTimeoutMs?: number;
   /** A label of up to 128 bytes that operators and other clients see. Default: `hostname/pid`. */
   clientId?: string;
   /** Enables TLS, as does an `https://` proxy or any `LOCKSTEP_TLS_*` file. */
@@ -26,6 +31,8 @@ export interface ClientOptions {
   tokenFile?: string;
   /** Receives warnings about retries and lost locks. Default: `console`. */
   logger?: Logger;
+  /** Receives wait times, hold times, losses and retries, for metrics. */
+  listener?: Listener;
   /** The source of the defaults. Pass `{}` to ignore the environment. Default: `process.env`. */
   env?: Readonly<Record<string, string | undefined>>;
 }
@@ -51,33 +58,55 @@ export interface Settings {
   ttlMs: number;
   clientId: string;
   logger: Logger;
-  tls(): ConnectionOptions;
-  token(): string | undefined;
+  listener: Listener;
+  credentials: Credentials;
+  callTimeoutMs: number;
+  /** How long a call's first attempt waits for a proxy. */
+  attemptTimeoutMs: number;
 }
 
-type Env = NonNullable<ClientOptions["env"]>;
+const KEYS = [
+  "proxy",
+  "ttlMs",
+  "callTimeoutMs",
+  "clientId",
+  "tls",
+  "token",
+  "tokenFile",
+  "logger",
+  "listener",
+  "env",
+];
 
 export function resolveSettings(options: ClientOptions): Settings {
-  checkKeys(options, ["proxy", "ttlMs", "clientId", "tls", "token", "tokenFile", "logger", "env"]);
-  const { env = process.env, ttlMs = 10_000, logger = console } = options;
+  checkKeys(options, KEYS);
+  const {
+    env = process.env,
+    ttlMs = 10_000,
+    callTimeoutMs = 10_000,
+    logger = console,
+    listener = {},
+  } = options;
   const { clientId = `${hostname()}/${process.pid}`, proxy = env.LOCKSTEP_PROXY || "127.0.0.1:7410" } =
     options;
   checkRange("ttlMs", ttlMs, 1_000, 60_000);
+  checkRange("callTimeoutMs", callTimeoutMs, 1, 3_600_000);
+  checkListener(listener);
   checkText("clientId", clientId, 128);
   if (typeof logger?.warn !== "function") throw invalid("logger", "an object with a warn method", logger);
 
-  const tls = resolveTls(options.tls ?? {}, env);
-  const usesTls = options.tls !== undefined || Boolean(tls().ca || tls().cert);
+  const credentials = new Credentials(options, env);
+  const usesTls = options.tls !== undefined || credentials.hasTlsFiles;
   const addresses = String(proxy).split(",");
   const proxies = addresses.map((address) => parseProxy(address.trim(), usesTls));
-  const token = resolveToken(options, env);
   const exposed = proxies.find((url) => url.protocol === "http:" && !isLoopback(url));
-  if (exposed && token() !== undefined) {
+  if (exposed && credentials.token !== undefined) {
     throw new InvalidArgumentError(
       `refusing to send a token to ${exposed.host} in plaintext; set LOCKSTEP_TLS_CA or tls.caFile`,
     );
   }
-  return { proxies, ttlMs, clientId, logger, tls, token };
+  const attemptTimeoutMs = Math.min(Math.max(Math.ceil(ttlMs / 6), 250), 1_000);
+  return { proxies, ttlMs, clientId, logger, listener, credentials, callTimeoutMs, attemptTimeoutMs };
 }
 
 function parseProxy(address: string, usesTls: boolean): URL {
@@ -95,68 +124,4 @@ function parseProxy(address: string, usesTls: boolean): URL {
 
 function isLoopback(url: URL): boolean {
   return /^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname);
-}
-
-function resolveTls(options: TlsOptions, env: Env): Settings["tls"] {
-  checkKeys(options, ["caFile", "certFile", "keyFile"]);
-  const ca = followFile(options.caFile ?? env.LOCKSTEP_TLS_CA, "tls.caFile (LOCKSTEP_TLS_CA)");
-  const cert = followFile(options.certFile ?? env.LOCKSTEP_TLS_CERT, "tls.certFile (LOCKSTEP_TLS_CERT)");
-  const key = followFile(options.keyFile ?? env.LOCKSTEP_TLS_KEY, "tls.keyFile (LOCKSTEP_TLS_KEY)");
-  if (Boolean(cert()) !== Boolean(key())) {
-    throw new InvalidArgumentError(
-      "set both tls.certFile and tls.keyFile (LOCKSTEP_TLS_CERT, LOCKSTEP_TLS_KEY)",
-    );
-  }
-  let current: ConnectionOptions | undefined;
-  return () => {
-    const files = { ca: ca(), cert: cert(), key: key() };
-    if (current && current.ca === files.ca && current.cert === files.cert && current.key === files.key) {
-      return current;
-    }
-    try {
-      // Connections share the context, which is slow to build. The agents pool them by the files' contents.
-      current = { ...files, secureContext: createSecureContext(files) };
-    } catch (cause) {
-      // In a rotation, the certificate and the key do not match for a moment.
-      if (!current)
-        throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
-    }
-    return current;
-  };
-}
-
-function resolveToken(options: ClientOptions, env: Env): Settings["token"] {
-  if (options.token !== undefined && options.tokenFile)
-    throw new InvalidArgumentError("set a token or a token file, not both");
-  const fromEnv = { token: env.LOCKSTEP_AUTH_TOKEN || undefined, tokenFile: env.LOCKSTEP_TOKEN_FILE };
-  const { token, tokenFile } = options.token !== undefined || options.tokenFile ? options : fromEnv;
-  const read = tokenFile ? followFile(tokenFile, "tokenFile (LOCKSTEP_TOKEN_FILE)") : () => token?.trim();
-  if (!/^[!-~]+$/.test(read() ?? "none")) {
-    throw new InvalidArgumentError("the token must be one word of ASCII, as from `lockstep token create`");
-  }
-  return read;
-}
-
-/**
- * Returns a function that reads the file, or returns its last contents while it is being replaced.
- *
- * Reads are synchronous, so that keep-alives never wait for the application's work in the thread pool.
- */
-function followFile(path: string | undefined, setting: string): () => string | undefined {
-  if (!path) return () => undefined;
-  let contents = "";
-  const read = () => {
-    try {
-      contents = readFileSync(path, "utf8").trim() || contents;
-    } catch (error) {
-      if (contents) return contents;
-      const { code } = error as NodeJS.ErrnoException;
-      throw new InvalidArgumentError(
-        `cannot read ${setting}: ${code}; it must be a file's path, not its contents`,
-      );
-    }
-    return contents;
-  };
-  if (!read()) throw new InvalidArgumentError(`the file in ${setting} is empty`);
-  return read;
 }

@@ -57,7 +57,7 @@ export class TestServer implements AsyncDisposable {
     const server = new TestServer(options.binary ?? (process.env.LOCKSTEP_BINARY || "lockstep"));
     try {
       await server.#readAddresses();
-      await server.client().holders("/ls/test/ready");
+      await server.client().get("/ls/test/ready");
       return server;
     } catch (error) {
       await server.close();
@@ -97,7 +97,7 @@ export class TestServer implements AsyncDisposable {
   async outage<T>(work: () => T | PromiseLike<T>): Promise<T> {
     this.#process.kill("SIGSTOP");
     try {
-      return await keepProcessAlive(Promise.resolve(work()));
+      return await keepProcessAlive(work());
     } finally {
       this.#process.kill("SIGCONT");
     }

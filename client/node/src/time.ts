@@ -1,66 +1,62 @@
-//! Cancellation, deadlines and pacing.
+//! Deadlines and pacing.
 //!
 //! No timer or socket of this package keeps the process alive, except the timer of `keepProcessAlive`.
 
-import { setMaxListeners } from "node:events";
-
-/** `setTimeout` fires at once if its delay is longer. */
-const TIMER_MS_MAX = 2 ** 31 - 1;
+import { type Scope, TIMER_MS_MAX } from "./scope.js";
 
 /** How long a release or `close` waits for confirmation, and so delays the exit of the process. */
 export const CLEANUP_WAIT_MS = 2_000;
 
-/**
- * A controller that also aborts with its parents. Its owner must call `close`.
- *
- * It replaces `AbortSignal.any`, which in Node.js 20 leaks memory for as long as a parent lives.
- */
-export class Scope extends AbortController {
-  readonly #parents: AbortSignal[];
-  readonly #follow = () => this.abort(this.#parents.find((parent) => parent.aborted)?.reason);
-  #timer: NodeJS.Timeout | undefined;
-
-  constructor(...parents: (AbortSignal | undefined)[]) {
-    super();
-    setMaxListeners(0, this.signal);
-    this.#parents = parents.filter((parent) => parent !== undefined);
-    for (const parent of this.#parents) {
-      if (parent.aborted) this.#follow();
-      parent.addEventListener("abort", this.#follow);
-    }
-  }
-
-  abortAfter(ms: number, reason: () => Error): void {
-    if (ms <= TIMER_MS_MAX) this.#timer = setTimeout(() => this.abort(reason()), ms).unref();
-  }
-
-  close(): void {
-    clearTimeout(this.#timer);
-    for (const parent of this.#parents) parent.removeEventListener("abort", this.#follow);
-  }
+/** A time on both clocks. The monotonic one may stop while the machine is suspended, and the wall clock may be set. */
+export interface Instant {
+  monotonicMs: number;
+  wallMs: number;
 }
 
-/** The local end of a session or lease, in `performance.now()` time. Once it has passed, it never moves. */
+export function now(): Instant {
+  return { monotonicMs: performance.now(), wallMs: Date.now() };
+}
+
+export function after(start: Instant, ms: number): Instant {
+  return { monotonicMs: start.monotonicMs + ms, wallMs: start.wallMs + ms };
+}
+
+/** The local end of a session, lease or hold. Only the monotonic clock makes it pass, and then it never moves. */
 export class Deadline {
   /** Why a lock is lost at this deadline. */
   readonly reason: string;
   readonly #onPassed: () => void;
-  #atMs: number;
+  #at: Instant;
   #timer: NodeJS.Timeout;
 
-  constructor(atMs: number, reason: string, onPassed: () => void) {
+  constructor(at: Instant, reason: string, onPassed: () => void) {
     this.reason = reason;
     this.#onPassed = onPassed;
-    this.#atMs = atMs;
+    this.#at = at;
     this.#timer = this.#arm();
   }
 
-  get remainingMs(): number {
-    return Math.max(0, this.#atMs - performance.now());
+  get hasPassed(): boolean {
+    return performance.now() >= this.#at.monotonicMs;
   }
 
-  extend(atMs: number): void {
-    if (this.remainingMs > 0) this.#atMs = Math.max(this.#atMs, atMs);
+  /** Whether it has passed by the wall clock. Only the cluster can tell a suspend from a step of that clock. */
+  get isInDoubt(): boolean {
+    return Date.now() > this.#at.wallMs;
+  }
+
+  get remainingMs(): number {
+    return Math.max(0, Math.min(this.#at.monotonicMs - performance.now(), this.#at.wallMs - Date.now()));
+  }
+
+  extend(at: Instant): void {
+    if (this.hasPassed) return;
+    this.#at = { monotonicMs: Math.max(this.#at.monotonicMs, at.monotonicMs), wallMs: at.wallMs };
+  }
+
+  /** Ends a doubt without extending the deadline: the cluster had not reached it at `sentAt`, so the wall clock was set. */
+  confirm(sentAt: Instant): void {
+    this.#at = after(sentAt, this.#at.monotonicMs - sentAt.monotonicMs);
   }
 
   stop(): void {
@@ -69,14 +65,15 @@ export class Deadline {
 
   #arm(): NodeJS.Timeout {
     const onTimer = () => {
-      if (this.remainingMs > 0) this.#timer = this.#arm();
-      else this.#onPassed();
+      if (this.hasPassed) this.#onPassed();
+      else this.#timer = this.#arm();
     };
-    return setTimeout(onTimer, Math.min(this.remainingMs, TIMER_MS_MAX)).unref();
+    const delayMs = Math.max(0, this.#at.monotonicMs - performance.now());
+    return setTimeout(onTimer, Math.min(delayMs, TIMER_MS_MAX)).unref();
   }
 }
 
-/** Paces a burst: admits `width` callers at a time, in order, each for at most `stayMsMax`. */
+/** Paces a burst: runs `width` tasks at a time, in order. A task stops counting after `stayMsMax`. */
 export class Gate {
   readonly #stayMsMax: number;
   readonly #queue = new Set<() => void>();
@@ -87,53 +84,66 @@ export class Gate {
     this.#stayMsMax = stayMsMax;
   }
 
-  /** Resolves to the function that leaves the gate. Calling it again is harmless. */
-  enter(signal: AbortSignal): Promise<() => void> {
-    const entered = new Promise<() => void>((resolve) => {
-      this.#queue.add(() => {
-        const stay = new Promise<void>((leave) => (signal.aborted ? leave() : resolve(leave)));
-        waitAtMost(this.#stayMsMax, stay).then(() => {
-          this.#vacancies++;
-          this.#admit();
-        });
-      });
+  async run<T>(scope: Scope, task: () => Promise<T>): Promise<T> {
+    if (this.#vacancies > 0) this.#vacancies--;
+    else await this.#awaitTurn(scope);
+    let hasLeft = false;
+    const leave = () => {
+      if (!hasLeft) this.#admitNext();
+      hasLeft = true;
+    };
+    const timer = setTimeout(leave, this.#stayMsMax).unref();
+    try {
+      return await task();
+    } finally {
+      clearTimeout(timer);
+      leave();
+    }
+  }
+
+  #awaitTurn(scope: Scope): Promise<void> {
+    return new Promise((resolve, reject) => {
+      const onTurn = () => {
+        scope.unsubscribe(onAbort);
+        resolve();
+      };
+      const onAbort = (reason: unknown) => {
+        this.#queue.delete(onTurn);
+        reject(reason);
+      };
+      this.#queue.add(onTurn);
+      scope.subscribe(onAbort);
     });
-    this.#admit();
-    return abortable(entered, signal);
   }
 
-  #admit(): void {
+  #admitNext(): void {
     const [next] = this.#queue;
-    if (!next || this.#vacancies === 0) return;
-    this.#queue.delete(next);
-    this.#vacancies--;
-    next();
+    if (next) {
+      this.#queue.delete(next);
+      next();
+    } else {
+      this.#vacancies++;
+    }
   }
 }
 
-/** Settles like `promise`, unless `signal` aborts first. */
-export function abortable<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
-  return new Promise((resolve, reject) => {
-    const onAbort = () => reject(signal.reason);
-    if (signal.aborted) onAbort();
-    signal.addEventListener("abort", onAbort);
-    promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", onAbort));
-  });
-}
-
-export function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  return abortable(new Promise((resolve) => setTimeout(resolve, Math.max(0, ms)).unref()), signal);
+export function sleep(ms: number, scope: Scope): Promise<void> {
+  return scope.race(new Promise((resolve) => setTimeout(resolve, ms).unref()));
 }
 
 /** Settles like `promise`, or resolves to `undefined` after `ms`. The work behind `promise` continues. */
 export function waitAtMost<T>(ms: number, promise: Promise<T>): Promise<T | undefined> {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => resolve(undefined), ms).unref();
-    promise.then(resolve, reject).finally(() => clearTimeout(timer));
+    const timer = setTimeout(() => resolve(undefined), Math.max(0, ms)).unref();
+    promise.then(resolve, reject).then(() => clearTimeout(timer));
   });
 }
 
-export function keepProcessAlive<T>(promise: Promise<T>): Promise<T> {
+export async function keepProcessAlive<T>(result: T | PromiseLike<T>): Promise<T> {
   const timer = setInterval(() => {}, TIMER_MS_MAX);
-  return promise.finally(() => clearInterval(timer));
+  try {
+    return await result;
+  } finally {
+    clearInterval(timer);
+  }
 }

@@ -1,6 +1,7 @@
 //! The API against a real server. The conformance suite covers faults of proxies and nodes.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { getEventListeners, once } from "node:events";
 import { createServer } from "node:net";
 import { after, before, test } from "node:test";
@@ -9,12 +10,14 @@ import { inspect } from "node:util";
 import {
   Client,
   ClosedError,
+  escapeSegment,
   InvalidArgumentError,
   LockBusyError,
   LockLostError,
   UnavailableError,
 } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
+import { binary, until } from "./cluster.mjs";
 
 let server;
 let names = 0;
@@ -57,7 +60,7 @@ test("withLock returns the result or error of its work, and releases", async (t)
     client.withLock(name, () => JSON.parse("{")),
     SyntaxError,
   );
-  assert.deepEqual(await client.holders(name), []);
+  assert.deepEqual((await client.get(name)).holders, []);
 });
 
 test("concurrent callers take turns with increasing fences, and leave no listeners", async (t) => {
@@ -83,9 +86,9 @@ test("a burst of tries gets every free lock", async (t) => {
 
 test("a busy lock names its holder", async (t) => {
   const { client, name } = setUp(t, { clientId: "importer" });
-  const { fence } = await client.acquire(name, { value: "é" });
+  const { fence, token, session } = await client.acquire(name, { value: "é" });
   assert.equal(await client.tryAcquire(name), null);
-  const holders = [{ clientId: "importer", value: "é", fence, slot: 0 }];
+  const holders = [{ clientId: "importer", value: "é", session, requestId: 1n, token, fence, slot: 0 }];
   for (const options of [{ wait: false }, { timeoutMs: 0 }, { timeoutMs: 50 }]) {
     await assert.rejects(client.acquire(name, options), new LockBusyError(name, holders));
   }
@@ -97,7 +100,7 @@ test("an aborted acquire rejects with the reason and leaves the queue", async (t
   await assert.rejects(client.acquire(name, { signal: AbortSignal.timeout(100) }), { name: "TimeoutError" });
   await assert.rejects(client.acquire(name, { signal: AbortSignal.abort() }), { name: "AbortError" });
   await lock.release();
-  assert.deepEqual(await client.holders(name), []);
+  assert.deepEqual((await client.get(name)).holders, []);
 });
 
 test("withLock reports a loss, whether or not the work notices it", async (t) => {
@@ -195,11 +198,11 @@ test("lead campaigns again after a loss or request, and resigns once its work ha
     await aborted(lock.signal);
     wasHeld.push(lock.isHeld);
     if (!lock.isHeld) throw new Error("the resource rejected a stale fence");
-    assert.equal((await client.holders(name))[0].fence, lock.fence);
+    assert.equal((await client.get(name)).holders[0].fence, lock.fence);
   };
   await client.lead(name, work, { signal: shutdown.signal });
   assert.deepEqual(wasHeld, [false, true, true]);
-  assert.deepEqual(await client.holders(name), []);
+  assert.deepEqual((await client.get(name)).holders, []);
 
   await client.lead(name, () => {});
   await assert.rejects(
@@ -222,7 +225,7 @@ test("close ends locks, waits and observers", async (t) => {
   await Promise.all([client[Symbol.asyncDispose](), ...rejections]);
   assert.ok(lock.signal.aborted && (await next).done);
   await assert.rejects(client.acquire(name), ClosedError);
-  assert.deepEqual(await setUp(t).client.holders(name), []);
+  assert.deepEqual((await setUp(t).client.get(name)).holders, []);
   assert.deepEqual(warnings, []);
 });
 
@@ -236,6 +239,15 @@ test("an invalid argument states the valid choices", async (t) => {
     [() => client.acquire(name, { timeoutMs: Number.NaN }), /at least 0/],
     [() => client.acquireLease(name, { ttlMs: 30 }), /1000 to 86400000/],
     [() => client.resumeLease(name, "short"), /16 to 128 bytes/],
+    [() => client.acquire("/ls/test/\ud800"), /\/ls\/NAMESPACE\/PATH/],
+    [() => escapeSegment("\ud800"), /surrogates/],
+    [() => client.acquireAll([]), /at least one/],
+    [() => client.acquireAll(name), /an array/],
+    [() => client.acquireAll([name, `${name}/b`], { minHoldMs: 1 }), /single lock/],
+    [() => client.check(name, 7), /bigint/],
+    [() => client.watchPrefix("/ls/test/").next(), /final slash/],
+    [() => client.withLock(name, (lock) => lock.setValue("é".repeat(513))), /1024 bytes/],
+    [() => new Client({ env: {}, listener: { onLoss: 1 } }), /onAcquire, onRelease/],
     [() => client.withLock(name, {}), /a function/],
     [() => new Client({ env: { LOCKSTEP_PROXY: "edge1" } }), /host:port/],
     [() => new Client({ env: {}, proxy: "127.0.0.1.example.com:7410", token: "secret" }), /plaintext/],
@@ -271,6 +283,93 @@ test("an outage logs a few lines, however many locks and waiters it affects", as
   await waiting;
   assert.ok(warnings.length <= 5, warnings.join("\n"));
   assert.match(warnings.join("\n"), /lost \S+ \(and 199 more\): it was not renewed/);
+});
+
+test("a set is ordered by UTF-8, starts over after an early loss, and fails as a whole", async (t) => {
+  const { client, name, warnings } = setUp(t, { ttlMs: 3_000 });
+  const [first, second] = [`${name}/\uff5e`, `${name}/\u{1f512}`];
+  const blocker = await client.acquire(second);
+  await assert.rejects(client.acquireAll([second, first], { wait: false }), LockBusyError);
+  assert.equal((await client.get(first)).holderCount, 0);
+
+  const acquiring = client.acquireAll([second, first, second]);
+  await until(async () => (await client.get(second)).waiterCount === 1);
+  await server.revoke(first);
+  await until(() => warnings.some((line) => line.includes("revoked")));
+  await blocker.release();
+  const set = await acquiring;
+  assert.deepEqual(
+    set.locks.map((lock) => lock.name),
+    [first, second],
+  );
+  assert.equal(set.fenceOf(first), (await client.get(first)).holders[0].fence);
+
+  await server.revoke(second);
+  await aborted(set.signal);
+  assert.throws(() => set.fenceOf(first), LockLostError);
+  assert.equal(await set.release(), false);
+});
+
+test("every concurrent release reports that an operator has ended the session", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 60_000 });
+  const { locks } = await client.acquireAll([`${name}/a`, `${name}/b`, `${name}/c`]);
+  execFileSync(binary, ["sessions", "end", locks[0].session, `--endpoints=${server.endpoints}`]);
+  assert.deepEqual(await Promise.all(locks.map((lock) => lock.release())), [false, false, false]);
+});
+
+test("a listener gets each event once, and its errors are only logged", async (t) => {
+  const events = [];
+  const record = (event) => {
+    events.push(event);
+    throw new Error("a bug");
+  };
+  const listener = {
+    onAcquire: (_name, _ms, error) => record(error?.name ?? "grant"),
+    onRelease: async () => record("release"),
+    onLoss: () => record("loss"),
+  };
+  const { client, name, warnings } = setUp(t, { listener, ttlMs: 60_000 });
+  await client.withLock(name, () => client.tryAcquire(name));
+  assert.deepEqual(events.splice(0), ["grant", "LockBusyError", "release"]);
+  await assert.rejects(
+    client.withLock(name, () => server.revoke(name)),
+    LockLostError,
+  );
+  assert.deepEqual(events.splice(0), ["grant", "release", "loss"]);
+  const lock = await client.acquire(name);
+  await client.close();
+  await lock.release();
+  assert.deepEqual(events, ["grant", "release"]);
+  assert.equal(warnings.filter((line) => /listener's .* a bug/.test(line)).length, 3);
+});
+
+test("a suspend past maxHoldMs gives no fence, although the session survives", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 60_000 });
+  const lock = await client.acquire(name, { maxHoldMs: 1_000 });
+  const stoppedAtMs = performance.now();
+  t.mock.method(performance, "now", () => stoppedAtMs);
+  await until(async () => (await client.get(name)).holderCount === 0);
+  assert.throws(() => lock.fence, UnavailableError);
+  await until(() => {
+    assert.equal(lock.isHeld, false);
+    return lock.signal.aborted;
+  });
+  assert.match(lock.signal.reason.message, /maxHoldMs/);
+});
+
+test("a step of the wall clock ends neither a hold with maxHoldMs nor a campaign", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 60_000 });
+  const realNow = Date.now;
+  let hours = 0;
+  t.mock.method(Date, "now", () => realNow() + hours * 3_600_000);
+  const limited = await client.acquire(`${name}/max`, { maxHoldMs: 600_000 });
+  const reads = [(lock) => lock.fence, (lock) => lock.isHeld, () => {}];
+  await client.lead(name, (lock) => {
+    hours++;
+    reads.shift()(lock);
+  });
+  assert.equal(reads.length, 0);
+  await until(() => limited.isHeld);
 });
 
 test("a missing binary is explained", async () => {

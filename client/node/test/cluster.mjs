@@ -5,8 +5,18 @@ import { once } from "node:events";
 import { writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 
-const binary = process.env.LOCKSTEP_BINARY ?? "lockstep";
+export const binary = process.env.LOCKSTEP_BINARY ?? "lockstep";
+
+/** Waits for up to about 10 s. */
+export async function until(condition) {
+  for (let i = 0; i < 500; i++) {
+    if (await condition()) return;
+    await sleep(20);
+  }
+  throw new Error(`still false: ${condition}`);
+}
 
 async function freeAddress() {
   const listener = createServer();

@@ -1,15 +1,16 @@
 //! TLS and tokens against a real, secured node: bursts, rotations and wrong settings.
 
 import assert from "node:assert/strict";
-import { subscribe, unsubscribe } from "node:diagnostics_channel";
+import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, PermissionDeniedError } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
-import { startSecuredCluster } from "./cluster.mjs";
+import { startSecuredCluster, until } from "./cluster.mjs";
 
 const directory = mkdtempSync(join(tmpdir(), "lockstep-secured-"));
 const path = (file) => join(directory, file);
@@ -26,7 +27,7 @@ after(async () => {
 
 function setUp(t, variables = {}, options = {}) {
   const env = {
-    // A second address enables health checks and failover.
+    // A second address enables failover.
     LOCKSTEP_PROXY: `${cluster.proxy},${cluster.proxy}`,
     LOCKSTEP_TLS_CA: path("certs/ca.crt"),
     LOCKSTEP_TOKEN_FILE: path("shop.token"),
@@ -38,25 +39,92 @@ function setUp(t, variables = {}, options = {}) {
   return { client, warnings };
 }
 
-test("bursts of 1,000 acquires, waits and releases lose no lock, and pace their handshakes", async (t) => {
-  const connecting = new Set();
-  let peak = 0;
-  const onRequest = ({ request }) => {
-    const forget = () => connecting.delete(request);
-    connecting.add(request.on("finish", forget).on("close", forget));
-    peak = Math.max(peak, connecting.size);
+/** Forwards to the proxy, and counts connections. `silence` stops those that are open. */
+async function startRelay(t) {
+  const [host, port] = cluster.proxy.split(":");
+  const relay = { accepted: 0, open: new Set() };
+  const server = createServer({ noDelay: true }, (socket) => {
+    const upstream = connect({ host, port, noDelay: true });
+    relay.accepted++;
+    relay.open.add(socket);
+    socket.pipe(upstream).pipe(socket);
+    upstream.on("error", () => socket.destroy());
+    socket
+      .on("error", () => {})
+      .on("close", () => {
+        relay.open.delete(socket);
+        upstream.destroy();
+      });
+  });
+  await once(server.listen(0, host), "listening");
+  t.after(() => server.close());
+  relay.env = { LOCKSTEP_PROXY: `${host}:${server.address().port}` };
+  relay.silence = () => {
+    for (const socket of relay.open) socket.unpipe().resume();
   };
-  subscribe("http.client.request.start", onRequest);
-  t.after(() => unsubscribe("http.client.request.start", onRequest));
+  return relay;
+}
 
-  const names = Array.from({ length: 1_000 }, (_, i) => `/ls/shop/burst/${i}`);
-  const [holder, waiter] = [setUp(t).client, setUp(t).client];
+test("bursts of 1,100 with a fifth of a CPU lose no lock, and need few connections", async (t) => {
+  const throttle = setInterval(() => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 80), 100);
+  t.after(() => clearInterval(throttle));
+  const relay = await startRelay(t);
+  const names = Array.from({ length: 1_100 }, (_, i) => `/ls/shop/burst/${i}`);
+  const [holder, waiter] = [setUp(t, relay.env).client, setUp(t, relay.env).client];
   const locks = await Promise.all(names.map((name) => holder.acquire(name)));
   const waiting = Promise.all(names.map((name) => waiter.acquire(name)));
   await sleep(4_000);
   assert.ok((await Promise.all(locks.map((lock) => lock.release()))).every(Boolean));
   assert.ok((await waiting).every((lock, i) => lock.isHeld && lock.name === names[i]));
-  assert.ok(peak < 64, `${peak} requests were connecting at once`);
+  assert.ok(relay.accepted <= 24, `${relay.accepted} connections`);
+});
+
+test("abandoned calls and watches keep their connection, and close leaves none", async (t) => {
+  const relay = await startRelay(t);
+  const { client } = setUp(t, relay.env);
+  const name = "/ls/shop/abandoned";
+  await client.acquire(name);
+  for (let i = 0; i < 20; i++) {
+    await assert.rejects(client.acquire(name, { signal: AbortSignal.timeout(10) }));
+    for await (const _ of client.observe(name)) break;
+  }
+  assert.ok(relay.accepted <= 6, `${relay.accepted} connections`);
+  await client.close();
+  await until(() => relay.open.size === 0);
+});
+
+test("a silent connection is replaced, even if every caller gives up early", async (t) => {
+  const relay = await startRelay(t);
+  const { client } = setUp(t, relay.env);
+  await client.get("/ls/shop/silent");
+  relay.silence();
+  const signal = AbortSignal.timeout(8_000);
+  await until(() => {
+    signal.throwIfAborted();
+    return client.get("/ls/shop/silent", { signal: AbortSignal.timeout(300) }).catch(() => false);
+  });
+  await until(() => relay.open.size === 1);
+});
+
+test("a replaced client certificate is used for the next calls", async (t) => {
+  const install = (name) => {
+    for (const type of ["crt", "key"]) writeFileSync(path(`rotating.${type}`), read(`certs/${name}.${type}`));
+  };
+  install("db");
+  const files = { LOCKSTEP_TLS_CERT: path("rotating.crt"), LOCKSTEP_TLS_KEY: path("rotating.key") };
+  const { client } = setUp(t, { ...files, LOCKSTEP_TOKEN_FILE: "" });
+  await assert.rejects(client.acquire("/ls/shop/certificate"), /client role/);
+  install("shop");
+  await client.acquire("/ls/shop/certificate");
+});
+
+test("a CA bundle with an unreadable certificate is rejected", (t) => {
+  const good = read("certs/ca.crt");
+  for (const bundle of [good + good.replace("MII", "AAA"), good.slice(0, 200) + good, "no PEM"]) {
+    writeFileSync(path("bundle.crt"), bundle);
+    const error = { name: "InvalidArgumentError", message: /LOCKSTEP_TLS_CA/ };
+    assert.throws(() => setUp(t, { LOCKSTEP_TLS_CA: path("bundle.crt") }), error);
+  }
 });
 
 test("waiters and observers outlast a token file that is wrong for longer than the TTL", async (t) => {
@@ -84,10 +152,10 @@ test("waiters and observers outlast a token file that is wrong for longer than t
 });
 
 test("LOCKSTEP_AUTH_TOKEN applies unless a token file is set", async (t) => {
-  await setUp(t, { LOCKSTEP_AUTH_TOKEN: read("shop.token"), LOCKSTEP_TOKEN_FILE: "" }).client.holders(
+  await setUp(t, { LOCKSTEP_AUTH_TOKEN: read("shop.token"), LOCKSTEP_TOKEN_FILE: "" }).client.get(
     "/ls/shop/a",
   );
-  await setUp(t, { LOCKSTEP_AUTH_TOKEN: read("unknown.token") }).client.holders("/ls/shop/a");
+  await setUp(t, { LOCKSTEP_AUTH_TOKEN: read("unknown.token") }).client.get("/ls/shop/a");
 });
 
 test("a wrong setting fails the first call, and the error names it", async (t) => {

@@ -1,10 +1,24 @@
 //! The conformance worker: runs commands from stdin through the public API. See client/conformance.
 
 import { createInterface } from "node:readline";
-import { Client, LockBusyError, LockLostError } from "lockstep-client";
+import { Client, escapeSegment, LockBusyError, LockLostError, UnavailableError } from "lockstep-client";
 
-const client = new Client({ ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) });
-/** By ID: `{ controller, settled, lock }`. */
+/** In the order of the `metrics` event. */
+const totals = { grants: 0, failures: 0, releases: 0, losses: 0, retries: 0, waitedMs: 0, heldMs: 0 };
+const listener = {
+  onAcquire(_name, waitedMs, error) {
+    totals[error ? "failures" : "grants"]++;
+    totals.waitedMs += waitedMs;
+  },
+  onRelease(_name, heldMs) {
+    totals.releases++;
+    totals.heldMs += heldMs;
+  },
+  onLoss: () => totals.losses++,
+  onRetry: () => totals.retries++,
+};
+const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) });
+/** By ID: `{ controller, settled, lock, fences }`, or for `run` `{ lock, fences, finish }`. */
 const claims = new Map();
 let isClosing = false;
 
@@ -17,8 +31,26 @@ function onAbort(signal, listener) {
   else signal.addEventListener("abort", listener);
 }
 
-function start(id, acquire) {
-  const claim = { controller: new AbortController() };
+function parseWait(word) {
+  return { try: { wait: false }, forever: {} }[word] ?? { timeoutMs: Number(word) };
+}
+
+function describe({ fence, slot, value }) {
+  return `${fence}:${slot}:${value}`;
+}
+
+async function follow(id, batches) {
+  for await (const { isInitialState, changes } of batches) {
+    if (isInitialState) emit("reset", id);
+    for (const { name, held, ended } of changes) {
+      if (held) emit("held", id, name, describe(held));
+      else emit("ended", id, name, ended);
+    }
+  }
+}
+
+function start(id, acquire, fences = (lock) => [lock.fence]) {
+  const claim = { controller: new AbortController(), fences };
   const { signal } = claim.controller;
   claims.set(id, claim);
   claim.settled = (async () => {
@@ -26,7 +58,7 @@ function start(id, acquire) {
       const lock = await acquire(signal);
       claim.lock = lock;
       if (signal.aborted) return;
-      emit("acquired", id, lock.fence);
+      emit("acquired", id, ...fences(lock));
       onAbort(lock.signal, () => emit("lost", id, lock.signal.reason.message));
       onAbort(lock.releaseRequested, () => emit("revoke-requested", id));
     } catch (error) {
@@ -38,7 +70,7 @@ function start(id, acquire) {
 const commands = {
   acquire(id, name, modeWord, waitWord) {
     const [mode, number] = modeWord.split(":");
-    const wait = { try: { wait: false }, forever: {} }[waitWord] ?? { timeoutMs: Number(waitWord) };
+    const wait = parseWait(waitWord);
     start(id, (signal) => {
       if (mode === "lease") return client.acquireLease(name, { ...wait, signal, ttlMs: Number(number) });
       return client.acquire(name, { ...wait, signal, mode, permits: number && Number(number) });
@@ -56,9 +88,10 @@ const commands = {
   },
   fence(id) {
     try {
-      emit("fence", id, claims.get(id).lock.fence);
+      const { lock, fences } = claims.get(id);
+      emit("fence", id, fences(lock)[0]);
     } catch (error) {
-      if (!(error instanceof LockLostError)) throw error;
+      if (!(error instanceof LockLostError || error instanceof UnavailableError)) throw error;
       emit("fence", id, "none");
     }
   },
@@ -67,8 +100,46 @@ const commands = {
     emit("renewed", id);
   },
   async release(id) {
-    await claims.get(id).lock.release();
+    const { lock, finish } = claims.get(id);
+    if (finish) finish();
+    else if (await lock.release()) emit("released", id);
+    else emit("error", id, "the lock was lost");
+  },
+  async run(id, name) {
+    await client.withLock(name, (lock) => {
+      emit("acquired", id, lock.fence);
+      return new Promise((finish) => claims.set(id, { lock, fences: () => [lock.fence], finish }));
+    });
     emit("released", id);
+  },
+  "acquire-all"(id, waitWord, ...names) {
+    const fences = (set) => names.map((name) => set.fenceOf(name));
+    start(id, (signal) => client.acquireAll(names, { ...parseWait(waitWord), signal }), fences);
+  },
+  async get(id, name) {
+    const { holders, holderCount, waiterCount } = await client.get(name);
+    emit("lock", id, holderCount, waiterCount, ...holders.map(describe));
+  },
+  token(id) {
+    const { token, session } = claims.get(id).lock;
+    emit("token", id, token, session);
+  },
+  async check(id, name, token, session) {
+    const { isCurrent, latestToken } = await client.check(name, BigInt(token), { session });
+    emit("checked", id, isCurrent ? "current" : "stale", latestToken);
+  },
+  async "set-value"(id, value) {
+    await claims.get(id).lock.setValue(value);
+    emit("value-set", id);
+  },
+  watch: (id, name) => follow(id, client.watch(name)),
+  "watch-prefix": (id, path) => follow(id, client.watchPrefix(path)),
+  escape: (id, text = "") => emit("escaped", id, escapeSegment(text)),
+  metrics: (id) => emit("metrics", id, ...Object.values(totals).map(Math.round)),
+  "step-clock"(id, ms) {
+    const previous = Date.now;
+    Date.now = () => previous() + Number(ms);
+    emit("stepped", id);
   },
   async observe(id, name) {
     for await (const leader of client.observe(name)) emit("leader", id, leader?.value ?? "-");
@@ -91,3 +162,4 @@ emit("ready");
 for await (const line of createInterface(process.stdin)) run(...line.split(" "));
 isClosing = true;
 await client.close();
+for (const { finish } of claims.values()) finish?.();

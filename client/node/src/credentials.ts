@@ -1,0 +1,124 @@
+//! The token and the TLS files, which may be replaced while the client runs.
+//!
+//! Errors name a file by its setting and never quote its path, because that may be a misplaced secret.
+
+import { X509Certificate } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { createSecureContext, type SecureContext } from "node:tls";
+import { checkKeys, InvalidArgumentError } from "./errors.js";
+import type { ClientOptions } from "./settings.js";
+
+const RELOAD_INTERVAL_MS = 100;
+const CA = "tls.caFile (LOCKSTEP_TLS_CA)";
+const CERT = "tls.certFile (LOCKSTEP_TLS_CERT)";
+const KEY = "tls.keyFile (LOCKSTEP_TLS_KEY)";
+
+type Env = NonNullable<ClientOptions["env"]>;
+
+export class Credentials {
+  readonly hasTlsFiles: boolean;
+  token: string | undefined;
+  /** Shared by all connections, because it is slow to build. It changes only if a file does. */
+  secureContext: SecureContext;
+  readonly #loadToken: () => string | undefined;
+  readonly #loadTls: () => SecureContext;
+  #loadedAtMs = -Infinity;
+
+  constructor(options: ClientOptions, env: Env) {
+    const tls = options.tls ?? {};
+    checkKeys(tls, ["caFile", "certFile", "keyFile"]);
+    const caFile = tls.caFile ?? env.LOCKSTEP_TLS_CA;
+    const certFile = tls.certFile ?? env.LOCKSTEP_TLS_CERT;
+    const keyFile = tls.keyFile ?? env.LOCKSTEP_TLS_KEY;
+    if (Boolean(certFile) !== Boolean(keyFile)) throw new InvalidArgumentError(`set both ${CERT} and ${KEY}`);
+    this.hasTlsFiles = Boolean(caFile || certFile);
+    this.#loadTls = tlsLoader({ caFile, certFile, keyFile });
+    this.#loadToken = tokenLoader(options, env);
+    this.secureContext = this.#loadTls();
+    this.token = this.#loadToken();
+  }
+
+  /** Reads the files again, unless it just has. */
+  refresh(): void {
+    if (performance.now() - this.#loadedAtMs < RELOAD_INTERVAL_MS) return;
+    this.#loadedAtMs = performance.now();
+    this.token = loadOrKeep(this.#loadToken, this.token);
+    this.secureContext = loadOrKeep(this.#loadTls, this.secureContext);
+  }
+
+  /** Makes the next `refresh` read the files. */
+  invalidate(): void {
+    this.#loadedAtMs = -Infinity;
+  }
+}
+
+/** In a rotation, a file may be missing or incomplete for a moment, or the certificate may not match the key. */
+function loadOrKeep<T>(load: () => T, previous: T): T {
+  try {
+    return load();
+  } catch {
+    return previous;
+  }
+}
+
+function tokenLoader(options: ClientOptions, env: Env): () => string | undefined {
+  if (options.token !== undefined && options.tokenFile)
+    throw new InvalidArgumentError("set a token or a token file, not both");
+  const fromEnv = { token: env.LOCKSTEP_AUTH_TOKEN || undefined, tokenFile: env.LOCKSTEP_TOKEN_FILE };
+  const { token, tokenFile } = options.token !== undefined || options.tokenFile ? options : fromEnv;
+  return () => {
+    const text = read(tokenFile, "tokenFile (LOCKSTEP_TOKEN_FILE)") ?? token?.trim();
+    if (text !== undefined && !/^[!-~]+$/.test(text)) {
+      throw new InvalidArgumentError("the token must be one word of ASCII, as from `lockstep token create`");
+    }
+    return text;
+  };
+}
+
+function tlsLoader({ caFile, certFile, keyFile }: NonNullable<ClientOptions["tls"]>): () => SecureContext {
+  let last: { contents: string; context: SecureContext } | undefined;
+  return () => {
+    const files = [read(caFile, CA), read(certFile, CERT), read(keyFile, KEY)];
+    const contents = files.join("\0");
+    if (last?.contents === contents) return last.context;
+    // OpenSSL finds a boundary only on a line of its own, which concatenated files and byte-order marks prevent.
+    const [ca, cert, key] = files.map((text) => text?.replace(/\uFEFF?-----BEGIN /g, "\n-----BEGIN "));
+    if (ca) checkCertificates(ca, CA);
+    if (cert) checkCertificates(cert, CERT);
+    try {
+      last = { contents, context: createSecureContext({ ca, cert, key }) };
+    } catch (cause) {
+      throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
+    }
+    return last.context;
+  };
+}
+
+/** Node.js would silently ignore an unreadable CA certificate, and all that follow it. */
+function checkCertificates(pem: string, setting: string): void {
+  const blocks = pem.split(/(?=-----BEGIN )/).filter((block) => /CERTIFICATE-----/.test(block));
+  if (blocks.length === 0) throw new InvalidArgumentError(`the file in ${setting} has no PEM certificate`);
+  for (const [index, block] of blocks.entries()) {
+    try {
+      new X509Certificate(block);
+    } catch (cause) {
+      throw new InvalidArgumentError(`certificate ${index + 1} in ${setting} is unreadable`, { cause });
+    }
+  }
+}
+
+/** It is synchronous, so that keep-alives never wait for the application's work in the thread pool. */
+function read(path: string | undefined, setting: string): string | undefined {
+  if (!path) return undefined;
+  let contents: string;
+  try {
+    contents = readFileSync(path, "utf8").trim();
+  } catch (error) {
+    const { code } = error as NodeJS.ErrnoException;
+    throw new InvalidArgumentError(
+      `cannot read ${setting}: ${code}; it must be a file's path, not its contents`,
+    );
+  }
+  if (!contents) throw new InvalidArgumentError(`the file in ${setting} is empty`);
+  return contents;
+}

@@ -1,0 +1,78 @@
+//! Several locks that are acquired and released together.
+
+import { invalid, type LockLostError } from "./errors.js";
+import type { Hold, Lock } from "./lock.js";
+import { Scope } from "./scope.js";
+
+/** The locks of {@link Client.acquireAll}. If one is lost, the others stay held until the release. */
+export interface LockSet extends AsyncDisposable {
+  /** The single locks, in the order in which they were acquired. */
+  readonly locks: readonly Lock[];
+  /** Aborts with a {@link LockLostError} when any of the locks is lost. */
+  readonly signal: AbortSignal;
+  /** Aborts when an operator asks for any of the locks. */
+  readonly releaseRequested: AbortSignal;
+  /** Whether the fences can be read. */
+  readonly isHeld: boolean;
+  /**
+   * Returns the {@link Lock.fence} of one lock, and throws as that does if any of the locks is not held.
+   *
+   * @throws {@link InvalidArgumentError} if the set has no such lock.
+   */
+  fenceOf(name: string): bigint;
+  /**
+   * Calls {@link Lock.release} for all the locks, as does the end of an `await using` block.
+   *
+   * @returns `false` if any had been lost.
+   */
+  release(): Promise<boolean>;
+}
+
+/** Its scopes need no closing, because their parents live no longer than the set. */
+export class HoldSet implements LockSet {
+  readonly locks: readonly Hold[];
+  readonly #stop: Scope;
+  #releaseRequested: Scope | undefined;
+
+  constructor(locks: Hold[]) {
+    this.locks = Object.freeze(locks);
+    this.#stop = new Scope(...locks.map((lock) => lock.stop));
+  }
+
+  get stop(): Scope {
+    for (const lock of this.locks) lock.checkDeadlines();
+    return this.#stop;
+  }
+
+  get signal(): AbortSignal {
+    return this.stop.signal;
+  }
+
+  get releaseRequested(): AbortSignal {
+    this.#releaseRequested ??= new Scope(...this.locks.map((lock) => lock.releaseRequested));
+    return this.#releaseRequested.signal;
+  }
+
+  get isHeld(): boolean {
+    return this.locks.every((lock) => lock.isHeld);
+  }
+
+  get loss(): LockLostError | undefined {
+    return this.locks.find((lock) => lock.loss)?.loss;
+  }
+
+  fenceOf(name: string): bigint {
+    const named = this.locks.find((lock) => lock.name === name);
+    if (!named) throw invalid("name", "one of the set's locks", name);
+    for (const lock of this.locks) lock.throwUnlessHeld();
+    return named.fence;
+  }
+
+  async release(): Promise<boolean> {
+    return (await Promise.all(this.locks.map((lock) => lock.release()))).every(Boolean);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.release();
+  }
+}

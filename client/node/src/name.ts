@@ -1,0 +1,44 @@
+//! Lock names.
+
+import { checkText, invalid } from "./errors.js";
+
+const NAME_BYTES_MAX = 512;
+/** Captures the namespace and the last segment after it. `Cs` is a lone surrogate, which has no UTF-8 form. */
+const PATH = /^\/ls\/([^/\p{Cc}\p{Cs}]+)(\/[^/\p{Cc}\p{Cs}]+)*$/u;
+
+/**
+ * Turns any text, such as a user's input, into one segment of a lock name. Different texts give different segments,
+ * and all Lockstep libraries give the same one. A byte can grow to three, and a whole name may have 512.
+ *
+ * @throws {@link InvalidArgumentError} if `text` is not a string of valid Unicode.
+ */
+export function escapeSegment(text: string): string {
+  if (typeof text !== "string" || /\p{Cs}/u.test(text)) {
+    throw invalid("a segment", "a string without lone surrogates", text);
+  }
+  const percentEncode = (character: string) => `%${character.charCodeAt(0).toString(16).toUpperCase()}`;
+  return encodeURIComponent(text).replace(/[!'()*]/g, percentEncode) || "%";
+}
+
+/** Checks a lock's name, and returns its namespace. */
+export function parseName(name: string): string {
+  checkText("a lock name", name, NAME_BYTES_MAX);
+  const [, namespace, segment] = PATH.exec(name) ?? [];
+  if (!namespace || !segment)
+    throw invalid("a lock name", "/ls/NAMESPACE/PATH, such as /ls/shop/import", name);
+  return namespace;
+}
+
+export function checkPrefix(path: string): void {
+  checkText("a prefix", path, NAME_BYTES_MAX);
+  if (!PATH.test(path))
+    throw invalid("a prefix", "/ls/NAMESPACE or /ls/NAMESPACE/PATH, without a final slash", path);
+}
+
+/** Removes duplicates, and sorts by UTF-8 bytes. JavaScript's own order could deadlock with other languages. */
+export function orderNames(names: readonly string[]): string[] {
+  if (!Array.isArray(names) || names.length === 0)
+    throw invalid("names", "an array of at least one lock name", names);
+  for (const name of names) parseName(name);
+  return [...new Set(names)].sort((a, b) => Buffer.compare(Buffer.from(a), Buffer.from(b)));
+}

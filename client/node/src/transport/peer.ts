@@ -1,0 +1,102 @@
+//! One address of a proxy: its two pools, and the clock of their timeouts.
+//!
+//! Timeouts count ticks. However long the event loop is blocked, that is one tick, and sockets are read before the next.
+//! A busy or throttled process therefore does not blame the proxy.
+
+import type { SecureContext } from "node:tls";
+import type { Settings } from "../settings.js";
+import { type Connection, Http1Connection } from "./connection.js";
+import { hostOf, type Target } from "./dial.js";
+import { Exchange, SilenceError } from "./exchange.js";
+import { Liveness } from "./liveness.js";
+import { Pool } from "./pool.js";
+
+const TICKS_PER_TIMEOUT = 8;
+const HEALTH_CHECK = { path: "/livez", isControl: true, isUrgent: true, pollMs: 0, timeoutMs: 10_000 };
+
+export class Peer {
+  readonly address: string;
+  /** Names the peer in messages. */
+  readonly label: string;
+  readonly #settings: Settings;
+  /** Keep-alives, renewals, releases and cancels never wait for a connection or a stream behind acquires. */
+  readonly #control: Pool;
+  readonly #general: Pool;
+  /** HTTP/1.1 has no ping, so its long polls share a health check on another connection. */
+  readonly #liveness = new Liveness(() => this.#checkHealth());
+  #secureContext: SecureContext;
+  #ticker: NodeJS.Timeout | undefined;
+  #healthCheck: Exchange | undefined;
+  #isDrained = false;
+
+  constructor(target: Target, settings: Settings) {
+    const { url, address } = target;
+    this.address = address;
+    this.label = hostOf(url) === address ? url.host : `${url.host} at ${address}`;
+    this.#settings = settings;
+    this.#secureContext = settings.credentials.secureContext;
+    const events = { onReceived: () => this.#liveness.reset(), onSilent: () => this.#closeIdle() };
+    this.#control = new Pool(target, settings, events);
+    this.#general = new Pool(target, settings, events);
+  }
+
+  submit(exchange: Exchange): void {
+    const { secureContext } = this.#settings.credentials;
+    if (secureContext !== this.#secureContext) {
+      this.#secureContext = secureContext;
+      for (const connection of this.#connections()) connection.retire();
+    }
+    if (!this.#ticker) {
+      const tickMs = Math.ceil(this.#settings.attemptTimeoutMs / TICKS_PER_TIMEOUT);
+      this.#ticker = setInterval(() => this.#onTick(tickMs), tickMs).unref();
+    }
+    (exchange.request.isControl ? this.#control : this.#general).submit(exchange);
+  }
+
+  /** Ends the use of this address. Requests that were sent may finish. */
+  drain(reason: Error): void {
+    this.#isDrained = true;
+    this.#healthCheck?.fail(reason);
+    this.#control.drain(reason);
+    this.#general.drain(reason);
+  }
+
+  #connections(): Connection[] {
+    return [...this.#control.connections, ...this.#general.connections];
+  }
+
+  /** The cause of one connection's silence, such as a NAT's restart, has probably hit the others too. */
+  #closeIdle(): void {
+    for (const connection of this.#connections()) connection.closeIfIdle();
+  }
+
+  #onTick(ms: number): void {
+    this.#control.onTick(ms);
+    this.#general.onTick(ms);
+    this.#checkHttp1Polls(ms);
+    if (this.#control.isIdle && this.#general.isIdle) {
+      clearInterval(this.#ticker);
+      this.#ticker = undefined;
+    }
+  }
+
+  #checkHttp1Polls(ms: number): void {
+    const polls = [...this.#general.connections]
+      .flatMap((connection) => (connection instanceof Http1Connection ? [...connection.exchanges] : []))
+      .filter(({ request }) => request.pollMs > 0);
+    if (polls.length === 0) return;
+    this.#liveness.onTick(ms);
+    const dead = polls.filter(({ request }) => !this.#liveness.check(request.timeoutMs));
+    if (dead.length === 0) return;
+    this.#liveness.reset();
+    this.#closeIdle();
+    for (const exchange of dead) exchange.fail(new SilenceError("no response to a health check"));
+  }
+
+  #checkHealth(): void {
+    if (this.#isDrained) return;
+    this.#healthCheck?.fail(undefined);
+    this.#healthCheck = new Exchange(HEALTH_CHECK);
+    this.submit(this.#healthCheck);
+  }
+}
