@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -44,6 +44,7 @@ before(async () => {
   write("package.json", "{}");
   const tarball = run("npm", "pack", "--silent", source).trim();
   run("npm", "install", "--offline", "--no-audit", `./${tarball}`);
+  symlinkSync(join(source, "node_modules/prom-client"), join(project, "node_modules/prom-client"));
   for (const [file, code] of examples) write(file, code);
 });
 
@@ -71,8 +72,39 @@ test("every example compiles as strict TypeScript, and the short ones run to the
   run(join(source, "node_modules/.bin/tsc"), ...options, ...types, ...files);
   assert.match(run("node", "lock.mjs"), /writing second with fence \d+/);
   assert.match(run("node", "out/using.mjs"), /slot 0 .*\nonly this host/);
+  assert.match(run("node", "transfer.mjs"), /fences \d+ and \d+/);
+  assert.equal(run("node", "read.mjs"), "half done\ntrue\n");
   assert.match(run("node", "lease.mjs"), /deploying with fence \d+/);
   assert.match(run("node", "import.test.mjs"), /pass 1/);
+});
+
+test("the metrics example counts waits, holds, losses and retries", () => {
+  const faults = `
+    await client.withLock("/ls/shop/metrics", async (lock) => {
+      await client.tryAcquire(lock.name);
+      await new Promise((resolve) => lock.signal.addEventListener("abort", resolve));
+    }, { maxHoldMs: 3000 }).catch(() => {});`;
+  const code = examples
+    .get("metrics.mjs")
+    .replace("new Client({", `$& proxy: "127.0.0.48:1,${server.proxy}",`)
+    .replace("console.log(await", `${faults}\n$&`);
+  write("faulty-metrics.mjs", code);
+  const metrics = run("node", "faulty-metrics.mjs");
+  assert.match(metrics, /^lock_wait_seconds_count{outcome="granted"} 2$/m);
+  assert.match(metrics, /^lock_wait_seconds_count{outcome="busy"} 1$/m);
+  assert.match(metrics, /^lock_hold_seconds_count 2$/m);
+  assert.match(metrics, /^lock_hold_seconds_sum [1-9]\./m);
+  assert.match(metrics, /^lock_losses_total 1$/m);
+  assert.match(metrics, /^lock_retries_total{operation="open-session"} [1-9]/m);
+});
+
+test("the watch example follows the workers", async (t) => {
+  const watcher = start(t, "node", "watch.mjs");
+  assert.equal(await watcher.line(), "workers: ");
+  const lock = await server.client().acquire("/ls/shop/workers/a", { value: "10.0.0.1" });
+  assert.equal(await watcher.line(), "workers: 10.0.0.1");
+  await lock.release();
+  assert.equal(await watcher.line(), "workers: ");
 });
 
 test("the election example hands over on SIGTERM, well before its TTL", async (t) => {
