@@ -43,9 +43,11 @@ async function compare(protocol, client, open) {
       open(`/v1/${method}`, resolve).on("error", reject).end(JSON.stringify(body)),
     );
   const { session } = await post("open-session", { namespace: "shop", ttl_ms: 60_000 });
+  const keepAlives = setInterval(() => post("keep-alive", { session }), 20_000);
   let lastRequestId = 0;
   const bare = async (name) => {
-    const { grant } = await post("acquire", { session, name, request_id: ++lastRequestId });
+    const { grant, detail } = await post("acquire", { session, name, request_id: ++lastRequestId });
+    assert.ok(grant, detail);
     assert.ok((await post("release", { session, name, token: grant.token })).released);
   };
   const library = (name) => client.withLock(name, (lock) => lock.fence);
@@ -54,9 +56,9 @@ async function compare(protocol, client, open) {
   await measure(library, WARM_UP_PAIRS);
   const rounds = [];
   for (let i = 0; i < ROUNDS; i++) {
-    await post("keep-alive", { session });
     rounds.push({ library: await measure(library, ROUND_PAIRS), bare: await measure(bare, ROUND_PAIRS) });
   }
+  clearInterval(keepAlives);
   await client.close();
   const median = (key) => rounds.map((round) => round[key]).sort((a, b) => a - b)[Math.floor(ROUNDS / 2)];
   const figures = [median("library"), median("bare"), median("library") / median("bare")];
