@@ -1,7 +1,7 @@
 //! One address of a proxy: its two pools, and the clock of their timeouts.
 //!
-//! Timeouts count ticks. However long the event loop is blocked, that is one tick, and sockets are read before the next.
-//! A busy or throttled process therefore does not blame the proxy.
+//! Timeouts count ticks. However long the event loop is blocked, that counts as two ticks at most, and sockets are read
+//! before the next. A busy or throttled process therefore does not blame the proxy.
 
 import type { SecureContext } from "node:tls";
 import type { Settings } from "../settings.js";
@@ -46,10 +46,7 @@ export class Peer {
       this.#secureContext = secureContext;
       for (const connection of this.#connections()) connection.retire();
     }
-    if (!this.#ticker) {
-      const tickMs = Math.ceil(this.#settings.attemptTimeoutMs / TICKS_PER_TIMEOUT);
-      this.#ticker = setInterval(() => this.#onTick(tickMs), tickMs).unref();
-    }
+    this.#ticker ??= this.#startTicker();
     (exchange.request.isControl ? this.#control : this.#general).submit(exchange);
   }
 
@@ -68,6 +65,16 @@ export class Peer {
   /** The cause of one connection's silence, such as a NAT's restart, has probably hit the others too. */
   #closeIdle(): void {
     for (const connection of this.#connections()) connection.closeIfIdle();
+  }
+
+  #startTicker(): NodeJS.Timeout {
+    const tickMs = Math.ceil(this.#settings.attemptTimeoutMs / TICKS_PER_TIMEOUT);
+    let lastAtMs = performance.now();
+    return setInterval(() => {
+      const isLate = performance.now() - lastAtMs >= 2 * tickMs;
+      lastAtMs = performance.now();
+      this.#onTick(isLate ? 2 * tickMs : tickMs);
+    }, tickMs).unref();
   }
 
   #onTick(ms: number): void {
