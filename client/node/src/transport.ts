@@ -9,7 +9,7 @@ import type { Settings } from "./settings.js";
 import { CLEANUP_WAIT_MS, type Instant, now, sleep, waitAtMost } from "./time.js";
 import { Attempts, explain } from "./transport/attempts.js";
 import { Candidates, type Endpoint } from "./transport/candidates.js";
-import { Exchange } from "./transport/exchange.js";
+import { Exchange, RefusedError } from "./transport/exchange.js";
 import type { Peer } from "./transport/peer.js";
 import { events, parseReply, Rejection } from "./transport/response.js";
 
@@ -40,6 +40,7 @@ interface Call {
   options: CallOptions;
   scope: Scope;
   attempts: Attempts;
+  wasRefused?: boolean;
 }
 
 /** How far one attempt has come. */
@@ -175,6 +176,10 @@ export class Transport {
       call.scope.unsubscribe(exchange.fail);
     }
     call.scope.throwIfAborted();
+    if (failure instanceof RefusedError && !call.wasRefused) {
+      call.wasRefused = true;
+      return;
+    }
     const code = failure instanceof Rejection ? failure.problem.reason : undefined;
     if (sentAt && (code === undefined || code === "OUTCOME_UNKNOWN")) call.options.onUnknownOutcome?.();
     if (code === "UNAUTHENTICATED" || code === "DENIED") this.settings.credentials.invalidate();

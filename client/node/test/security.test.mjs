@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import * as http2 from "node:http2";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -104,6 +105,25 @@ test("a silent connection is replaced, even if every caller gives up early", asy
     return client.get("/ls/shop/silent", { signal: AbortSignal.timeout(300) }).catch(() => false);
   });
   await until(() => relay.open.size === 1);
+});
+
+test("a balancer that replaces its HTTP/2 connections causes no warning", async (t) => {
+  const upstream = http2.connect(`https://${cluster.proxy}`, { ca: read("certs/ca.crt") });
+  const balancer = http2.createSecureServer({ cert: read("certs/db.crt"), key: read("certs/db.key") });
+  balancer.on("stream", (stream, headers) => {
+    stream.on("error", () => {});
+    if (stream.id > 1) return stream.session.goaway(http2.constants.NGHTTP2_NO_ERROR, 1);
+    const forwarded = stream.pipe(upstream.request(headers));
+    forwarded.on("response", (response) => stream.respond(response)).pipe(stream);
+  });
+  await once(balancer.listen(0, "127.0.0.48"), "listening");
+  t.after(() => {
+    balancer.close();
+    upstream.close();
+  });
+  const { client, warnings } = setUp(t, { LOCKSTEP_PROXY: `127.0.0.48:${balancer.address().port}` });
+  for (let i = 0; i < 3; i++) await client.get("/ls/shop/replaced");
+  assert.deepEqual(warnings, []);
 });
 
 test("a replaced client certificate is used for the next calls", async (t) => {

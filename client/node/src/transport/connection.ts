@@ -3,7 +3,7 @@
 import * as http from "node:http";
 import * as http2 from "node:http2";
 import type { Socket } from "node:net";
-import { type Exchange, type Request, SilenceError } from "./exchange.js";
+import { type Exchange, RefusedError, type Request, SilenceError } from "./exchange.js";
 import { Liveness } from "./liveness.js";
 
 /** Shorter than the usual limits of proxies and balancers, so that requests rarely meet a closing connection. */
@@ -199,7 +199,8 @@ export class Http2Connection extends Connection {
       if (exchange.status !== 0 && !stream.rstCode) exchange.onEnd();
     });
     stream.on("error", (error) => {
-      exchange.fail(error);
+      const isRefused = stream.rstCode === http2.constants.NGHTTP2_REFUSED_STREAM;
+      exchange.fail(isRefused ? new RefusedError("the server refused the HTTP/2 stream") : error);
       // For example, the connection has used up its stream ids.
       this.retire();
     });

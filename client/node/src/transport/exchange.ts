@@ -20,6 +20,9 @@ export interface Request {
 
 export class SilenceError extends Error {}
 
+/** The request was not processed. Balancers do this routinely, as they replace an HTTP/2 connection. */
+export class RefusedError extends Error {}
+
 export class Exchange {
   readonly request: Request;
   status = 0;
