@@ -261,7 +261,8 @@ pub struct ReleaseRequest {
 /// The reply of `Release`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReleaseResponse {
-    /// False if the hold had already ended, possibly through an earlier attempt of this request.
+    /// False if the hold had already ended: it was lost, unless the caller has sent this release before.
+    /// True if this request ended it, or may have, because the proxy had to repeat it after a failover.
     #[prost(bool, tag = "1")]
     pub released: bool,
 }
