@@ -25,6 +25,8 @@ import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.IntStream;
@@ -58,6 +60,7 @@ class ClientTest {
     void closeClients() {
         client.close();
         other.close();
+        Validity.wallClock = System::currentTimeMillis;
     }
 
     @Test
@@ -68,6 +71,7 @@ class ClientTest {
         var busy = assertThrows(LockBusyException.class, () -> lock.acquire(ofMillis(50)));
         assertTrue(busy.getMessage().contains("held by first"), busy.getMessage());
         long fence = hold.fence();
+        assertEquals(other.get(name).holders(), busy.holders());
         spawn(() -> {
             hold.close();
             return null;
@@ -128,7 +132,7 @@ class ClientTest {
                 ForkJoinPool.commonPool().execute(blocker::acquireUninterruptibly);
             }
             Hold hold = client.lock(name).acquire();
-            hold.revokeRequested().thenRun(blocker::acquireUninterruptibly);
+            hold.releaseRequested().thenRun(blocker::acquireUninterruptibly);
             server.requestRevoke(name);
             Thread.sleep(4_500);
             assertTrue(hold.isHeld());
@@ -148,7 +152,7 @@ class ClientTest {
             assertTrue(resumed.remaining().compareTo(ofMinutes(4)) > 0);
             server.requestRevoke(name);
             resumed.renew(ofMinutes(5));
-            resumed.revokeRequested().toCompletableFuture().get();
+            resumed.releaseRequested().toCompletableFuture().get();
         }
         assertThrows(LockLostException.class, () -> other.resumeLease(name, lease.key(), ofMinutes(1)));
     }
@@ -194,7 +198,8 @@ class ClientTest {
         long third = terms.take();
         assertTrue(first < second && second < third);
         try (LeaderWatch watch = other.observe(name)) {
-            assertEquals(Optional.of(new Leader("é", third, "first")), watch.next());
+            Holder leader = watch.next().orElseThrow();
+            assertEquals(List.of("é", third, "first"), List.of(leader.value(), leader.fence(), leader.clientId()));
             client.close();
             assertEquals(Optional.empty(), watch.next());
         }
@@ -241,7 +246,7 @@ class ClientTest {
         logger.setFilter(record -> messages.add(record.getMessage()));
         try (var frozen = silentListener();
              var lonely = server.clientBuilder().proxies(address(frozen)).ttl(ofSeconds(1))
-                 .requestTimeout(ofSeconds(1)).build()) {
+                 .callTimeout(ofSeconds(1)).build()) {
             var error = assertThrows(UnavailableException.class, () -> lonely.lock(name).acquire(ZERO));
             assertTrue(error.getMessage().contains(address(frozen)), error.getMessage());
             assertTrue(messages.stream().anyMatch(message -> message.startsWith("retrying")), messages.toString());
@@ -292,6 +297,78 @@ class ClientTest {
         client.lock(name).withLockDelay(ofMinutes(1)).acquire().close();
         client.lock(name).withMinHold(ofMinutes(1)).tryAcquireLease(ofMinutes(1)).orElseThrow().close();
         assertEquals(Optional.empty(), other.lock(name).tryAcquire());
+    }
+
+    @Test
+    void failingListenerAffectsNoLock() throws Exception {
+        var events = new CopyOnWriteArrayList<String>();
+        var listener = (Listener) java.lang.reflect.Proxy.newProxyInstance(
+            getClass().getClassLoader(), new Class<?>[] {Listener.class}, (self, method, arguments) -> {
+                events.addIfAbsent(method.getName());
+                throw new NoClassDefFoundError("metrics");
+            });
+        try (var observed = server.clientBuilder().proxies("127.0.0.1:1", server.proxy()).listener(listener).build()) {
+            observed.lock(name).acquire().close();
+            Hold hold = observed.lock(name).tryAcquire().orElseThrow();
+            server.revoke(name);
+            hold.lost().toCompletableFuture().get();
+        }
+        assertEquals(List.of("onRetry", "onAcquire", "onRelease", "onLoss"), events);
+    }
+
+    @Test
+    void suspendPastTheMaxHoldWithholdsTheFenceUntilTheClusterConfirmsIt() throws Exception {
+        // The step is shorter than the TTL, so only the max-hold is in doubt.
+        try (var slow = server.clientBuilder().ttl(ofSeconds(60)).build()) {
+            Hold kept = slow.lock(name + "/kept").withMaxHold(ofSeconds(30)).acquire();
+            Hold ended = slow.lock(name).withMaxHold(ofSeconds(30)).acquire();
+            server.revoke(name);
+            WallClock.step(ofSeconds(31));
+            assertThrows(UnavailableException.class, kept::fence);
+            assertFalse(ended.isHeld());
+            ended.lost().toCompletableFuture().get(10, TimeUnit.SECONDS);
+            while (!kept.isHeld()) {
+                Thread.sleep(20);
+            }
+            kept.close();
+        }
+    }
+
+    @Test
+    void leaderCampaignsAgainIfASuspendStopsItsWork() throws Exception {
+        var terms = new AtomicInteger();
+        other.lock(name).lead(hold -> {
+            if (terms.incrementAndGet() == 1) {
+                WallClock.step(ofMinutes(2));
+            }
+            hold.fence();
+        }).await();
+        assertEquals(2, terms.get());
+    }
+
+    @Test
+    void failedOrInterruptedSetLeavesNothing() throws Exception {
+        other.lock(name + "/b").acquire();
+        LockSetRequest both = client.locks(List.of(name + "/b", name + "/a"));
+        assertEquals(Optional.empty(), both.tryAcquire());
+        assertEquals(0, other.get(name + "/a").holderCount());
+        FutureTask<HoldSet> wait = spawn(both::acquire);
+        while (other.get(name + "/b").waiterCount() == 0) {
+            Thread.sleep(20);
+        }
+        wait.cancel(true);
+        other.lock(name + "/a").acquire(ofSeconds(5));
+    }
+
+    @Test
+    void interruptedWatchMissesNothing() throws Exception {
+        try (Watch watch = client.watchPrefix(name)) {
+            assertEquals(new Batch(true, List.of()), watch.next());
+            Background.at(Deadline.after(ofMillis(100)), Thread.currentThread()::interrupt);
+            assertThrows(InterruptedException.class, watch::next);
+            other.lock(name + "/a").acquire();
+            assertEquals(name + "/a", watch.next().changes().get(0).name());
+        }
     }
 
     private static ServerSocket silentListener() throws IOException {
