@@ -1,0 +1,218 @@
+// One connection: HTTP/2 if TLS negotiates it, and otherwise HTTP/1.1.
+
+package pool
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"sync/atomic"
+	"time"
+)
+
+// streamsMax leaves room for probes and unconfirmed resets within the 100 streams that common load balancers allow.
+const streamsMax = 90
+
+// probeBytesMax has room for a load balancer's error page.
+const probeBytesMax = 64 << 10
+
+// ErrNotSent means that a connection takes no more requests, and that this one was not executed.
+var ErrNotSent = errors.New("the proxy is closing the connection")
+
+// A Connection is one socket to a proxy.
+type Connection struct {
+	lane   *lane
+	socket *socket
+	// transport has only this socket. Its attempts to dial another fail with ErrNotSent.
+	transport *http.Transport
+	callsMax  int
+	// isRetired means that the connection gets no new calls, and closes after its last one.
+	isRetired atomic.Bool
+
+	// The pool's mutex guards these.
+	calls  int
+	usedAt time.Time
+	// responsive ends when the connection goes silent, and is replaced if it responds after all.
+	responsive    context.Context
+	endResponsive context.CancelFunc
+	// needsSuccessor means that the lane's next new connection retires this one.
+	needsSuccessor bool
+}
+
+func connect(l *lane) (*Connection, error) {
+	a := l.address
+	ctx, cancel := context.WithTimeout(a.pool.open, connectTimeout)
+	defer cancel()
+	port := cmp.Or(a.proxy.url.Port(), a.proxy.url.Scheme)
+	tcp, err := new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(a.ip, port))
+	if err != nil {
+		return nil, err
+	}
+	c := &Connection{lane: l, socket: &socket{Conn: tcp, activity: &a.http1}, callsMax: 1}
+	if a.proxy.url.Scheme == "http" {
+		c.transport = newTransport(c.socket)
+	} else if err := c.handshake(ctx); err != nil {
+		tcp.Close()
+		return nil, err
+	}
+	c.usedAt = time.Now()
+	c.markResponsive()
+	return c, nil
+}
+
+func (c *Connection) handshake(ctx context.Context) error {
+	a := c.lane.address
+	config := a.pool.tls.Clone()
+	config.ServerName = cmp.Or(config.ServerName, a.proxy.url.Hostname())
+	config.NextProtos = protocols()
+	stream := tls.Client(c.socket, config)
+	if err := stream.HandshakeContext(ctx); err != nil {
+		return err
+	}
+	c.transport = newTransport(stream)
+	if stream.ConnectionState().NegotiatedProtocol != "h2" {
+		return nil
+	}
+	c.callsMax = streamsMax
+	c.socket.activity = &activity{}
+	// The transport shares a connection only after a first request has set it up.
+	return c.probe(ctx)
+}
+
+// protocols returns the ALPN names that net/http would offer. GODEBUG or a build tag can disable HTTP/2.
+func protocols() []string {
+	transport := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{}}
+	return transport.Clone().TLSClientConfig.NextProtos
+}
+
+func newTransport(stream net.Conn) *http.Transport {
+	var isTaken atomic.Bool
+	dial := func(context.Context, string, string) (net.Conn, error) {
+		if isTaken.Swap(true) {
+			return nil, ErrNotSent
+		}
+		return stream, nil
+	}
+	return &http.Transport{DialContext: dial, DialTLSContext: dial, ForceAttemptHTTP2: true, DisableCompression: true}
+}
+
+// RoundTrip sends a request once. It follows no redirects, which could leak a token.
+func (c *Connection) RoundTrip(request *http.Request) (*http.Response, error) {
+	c.socket.isAwaited.Store(true)
+	response, err := c.transport.RoundTrip(request)
+	if err == nil {
+		if response.Close {
+			c.isRetired.Store(true)
+		}
+		return response, nil
+	}
+	// HTTP/2 can abandon one request without harm to the connection.
+	if !c.isMultiplexed() || request.Context().Err() == nil {
+		c.isRetired.Store(true)
+	}
+	if errors.Is(err, net.ErrClosed) {
+		return nil, ErrSilent // The monitor has closed the socket.
+	}
+	return nil, err
+}
+
+// AfterSilence calls abort if the connection goes silent before stop is called.
+func (c *Connection) AfterSilence(abort func()) (stop func() bool) {
+	mu := &c.lane.address.pool.mu
+	mu.Lock()
+	defer mu.Unlock()
+	return context.AfterFunc(c.responsive, abort)
+}
+
+// OnTimeout records that a call got no response.
+func (c *Connection) OnTimeout() {
+	a := c.lane.address
+	a.pool.mu.Lock()
+	defer a.pool.mu.Unlock()
+	if c.isMultiplexed() {
+		// Even if probes succeed, a new connection may reach a better proxy behind a load balancer.
+		c.needsSuccessor = true
+	} else {
+		a.dropIdle()
+	}
+}
+
+// drop aborts the connection's calls, and gives it no more. An HTTP/2 connection stays open until it has a successor,
+// and is used again if it answers a probe first: an overloaded proxy may need longer for a handshake than a TTL allows.
+func (c *Connection) drop() {
+	c.endResponsive()
+	if !c.isMultiplexed() {
+		c.close()
+	} else if c.socket.quietTicks < probeTicks {
+		go c.probe(c.lane.address.pool.open)
+	}
+}
+
+func (c *Connection) markResponsive() {
+	c.responsive, c.endResponsive = context.WithCancel(context.Background())
+	c.needsSuccessor = false
+}
+
+// Done ends a call, whose response must be closed.
+func (c *Connection) Done() {
+	mu := &c.lane.address.pool.mu
+	mu.Lock()
+	defer mu.Unlock()
+	c.calls--
+	c.usedAt = time.Now()
+	c.lane.offer(c)
+}
+
+func (c *Connection) probe(ctx context.Context) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.lane.address.proxy.base+"/livez", nil)
+	if err != nil {
+		return err
+	}
+	response, err := c.RoundTrip(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	_, err = io.Copy(io.Discard, io.LimitReader(response.Body, probeBytesMax))
+	return err
+}
+
+func (c *Connection) isMultiplexed() bool { return c.callsMax > 1 }
+
+func (c *Connection) isDropped() bool { return c.responsive.Err() != nil }
+
+func (c *Connection) isFinished() bool { return c.isRetired.Load() || c.socket.isClosed.Load() }
+
+func (c *Connection) hasRoom() bool { return c.calls < c.callsMax && !c.isFinished() && !c.isDropped() }
+
+// close fails the connection's calls, and ends the transport's goroutines. It does not block.
+func (c *Connection) close() {
+	c.socket.Close()
+	c.lane.connections = slices.DeleteFunc(c.lane.connections, func(other *Connection) bool { return other == c })
+}
+
+// A socket records its activity for the monitor.
+type socket struct {
+	net.Conn
+	*activity
+	isClosed atomic.Bool
+}
+
+func (s *socket) Read(buffer []byte) (int, error) {
+	count, err := s.Conn.Read(buffer)
+	if count > 0 {
+		s.hasRead.Store(true)
+		s.isAwaited.Store(false)
+	}
+	return count, err
+}
+
+func (s *socket) Close() error {
+	s.isClosed.Store(true)
+	return s.Conn.Close()
+}
