@@ -5,7 +5,8 @@ import re
 import shutil
 from pathlib import Path
 
-from sandbox import DEPLOY, USER, Container, create_network, documented, run, take_lease, wait
+from sandbox import USER, Container, create_network, take_lease
+from shell import DEPLOY, documented, run, wait
 
 NODES = ["node1", "node2", "node3"]
 
@@ -70,17 +71,17 @@ def exercise(name):
         file.write_text(file.read_text().replace("[cluster]", "[cluster]\ncells = 2\nsegment_mib = 4"))
     url, options = "http://proxy:7410", ""
     if name == "secured":
-        run(documented("lockstep cert ca compose"), cwd=name)
+        run(documented("deploy.md", "lockstep cert ca compose"), cwd=name)
         url, options = "https://proxy:7410", f"--cacert {name}/certs/ca.crt --cert {name}/certs/ops.crt --key {name}/certs/ops.key"
     try:
-        project.follow(documented("docker compose up"))
+        project.follow(documented("deploy.md", "docker compose up"))
         if name == "secured":
             Path("policy.toml").write_text('[principals."cert:ops"]\n[namespaces.demo]\nlock = ["cert:ops"]\n')
             ops = "--tls-ca certs/ca.crt --tls-cert certs/ops.crt --tls-key certs/ops.key"
             run(f"lockstep policy apply ../policy.toml --endpoints node1:7400 {ops}", cwd=name)
         first = take_lease(url, options)
         project.lose_volumes(["node3"])
-        project.follow(documented("docker compose exec node1 lockstep members replace"))
+        project.follow(documented("deploy.md", "docker compose exec node1 lockstep members replace"))
         wait(f"{name}: the node is replaced", lambda: project.health().startswith("healthy"))
         assert take_lease(url, options) > first
         if name == "secured":
@@ -88,7 +89,7 @@ def exercise(name):
             shop = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key"
             probe = f"curl -sS --noproxy '*' {options.replace('/ops.', '/shop.')} {url}/livez"
             run(probe)
-            run(documented("lockstep cert show --fingerprint"), cwd=name)
+            run(documented("deploy.md", "lockstep cert show --fingerprint"), cwd=name)
             wait("the proxy denies a certificate", lambda: "curl: " in run(probe, None))
             wait("the nodes deny it", lambda: "rejected the local certificate" in run(f"lockstep whoami --endpoints node1:7400 {shop}", None, cwd=name))
         project.lose_volumes(NODES)

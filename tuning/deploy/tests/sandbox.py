@@ -4,38 +4,15 @@ import itertools
 import os
 import shlex
 import subprocess
-import time
 from pathlib import Path
 
-DEPLOY = Path(__file__).resolve().parents[1]
+from shell import run
+
 IMAGE = os.environ["LOCKSTEP_IMAGE"]
 PODMAN = "podman --runtime runc --cgroup-manager cgroupfs --events-backend none"
 GATEWAY = "10.74.0.1"
 USER = 65532
 HOSTS = Path("hosts").resolve()
-
-
-def run(command, code=0, **options):
-    """Runs a shell command, checks its exit code unless that is None, and returns its output."""
-    done = subprocess.run(["bash", "-eo", "pipefail", "-c", command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                          text=True, timeout=400, **options)
-    assert code in (None, done.returncode), f"{command}\nexited with {done.returncode}:\n{done.stdout}"
-    return done.stdout
-
-
-def wait(claim, condition, seconds=180):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out: {claim} (logs are in {Path.cwd()})"
-        time.sleep(0.5)
-    print(f"ok: {claim}", flush=True)
-
-
-def documented(start):
-    """The shell block in docs/ops/deploy.md that starts with the given text."""
-    blocks = (DEPLOY / "../../docs/ops/deploy.md").read_text().split("```sh\n")
-    [block] = [it.split("```")[0] for it in blocks if it.startswith(start)]
-    return block
 
 
 def create_network():
