@@ -1,4 +1,4 @@
-# See "Kubernetes" in docs/ops/deploy.md. Set `image.repository`, and either the TLS Secrets and `admins`, or `insecure`.
+# See docs/ops/kubernetes.md. Set `image.repository`, and either `tls` and `admins`, or `insecure`.
 
 image:
   repository: lockstep
@@ -9,11 +9,21 @@ image:
 
 # The Kubernetes cluster's DNS domain. It is part of the nodes' addresses, so it cannot change later.
 clusterDomain: cluster.local
+# How long the cluster's DNS may return a pod's old address. A restarted node stays unready for this long, plus 10 s.
+dnsCacheSeconds: 30
 
 tls:
   # Names of Secrets with the keys ca.crt, tls.crt and tls.key. The pods reload them without a restart.
   nodeSecret: ""
   proxySecret: ""
+  # Alternatively, let cert-manager create the Secrets.
+  certManager:
+    # Such as {kind: Issuer, name: lockstep}. It must allow URI names, and fill in ca.crt.
+    issuerRef: {}
+    # The cluster's name in all certificates, including those of clients.
+    cluster: ""
+    # More names for the proxies, such as that of a load balancer.
+    proxyHosts: []
   # Fingerprints from `lockstep cert show --fingerprint`.
   denyList: []
 # Run without TLS. Every pod that can reach the nodes then controls the cluster.
@@ -27,19 +37,43 @@ networkPolicy:
   # NetworkPolicy peers, such as {namespaceSelector: {matchLabels: {team: shop}}}. Include Prometheus.
   clients: []
 
-init:
-  # Create the cluster on `helm install`. Tools that use `helm template` treat every sync as an install,
-  # so with those, disable this as soon as the cluster is up.
-  enabled: true
+backup:
+  # An existing ReadWriteMany claim, which every node mounts at /backups.
+  claim: ""
+  # Alternatively, s3://BUCKET/PREFIX/.
+  url: ""
+  interval: 1h
+  keep: 24
 
+# Objects for the Prometheus Operator.
+monitoring:
+  podMonitor: false
+  # The rules cover every cluster that a Prometheus scrapes, so enable them in only one release.
+  rules: false
+  # The labels by which your Prometheus selects these objects.
+  labels: {}
+  # The URL of your copy of the repository, ending in a slash.
+  runbookPrefix: ""
+
+# The cell count can never change.
+cells: 8
+# Each cell's quota for sessions, locks and values. With 0, it follows from `node.resources`.
+cellMemoryMib: 0
+
+# Each group is a StatefulSet. A name has up to 12 lower-case letters and digits. An entry can override any key of `node`.
+groups:
+  - name: a
+# The group on which the cluster was created or restored. Keep this value after you remove that group.
+initialGroup: a
+
+# The defaults for all groups.
 node:
-  # After the install, change this by one at a time, together with `lockstep members`.
+  # Change the size of an existing group together with `lockstep members`.
   replicas: 3
-  # The cell count can never change.
-  cells: 8
   # Threads per node, at most one per cell. Request a CPU for each. A change applies only to new volumes.
   # With null, a node chooses by its host's cores, which suits only dedicated hosts.
   shards: 1
+  # Fixed for the life of a group.
   storage:
     size: 10Gi
     # Defaults to the default StorageClass.
@@ -47,15 +81,15 @@ node:
   # The path of tuning/deploy/seccomp.json on the hosts, relative to the kubelet's seccomp directory.
   # It allows io_uring. Without it, the nodes use the runtime's default profile and epoll.
   seccompProfile: ""
-  # TOML to append to the configuration, such as a [backup] table. Extend tls, listen and cluster with dotted keys.
+  # TOML to append to the configuration, such as a [timing] table. Extend tls, listen, backup and cluster with dotted keys.
   config: ""
   # Sources of environment variables, such as a Secret with the AWS credentials for backups.
   envFrom: []
   serviceAccountName: ""
-  # Avoid a CPU limit: throttling causes elections.
+  # The memory request sets the cells' quota. A CPU limit adds latency and slows handshakes.
   resources:
-    requests: {cpu: 500m, memory: 1Gi}
-  # DoNotSchedule enforces the spread, and ScheduleAnyway only prefers it.
+    requests: {cpu: 500m, memory: 2Gi}
+  # DoNotSchedule requires three zones, or a host for each node of a group. ScheduleAnyway only prefers a spread.
   spread: {zones: ScheduleAnyway, hosts: DoNotSchedule}
   affinity: {}
   podLabels: {}
@@ -69,8 +103,10 @@ proxy:
   replicas: 2
   # More arguments for `lockstep proxy`.
   args: []
+  # The memory budget is two thirds of the request.
   resources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 100m, memory: 768Mi}
+  # DoNotSchedule requires two zones or hosts.
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
   affinity: {}
   podLabels: {}

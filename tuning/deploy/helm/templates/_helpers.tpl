@@ -1,9 +1,9 @@
-{{/* The helpers take the root context, or a list of it and a component: node, proxy or init. */}}
+{{/* Names, groups and the configuration. Unless stated otherwise, a helper takes the root context. */}}
 
-{{/* The StatefulSet controller adds a hash to this name, within the 63 characters of a label. */}}
+{{/* With a group's name and the StatefulSet controller's hash, this must fit the 63 characters of a label. */}}
 {{- define "lockstep.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-lockstep" .Release.Name) (contains "lockstep" .Release.Name) -}}
-{{- if gt (len $name) 52 }}{{ fail "the release name is too long; use at most 43 characters" }}{{ end -}}
+{{- if gt (len $name) 39 }}{{ fail "the release name is too long; use at most 30 characters" }}{{ end -}}
 {{- $name -}}
 {{- end }}
 
@@ -12,165 +12,134 @@
 {{ include "lockstep.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The first nodes suffice, because clients learn the others. This list does not change when the cluster grows beyond 3. */}}
-{{- define "lockstep.endpoints" -}}
-{{- range $index := until (int (min 3 .Values.node.replicas)) -}}
-{{ if $index }},{{ end }}{{ include "lockstep.name" $ }}-{{ $index }}.{{ include "lockstep.domain" $ }}:7400
-{{- end -}}
+{{/* The Service over the ready nodes of all groups. */}}
+{{- define "lockstep.clientHost" -}}
+{{ include "lockstep.name" . }}-client.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* The comma-separated names of the proxies' Service. */}}
+{{- define "lockstep.proxyHosts" -}}
+{{- $host := printf "%s-proxy" (include "lockstep.name" .) }}
+{{- $qualified := printf "%s.%s" $host .Release.Namespace -}}
+{{ $host }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Takes `root` and `pods`, and returns their comma-separated client addresses. */}}
+{{- define "lockstep.addresses" -}}
+{{- range $index, $pod := .pods }}{{ if $index }},{{ end }}{{ $pod }}.{{ include "lockstep.domain" $.root }}:7400{{ end -}}
+{{- end }}
+
+{{/* The groups as a JSON list. Each has the defaults from `node`, and the names of its `pods`. */}}
+{{- define "lockstep.groups" -}}
+{{- $groups := list }}
+{{- range .Values.groups }}
+  {{- $group := mergeOverwrite (deepCopy $.Values.node) . }}
+  {{- $pods := list }}
+  {{- range until (int $group.replicas) }}
+    {{- $pods = append $pods (printf "%s-%s-%d" (include "lockstep.name" $) $group.name .) }}
+  {{- end }}
+  {{- $groups = append $groups (set $group "pods" $pods) }}
+{{- end }}
+{{- toJson $groups }}
+{{- end }}
+
+{{/* The names of all nodes, as a sorted JSON list. */}}
+{{- define "lockstep.pods" -}}
+{{- $pods := list }}
+{{- range include "lockstep.groups" . | fromJsonArray }}{{ $pods = concat $pods .pods }}{{ end }}
+{{- sortAlpha $pods | toJson }}
+{{- end }}
+
+{{/* Takes a container's resources, and returns the MiB of memory that it is guaranteed. */}}
+{{- define "lockstep.memoryMib" -}}
+{{- $quantity := (.requests).memory | default (.limits).memory | required "resources needs a memory request or limit" | toString }}
+{{- $unit := regexFind "[A-Za-z]*$" $quantity }}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $bytes := get $units $unit | required (printf "cannot read the memory size %s; use Mi or Gi" $quantity) }}
+{{- div (mulf (trimSuffix $unit $quantity) $bytes | int64) 1048576 }}
+{{- end }}
+
+{{/* Takes `root` and a node's `settings`, and returns the cell quota that fits. See "Memory" in docs/design/shard.md. */}}
+{{- define "lockstep.fittingQuotaMib" -}}
+{{- $cells := .root.Values.cells }}
+{{- $shards := min $cells (.settings.shards | default $cells) }}
+{{- $buffers := mul 2 (max 256 (mul 64 $shards)) }}
+{{- $caches := mul 32 $shards }}
+{{- $watches := 256 }}
+{{- $program := 96 }}
+{{- $reserve := add $buffers $caches $watches $program }}
+{{- $peakPerQuota := mulf 2.5 $cells }}
+{{- $quota := divf (sub (include "lockstep.memoryMib" .settings.resources) $reserve) $peakPerQuota | int }}
+{{- if lt $quota 1 }}
+  {{- fail (printf "a node needs at least %dMi of memory; raise its resources" (add $reserve (ceil $peakPerQuota))) }}
+{{- end }}
+{{- $quota }}
+{{- end }}
+
+{{/* All nodes need the same quota, and a new group must not lower it. */}}
+{{- define "lockstep.cellMemoryMib" -}}
+{{- $quota := int .Values.cellMemoryMib }}
+{{- if not $quota }}
+  {{- $quota = include "lockstep.fittingQuotaMib" (dict "root" . "settings" .Values.node) | int }}
+  {{- range include "lockstep.groups" . | fromJsonArray }}
+    {{- if lt (include "lockstep.fittingQuotaMib" (dict "root" $ "settings" .) | int) $quota }}
+      {{- fail (printf "group %s has too little memory for cells of %d MiB; raise its resources, or set cellMemoryMib" .name $quota) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $quota }}
+{{- end }}
+
+{{/*
+`cluster.members`. Only these pods can be initialized or restored. Once their group is gone, the list names a pod that does
+not exist, so `lockstep init` cannot succeed.
+*/}}
+{{- define "lockstep.initialMembers" -}}
+{{- $pods := list (printf "%s-%s-0" (include "lockstep.name" .) .Values.initialGroup) }}
+{{- range include "lockstep.groups" . | fromJsonArray }}
+  {{- if eq .name $.Values.initialGroup }}{{ $pods = .pods }}{{ end }}
+{{- end }}
+{{- toJson $pods }}
+{{- end }}
+
+{{/* Takes `root` and a group's `settings`, and returns its configuration without `cluster.members`. */}}
 {{- define "lockstep.config" -}}
-{{- $members := list }}
-{{- range until (int .Values.node.replicas) }}
-{{- $members = append $members (printf "%s-%d" (include "lockstep.name" $) .) }}
-{{- end -}}
+{{- $values := .root.Values -}}
 data = "/var/lib/lockstep"
-admins = {{ toJson .Values.admins }}
-cluster.members = {{ toJson $members }}
-cluster.client = "{name}.{{ include "lockstep.domain" . }}:7400"
-cluster.peer = "{name}.{{ include "lockstep.domain" . }}:7401"
-cluster.cells = {{ .Values.node.cells }}
-{{- with .Values.node.shards }}
+admins = {{ toJson $values.admins }}
+cell_memory_mib = {{ include "lockstep.cellMemoryMib" .root }}
+cluster.client = "{name}.{{ include "lockstep.domain" .root }}:7400"
+cluster.peer = "{name}.{{ include "lockstep.domain" .root }}:7401"
+cluster.cells = {{ $values.cells }}
+{{- with .settings.shards }}
 cluster.shards = {{ . }}
 {{- end }}
 listen.client = "0.0.0.0:7400"
 listen.peer = "0.0.0.0:7401"
 listen.http = "0.0.0.0:7402"
-{{- if .Values.insecure }}
+{{- if $values.insecure }}
 insecure = true
 {{- else }}
 tls.ca = "/etc/lockstep/tls/ca.crt"
 tls.cert = "/etc/lockstep/tls/tls.crt"
 tls.key = "/etc/lockstep/tls/tls.key"
-tls.deny_list = "/etc/lockstep/config/denied"
+tls.deny_list = "/etc/lockstep/shared/denied"
 {{- end }}
-{{ .Values.node.config }}
+{{- if or $values.backup.claim $values.backup.url }}
+backup.url = {{ $values.backup.url | default "/backups/" | quote }}
+backup.interval = {{ quote $values.backup.interval }}
+backup.keep = {{ int $values.backup.keep }}
 {{- end }}
-
-{{- define "lockstep.selector" -}}
-app.kubernetes.io/name: lockstep
-app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
-app.kubernetes.io/component: {{ last . }}
-{{- end }}
-
-{{/* A pod's labels. The init Job uses the nodes' settings. */}}
-{{- define "lockstep.labels" -}}
-{{- $values := ternary (first .).Values.proxy (first .).Values.node (eq (last .) "proxy") -}}
-{{ merge (include "lockstep.selector" . | fromYaml) $values.podLabels | toYaml }}
+{{ .settings.config }}
 {{- end }}
 
-{{/* The nodes' objects have no suffix, which keeps their host names short. */}}
-{{- define "lockstep.metadata" -}}
-{{- $root := first . -}}
-name: {{ include "lockstep.name" $root }}{{ if ne (last .) "node" }}-{{ last . }}{{ end }}
-namespace: {{ $root.Release.Namespace | quote }}
-labels:
-  {{- include "lockstep.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
-  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
+{{/* Takes `root` and a `role`, node or proxy, and returns the name of its TLS Secret. */}}
+{{- define "lockstep.secret" -}}
+{{- $key := printf "%sSecret" .role }}
+{{- if .root.Values.tls.certManager.issuerRef }}
+  {{- printf "%s-%s-tls" (include "lockstep.name" .root) .role }}
+{{- else }}
+  {{- $error := printf "set tls.%s, tls.certManager.issuerRef or, if every pod on the network is trusted, insecure=true" $key }}
+  {{- get .root.Values.tls $key | required $error }}
 {{- end }}
-
-{{/* The common part of a pod's spec. The init Job uses the nodes' settings. */}}
-{{- define "lockstep.pod" -}}
-{{- $root := first . }}
-{{- $values := ternary $root.Values.proxy $root.Values.node (eq (last .) "proxy") -}}
-automountServiceAccountToken: false
-{{- /* Service links would add variables that start with LOCKSTEP_. */}}
-enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  {{- if and (eq (last .) "node") $values.seccompProfile }}
-  seccompProfile: {type: Localhost, localhostProfile: {{ quote $values.seccompProfile }}}
-  {{- else }}
-  seccompProfile: {type: RuntimeDefault}
-  {{- end }}
-{{- with $root.Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - name: {{ quote . }}
-  {{- end }}
-{{- end }}
-priorityClassName: {{ quote $values.priorityClassName }}
-nodeSelector: {{ toJson $values.nodeSelector }}
-tolerations: {{ toJson $values.tolerations }}
-{{- if ne (last .) "init" }}
-affinity: {{ toJson $values.affinity }}
-topologySpreadConstraints:
-  {{- range $key, $label := dict "zones" "topology.kubernetes.io/zone" "hosts" "kubernetes.io/hostname" }}
-  - topologyKey: {{ $label }}
-    maxSkew: 1
-    whenUnsatisfiable: {{ get $values.spread $key }}
-    labelSelector:
-      matchLabels:
-        {{- include "lockstep.selector" $ | nindent 8 }}
-  {{- end }}
-{{- end }}
-{{- end }}
-
-{{/* The common part of a container. The variables also serve commands under `kubectl exec`. */}}
-{{- define "lockstep.container" -}}
-name: lockstep
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-imagePullPolicy: {{ .Values.image.pullPolicy }}
-terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
-env:
-  - {name: LOCKSTEP_ENDPOINTS, value: {{ include "lockstep.endpoints" . | quote }}}
-  {{- if not .Values.insecure }}
-  - {name: LOCKSTEP_TLS_CA, value: /etc/lockstep/tls/ca.crt}
-  - {name: LOCKSTEP_TLS_CERT, value: /etc/lockstep/tls/tls.crt}
-  - {name: LOCKSTEP_TLS_KEY, value: /etc/lockstep/tls/tls.key}
-  {{- end }}
-{{- end }}
-
-{{- define "lockstep.probes" -}}
-{{- $target := printf "port: http, scheme: %s" (ternary "HTTP" "HTTPS" .Values.insecure) -}}
-{{- /* A node responds only after it has replayed its WAL. */ -}}
-startupProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 150}
-livenessProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-readinessProbe: {httpGet: {path: /readyz, {{ $target }}}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 3}
-{{- end }}
-
-{{- define "lockstep.mounts" -}}
-- {name: config, mountPath: /etc/lockstep/config, readOnly: true}
-{{- if not .Values.insecure }}
-- {name: tls, mountPath: /etc/lockstep/tls, readOnly: true}
-{{- end }}
-{{- end }}
-
-{{- define "lockstep.volumes" -}}
-{{- $root := first . }}
-{{- $key := ternary "proxySecret" "nodeSecret" (eq (last .) "proxy") }}
-{{- $secret := get $root.Values.tls $key }}
-{{- if eq (empty $secret) (not $root.Values.insecure) }}
-{{- fail (printf "set either tls.%s or, if every pod on the network is trusted, insecure=true, but not both" $key) }}
-{{- end }}
-{{- if and $root.Values.insecure $root.Values.admins }}
-{{- fail "admins needs TLS, without which nobody can authenticate; remove it or insecure=true" }}
-{{- else if not (or $root.Values.insecure $root.Values.admins) }}
-{{- fail "set admins, such as {cert:ops}; otherwise every client certificate controls the cluster" }}
-{{- end -}}
-- {name: config, configMap: {name: {{ include "lockstep.name" $root }}}}
-{{- with $secret }}
-- {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
-{{- end }}
-{{- end }}
-
-{{- define "lockstep.budget" -}}
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  {{- include "lockstep.metadata" . | nindent 2 }}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      {{- include "lockstep.selector" . | nindent 6 }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- if .Values.proxy.replicas }}
-{{- $proxy := list . "proxy" }}
-{{- $host := printf "%s-proxy" (include "lockstep.name" .) }}
-{{- $qualified := printf "%s.%s" $host .Release.Namespace -}}
+{{- $proxy := dict "root" . "component" "proxy" "suffix" "proxy" "settings" .Values.proxy }}
+{{- $memoryMib := include "lockstep.memoryMib" .Values.proxy.resources | int }}
+{{- if lt $memoryMib 128 }}{{ fail "a proxy needs at least 128Mi of memory; raise its resources" }}{{ end -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,32 +26,35 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "lockstep.labels" $proxy | nindent 8 }}
+        {{- include "lockstep.podLabels" $proxy | nindent 8 }}
       annotations: {{ toJson .Values.proxy.podAnnotations }}
     spec:
       {{- include "lockstep.pod" $proxy | nindent 6 }}
+      {{- include "lockstep.placement" $proxy | nindent 6 }}
       containers:
-        - {{- include "lockstep.container" . | nindent 10 }}
+        - {{- include "lockstep.container" $proxy | nindent 10 }}
           args:
             - proxy
             - --listen=0.0.0.0:7410
             - --drain-delay=5s
+            {{- /* The rest is for the program, the allocator and socket buffers. */}}
+            - --memory-mib={{ div (mul 2 $memoryMib) 3 }}
             - --log-format=json
             {{- if .Values.insecure }}
             - --insecure
-            - --hosts={{ $host }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ .Values.clusterDomain }}
+            - --hosts={{ include "lockstep.proxyHosts" . }}
             {{- else }}
-            - --tls-deny-list=/etc/lockstep/config/denied
+            - --tls-deny-list=/etc/lockstep/shared/denied
             {{- end }}
             {{- range .Values.proxy.args }}
             - {{ quote . }}
             {{- end }}
           ports:
             - {name: http, containerPort: 7410}
-          {{- include "lockstep.probes" . | nindent 10 }}
+          {{- include "lockstep.probes" $proxy | nindent 10 }}
           resources: {{ toJson .Values.proxy.resources }}
           volumeMounts:
-            {{- include "lockstep.mounts" . | nindent 12 }}
+            {{- include "lockstep.mounts" $proxy | nindent 12 }}
       volumes:
         {{- include "lockstep.volumes" $proxy | nindent 8 }}
 {{- end }}

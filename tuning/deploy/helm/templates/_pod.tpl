@@ -1,0 +1,185 @@
+{{/*
+The common parts of the workloads. Each helper takes a dict:
+  root       the root context
+  component  node, proxy or check
+  suffix     the end of the object's name, if any
+  group      the group's name, for a group's objects
+  settings   a group, or the values under `node` or `proxy`
+  endpoints  LOCKSTEP_ENDPOINTS, if not the client Service
+*/}}
+
+{{- define "lockstep.selector" -}}
+app.kubernetes.io/name: lockstep
+app.kubernetes.io/instance: {{ quote .root.Release.Name }}
+{{- with .component }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- with .group }}
+lockstep/group: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{- define "lockstep.podLabels" -}}
+{{ merge (include "lockstep.selector" . | fromYaml) .settings.podLabels | toYaml }}
+{{- end }}
+
+{{/* Ends with the labels, so that a caller can append more. */}}
+{{- define "lockstep.metadata" -}}
+name: {{ include "lockstep.name" .root }}{{ with .suffix }}-{{ . }}{{ end }}
+namespace: {{ quote .root.Release.Namespace }}
+labels:
+  {{- include "lockstep.selector" . | nindent 2 }}
+  app.kubernetes.io/version: {{ quote .root.Chart.AppVersion }}
+  app.kubernetes.io/managed-by: {{ .root.Release.Service }}
+{{- end }}
+
+{{- define "lockstep.pod" -}}
+automountServiceAccountToken: false
+{{- /* Service links would add variables that start with LOCKSTEP_. */}}
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  {{- if and .group .settings.seccompProfile }}
+  seccompProfile: {type: Localhost, localhostProfile: {{ quote .settings.seccompProfile }}}
+  {{- else }}
+  seccompProfile: {type: RuntimeDefault}
+  {{- end }}
+{{- with .root.Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $key, $value := pick .settings "priorityClassName" "nodeSelector" "tolerations" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+Without minDomains, a single host or zone has no skew. With fewer domains than that, each takes only one pod.
+A group has at most 15 nodes, so they never share a host. The numbers are fixed, so that resizing restarts no pod.
+*/}}
+{{- define "lockstep.placement" -}}
+{{- $domains := ternary (dict "zones" 3 "hosts" 15) (dict "zones" 2 "hosts" 2) (eq .component "node") -}}
+topologySpreadConstraints:
+  {{- range $key, $label := dict "zones" "topology.kubernetes.io/zone" "hosts" "kubernetes.io/hostname" }}
+  - topologyKey: {{ $label }}
+    maxSkew: 1
+    whenUnsatisfiable: {{ get $.settings.spread $key }}
+    {{- if eq (get $.settings.spread $key) "DoNotSchedule" }}
+    minDomains: {{ get $domains $key }}
+    {{- end }}
+    nodeTaintsPolicy: Honor
+    labelSelector:
+      matchLabels:
+        {{- include "lockstep.selector" $ | nindent 8 }}
+  {{- end }}
+{{- with .settings.affinity }}
+affinity: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The variables also serve commands under `kubectl exec`. */}}
+{{- define "lockstep.container" -}}
+{{- $image := .root.Values.image -}}
+name: lockstep
+image: "{{ $image.repository }}:{{ $image.tag | default .root.Chart.AppVersion }}"
+imagePullPolicy: {{ $image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+env:
+  - name: LOCKSTEP_ENDPOINTS
+    value: {{ .endpoints | default (printf "%s:7400" (include "lockstep.clientHost" .root)) | quote }}
+  {{- if not .root.Values.insecure }}
+  - {name: LOCKSTEP_TLS_CA, value: /etc/lockstep/tls/ca.crt}
+  - {name: LOCKSTEP_TLS_CERT, value: /etc/lockstep/tls/tls.crt}
+  - {name: LOCKSTEP_TLS_KEY, value: /etc/lockstep/tls/tls.key}
+  {{- end }}
+{{- end }}
+
+{{- define "lockstep.probes" -}}
+{{- $target := printf "port: http, scheme: %s" (ternary "HTTP" "HTTPS" .root.Values.insecure) -}}
+{{- /* A node responds only after it has replayed its WAL. */ -}}
+startupProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 150}
+livenessProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe:
+  httpGet: {path: /readyz, {{ $target }}}
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 3
+  {{- if .group }}
+  {{- /* Time to catch up, and for clients to resolve the new address. Unlike minReadySeconds, this also delays evictions. */}}
+  initialDelaySeconds: {{ add 10 .root.Values.dnsCacheSeconds }}
+  {{- end }}
+{{- end }}
+
+{{- define "lockstep.mounts" -}}
+- {name: shared, mountPath: /etc/lockstep/shared, readOnly: true}
+{{- if not .root.Values.insecure }}
+- {name: tls, mountPath: /etc/lockstep/tls, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "lockstep.volumes" -}}
+- {name: shared, configMap: {name: {{ include "lockstep.name" .root }}}}
+{{- if not .root.Values.insecure }}
+{{- $secret := include "lockstep.secret" (dict "root" .root "role" (ternary "proxy" "node" (eq .component "proxy"))) }}
+- {name: tls, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
+{{- end }}
+{{- end }}
+
+{{- define "lockstep.budget" -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "lockstep.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "lockstep.selector" . | nindent 6 }}
+{{- end }}
+
+{{/* A pod that runs `args` once as the Helm `hook`, and cannot reach the nodes in `hidden`. It is kept for its log. */}}
+{{- define "lockstep.check" -}}
+{{- $_ := set . "component" "check" }}
+{{- $_ := set . "settings" .root.Values.node -}}
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "lockstep.name" .root }}-{{ .suffix }}
+  namespace: {{ quote .root.Release.Namespace }}
+  labels:
+    {{- include "lockstep.podLabels" . | nindent 4 }}
+  annotations:
+    {{- merge (dict "helm.sh/hook" .hook) .settings.podAnnotations | toYaml | nindent 4 }}
+spec:
+  {{- include "lockstep.pod" . | nindent 2 }}
+  restartPolicy: Never
+  {{- if .hidden }}
+  hostAliases:
+    - ip: 127.0.0.1
+      hostnames:
+        {{- range .hidden }}
+        - {{ . }}.{{ include "lockstep.domain" $.root }}
+        {{- end }}
+  {{- end }}
+  containers:
+    - {{- include "lockstep.container" . | nindent 6 }}
+      args: {{ toJson .args }}
+      resources:
+        requests: {cpu: 10m, memory: 32Mi}
+      volumeMounts:
+        {{- include "lockstep.mounts" . | nindent 8 }}
+  volumes:
+    {{- include "lockstep.volumes" . | nindent 4 }}
+{{- end }}
