@@ -1,0 +1,77 @@
+"""Follows the Kubernetes guide from the install to a restore, with TLS and a 30 s DNS cache, while clients hold locks."""
+
+import re
+
+from clients import Clients
+from cluster import set_dns_cache
+from release import Release, await_running, groups, lockstep, pod_ids, pods_of
+from shell import run, wait
+
+
+def roll(release, clients):
+    before = pod_ids()
+    node = release.values["node"] | {"seccompProfile": "lockstep.json"}
+    release.helm("upgrade", node=node, proxy=release.values["proxy"] | {"args": ["--threads=2"]})
+    release.verify("the rollout completes")
+    assert not before & pod_ids()
+    assert '"io":"uring"' in run("kubectl logs lockstep-a-0")
+    clients.check("the nodes and proxies roll")
+    assert not clients.broken_connections, clients.broken_connections
+
+
+def grow_and_merge(release, clients):
+    before = pod_ids()
+    release.add_group("b", "4-7")
+    clients.check("the cluster grows")
+    release.add_group("c", "0-7")
+    assert before < pod_ids(), "adding a group restarted a pod"
+    before = pod_ids()
+    release.helm("upgrade", groups=groups("c"))
+    for group in "ab":
+        release.follow("removed=", GROUP=group, POD="lockstep-c-0")
+    release.verify("the first two groups are removed")
+    assert pod_ids() < before, "removing a group restarted a pod"
+    assert run("kubectl get pvc").count("data-") == 3
+    clients.check("the groups merge")
+
+
+def restore(release):
+    for pod in pods_of("c")[1:]:
+        release.lose_volume(pod)
+    release.follow("nodes=")
+    release.follow("kubectl apply", POD="lockstep-c-0")
+    assert "predates a restore" in release.helm("install", 1)
+    assert "lockstep init" not in release.helm("install", initialGroup="r", groups=groups("r"))
+    await_running(*pods_of("r"))
+    assert "has backups" in lockstep("lockstep-r-0", "init --timeout 2m", 70)
+    advice = release.follow("kubectl exec lockstep-r-0", None)
+    print(advice)
+    epoch = re.search(r"--epoch (\d+)", advice)[1]
+    release.follow("for pod in", EPOCH=epoch, GRACE="0s", BACKUP=re.search(r"/backups/\S+\.backup", advice)[0])
+    release.verify("the scheduled backup is restored")
+    lockstep("lockstep-r-0", "snapshot verify /backups/lockstep-c-0.backup")
+    wait("backups resume", lambda: f"epoch-{epoch}" in lockstep("lockstep-r-0", "snapshot list /backups/"))
+    assert "predates a restore" in release.helm("upgrade", 1, groups=groups("r", "c"))
+
+
+def main():
+    set_dns_cache(30)
+    with Release("locks") as release:
+        release.create()
+        release.follow("lockstep cert client shop")
+        wait("a backup is saved", lambda: "epoch-0" in release.follow("kubectl exec lockstep-a-0 -- lockstep snapshot list"))
+        with Clients(release) as old:
+            roll(release, old)
+            grow_and_merge(release, old)
+            release.lose_volume("lockstep-c-0")
+            release.replace("lockstep-c-0", "lockstep-c-1")
+            old.check("a volume is lost")
+        assert not old.failures, old.failures
+        restore(release)
+        with Clients(release) as new:
+            assert min(new.fences.values()) > max(old.fences.values())
+        print("ok: the restored fences exceed all old ones")
+
+
+if __name__ == "__main__":
+    main()

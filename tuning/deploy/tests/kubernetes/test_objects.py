@@ -1,0 +1,131 @@
+"""Checks the rendered objects, including those for cert-manager and the Prometheus Operator, and the errors for invalid values."""
+
+import base64
+import json
+from pathlib import Path
+
+import yaml
+from cloudcoil.models.cert_manager.v1 import Certificate
+from cloudcoil.models.prometheus_operator.v1 import PodMonitor, PrometheusRule
+from cluster import get, set_dns_cache
+from release import CHART, Release
+from shell import DEPLOY, run
+
+MODELS = {model.__name__: model for model in [Certificate, PodMonitor, PrometheusRule]}
+POD_SETTINGS = {
+    "podLabels": {"a": "b"},
+    "podAnnotations": {"a": "b"},
+    "affinity": {"nodeAffinity": {}},
+    "priorityClassName": "system-cluster-critical",
+    "nodeSelector": {"a": "b"},
+    "tolerations": [{"operator": "Exists"}],
+    "spread": {"zones": "DoNotSchedule"},
+}
+EVERYTHING = {
+    "image": {"tag": "1", "pullSecrets": ["registry"]},
+    "tls": {
+        "certManager": {"issuerRef": {"kind": "Issuer", "name": "ca"}, "cluster": "prod", "proxyHosts": ["locks.example.com"]},
+        "denyList": [f"spki-sha256:{digit * 64}" for digit in "01"],
+    },
+    "admins": ["cert:ops"],
+    "backup": {"url": "s3://backups/prod/"},
+    "monitoring": {"podMonitor": True, "rules": True, "labels": {"release": "prometheus"}},
+    "networkPolicy": {"enabled": True, "clients": [{"namespaceSelector": {}}]},
+    "groups": [{"name": "a"}, {"name": "2", "replicas": 5, "storage": {"className": "fast"}}],
+    "node": POD_SETTINGS | {"seccompProfile": "lockstep.json", "serviceAccountName": "s3", "envFrom": [{"secretRef": {"name": "aws"}}]},
+    "proxy": POD_SETTINGS,
+}
+
+
+def validate(values):
+    """Returns the specs of the custom resources, by kind."""
+    Path("values.json").write_text(json.dumps(values))
+    run(f"helm lint --strict {CHART} -f values.json")
+    objects = [it for it in yaml.safe_load_all(run(f"helm template lockstep {CHART} -f values.json")) if it]
+    built_in = yaml.safe_dump_all(it for it in objects if it["kind"] not in MODELS)
+    run("kubectl apply --dry-run=server --warnings-as-errors -f -", input=built_in)
+    specs = {}
+    for custom in (it for it in objects if it["kind"] in MODELS):
+        MODELS[custom["kind"]].model_validate(custom, extra="forbid")
+        specs.setdefault(custom["kind"], []).append(custom["spec"])
+    return specs
+
+
+def check_values():
+    for values, error in [
+        ("insecure=false,admins={cert:ops}", "set tls."),
+        ("insecure=false,admins={cert:ops},tls.nodeSecret=a", "set tls.proxySecret"),
+        ("insecure=false,admins={cert:ops},tls.certManager.issuerRef.name=a", "set tls.certManager.cluster"),
+        ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b", "set admins"),
+        ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b,admins={ops}", "admins"),
+        ("tls.nodeSecret=a", "set only one of the TLS"),
+        ("admins={cert:ops}", "admins needs TLS"),
+        ("backup.claim=a,backup.url=s3://b/", "set only one of backup"),
+        ("node.replica=5", "replica"),
+        ("cells=65", "cells"),
+        ("groups[0].name=proxy", "name"),
+        ("groups[0].name=a,groups[1].name=a", "listed twice"),
+        ("groups[0].name=a,groups[0].resources.requests.memory=1Gi", "group a has too little memory"),
+        ("node.resources.requests.memory=512Mi", "at least 916Mi"),
+        ("node.resources.requests.memory=2GB", "cannot read"),
+        ("node.resources.requests=null", "needs a memory request"),
+        ("proxy.resources.requests.memory=64Mi", "at least 128Mi"),
+    ]:
+        assert error in run(f"helm template x {CHART} --set insecure=true --set '{values}'", 1), values
+    for values, line in [
+        ("cells=8", "cell_memory_mib = 57"),
+        ("cells=8", "--memory-mib=512"),
+        ("cells=2,node.resources.requests.memory=1.5Gi", "cell_memory_mib = 128"),
+        ("node.resources.requests.memory=2147483648", "cell_memory_mib = 57"),
+        ("node.shards=null", "cell_memory_mib = 20"),
+        ("cellMemoryMib=300", "cell_memory_mib = 300"),
+        ("proxy.resources.requests=null,proxy.resources.limits.memory=1G", "--memory-mib=635"),
+    ]:
+        assert f"{line}\n" in run(f"helm template x {CHART} --set 'insecure=true,{values}'"), values
+    print("ok: the chart rejects invalid values, and derives the memory limits")
+
+
+def issue(spec):
+    """Creates the Secret that a Certificate describes."""
+    names = [f"DNS:{name}" for name in spec["dnsNames"]] + [f"URI:{uri}" for uri in spec["uris"]]
+    usages = [usage.replace(" auth", "Auth") for usage in spec["usages"] if usage.endswith(" auth")]
+    run(f"""
+        openssl req -x509 -config /dev/null -CA certs/ca.crt -CAkey certs/ca.key -days 90 -subj /CN={spec["commonName"]} \
+            -newkey ec -pkeyopt ec_paramgen_curve:P-{spec["privateKey"]["size"]} -nodes -keyout tls.key -out tls.crt \
+            -addext 'subjectAltName={",".join(names)}' -addext extendedKeyUsage={",".join(usages)}
+        kubectl create secret generic {spec["secretName"]} --from-file=certs/ca.crt,tls.crt,tls.key
+    """)
+
+
+def scrape(spec):
+    """Scrapes the pods that a PodMonitor selects, and returns their number."""
+    [endpoint] = spec["podMetricsEndpoints"]
+    tls = endpoint["tlsConfig"]
+    secret = tls["ca"]["secret"]
+    Path("scrape.crt").write_bytes(base64.b64decode(get(f"secret {secret['name']}")["data"][secret["key"]]))
+    pods = get("pods -l " + ",".join(map("=".join, spec["selector"]["matchLabels"].items())))["items"]
+    for pod in pods:
+        [port] = [it["containerPort"] for it in pod["spec"]["containers"][0]["ports"] if it["name"] == endpoint["port"]]
+        address = f"{pod['status']['podIP']}:{port}"
+        url = f"{endpoint['scheme']}://{tls['serverName']}/metrics"
+        assert "tls_expiry" in run(f"curl -sSf --cacert scrape.crt --connect-to ::{address} -H 'Host: {address}' {url}")
+    return len(pods)
+
+
+def main():
+    check_values()
+    set_dns_cache(0)
+    with Release("objects") as release:
+        validate({"insecure": True, "node": {"replicas": 1}, "proxy": {"replicas": 0}, "monitoring": {"podMonitor": True}})
+        specs = validate(EVERYTHING)
+        assert specs["PrometheusRule"] == [yaml.safe_load((DEPLOY / "monitoring/alerts.yml").read_text())]
+        print("ok: all objects match their schemas")
+        for spec in specs["Certificate"]:
+            issue(spec)
+        release.create(tls={"nodeSecret": "lockstep-node-tls", "proxySecret": "lockstep-proxy-tls"}, dnsCacheSeconds=0)
+        assert [scrape(spec) for spec in specs["PodMonitor"]] == [3, 2]
+        print("ok: the Certificates' names and the PodMonitors' TLS settings work")
+
+
+if __name__ == "__main__":
+    main()
