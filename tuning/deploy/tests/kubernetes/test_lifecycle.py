@@ -16,7 +16,8 @@ def roll(release, clients):
     assert not before & pod_ids()
     assert '"io":"uring"' in run("kubectl logs lockstep-a-0")
     clients.check("the nodes and proxies roll")
-    assert not clients.broken_connections, clients.broken_connections
+    # HTTP/1.1 cannot announce the close of an idle connection. Those of the writers are busy.
+    assert all(it.startswith("keep-alive") for it in clients.broken_connections), clients.broken_connections
 
 
 def grow_and_merge(release, clients):

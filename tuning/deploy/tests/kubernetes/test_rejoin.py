@@ -48,9 +48,9 @@ def trial(release, cache_seconds, first, second):
         pause = clients.longest_pause()
         print(f"DNS cache of {cache_seconds} s: rejoined in {rejoins[0]:.1f} and {rejoins[1]:.1f} s, grants at most {pause:.1f} s apart, "
               f"{len(clients.failures)} locks lost", flush=True)
-        assert max(rejoins) <= cache_seconds + REJOIN_SECONDS_MAX
         # A cached address can outlast a session.
         assert cache_seconds or not clients.failures, clients.failures
+        return max(rejoins)
 
 
 def main():
@@ -58,10 +58,11 @@ def main():
     with Release("rejoin") as release:
         release.create(dnsCacheSeconds=0)
         pods = pods_of("a")
+        slowest = {}
         for cache_seconds in [0, 30]:
             set_dns_cache(cache_seconds)
-            for index, pod in enumerate(pods):
-                trial(release, cache_seconds, pod, pods[index - 1])
+            slowest[cache_seconds] = max(trial(release, cache_seconds, pod, pods[index - 1]) for index, pod in enumerate(pods))
+        assert all(seconds <= cache_seconds + REJOIN_SECONDS_MAX for cache_seconds, seconds in slowest.items()), slowest
 
 
 if __name__ == "__main__":
