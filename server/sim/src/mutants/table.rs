@@ -75,9 +75,9 @@ pub const TABLE: &[Case] = &[
     product(
         Mutant::AcknowledgementSurvivesTruncation,
         Trial::Scenario(scenarios::crash_after_truncation),
-        100,
+        500,
     )
-    .with_first_seed(95),
+    .with_first_seed(103),
     product(Mutant::WipedNodeVotes, Trial::Random, 300).with_first_seed(12),
     product(Mutant::AcknowledgeExpiring, Trial::Plan(plans::slow_expiries), 300).with_first_seed(7),
     product(Mutant::AcknowledgeSilent, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
