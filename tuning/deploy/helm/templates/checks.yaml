@@ -2,6 +2,7 @@
 An upgrade can cost a quorum in two ways, and then runs `lockstep health` first:
 - It removes a member. The check cannot reach the departing nodes, so it passes only if no cell lists them.
 - It restarts a node while another is down. A StatefulSet updates in descending order, and ignores the lower pods' readiness.
+  An unready node may be serving, so any running one counts.
 */}}
 {{- $pods := include "lockstep.pods" . | fromJsonArray }}
 {{- $departing := list }}
@@ -10,23 +11,31 @@ An upgrade can cost a quorum in two ways, and then runs `lockstep health` first:
 {{- end }}
 
 {{- $ready := include "lockstep.readyPods" . | fromJsonArray }}
+{{- $running := list }}
+{{- range include "lockstep.existing" (dict "root" . "kind" "Pod") | fromJsonArray }}
+  {{- if and (eq .status.phase "Running") (has .metadata.name $pods) }}{{ $running = append $running .metadata.name }}{{ end }}
+{{- end }}
+
 {{- $endpoints := list }}
 {{- $isRestartUnsafe := false }}
 {{- range include "lockstep.groups" . | fromJsonArray }}
   {{- $isLowerPodDown := false }}
   {{- range .pods }}
+    {{- if and $isLowerPodDown (has . $running) }}{{ $isRestartUnsafe = true }}{{ end }}
     {{- if has . $ready }}
       {{- $endpoints = append $endpoints . }}
-      {{- $isRestartUnsafe = or $isRestartUnsafe $isLowerPodDown }}
     {{- else }}
       {{- $isLowerPodDown = true }}
     {{- end }}
   {{- end }}
 {{- end }}
 
-{{- if or $departing $isRestartUnsafe }}
-{{- $addresses := include "lockstep.addresses" (dict "root" . "pods" ($endpoints | default $pods)) }}
-{{ include "lockstep.check" (dict "root" . "hook" "pre-upgrade" "suffix" "upgrade-check" "args" (list "health") "hidden" $departing "endpoints" $addresses) }}
+{{- if and $departing $ready (not $endpoints) }}
+  {{- fail "this upgrade would remove every ready node; move the cells first, and wait until their new pods are ready" }}
+{{- else if or $departing $isRestartUnsafe }}
+{{- $addresses := include "lockstep.addresses" (dict "root" . "pods" (coalesce $endpoints $running $pods)) }}
+{{- $suffix := ternary "upgrade-check" "check-without-removed-nodes" (empty $departing) }}
+{{ include "lockstep.check" (dict "root" . "hook" "pre-upgrade" "suffix" $suffix "args" (list "health") "hidden" $departing "endpoints" $addresses) }}
 ---
 {{- end }}
 

@@ -3,7 +3,7 @@
 import json
 
 from cluster import set_dns_cache
-from release import NODES, Release, await_running, groups, lockstep, pod_ids, pods_of
+from release import CHART, NODES, Release, await_running, groups, lockstep, pod_ids, pods_of
 from shell import run, wait
 
 
@@ -13,8 +13,9 @@ def revision():
 
 def refuse_upgrade(release, finding, **changes):
     before = pod_ids()
-    assert "lockstep-upgrade-check" in release.helm("upgrade", 1, **changes)
-    log = run("kubectl logs lockstep-upgrade-check")
+    check = "lockstep-check-without-removed-nodes" if "groups" in changes else "lockstep-upgrade-check"
+    assert check in release.helm("upgrade", 1, **changes)
+    log = run(f"kubectl logs {check}")
     assert finding in log, log
     assert pod_ids() == before
     print(f"ok: an upgrade to {changes} is refused", flush=True)
@@ -42,6 +43,16 @@ def resize(release):
     lockstep("lockstep-a-0", "members remove lockstep-a-3")
     release.helm("upgrade", groups=groups("a"))
     run("kubectl delete pvc data-lockstep-a-3")
+
+
+def recover_from_automatic_rollback(release):
+    names = "--set 'groups[0].name=a,groups[1].name=x'"
+    run(f"helm upgrade lockstep {CHART} -f lockstep.yaml {names} --rollback-on-failure --timeout 15s", 1)
+    run(f"helm rollback lockstep {revision() - 1}")
+    assert "every ready node" in release.helm("upgrade", 1, groups=groups("x"))
+    release.helm("upgrade")
+    release.follow("removed=", GROUP="x", POD="lockstep-a-0")
+    print("ok: a refused automatic rollback can be undone", flush=True)
 
 
 def keep_groups_with_cells(release):
@@ -90,7 +101,9 @@ def lose_everything(release):
     assert "initialGroup must be" in release.helm("install", 1)
     release.helm("install", groups=groups("a"))
     await_running(*pods_of("a"))
-    release.helm("upgrade")
+    # No pod is ready, as just after a restart, when they would be serving.
+    refuse_upgrade(release, "waiting for init")
+    run(f"helm upgrade lockstep {CHART} -f lockstep.yaml --no-hooks")
     run("helm rollback lockstep 1")
     run("helm test lockstep", 1)
     wait("no install, upgrade or rollback creates a cluster", lambda: "waiting for init" in lockstep("lockstep-a-0", "health", 2))
@@ -102,6 +115,7 @@ def main():
         release.create(insecure=True, tls={}, admins=[], backup={}, dnsCacheSeconds=0)
         run("""curl -sS --fail-with-body lockstep-proxy.guards.svc:7410/v1/get-lock --json '{"name": "/ls/demo/job"}'""")
         resize(release)
+        recover_from_automatic_rollback(release)
         release.add_group("b", "4-7")
         keep_groups_with_cells(release)
         keep_quorum_of_degraded_group(release)

@@ -23,6 +23,7 @@ def roll(release, clients):
 def grow_and_merge(release, clients):
     before = pod_ids()
     release.add_group("b", "4-7")
+    release.follow("kubectl exec lockstep-a-0 -- lockstep snapshot save")
     clients.check("the cluster grows")
     release.add_group("c", "0-7")
     assert before < pod_ids(), "adding a group restarted a pod"
