@@ -178,7 +178,7 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
         None if own.node == NodeId(0) => {
             "the data directory is empty, and this node is not in `cluster.members`; \
              waiting for a running cluster to add it. If it is an initial member, pass its --name. If it has lost its \
-             data, `lockstep health` prints the command that replaces it"
+             data, see `lockstep members replace --help`"
                 .to_owned()
         }
         None => match backups {
