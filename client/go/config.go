@@ -26,7 +26,7 @@ type Config struct {
 	// CallTimeout is how long a call that does not wait for a lock retries during an outage, unless its context ends
 	// first. It applies to [Try], reads, [Lock.SetValue], and renewing or resuming a lease. The default is 10 s.
 	CallTimeout time.Duration
-	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST:PID.
+	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST/PID.
 	ClientID string
 	// Logger receives warnings about lost locks, and at most one about retries every 10 s. The default is
 	// [slog.Default].
@@ -69,7 +69,7 @@ func (c Config) withDefaults() Config {
 		c.TokenFile = getenv("LOCKSTEP_TOKEN_FILE")
 	}
 	host, _ := os.Hostname()
-	c.ClientID = cmp.Or(c.ClientID, fmt.Sprintf("%.100s:%d", host, os.Getpid()))
+	c.ClientID = cmp.Or(c.ClientID, fmt.Sprintf("%.100s/%d", host, os.Getpid()))
 	c.TTL = cmp.Or(c.TTL, 10*time.Second)
 	c.CallTimeout = cmp.Or(c.CallTimeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.Default())

@@ -51,6 +51,9 @@ export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
 
 export function encodeValue(value: string): string {
   checkText("value", value, 1_024);
+  if (/\p{Cs}/u.test(value)) {
+    throw invalid("value", "a string without lone surrogates", value);
+  }
   return value && Buffer.from(value).toString("base64");
 }
 

@@ -240,6 +240,7 @@ test("an invalid argument states the valid choices", async (t) => {
     [() => client.acquireLease(name, { ttlMs: 30 }), /1000 to 86400000/],
     [() => client.resumeLease(name, "short"), /16 to 128 bytes/],
     [() => client.acquire("/ls/test/\ud800"), /\/ls\/NAMESPACE\/PATH/],
+    [() => client.acquire("/ls/test/a", { value: "\ud800" }), /surrogates/],
     [() => escapeSegment("\ud800"), /surrogates/],
     [() => client.acquireAll([]), /at least one/],
     [() => client.acquireAll(name), /an array/],

@@ -34,6 +34,7 @@ final class Arguments {
     }
 
     static String value(String value) {
+        require(UTF_8.newEncoder().canEncode(value), "a value must not have an unpaired surrogate");
         return text("a value", value, 0, 1_024);
     }
 

@@ -343,7 +343,7 @@ public final class LockstepClient implements AutoCloseable {
         private SSLContext sslContext;
         private Path tokenFile;
         private String token;
-        private String clientId = hostName() + ":" + ProcessHandle.current().pid();
+        private String clientId = hostName() + "/" + ProcessHandle.current().pid();
         private Duration ttl = Duration.ofSeconds(10);
         private Duration callTimeout = Duration.ofSeconds(10);
         private Listener listener = new Listener() {};

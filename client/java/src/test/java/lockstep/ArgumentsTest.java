@@ -30,6 +30,7 @@ class ArgumentsTest {
             rejects("/ls/<namespace>", () -> client.watchPrefix("/ls/shop/"));
             rejects("at least one", () -> client.locks(List.of()));
             rejects("/ls/<namespace>/<segment>", () -> client.locks(List.of("/ls/a/b", "job")));
+            rejects("surrogate", () -> Arguments.value("\ud800"));
             rejects("surrogate", () -> LockstepClient.escapeSegment("\ud800"));
             rejects("1 to 65535", () -> client.semaphore("/ls/a/b", 0));
             rejects("1024 bytes", () -> lock.withValue("x".repeat(1_025)));
