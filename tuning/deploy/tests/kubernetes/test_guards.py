@@ -60,7 +60,7 @@ def keep_groups_with_cells(release):
     before = pod_ids()
     refuse_upgrade(release, "group down", groups=groups("a"))
     refuse_upgrade(release, "group down", groups=groups("b"))
-    for target in [revision(), 1]:
+    for target in [revision(), deployed - 1]:
         assert "rollback-keeps-groups" in run(f"helm rollback lockstep {target}", 1)
     run(f"helm rollback lockstep {deployed}")
     for change in [{"initialGroup": "b"}, {"cells": 4}, {"clusterDomain": "other"}]:
