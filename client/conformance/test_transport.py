@@ -38,6 +38,19 @@ def test_burst_is_paced_and_delays_no_keep_alive_or_release(cluster, start, name
         cluster.await_waiters(name, 200)
 
 
+@only("go", "node", "java")
+def test_waiters_for_one_lock_do_not_delay_another(cluster, start, name):
+    cluster.block(name)
+    with Relay(cluster) as relay:
+        worker = start(PROXY=relay.address)
+        worker.acquire("first", f"{name}-first")
+        relay.delay = 0.5
+        for i in range(300):
+            worker.send(f"acquire waiter{i} {name} exclusive forever")
+        time.sleep(2)
+        worker.acquire("free", f"{name}-free", wait="try")
+
+
 @only(*HTTP)
 def test_handshake_outlasts_the_call_that_started_it(cluster, start, name):
     with Relay(cluster) as relay:

@@ -172,7 +172,8 @@ final class Call implements AutoCloseable {
         // A queue that moves is no reason to leave this proxy.
         Supplier<Deadline> due = () -> attemptStart.max(proxy.pool.lastProgress()).plus(timeout());
         Supplier<Deadline> until = () -> isWanted() ? due.get().min(pause) : Deadline.now();
-        Connection connection = proxy.pool.take(method.priority, until);
+        String name = body.has("name") ? body.get("name").getAsString() : "";
+        Connection connection = proxy.pool.take(method.priority, name, until);
         if (connection == null) {
             if (due.get().hasPassed()) {
                 throw new IOException("no connection yet");

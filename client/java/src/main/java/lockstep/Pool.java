@@ -9,8 +9,10 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.Deque;
+import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
+import java.util.Map;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
@@ -26,7 +28,7 @@ import javax.net.ssl.SSLSocketFactory;
  *
  * <p>A dial belongs to the pool, so no call's timeout discards a handshake. Only a few run at once, and the most urgent
  * waiter gets the next connection, whether new or returned. Ordinary calls, which can occupy a connection for a long
- * time, never take the last idle one.
+ * time, never take the last idle one. Lock names take turns, so that the waiters for one lock do not delay another.
  */
 final class Pool {
     /** In order of urgency. */
@@ -42,7 +44,7 @@ final class Pool {
     /** Limits the handshakes that error replies cause while every address gives them. */
     private static final Duration AVOID_INTERVAL = Duration.ofSeconds(1);
 
-    private record Waiter(Priority priority, long arrival, CompletableFuture<Connection> result) {}
+    private record Waiter(Priority priority, String name, long round, long arrival, CompletableFuture<Connection> result) {}
 
     private final String host;
     private final int port;
@@ -51,8 +53,11 @@ final class Pool {
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
-    private final TreeSet<Waiter> waiters =
-        new TreeSet<>(Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::arrival));
+    private final TreeSet<Waiter> waiters = new TreeSet<>(
+        Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::round).thenComparingLong(Waiter::arrival));
+    /** The round of each name's last ordinary waiter. A name gets one connection per round. */
+    private final Map<String, Long> lastRounds = new HashMap<>();
+    private long currentRound;
     /** The newest is last. */
     private final Deque<Connection> dialing = new ArrayDeque<>();
     private final Set<Connection> busy = new HashSet<>();
@@ -77,9 +82,10 @@ final class Pool {
     }
 
     /** Waits for a connection, or returns null at a deadline, which may move. Throws the error of a failed dial. */
-    Connection take(Priority priority, Supplier<Deadline> until) throws IOException, InterruptedException {
+    Connection take(Priority priority, String name, Supplier<Deadline> until)
+            throws IOException, InterruptedException {
         while (true) {
-            Connection connection = await(priority, until);
+            Connection connection = await(priority, name, until);
             try {
                 if (connection == null || connection.isUsable()) {
                     return connection;
@@ -151,8 +157,9 @@ final class Pool {
         });
     }
 
-    private Connection await(Priority priority, Supplier<Deadline> until) throws IOException, InterruptedException {
-        Waiter waiter = mutex.get(() -> enqueue(priority));
+    private Connection await(Priority priority, String name, Supplier<Deadline> until)
+            throws IOException, InterruptedException {
+        Waiter waiter = mutex.get(() -> enqueue(priority, name));
         Connection connection = null;
         try {
             do {
@@ -168,14 +175,24 @@ final class Pool {
             throw (IOException) error.getCause();
         } finally {
             if (connection == null) {
-                mutex.run(() -> waiters.remove(waiter));
+                mutex.run(() -> dequeue(waiter));
                 waiter.result().thenAccept(this::put);
             }
         }
     }
 
-    private Waiter enqueue(Priority priority) {
-        var waiter = new Waiter(priority, arrivals++, new CompletableFuture<>());
+    private void dequeue(Waiter waiter) {
+        waiters.remove(waiter);
+        lastRounds.remove(waiter.name(), waiter.round());
+    }
+
+    private Waiter enqueue(Priority priority, String name) {
+        long round = 0;
+        if (priority == Priority.ORDINARY) {
+            round = lastRounds.getOrDefault(name, currentRound) + 1;
+            lastRounds.put(name, round);
+        }
+        var waiter = new Waiter(priority, name, round, arrivals++, new CompletableFuture<>());
         waiters.add(waiter);
         dispatch();
         return waiter;
@@ -187,7 +204,9 @@ final class Pool {
             failWaiters(new IOException("the client is closed"));
         }
         while (!waiters.isEmpty() && idle.size() > reserve(waiters.first())) {
-            Waiter waiter = waiters.pollFirst();
+            Waiter waiter = waiters.first();
+            dequeue(waiter);
+            currentRound = Math.max(currentRound, waiter.round());
             // Using the newest lets a surplus expire. Renewals use the one before it, which keeps the reserve open.
             int depth = waiter.priority() == Priority.RENEWAL ? 2 : 1;
             Connection connection = idle.remove(Math.max(0, idle.size() - depth));

@@ -94,7 +94,7 @@ final class Proxy {
     /** Asks for a response that does not depend on the cluster. */
     private boolean responds() throws IOException, InterruptedException {
         Deadline limit = Deadline.after(PROBE_TIMEOUT);
-        Connection connection = pool.take(Pool.Priority.CONTROL, () -> limit);
+        Connection connection = pool.take(Pool.Priority.CONTROL, "", () -> limit);
         if (connection == null) {
             return false;
         }
