@@ -38,7 +38,11 @@ final class Acquisition {
     }
 
     Optional<Hold> hold() throws InterruptedException {
-        return run(this::attemptHold);
+        return run(() -> attemptHold(client.claim(request.name()), Outage.unlimited()));
+    }
+
+    Optional<Hold> holdIn(Session session, Outage outage) throws InterruptedException {
+        return run(() -> attemptHold(session.claimAsOwner(request.name()), outage));
     }
 
     Optional<Lease> lease(Duration ttl) throws InterruptedException {
@@ -94,11 +98,10 @@ final class Acquisition {
         }
     }
 
-    private Hold attemptHold() throws InterruptedException {
-        Session.Claim claim = client.claim(request.name().split("/")[2]);
+    private Hold attemptHold(Session.Claim claim, Outage outage) throws InterruptedException {
         Session session = claim.session();
         try {
-            Reply grant = poll(session.acquire(claim, limit));
+            Reply grant = poll(session.acquire(claim, limit).reportingTo(outage));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!session.onError(error)) {

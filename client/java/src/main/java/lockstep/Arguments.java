@@ -27,6 +27,15 @@ final class Arguments {
         return name;
     }
 
+    static String groupName(String name) {
+        return text("the name of a group of partitions", name(name), 0, 512 - PartitionRequest.SLOTS.length());
+    }
+
+    static int partitionCount(int count) {
+        require(1 <= count && count <= 1_000, "the partition count must be from 1 to 1000, got " + count);
+        return count;
+    }
+
     static String prefix(String path) {
         require(PREFIX.matcher(text("a prefix", path, 0, 512)).matches(), "a prefix must be /ls/<namespace> or a path "
             + "below it, without empty segments or control characters, got \"" + path + "\"");

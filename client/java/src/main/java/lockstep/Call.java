@@ -37,6 +37,7 @@ final class Call implements AutoCloseable {
     private final BooleanSupplier isObsolete;
     private Deadline waitUntil;
     private boolean isPersistent;
+    private Outage outage = Outage.unlimited();
 
     private int proxyIndex;
     private int failures;
@@ -76,6 +77,12 @@ final class Call implements AutoCloseable {
     /** Also retries rejected credentials, which may be in rotation. For calls whose failure costs or orphans a lock. */
     Call persistent() {
         isPersistent = true;
+        return this;
+    }
+
+    /** Reports each answer, and each failure that is retried. */
+    Call reportingTo(Outage observer) {
+        outage = observer;
         return this;
     }
 
@@ -157,6 +164,7 @@ final class Call implements AutoCloseable {
             }
             timeouts = 0;
             rejections = 0;
+            outage.end();
             transport.onSuccess(proxyIndex);
             return reply;
         } catch (IOException error) {
@@ -240,6 +248,11 @@ final class Call implements AutoCloseable {
     }
 
     private void onConnectionFailure(Proxy proxy, IOException error) {
+        // A refusal is prompt, so a long poll that broke later, but was not yet overdue, had been accepted.
+        boolean wasWaiting = read != null && read.isLongPoll() && read.started().plus(timeout()).hasPassed();
+        if (wasWaiting && !(error instanceof SocketTimeoutException)) {
+            outage.end();
+        }
         if (exchange != null) {
             mayHaveExecuted = true;
             exchange.fail();
@@ -264,6 +277,7 @@ final class Call implements AutoCloseable {
 
     private void failOver(LockstepException failure, long delayMs) {
         transport.onRetry(method, failure);
+        outage.onFailure();
         failures++;
         proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         long backoffMs = Math.min(25L * failures, transport.attemptTimeout.toMillis() / 4);

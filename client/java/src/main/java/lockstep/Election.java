@@ -17,7 +17,7 @@ import java.util.function.BooleanSupplier;
  * returns or throws for a reason of its own, the election ends.
  */
 public final class Election implements AutoCloseable {
-    private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(20);
+    static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(20);
     private static final long REJOIN_DELAY_MS = 100;
 
     /** The work of a leader. */

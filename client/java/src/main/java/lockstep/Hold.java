@@ -205,10 +205,9 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     }
 
     final void close(Deadline handOver) {
-        if (!mutex.get(this::markClosed)) {
+        if (!closeLocally()) {
             return;
         }
-        reportEnd();
         if (isLost()) {
             if (!isInLockDelay()) {
                 release(Deadline.now());
@@ -220,6 +219,15 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
             reportEnd();
         }
         throw endedError();
+    }
+
+    /** Ends the hold without telling the cluster. Returns false if it was closed before. */
+    final boolean closeLocally() {
+        boolean wasOpen = mutex.get(this::markClosed);
+        if (wasOpen) {
+            reportEnd();
+        }
+        return wasOpen;
     }
 
     /** Whether the hold has not ended. It may be in doubt. */

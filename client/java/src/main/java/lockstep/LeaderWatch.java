@@ -9,6 +9,7 @@ import java.util.Optional;
  * during an outage. The leader that it reported last may thus be out of date: only fences protect a resource.
  */
 public final class LeaderWatch implements AutoCloseable {
+    private final String name;
     private final Watch watch;
 
     // Guarded by this mutex.
@@ -17,8 +18,9 @@ public final class LeaderWatch implements AutoCloseable {
     private final Map<String, Holder> holders = new LinkedHashMap<>();
     private Optional<Holder> reported;
 
-    LeaderWatch(Watch watch) {
-        this.watch = watch;
+    LeaderWatch(LockstepClient client, String name) {
+        this.name = name;
+        this.watch = client.watch(name);
     }
 
     /**
@@ -34,7 +36,7 @@ public final class LeaderWatch implements AutoCloseable {
         try {
             Optional<Holder> leader;
             do {
-                apply(watch.next());
+                watch.next().applyTo(holders, name);
                 leader = holders.values().stream().findFirst();
             } while (leader.equals(reported));
             reported = leader;
@@ -48,15 +50,5 @@ public final class LeaderWatch implements AutoCloseable {
     @Override
     public void close() {
         watch.close();
-    }
-
-    private void apply(Batch batch) {
-        if (batch.isInitialState()) {
-            holders.clear();
-        }
-        for (Change change : batch.changes()) {
-            change.held().ifPresentOrElse(
-                holder -> holders.put(change.holdId(), holder), () -> holders.remove(change.holdId()));
-        }
     }
 }

@@ -147,6 +147,11 @@ public final class LockRequest {
         return client.start(new Election(client, this, work));
     }
 
+    /** Like {@link #acquire()}, but in a private session. Throws {@link LockLostException} if that ends. */
+    Hold acquireIn(Session session, Outage outage) throws InterruptedException {
+        return start(Deadline.FOREVER).holdIn(session, outage).orElseThrow();
+    }
+
     String name() {
         return name;
     }

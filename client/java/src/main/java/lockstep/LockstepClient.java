@@ -18,6 +18,7 @@ import java.util.Objects;
 import java.util.Set;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
+import java.util.zip.CRC32;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -45,6 +46,7 @@ public final class LockstepClient implements AutoCloseable {
     /** By namespace, oldest first. */
     private final Map<String, List<Session>> sessions = new HashMap<>();
     private final Set<Election> elections = new HashSet<>();
+    private final Set<PartitionWorker> workers = new HashSet<>();
     private volatile boolean isClosed;
 
     private LockstepClient(Builder settings, List<Proxy> proxies, Supplier<String> token) {
@@ -105,6 +107,21 @@ public final class LockstepClient implements AutoCloseable {
             }
         }
         return text.isEmpty() ? "%" : escaped.toString();
+    }
+
+    /**
+     * Maps a key to its partition, as every Lockstep library does.
+     *
+     * @param key for example, a customer's id
+     * @param count the number of partitions, from 1 to 1,000
+     * @return {@code crc32(key) % count}, for the key's UTF-8 bytes
+     * @throws IllegalArgumentException if the count is invalid, or the key has an unpaired surrogate
+     */
+    public static int partitionOf(String key, int count) {
+        Arguments.require(UTF_8.newEncoder().canEncode(key), "a key must not have an unpaired surrogate");
+        var crc = new CRC32();
+        crc.update(key.getBytes(UTF_8));
+        return (int) (crc.getValue() % Arguments.partitionCount(count));
     }
 
     /**
@@ -255,19 +272,45 @@ public final class LockstepClient implements AutoCloseable {
      * @return a watch, which connects at its first {@link LeaderWatch#next()}
      */
     public LeaderWatch observe(String name) {
-        return new LeaderWatch(watch(name));
+        return new LeaderWatch(this, name);
     }
 
     /**
-     * Closes the elections, ends all waits, and releases all locks except leases. Work that still uses a lock sees a
-     * loss. Waits up to 2 s for the cluster; after that, the locks expire with their TTL. No connection stays open.
+     * Describes a worker in a group that divides partitions evenly among its live workers.
+     *
+     * @param name the group: a lock name of up to 501 bytes. It uses {@code name/members} and {@code name/partitions}
+     * @param count the number of partitions, from 1 to 1,000
+     * @return a request, which acquires nothing yet
+     * @throws IllegalArgumentException if the name or count is invalid
+     */
+    public PartitionRequest partitions(String name, int count) {
+        return new PartitionRequest(this, name, count, "");
+    }
+
+    /**
+     * Follows the owners of a group's partitions without joining it.
+     *
+     * @param name the group
+     * @return a watch, which connects at its first {@link PartitionWatch#next()}
+     */
+    public PartitionWatch observePartitions(String name) {
+        return new PartitionWatch(this, name);
+    }
+
+    /**
+     * Closes the elections and partition workers, ends all waits, and releases all locks except leases. Work that still
+     * uses a lock sees a loss. Waits up to 2 s for the cluster; after that, the locks expire with their TTL.
+     * No connection stays open.
      */
     @Override
     public void close() {
         List<Election> running = mutex.get(() -> List.copyOf(elections));
-        // A leader keeps its lock and the use of this client until its work has stopped.
+        List<PartitionWorker> joined = mutex.get(() -> List.copyOf(workers));
+        // A leader or worker keeps its locks and the use of this client until its work has stopped.
         running.forEach(Election::stop);
+        joined.forEach(PartitionWorker::stop);
         running.forEach(Election::close);
+        joined.forEach(PartitionWorker::close);
         List<Session> open = mutex.get(() -> {
             isClosed = true;
             return sessions.values().stream().flatMap(List::stream).toList();
@@ -293,7 +336,8 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /** Starts an acquire in the oldest session that has room, so that the others become idle after a peak. */
-    Session.Claim claim(String namespace) {
+    Session.Claim claim(String name) {
+        String namespace = namespaceOf(name);
         return mutex.get(() -> {
             checkOpen();
             List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
@@ -303,11 +347,23 @@ public final class LockstepClient implements AutoCloseable {
                     return claim;
                 }
             }
-            var session = new Session(this, namespace);
+            var session = new Session(this, namespace, false);
             Session.Claim claim = session.claim();
             Background.POOL.execute(session);
             candidates.add(session);
             return claim;
+        });
+    }
+
+    /** Opens a session in a name's namespace that no other acquire uses. */
+    Session openPrivateSession(String name) {
+        String namespace = namespaceOf(name);
+        return mutex.get(() -> {
+            checkOpen();
+            var session = new Session(this, namespace, true);
+            Background.POOL.execute(session);
+            sessions.computeIfAbsent(namespace, absent -> new ArrayList<>()).add(session);
+            return session;
         });
     }
 
@@ -332,6 +388,23 @@ public final class LockstepClient implements AutoCloseable {
 
     void onElectionEnd(Election election) {
         mutex.run(() -> elections.remove(election));
+    }
+
+    PartitionWorker start(PartitionWorker worker) {
+        mutex.run(() -> {
+            checkOpen();
+            worker.start();
+            workers.add(worker);
+        });
+        return worker;
+    }
+
+    void onWorkerEnd(PartitionWorker worker) {
+        mutex.run(() -> workers.remove(worker));
+    }
+
+    private static String namespaceOf(String name) {
+        return name.split("/")[2];
     }
 
     /** The settings of a client. Each replaces the default from the environment. */

@@ -29,6 +29,8 @@ final class Session implements Runnable {
 
     final LockstepClient client;
     private final String namespace;
+    /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
+    private final boolean isPrivate;
     /** The acquires, holds, and unconfirmed releases and cancels. */
     private final AtomicInteger claims = new AtomicInteger();
     private volatile String publicId;
@@ -47,9 +49,10 @@ final class Session implements Runnable {
     private boolean hasEnded;
     private LockstepException openFailure;
 
-    Session(LockstepClient client, String namespace) {
+    Session(LockstepClient client, String namespace, boolean isPrivate) {
         this.client = client;
         this.namespace = namespace;
+        this.isPrivate = isPrivate;
     }
 
     String publicId() {
@@ -67,16 +70,25 @@ final class Session implements Runnable {
         });
     }
 
-    /** Starts an acquire, or returns null if the session is full or over. Pass the result to {@link #forget}. */
+    /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
     Claim claim() {
+        return mutex.get(() -> isPrivate || isOver() || claims.get() >= CLAIMS_MAX ? null : nextClaim());
+    }
+
+    /** Like {@link #claim}, for the owner of a private session. Throws if the session is over. */
+    Claim claimAsOwner(String name) {
         return mutex.get(() -> {
-            if (isOver() || claims.get() >= CLAIMS_MAX) {
-                return null;
+            if (isOver()) {
+                throw openFailure == null ? new LockLostException(name, "its session ended") : openFailure;
             }
-            claims.incrementAndGet();
-            pendingIds.add(++lastId);
-            return new Claim(this, lastId, changes);
+            return nextClaim();
         });
+    }
+
+    private Claim nextClaim() {
+        claims.incrementAndGet();
+        pendingIds.add(++lastId);
+        return new Claim(this, lastId, changes);
     }
 
     /** Waits until the session is open and not in doubt, and returns the call that acquires a lock. */
@@ -257,7 +269,7 @@ final class Session implements Runnable {
             if (hold.checkedChanges == counter) {
                 hold.extend(renewal);
             }
-            if (hold.isLost() && !hold.isInLockDelay()) {
+            if (!isPrivate && hold.isLost() && !hold.isInLockDelay()) {
                 hold.release(Deadline.now());
             }
         }
@@ -279,7 +291,9 @@ final class Session implements Runnable {
             hold.checkedChanges = counter;
             if (!isRequestedById.containsKey(hold.id)) {
                 hold.lose(SessionHold.ENDED);
-                hold.release(Deadline.now());
+                if (!isPrivate) {
+                    hold.release(Deadline.now());
+                }
             } else if (isRequestedById.get(hold.id)) {
                 hold.onReleaseRequest();
             }

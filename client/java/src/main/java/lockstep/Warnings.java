@@ -14,7 +14,12 @@ final class Warnings {
     }
 
     void log(String message) {
-        Background.LOG.log(takeTurn() ? Level.WARNING : Level.DEBUG, message);
+        log(message, null);
+    }
+
+    /** {@code cause} may be null. */
+    void log(String message, Throwable cause) {
+        Background.LOG.log(takeTurn() ? Level.WARNING : Level.DEBUG, message, cause);
     }
 
     private boolean takeTurn() {

@@ -13,6 +13,7 @@ public final class Watch implements AutoCloseable {
     private final Mutex reader = new Mutex();
     /** Guarded by {@link #reader}. */
     private final Call call;
+    private volatile boolean usesCursor = true;
     private volatile boolean isClosed;
 
     Watch(LockstepClient client, String name, boolean isPrefix) {
@@ -52,6 +53,13 @@ public final class Watch implements AutoCloseable {
         reader.run(call::close);
     }
 
+    /** Also starts over after each failure, because an idle watch that resumes shows no sign of life for 5 s. */
+    Watch reportingTo(Outage outage) {
+        usesCursor = false;
+        reader.run(() -> call.reportingTo(outage));
+        return this;
+    }
+
     /** A part of a batch is discarded if its stream fails, because the next stream starts from the cursor. */
     private Batch readBatch() throws InterruptedException {
         List<Change> changes = new ArrayList<>();
@@ -64,7 +72,7 @@ public final class Watch implements AutoCloseable {
             }
             part.objects("changes").forEach(change -> changes.add(Change.parse(change)));
             if (!part.text("cursor").isEmpty()) {
-                call.with("cursor", part.text("cursor"));
+                call.with("cursor", usesCursor ? part.text("cursor") : "");
                 return new Batch(part.flag("resync"), List.copyOf(changes));
             }
         }

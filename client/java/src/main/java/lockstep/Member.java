@@ -1,0 +1,47 @@
+package lockstep;
+
+import java.util.Collection;
+import java.util.Comparator;
+import java.util.List;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
+
+/** A worker, as its hold of {@code NAME/members} describes it. Every library must apply the same rules. */
+record Member(String session, int count, boolean isLeaving) {
+    private static final Pattern COUNT = Pattern.compile("count=([1-9][0-9]{0,2}|1000)");
+    /** A session has the form {@code CELL:ID}, and the holders of a lock share their cell. */
+    private static final Comparator<Holder> ORDER = Comparator.comparingLong(Holder::token)
+        .thenComparingLong(holder -> Long.parseLong(holder.session().split(":")[1]))
+        .thenComparingLong(Holder::requestId);
+
+    /** Returns the holders that are workers, earliest first. */
+    static List<Member> list(Collection<Holder> holders) {
+        return holders.stream().sorted(ORDER).flatMap(Member::parse).toList();
+    }
+
+    /** Returns the number of partitions that a session's worker should own. It is 0 unless the worker is active. */
+    static int quota(List<Member> members, String session) {
+        int count = groupCount(members);
+        List<String> active = members.stream().takeWhile(member -> member.count == count)
+            .filter(member -> !member.isLeaving).map(Member::session).toList();
+        int rank = active.indexOf(session);
+        if (rank < 0) {
+            return 0;
+        }
+        return count / active.size() + (rank < count % active.size() ? 1 : 0);
+    }
+
+    static int groupCount(List<Member> members) {
+        return members.isEmpty() ? 0 : members.get(0).count;
+    }
+
+    private static Stream<Member> parse(Holder holder) {
+        List<String> words = List.of(holder.value().split(" ", -1));
+        Matcher count = COUNT.matcher(words.get(0));
+        if (!count.matches()) {
+            return Stream.empty();
+        }
+        return Stream.of(new Member(holder.session(), Integer.parseInt(count.group(1)), words.contains("leaving")));
+    }
+}

@@ -1,0 +1,108 @@
+package lockstep;
+
+import java.lang.System.Logger.Level;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+
+/**
+ * Owns a share of a group's partitions, from {@link PartitionRequest#run}. Its thread keeps the JVM running.
+ *
+ * <p>A partition's work is interrupted when the partition must move, when it is lost, and when the worker is closed.
+ * The partition is released only after its work has stopped. A worker that loses its membership joins again.
+ */
+public final class PartitionWorker implements AutoCloseable {
+    /** The work for one partition. */
+    @FunctionalInterface
+    public interface Work {
+        /**
+         * Works until its thread is interrupted. If it returns or throws earlier, it restarts after 50 ms to 5 s.
+         *
+         * @param partition the partition. Send its fence with every write
+         * @throws Exception is logged, and affects no other partition
+         */
+        void run(Partition partition) throws Exception;
+    }
+
+    private final PartitionRequest request;
+    private final Work work;
+    private final Thread thread;
+    private final CompletableFuture<Void> ended = new CompletableFuture<>();
+    private final ThreadLocal<Boolean> isWorkThread = ThreadLocal.withInitial(() -> false);
+    private volatile boolean isClosed;
+
+    PartitionWorker(PartitionRequest request, Work work) {
+        this.request = request;
+        this.work = Objects.requireNonNull(work);
+        this.thread = new Thread(this::run, "lockstep " + request.name);
+        thread.setDaemon(false);
+    }
+
+    /**
+     * Waits until the worker has ended, and all its work has stopped.
+     *
+     * @throws ExecutionException if the cluster rejected the worker permanently, for example with {@code DENIED}
+     * @throws InterruptedException if the calling thread is interrupted. The worker continues
+     */
+    public void await() throws ExecutionException, InterruptedException {
+        ended.get();
+    }
+
+    /**
+     * Leaves the group. Interrupts all work, and waits up to 20 s for it to stop and for the releases. Work that takes
+     * longer keeps its partition until it stops, or until the client is closed. Any thread may call this, including a
+     * shutdown hook. A call from the work itself does not wait.
+     */
+    @Override
+    public void close() {
+        stop();
+        if (!isWorkThread.get() && Thread.currentThread() != thread) {
+            Background.await(ended, Deadline.after(Election.CLOSE_TIMEOUT));
+        }
+    }
+
+    void start() {
+        thread.start();
+    }
+
+    void stop() {
+        isClosed = true;
+        thread.interrupt();
+    }
+
+    private void run() {
+        var backoff = new Backoff();
+        try {
+            while (!isClosed) {
+                var membership = new Membership(request, this::runWork);
+                membership.run();
+                if (isClosed) {
+                    break;
+                } else if (membership.wasStuck()) {
+                    Thread.sleep(request.client.ttl.toMillis());
+                } else {
+                    backoff.sleep();
+                }
+            }
+        } catch (InterruptedException closed) {
+            // The worker was between two memberships.
+        } catch (ExecutionException rejected) {
+            onFailure(rejected.getCause());
+        } catch (RuntimeException | Error failure) {
+            onFailure(failure);
+        } finally {
+            request.client.onWorkerEnd(this);
+            ended.complete(null);
+        }
+    }
+
+    private void runWork(Partition partition) throws Exception {
+        isWorkThread.set(true);
+        work.run(partition);
+    }
+
+    private void onFailure(Throwable failure) {
+        Background.LOG.log(Level.ERROR, "the worker for " + request.name + " failed", failure);
+        ended.completeExceptionally(failure);
+    }
+}
