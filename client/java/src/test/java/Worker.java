@@ -8,11 +8,16 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Semaphore;
 import java.util.function.LongSupplier;
 import java.util.stream.Collectors;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
+import lockstep.Assignment;
 import lockstep.Batch;
 import lockstep.Change;
 import lockstep.Hold;
@@ -27,6 +32,9 @@ import lockstep.LockLostException;
 import lockstep.LockRequest;
 import lockstep.LockstepClient;
 import lockstep.LockstepException;
+import lockstep.Partition;
+import lockstep.PartitionWatch;
+import lockstep.PartitionWorker;
 import lockstep.TokenInfo;
 import lockstep.UnavailableException;
 import lockstep.WallClock;
@@ -83,12 +91,23 @@ public final class Worker {
     /** What the commands {@code fence} and {@code release} do for an id. */
     private record Grant(LongSupplier fence, Runnable release) {}
 
+    /** One run of a partition's work, which fails when {@code failure} gets a permit. */
+    private record Run(Partition partition, Semaphore failure) {}
+
+    /** The state of a {@code partitions} command. */
+    private static final class Group {
+        final CompletableFuture<PartitionWorker> worker = new CompletableFuture<>();
+        final CompletableFuture<Void> unblocked = new CompletableFuture<>();
+        final Map<Integer, Run> latestRuns = new ConcurrentHashMap<>();
+    }
+
     private static final Totals TOTALS = new Totals();
 
     private final PrintStream out = new PrintStream(System.out, true, UTF_8);
     private final Map<String, Thread> acquires = new ConcurrentHashMap<>();
     private final Map<String, Hold> holds = new ConcurrentHashMap<>();
     private final Map<String, Grant> grants = new ConcurrentHashMap<>();
+    private final Map<String, Group> groups = new ConcurrentHashMap<>();
     private final LockstepClient client;
     private volatile boolean isExiting;
 
@@ -106,6 +125,7 @@ public final class Worker {
                 worker.execute(line.split(" "));
             }
             worker.isExiting = true;
+            worker.groups.values().forEach(group -> group.unblocked.complete(null));
         }
     }
 
@@ -116,7 +136,7 @@ public final class Worker {
             case "campaign" ->
                 acquires.put(id, spawn(id, () -> granted(id, client.lock(words[2]).withValue(words[3]).acquire())));
             case "cancel" -> spawn(id, () -> cancel(id));
-            case "fence" -> emit("fence " + id + " " + fence(grants.get(id)));
+            case "fence" -> emit("fence " + id + " " + (grants.containsKey(id) ? fence(grants.get(id).fence()) : "none"));
             case "renew" -> spawn(id, () -> {
                 ((Lease) holds.get(id)).renew(millis(words[2]));
                 emit("renewed " + id);
@@ -150,6 +170,21 @@ public final class Worker {
                 emit("stepped " + id);
             }
             case "observe" -> spawn(id, () -> observe(id, words[2]));
+            case "partitions" -> {
+                groups.put(id, new Group());
+                spawn(id, () -> partitions(id, words[2], Integer.parseInt(words[3]), words[4], words[5]));
+            }
+            case "leave" -> spawn(id, () -> groups.get(id).worker.join().close());
+            case "partition-fence" -> {
+                Run run = groups.get(id).latestRuns.get(Integer.valueOf(words[2]));
+                String fence = run == null ? "none" : fence(run.partition()::fence);
+                emit("partition-fence " + id + " " + words[2] + " " + fence);
+            }
+            case "fail" -> groups.get(id).latestRuns.get(Integer.valueOf(words[2])).failure().release();
+            case "unblock" -> groups.get(id).unblocked.complete(null);
+            case "owners" -> spawn(id, () -> owners(id, words[2], words[3]));
+            case "partition-of" -> spawn(id,
+                () -> emit("partition " + id + " " + LockstepClient.partitionOf(words[2], Integer.parseInt(words[3]))));
             default -> emit("error " + id + " unknown command " + words[0]);
         }
     }
@@ -241,6 +276,52 @@ public final class Worker {
         }
     }
 
+    private void partitions(String id, String name, int count, String address, String style)
+            throws InterruptedException {
+        Group group = groups.get(id);
+        if (style.equals("prompt")) {
+            group.unblocked.complete(null);
+        }
+        PartitionWorker worker = client.partitions(name, count).withAddress(address).run(owned -> work(id, group, owned));
+        group.worker.complete(worker);
+        try {
+            worker.await();
+            emit("left " + id);
+        } catch (ExecutionException failure) {
+            emit("error " + id + " " + failure.getCause().getMessage());
+        }
+    }
+
+    private void work(String id, Group group, Partition partition) throws IOException {
+        var run = new Run(partition, new Semaphore(0));
+        group.latestRuns.put(partition.index(), run);
+        String fence = fence(partition::fence);
+        if (fence.equals("none")) {
+            return;
+        }
+        emit("started " + id + " " + partition.index() + " " + fence);
+        try {
+            run.failure().acquire();
+            throw new IOException("the test asked for a failure");
+        } catch (InterruptedException cancelled) {
+            group.unblocked.join();
+        } finally {
+            emit("stopped " + id + " " + partition.index());
+        }
+    }
+
+    private void owners(String id, String name, String key) throws InterruptedException {
+        try (PartitionWatch watch = client.observePartitions(name)) {
+            while (true) {
+                Assignment assignment = watch.next();
+                Stream<Optional<Holder>> owners = Stream.concat(
+                    Stream.of(assignment.ownerOf(key)), IntStream.range(0, assignment.count()).mapToObj(assignment::owner));
+                String addresses = join(owners.map(owner -> owner.map(Holder::value).orElse("-")));
+                emit("owners " + id + " " + assignment.count() + " " + addresses);
+            }
+        }
+    }
+
     private static String describe(Holder holder) {
         return holder.fence() + ":" + holder.slot() + ":" + holder.value();
     }
@@ -249,9 +330,9 @@ public final class Worker {
         return words.map(String::valueOf).collect(Collectors.joining(" "));
     }
 
-    private static String fence(Grant grant) {
+    private static String fence(LongSupplier source) {
         try {
-            return grant == null ? "none" : Long.toString(grant.fence().getAsLong());
+            return Long.toString(source.getAsLong());
         } catch (LockLostException | UnavailableException withheld) {
             return "none";
         }
