@@ -48,7 +48,9 @@ class ReadmeTest {
             Path source = directory.resolve(program.group(2) + ".java");
             arguments.add(Files.writeString(source, program.group(1)).toString());
         }
-        assertEquals(List.of("Import", "Transfer", "Scheduler", "Follower", "Deploy", "Secured", "ImportTest"), names);
+        assertEquals(
+            List.of("Import", "Transfer", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured", "ImportTest"),
+            names);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
     }
 
@@ -76,6 +78,21 @@ class ReadmeTest {
             leader.toHandle().destroy();
             leader.waitFor();
             assertTrue(client.lock("/ls/shop/scheduler").tryAcquire().isPresent());
+        }
+    }
+
+    @Test
+    void partitionWorkerIsRoutedToAndLeavesOnSigterm() throws Exception {
+        try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
+            var router = java("Router", server.proxy()).inputReader();
+            assertEquals("no owner", router.readLine());
+            Process worker = java("Orders", server.proxy());
+            assertTrue(worker.inputReader().readLine().matches("partition \\d+ with fence \\d+"));
+            assertTrue(router.lines().anyMatch("10.0.0.5:80"::equals));
+            worker.toHandle().destroy();
+            worker.waitFor();
+            assertEquals(0, client.get("/ls/shop/orders/members").holderCount());
+            assertEquals(0, client.get("/ls/shop/orders/partitions").holderCount());
         }
     }
 
