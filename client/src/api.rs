@@ -15,6 +15,7 @@ pub(crate) mod listener;
 pub(crate) mod lock;
 pub(crate) mod name;
 pub(crate) mod operation;
+pub(crate) mod partition;
 pub(crate) mod route;
 pub mod session;
 pub(crate) mod token;

@@ -16,6 +16,7 @@ mod config;
 mod lease;
 pub mod link;
 mod outcome;
+pub mod partition;
 mod query;
 pub mod retry;
 mod routes;

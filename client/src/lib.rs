@@ -21,6 +21,7 @@
 //! - [`Lock::acquire`] returns a [`LockGuard`].
 //! - [`Lock::lease`] holds a lock for a TTL, without a running process.
 //! - [`Client::observe`] follows the current leader.
+//! - [`Client::partitions`] divides fenced work among a pool of workers.
 //!
 //! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] and the sans-io [`core`]
 //! are the lower layers, and [`runtime`] has the I/O for driving the core.
@@ -60,6 +61,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use crate::core::partition::{Assignment, WorkerInfo, WorkerState};
 pub use crate::core::{
     Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, TokenSource, WaiterInfo,
 };
@@ -70,6 +72,7 @@ pub use api::lease::{Lease, LeaseBuilder, LeaseStatus};
 pub use api::listener::Listener;
 pub use api::lock::Lock;
 pub use api::name::escape_segment;
+pub use api::partition::{Partition, PartitionGuard, PartitionObserver, Partitions, Worker, partition_of};
 pub use api::token::TokenInfo;
 pub use api::watch::{Observer, Watch};
 pub use api::{blocking, session};

@@ -7,6 +7,7 @@ mod hold_options;
 mod lease;
 mod listener;
 mod lock;
+mod partition;
 mod session;
 mod tcp;
 mod watch;

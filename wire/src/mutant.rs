@@ -306,6 +306,14 @@ mutants! {
     RemovalNoticeUnchecked = "removal-notice-unchecked",
     /// A cell accepts a move's step from a group that outlived a restore (`docs/design/groups.md`).
     StepEpochIgnored = "step-epoch-ignored",
+    /// A worker does not wait for a leaving worker with another count (`docs/design/partitions.md`).
+    LeavingWorkerForgotten = "leaving-worker-forgotten",
+    /// The quotas of a group add up to less than its count (`docs/design/partitions.md`).
+    RemainderUnassigned = "remainder-unassigned",
+    /// The newest workers get the larger quotas, which moves too many partitions (`docs/design/partitions.md`).
+    RemainderToNewest = "remainder-to-newest",
+    /// A partition is released while its work is still running (`docs/design/partitions.md`).
+    SlotReleasedBeforeReturn = "slot-released-before-return",
 }
 
 /// Returns whether the mutant is active. Always `false` in this build.

@@ -20,6 +20,7 @@
 //! ```
 
 mod lease;
+mod partition;
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub use self::lease::{Lease, LeaseBuilder};
+pub use self::partition::{PartitionObserver, Partitions};
 use crate::api::election::unless;
 use crate::runtime::host;
 use crate::{

@@ -331,6 +331,10 @@ impl Client {
         self.0.config.call_timeout
     }
 
+    pub(crate) fn ttl(&self) -> Duration {
+        self.0.config.ttl
+    }
+
     pub(crate) fn owners(&self) -> &Owners {
         &self.0.owners
     }

@@ -12,7 +12,7 @@ use crate::core::Time;
 use crate::error::Error;
 
 /// How long work may keep running after it resigns.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Lock {
     /// Runs `work` each time this client acquires the lock, for leader election or an active/standby worker.
@@ -94,6 +94,20 @@ pub(crate) async fn unless<T>(signal: impl Future, future: impl Future<Output = 
     }
 }
 
+/// Awaits `work`, or returns `None` if `lease` is lost or the cleanup after the resignation of `handle` times out.
+pub(crate) async fn with_cleanup<T>(
+    handle: &LockHandle,
+    lease: &LockHandle,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let timeout = async {
+        handle.resigned().await;
+        handle.host().sleep(CLEANUP_TIMEOUT).await;
+        tracing::warn!(lock = lease.names().next(), "work still running after resigning; cancelling it");
+    };
+    unless(timeout, while_held(lease, work)).await.flatten()
+}
+
 /// A candidate in an election. See [`Lock::campaign`].
 #[derive(Debug)]
 #[must_use = "a campaign does nothing until you call `next`"]
@@ -144,16 +158,10 @@ impl Leadership {
         self.finish(result).await
     }
 
-    /// Awaits `work`, or returns `None` if the lock is lost or the cleanup after a resignation times out. The
-    /// lock stays held during the cleanup, so that it cannot overlap the next leader's work.
+    /// The lock stays held during the cleanup after a resignation, so that it cannot overlap the next leader's work.
     async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let lease = self.guard.defer_release();
-        let cleanup_timeout = async {
-            self.guard.resigned().await;
-            self.lock.client.host().sleep(CLEANUP_TIMEOUT).await;
-            tracing::warn!(lock = lease.names().next(), "work still running after resigning; cancelling it");
-        };
-        let output = unless(cleanup_timeout, while_held(&lease, work)).await.flatten();
+        let output = with_cleanup(&self.guard, &lease, work).await;
         if self.guard.has_resigned() {
             lease.resign();
         }

@@ -17,6 +17,7 @@ use crate::api::claim::Claim;
 use crate::api::election::{Shutdown, unless};
 use crate::api::hold::Hold;
 use crate::error::Error;
+use crate::runtime::host::Host;
 
 /// A cloneable handle to one or more held locks.
 ///
@@ -224,7 +225,11 @@ impl LockHandle {
     }
 
     pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
-        self.0.holds[0].host().runtime()
+        self.host().runtime()
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        self.0.holds[0].host()
     }
 
     /// Whether the holder resigned, and no method has failed as a result.

@@ -30,7 +30,7 @@ pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Allowed max-hold durations. A shorter hold could end before its grant arrives.
 const MAX_HOLD_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 /// How long finished work waits for its release, which then continues in the background.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A builder for acquiring one or more locks. Nothing is sent until [`Lock::run`], [`Lock::lead`] or
 /// [`Lock::acquire`] is called.

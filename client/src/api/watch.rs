@@ -111,7 +111,11 @@ impl Watch {
         poll_fn(|cx| self.poll_batch(cx)).await
     }
 
-    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Batch, Error>> {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.error.is_some()
+    }
+
+    pub(crate) fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Batch, Error>> {
         if let Some(error) = &self.error {
             return Poll::Ready(Err(error.clone()));
         }
@@ -190,11 +194,11 @@ impl Stream for Watch {
     type Item = Result<Batch, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.error.is_some() { Poll::Ready(None) } else { self.poll_batch(cx).map(unless_closed) }
+        if self.has_ended() { Poll::Ready(None) } else { self.poll_batch(cx).map(unless_closed) }
     }
 }
 
-fn unless_closed<T>(result: Result<T, Error>) -> Option<Result<T, Error>> {
+pub(crate) fn unless_closed<T>(result: Result<T, Error>) -> Option<Result<T, Error>> {
     (!matches!(result, Err(Error::Closed { .. }))).then_some(result)
 }
 
@@ -297,6 +301,6 @@ impl Stream for Observer {
     type Item = Result<Option<HoldInfo>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.watch.error.is_some() { Poll::Ready(None) } else { self.poll_holder(cx).map(unless_closed) }
+        if self.watch.has_ended() { Poll::Ready(None) } else { self.poll_holder(cx).map(unless_closed) }
     }
 }

@@ -27,7 +27,7 @@ use crate::core::time::{Time, Timers};
 pub const WATCHES_MAX: usize = 64 * WATCHES_PER_CONNECTION_MAX;
 /// Fail over after this long without a reply to any watch on a connection. Members report progress every 5 s,
 /// so the link starts probing after half of it.
-const SILENCE_MS_MAX: u64 = 12_000;
+pub(super) const SILENCE_MS_MAX: u64 = 12_000;
 /// Delay before restarting a watch that a member ended. It doubles until a batch completes.
 const RETRY_MS_MIN: u64 = 20;
 const RETRY_MS_MAX: u64 = 5_000;

@@ -69,6 +69,15 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// Returns the lock's name.
+    pub fn name(&self) -> &str {
+        match self {
+            Change::Held(HoldInfo { name, .. }) | Change::Ended { name, .. } => name,
+        }
+    }
+}
+
 /// A group of changes up to one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -111,6 +120,10 @@ impl HoldSet {
                 self.0.remove(&(name, token, session.id, acquire_id))
             }
         };
+    }
+
+    pub(crate) fn of_lock(&self, name: &str) -> impl Iterator<Item = &HoldInfo> {
+        self.0.values().filter(move |hold| hold.name == name)
     }
 
     pub(crate) fn first(&self) -> Option<&HoldInfo> {

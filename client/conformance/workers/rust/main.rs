@@ -1,15 +1,19 @@
 //! The conformance worker of the Rust client. Each ID is a task, which receives that ID's later commands.
 
+mod partition;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use lockstep_client::{
     Change, Client, Config, Error, ErrorKind, FencingToken, Lease, Listener, Lock, LockGuard, Watch,
-    escape_segment,
+    escape_segment, partition_of,
 };
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
+
+use self::partition::{Pool, follow_owners, parse_count};
 
 /// A command for an ID that has started an acquire.
 enum Command {
@@ -83,36 +87,39 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect_lazy(Config { ttl, listener, ..Config::from_env()? })?;
     let (line_sender, mut lines) = unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| line_sender.send(line)));
-    let mut senders = HashMap::new();
+    let mut senders: HashMap<String, UnboundedSender<Command>> = HashMap::new();
+    let mut pools: HashMap<String, Arc<Pool>> = HashMap::new();
     let mut tasks = JoinSet::new();
     println!("ready");
     while let Some(line) = lines.recv().await {
         let line = line?;
         let words: Vec<_> = line.split(' ').collect();
-        let command = match words[..] {
-            ["cancel", _] => Command::Cancel,
-            ["fence", _] => Command::Fence,
-            ["renew", _, ttl] => Command::Renew(millis(ttl)),
-            ["release", _] => Command::Release,
-            ["set-value", _, value] => Command::SetValue(value.to_owned()),
-            ["token", _] => Command::Token,
-            ["metrics", id] => {
-                metrics.print(id);
-                continue;
+        // A `run` that has lost its lock has already reported that, and ended.
+        let send = |command| drop(senders[words[1]].send(command));
+        match words[..] {
+            ["cancel", _] => send(Command::Cancel),
+            ["fence", _] => send(Command::Fence),
+            ["renew", _, ttl] => send(Command::Renew(millis(ttl))),
+            ["release", _] => send(Command::Release),
+            ["set-value", _, value] => send(Command::SetValue(value.to_owned())),
+            ["token", _] => send(Command::Token),
+            ["metrics", id] => metrics.print(id),
+            ["escape", id, ref text @ ..] => println!("escaped {id} {}", escape_segment(text.concat())),
+            ["partitions", id, ..] => {
+                let pool = Arc::new(Pool::default());
+                pools.insert(id.to_owned(), Arc::clone(&pool));
+                tasks.spawn(pool.run(client.clone(), line));
             }
-            ["escape", id, ref text @ ..] => {
-                println!("escaped {id} {}", escape_segment(text.concat()));
-                continue;
-            }
+            ["leave", id] => pools[id].leave.trigger(),
+            ["unblock", id] => pools[id].unblock.trigger(),
+            ["fail", id, index] => pools[id].fail(index),
+            ["partition-fence", id, index] => pools[id].print_fence(id, index),
             _ => {
                 let (sender, commands) = unbounded_channel();
                 senders.insert(words[1].to_owned(), sender);
                 tasks.spawn(run(client.clone(), line, commands));
-                continue;
             }
-        };
-        // A `run` that has lost its lock has already reported that, and ended.
-        let _ = senders[words[1]].send(command);
+        }
     }
     tasks.shutdown().await;
     client.close().await;
@@ -137,6 +144,10 @@ async fn run(client: Client, line: String, commands: Commands) {
             acquire(id, &[name], client.lock(name).value(value), "exclusive", commands).await
         }
         ["observe", id, name] => observe(id, &client, name).await,
+        ["owners", id, name, key] => follow_owners(id, &client, name, key).await,
+        ["partition-of", id, key, count] => {
+            partition_of(key, parse_count(count)).map(|index| println!("partition {id} {index}"))
+        }
         ["run", id, name] => run_work(id, client.lock(name), commands).await,
         ["watch", id, name] => follow(id, client.watch(name)).await,
         ["watch-prefix", id, path] => follow(id, client.watch_prefix(path)).await,

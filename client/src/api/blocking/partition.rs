@@ -1,0 +1,110 @@
+//! Partitions for blocking work, with one thread each.
+
+use std::fmt::Display;
+use std::thread;
+
+use tokio::runtime::Handle;
+
+use super::Client;
+use crate::api::election::unless;
+use crate::api::partition::Restarts;
+use crate::{Assignment, Error, Partition, Shutdown, Worker};
+
+impl Client {
+    /// Returns a builder for joining a group of workers. See [`crate::Client::partitions`].
+    pub fn partitions(&self, name: impl Into<String>, count: u32) -> Partitions {
+        Partitions(self.0.partitions(name, count))
+    }
+
+    /// Follows the owners of a group's partitions, without joining it.
+    pub fn observe_partitions(&self, name: &str) -> PartitionObserver {
+        PartitionObserver(self.0.observe_partitions(name), self.runtime())
+    }
+}
+
+/// The blocking version of [`crate::Partitions`].
+#[derive(Clone, Debug)]
+#[must_use = "`Partitions` does nothing until you call `run`"]
+pub struct Partitions(crate::Partitions);
+
+impl Partitions {
+    /// Sets the value that observers see on this worker's partitions. At most 1 KiB.
+    pub fn address(self, address: impl Into<Vec<u8>>) -> Partitions {
+        Partitions(self.0.address(address))
+    }
+
+    /// Runs `work` on a new thread for each partition that this worker owns. `work` must return when its fence
+    /// fails, and the partition is not handed over until it does. Work that ends earlier is restarted.
+    ///
+    /// # Errors
+    /// See [`crate::Partitions::run`].
+    ///
+    /// # Panics
+    /// If `work` panics or a thread cannot start, this leaves the group and then panics.
+    pub fn run<E: From<Error> + Display>(
+        self,
+        work: impl Fn(Partition) -> Result<(), E> + Sync,
+    ) -> Result<(), E> {
+        self.run_until(&Shutdown::new(), work)
+    }
+
+    /// Like [`Partitions::run`], but hands all partitions over and returns once `shutdown` is triggered.
+    ///
+    /// # Errors
+    /// See [`crate::Partitions::run`].
+    pub fn run_until<E: From<Error> + Display>(
+        self,
+        shutdown: &Shutdown,
+        work: impl Fn(Partition) -> Result<(), E> + Sync,
+    ) -> Result<(), E> {
+        let runtime = &self.0.client.host().runtime().clone();
+        let worker = &self.0.join()?;
+        let work = &work;
+        let next = async || {
+            if let Some(next) = unless(shutdown.triggered(), worker.next()).await {
+                return next;
+            }
+            worker.leave();
+            worker.next().await
+        };
+        thread::scope(|scope| {
+            let _leave = LeaveOnPanic(worker);
+            while let Some(guard) = runtime.block_on(next())? {
+                scope.spawn(move || {
+                    let _leave = LeaveOnPanic(worker);
+                    let mut restarts = Restarts::new(&guard);
+                    while runtime.block_on(restarts.wait()) {
+                        restarts.on_returned(work(guard.partition()));
+                    }
+                });
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Stops the other threads, because their scope reports a panic only when they have all ended.
+struct LeaveOnPanic<'a>(&'a Worker);
+
+impl Drop for LeaveOnPanic<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.leave();
+        }
+    }
+}
+
+/// The blocking version of [`crate::PartitionObserver`].
+#[derive(Debug)]
+pub struct PartitionObserver(crate::PartitionObserver, Handle);
+
+impl PartitionObserver {
+    /// Returns the current assignment on the first call, then waits for a newer one.
+    ///
+    /// # Errors
+    /// Fails only on permanent errors, such as an invalid name.
+    #[expect(clippy::should_implement_trait, reason = "a watch has no end")]
+    pub fn next(&mut self) -> Result<Assignment, Error> {
+        self.1.block_on(self.0.next())
+    }
+}

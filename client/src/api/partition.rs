@@ -1,0 +1,247 @@
+//! Partitions: running work for each slot that a worker owns, and following the owners.
+
+mod membership;
+mod observer;
+mod worker;
+
+use std::fmt::Display;
+use std::future::pending;
+use std::ops::Deref;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use lockstep_wire::limit::VALUE_BYTES_MAX;
+
+pub use self::observer::PartitionObserver;
+pub use self::worker::{PartitionGuard, Worker};
+use crate::api::client::{Client, parse_name};
+use crate::api::election::{unless, with_cleanup};
+use crate::api::guard::LockHandle;
+use crate::core::Time;
+use crate::core::partition::{Backoff, Group, PARTITIONS_MAX, index_of};
+use crate::error::Error;
+
+impl Client {
+    /// Returns a builder for joining the group `name`, whose workers divide `count` partitions evenly.
+    /// `count` is 1 to 1,000. The group uses the locks `name/members` and `name/partitions`.
+    ///
+    /// ```no_run
+    /// # use lockstep_client::{Client, Error, FencingToken};
+    /// # async fn process(_: u32, _: FencingToken) -> Result<(), Error> { Ok(()) }
+    /// # async fn serve(client: Client) -> Result<(), Error> {
+    /// client.partitions("/ls/shop/orders", 256).run(async |partition| {
+    ///     loop {
+    ///         process(partition.index(), partition.fence()?).await?;
+    ///     }
+    /// }).await
+    /// # }
+    /// ```
+    ///
+    /// A worker with another count waits until all earlier workers have left. Keys then change their partitions, so
+    /// **if the count can change, the resource must keep the fence with each key's data**.
+    #[doc(alias = "shards")]
+    pub fn partitions(&self, name: impl Into<String>, count: u32) -> Partitions {
+        Partitions { client: self.clone(), name: name.into(), count, address: Vec::new() }
+    }
+}
+
+/// Returns the partition of `key`: `crc32(key) % count`, as in every Lockstep library.
+///
+/// # Errors
+/// Fails unless `count` is 1 to 1,000.
+pub fn partition_of(key: impl AsRef<[u8]>, count: u32) -> Result<u32, Error> {
+    validate_count(count, "mapping a key to its partition")?;
+    Ok(index_of(key.as_ref(), count))
+}
+
+fn validate_count(count: u32, operation: &str) -> Result<(), Error> {
+    if (1..=PARTITIONS_MAX).contains(&count) {
+        return Ok(());
+    }
+    Err(Error::Invalid {
+        operation: operation.to_owned(),
+        detail: format!("the partition count must be between 1 and {PARTITIONS_MAX}, got {count}"),
+    })
+}
+
+/// A builder for joining a group of workers. See [`Client::partitions`].
+#[derive(Clone, Debug)]
+#[must_use = "`Partitions` does nothing until you call `run` or `join`"]
+pub struct Partitions {
+    pub(crate) client: Client,
+    name: String,
+    count: u32,
+    address: Vec<u8>,
+}
+
+impl Partitions {
+    /// Sets the value that [observers](Client::observe_partitions) see on this worker's partitions. At most 1 KiB.
+    pub fn address(mut self, address: impl Into<Vec<u8>>) -> Partitions {
+        self.address = address.into();
+        self
+    }
+
+    /// Runs `work` for each partition that this worker owns, concurrently on the calling task. To use several
+    /// threads, see [`Partitions::join`].
+    ///
+    /// - When a partition must move, its [fence](LockHandle::fence) fails and [`lost`](LockHandle::lost) resolves.
+    ///   The work has 2 s to return before it is cancelled, and only then does the next owner start.
+    /// - When a partition is lost, its work is cancelled at its current `await`.
+    /// - Work that fails or returns is logged and restarted after 50 ms, doubling up to 5 s.
+    ///
+    /// Dropping the future cancels all work and leaves the group. In a spawned task, the closure must own its
+    /// captures (`async move`).
+    ///
+    /// # Errors
+    /// Returns errors from [`Partitions::join`] and [`Worker::next`], and never those of `work`.
+    pub async fn run<E: From<Error> + Display>(
+        self,
+        work: impl AsyncFn(Partition) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.run_until(pending::<()>(), work).await
+    }
+
+    /// Like [`Partitions::run`], but hands all partitions over and returns once `shutdown` resolves.
+    ///
+    /// # Errors
+    /// See [`Partitions::run`].
+    pub async fn run_until<E: From<Error> + Display>(
+        self,
+        shutdown: impl Future,
+        work: impl AsyncFn(Partition) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let worker = self.join()?;
+        let mut shutdown = pin!(shutdown.map(drop).fuse());
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut shutdown => worker.leave(),
+                next = worker.next() => match next? {
+                    Some(guard) => running.push(run_partition(guard, &work)),
+                    None => return Ok(()),
+                },
+                Some(()) = running.next() => {}
+            }
+        }
+    }
+
+    /// Joins the group in the background, and returns the source of this worker's partitions. The caller runs,
+    /// stops and restarts the work.
+    ///
+    /// ```no_run
+    /// # use lockstep_client::{Client, Error, FencingToken};
+    /// # async fn process(_: u32, _: FencingToken) {}
+    /// # async fn serve(client: Client) -> Result<(), Error> {
+    /// let worker = client.partitions("/ls/shop/orders", 256).join()?;
+    /// while let Some(partition) = worker.next().await? {
+    ///     tokio::spawn(async move {
+    ///         while let Ok(fence) = partition.fence() {
+    ///             process(partition.index(), fence).await;
+    ///         }
+    ///     });
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails before any request if the name, count or address is invalid.
+    pub fn join(self) -> Result<Worker, Error> {
+        let operation = format!("joining {}", self.name);
+        let name = parse_name(&self.name)?;
+        parse_name(Group::new(&self.name).partitions_lock())?;
+        validate_count(self.count, &operation)?;
+        if self.address.len() > VALUE_BYTES_MAX {
+            let detail =
+                format!("the address must be at most {VALUE_BYTES_MAX} bytes, got {}", self.address.len());
+            return Err(Error::Invalid { operation, detail });
+        }
+        if self.client.driver_of(name).is_some_and(|driver| driver.is_forked()) {
+            return Err(Error::Forked { operation });
+        }
+        Ok(Worker::start(self))
+    }
+}
+
+async fn run_partition<E: Display>(guard: PartitionGuard, work: &impl AsyncFn(Partition) -> Result<(), E>) {
+    let attempts = async {
+        let mut restarts = Restarts::new(&guard);
+        while restarts.wait().await {
+            let result = work(guard.partition()).await;
+            restarts.on_returned(result);
+        }
+    };
+    with_cleanup(&guard, &guard.lease, attempts).await;
+}
+
+/// A partition that this worker owns. It dereferences to the [`LockHandle`] of its slot, which has its fence.
+///
+/// The handle reports a loss as soon as the work must stop, even if the partition is only being handed over.
+#[derive(Clone, Debug)]
+pub struct Partition {
+    handle: LockHandle,
+    index: u32,
+    count: u32,
+}
+
+impl Partition {
+    /// Returns the partition's number, from 0.
+    pub fn index(&self) -> u32 {
+        self.index
+    }
+
+    /// Returns the number of partitions in the group.
+    pub fn count(&self) -> u32 {
+        self.count
+    }
+}
+
+impl Deref for Partition {
+    type Target = LockHandle;
+
+    fn deref(&self) -> &LockHandle {
+        &self.handle
+    }
+}
+
+/// Paces and logs the runs of one partition's work.
+pub(crate) struct Restarts<'a> {
+    partition: &'a Partition,
+    backoff: Backoff,
+    /// The start of the current or next run.
+    starts_at: Time,
+}
+
+impl Restarts<'_> {
+    pub(crate) fn new(partition: &Partition) -> Restarts<'_> {
+        Restarts { partition, backoff: Backoff::default(), starts_at: partition.host().now() }
+    }
+
+    /// Waits for the next run. Returns false if the work must stop instead.
+    pub(crate) async fn wait(&self) -> bool {
+        let host = self.partition.host();
+        let delay = host.until(self.starts_at);
+        if !delay.is_zero() {
+            unless(self.partition.lost(), host.sleep(delay)).await;
+        }
+        self.partition.is_held()
+    }
+
+    pub(crate) fn on_returned(&mut self, result: Result<(), impl Display>) {
+        let lock = self.partition.names().next();
+        let partition = self.partition.index;
+        let error = result.err().map(|error| format!("{error:#}"));
+        if self.partition.is_held() {
+            let now = self.partition.host().now();
+            let delay_ms = self.backoff.next_ms(now.ms_since(self.starts_at));
+            self.starts_at = now.plus_ms(delay_ms);
+            let delay = Duration::from_millis(delay_ms);
+            tracing::warn!(lock, partition, error, "the partition's work ended; restarting it in {delay:?}");
+        } else if error.is_some() && self.partition.has_resigned_cleanly() {
+            tracing::warn!(lock, partition, error, "the partition's work failed while stopping");
+        }
+    }
+}

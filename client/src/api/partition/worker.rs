@@ -1,0 +1,142 @@
+//! The application's side of a worker, and the task that keeps it in its group.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::error::SendError;
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use super::membership::{Membership, is_permanent};
+use super::{Partition, Partitions};
+use crate::api::driver::ReplySender;
+use crate::api::election::{Shutdown, unless};
+use crate::api::exit;
+use crate::api::guard::LockHandle;
+use crate::core::Outcome;
+use crate::core::partition::Backoff;
+use crate::error::Error;
+use crate::runtime::host::Host;
+
+/// Carries at most one guard per partition, and then the error that ended the worker.
+pub(super) type Grants = mpsc::UnboundedSender<Result<PartitionGuard, Error>>;
+
+/// A member of a group. See [`Partitions::join`].
+///
+/// It joins again after an outage, once all of its guards are dropped. Dropping it [leaves](Worker::leave).
+#[derive(Debug)]
+#[must_use = "the worker leaves its group when it is dropped"]
+pub struct Worker {
+    name: String,
+    host: Arc<dyn Host>,
+    grants: Mutex<mpsc::UnboundedReceiver<Result<PartitionGuard, Error>>>,
+    leave: Shutdown,
+    /// Lets the process wait at its exit until the worker has left.
+    exit_waiters: mpsc::UnboundedSender<ReplySender<Outcome>>,
+}
+
+impl Worker {
+    pub(super) fn start(options: Partitions) -> Worker {
+        let (grants, receiver) = mpsc::unbounded_channel();
+        let (exit_waiters, mut waiters) = mpsc::unbounded_channel();
+        let leave = Shutdown::new();
+        let worker = Worker {
+            name: options.name.clone(),
+            host: Arc::clone(options.client.host()),
+            grants: Mutex::new(receiver),
+            leave: leave.clone(),
+            exit_waiters,
+        };
+        worker.host.runtime().spawn(async move {
+            if let Err(error) = stay_joined(&options, &leave, &grants).await {
+                let _ = grants.send(Err(error));
+            }
+            waiters.close();
+            if let Some(waiter) = waiters.recv().await {
+                let _ = waiter.send(Ok(Outcome::Done));
+            }
+        });
+        worker
+    }
+
+    /// Waits for the next partition. Returns `None` once the worker has left. Cancel-safe.
+    ///
+    /// Keep calling this: the worker owns a partition whether or not the caller has received it.
+    ///
+    /// # Errors
+    /// After a permanent error, such as a denial or a closed client, the worker leaves and then returns that error.
+    /// Outages are retried.
+    pub async fn next(&self) -> Result<Option<PartitionGuard>, Error> {
+        self.grants.lock().await.recv().await.transpose()
+    }
+
+    /// Asks all work to stop. Each partition is handed over when its guard is dropped.
+    pub fn leave(&self) {
+        self.leave.trigger();
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if self.host.runs_on_other_thread()
+            && let Some(waiter) = exit::track_release(format!("leaving {}", self.name))
+            && let Err(SendError(waiter)) = self.exit_waiters.send(waiter)
+        {
+            // The worker has already left.
+            let _ = waiter.send(Ok(Outcome::Done));
+        }
+        self.leave();
+    }
+}
+
+async fn stay_joined(options: &Partitions, leave: &Shutdown, grants: &Grants) -> Result<(), Error> {
+    let client = &options.client;
+    let mut backoff = Backoff::default();
+    while let Some(joined) = Membership::join(options, leave, grants).await.transpose() {
+        let started = client.host().now();
+        let delay_ms_min = match joined {
+            Ok(membership) => membership.run(leave).await?,
+            Err(error) if is_permanent(&error) => return Err(error),
+            Err(error) => {
+                client.on_acquire_retried(&options.name, &error);
+                0
+            }
+        };
+        let delay_ms = backoff.next_ms(client.host().now().ms_since(started)).max(delay_ms_min);
+        let delay = client.host().sleep(Duration::from_millis(delay_ms));
+        unless(leave.triggered(), unless(client.closed().triggered(), delay)).await;
+    }
+    Ok(())
+}
+
+/// Keeps a [`Partition`] from moving to another worker. Drop it when its fence fails and the work has stopped.
+#[derive(Debug)]
+#[must_use = "the partition is released when the guard is dropped"]
+pub struct PartitionGuard {
+    pub(super) partition: Partition,
+    /// Stays valid during a handover.
+    pub(super) lease: LockHandle,
+    /// Dropping it reports that the work has returned.
+    pub(super) _running: oneshot::Sender<()>,
+}
+
+impl PartitionGuard {
+    /// Returns a handle for use in other tasks. The guard still controls the release.
+    pub fn partition(&self) -> Partition {
+        self.partition.clone()
+    }
+}
+
+impl Deref for PartitionGuard {
+    type Target = Partition;
+
+    fn deref(&self) -> &Partition {
+        &self.partition
+    }
+}
+
+impl Drop for PartitionGuard {
+    fn drop(&mut self) {
+        self.partition.resign();
+    }
+}
