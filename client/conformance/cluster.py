@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import shlex
+import shutil
 import signal
 import socket
 import ssl
@@ -69,8 +71,8 @@ class Cluster:
             self._run(f"cert {arguments}")
         self._run(f"cert proxy edge --host {HOST},{PROXY_NAME}")
         # Only a restore sets the epoch, so start from the backup of an empty cluster.
-        with self.development_server():
-            self._run(f"snapshot save empty.backup --endpoints {self.addresses['dev']}")
+        with self.development_server() as operate:
+            operate("snapshot save empty.backup")
         members = ", ".join(
             f'{{ name = "{node}", client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
             for node in NODES
@@ -100,7 +102,7 @@ class Cluster:
         self._kill(self.processes)
 
     def _command(self, arguments, **options):
-        command = [BINARY, *arguments.split()]
+        command = [BINARY, *shlex.split(arguments)]
         return subprocess.Popen(command, cwd=self.directory, env=clean_environment(), text=True, **options)
 
     def _run(self, arguments, check=True):
@@ -143,14 +145,15 @@ class Cluster:
 
     @contextlib.contextmanager
     def development_server(self):
-        """Runs a separate cluster without TLS, whose servers are `dev` and `dev-proxy`."""
+        """Runs a new cluster without TLS, whose servers are `dev` and `dev-proxy`. Yields its `operate`."""
         listen = f"--listen {self.addresses['dev']} --proxy-listen {self.addresses['dev-proxy']}"
         self._spawn("dev", f"dev --replicas 1 --cells 2 --data dev {listen}")
         try:
             self._await_proxy(f"http://{self.addresses['dev-proxy']}")
-            yield
+            yield lambda arguments: self._run(f"{arguments} --endpoints {self.addresses['dev']}")
         finally:
             self._kill(["dev"])
+            shutil.rmtree(self.directory / "dev")
 
     @contextlib.contextmanager
     def killed(self, *servers):
@@ -164,6 +167,16 @@ class Cluster:
     def frozen(self, *servers):
         """Stops servers for a block. Their connections stay open."""
         return paused(*(self.processes[server] for server in servers))
+
+    @contextlib.contextmanager
+    def restricted(self, line):
+        """Adds a line to the policy for a block."""
+        (self.directory / "restricted.toml").write_text((self.directory / "policy.toml").read_text() + line)
+        try:
+            self.operate("policy apply restricted.toml")
+            yield
+        finally:
+            self.operate("policy apply policy.toml")
 
     def publish(self, *addresses):
         """Sets the addresses of `PROXY_NAME`. Returns the hosts file that has them."""
@@ -179,7 +192,7 @@ class Cluster:
         wait_until(lambda: self.operate("health", check=False) is not None, "the cluster is unhealthy", 60)
 
     def holders(self, name):
-        return json.loads(self.operate(f"get {name} --json"))["holders"]
+        return json.loads(self.operate(f"get {name} --all --json"))["holders"]
 
     def waiters(self, name):
         return json.loads(self.operate(f"get {name} --all --json"))["waiters"]
@@ -193,10 +206,10 @@ class Cluster:
     def await_unused(self, name, timeout=20):
         wait_until(lambda: not self.waiters(name) and not self.holders(name), "a hold or wait remains", timeout)
 
-    def block(self, name):
+    def block(self, name, options=""):
         """Takes a lock with a lease that outlasts any fault. Returns a function that releases it."""
         key_file = f"--key-file {time.monotonic_ns()}.key"
-        self.operate(f"lease acquire {name} --ttl 10m --wait 30s --owner {OWNER} {key_file}")
+        self.operate(f"lease acquire {name} --ttl 10m --wait 30s --owner {OWNER} {key_file} {options}")
         return lambda: self.operate(f"lease release {key_file}")
 
     def _cell(self, name):

@@ -17,7 +17,8 @@ LANGUAGES = ("go", "node", "java", "python", "rust")
 # These connect to the nodes. The others connect to proxies.
 NATIVE = ("python", "rust")
 HTTP = ("go", "node", "java", "reference")
-NOTIFICATIONS = ("lost", "revoke-requested")
+# A notification can overtake a reply, so these kinds of event have queues of their own.
+QUEUES = {"lost": "lost", "revoke-requested": "revoke-requested", "started": "work", "stopped": "work"}
 # Seconds to wait for an event that is due at once. Generous, because the machine may be busy.
 TIMEOUT = 20
 
@@ -66,8 +67,7 @@ class Worker:
         self._reader.start()
 
     def _queue(self, id, kind=None):
-        """A notification can overtake a reply, so each kind has its own queue."""
-        return self._queues.setdefault((id, kind if kind in NOTIFICATIONS else None), queue.SimpleQueue())
+        return self._queues.setdefault((id, QUEUES.get(kind)), queue.SimpleQueue())
 
     def _read(self):
         for line in self.process.stdout:
@@ -92,6 +92,11 @@ class Worker:
     def expect_nothing(self, id, kind=None):
         events = self._queue(id, kind)
         assert events.empty(), f"{self.language}: expected nothing for {id!r}, got {' '.join(events.get())}"
+
+    def drain(self, id, kind=None):
+        """Returns the events that have arrived in the queue of `kind`, without waiting."""
+        events = self._queue(id, kind)
+        return [events.get() for _ in range(events.qsize())]
 
     def ask(self, command, *kinds, timeout=TIMEOUT):
         self.send(command)

@@ -1,0 +1,417 @@
+"""The protocol of docs/design/partitions.md. With `LONG_TTL`, a handover that waits for an expiry fails its case."""
+
+import json
+import signal
+import time
+import zlib
+
+import pytest
+
+from cluster import NODES, PROXIES, paused, wait_until
+from driver import LANGUAGES, NATIVE, Workers, only
+from group import Group, moved
+from test_locks import LONG_TTL
+
+# The reference worker has no partitions.
+libraries = only(*LANGUAGES)
+KEY = "commande-é\U0001f512"
+WAITS_MAX = 32
+
+
+@pytest.fixture
+def group(cluster, name):
+    return Group(cluster, name)
+
+
+def expect_owners(worker, count, slots):
+    """Waits until the worker's latest assignment has these owners."""
+    owners = [slots[index][0] if index in slots else "-" for index in range(count)]
+    key_owner = owners[zlib.crc32(KEY.encode()) % count] if count else "-"
+    expected = ("owners", " ".join([str(count), key_owner, *owners]))
+    wait_until(lambda: worker.drain("follower")[-1:] == [expected], f"{worker.language}: expected {expected}")
+
+
+@libraries
+def test_joins_and_departures_move_only_what_they_must(start, group):
+    worker = start(ttl=LONG_TTL)
+    a = group.join(worker, 7)
+    group.settle({a: 7})
+    b = group.join(worker, 7)
+    group.settle({a: 4, b: 3})
+    c = group.join(worker, 7)
+    before = group.settle({a: 3, b: 2, c: 2})
+    assert group.values() == ["count=7"] * 3
+    assert len(set(group.sessions())) == 3, "the sessions are not private"
+    handed_over = set(a.running)
+    a.leave()
+    assert moved(before, group.settle({b: 4, c: 3})) == handed_over
+    assert group.runs() == 7 + 3 + 2 + 3, "more partitions have moved than necessary"
+    assert not any(a.fence(index) for index in range(7)), "a released partition has a fence"
+    assert not a.warnings("restarting"), "a cancellation is logged as a failure"
+
+
+@libraries
+def test_spare_worker_replaces_a_killed_one(start, group):
+    worker = start()
+    a = group.join(start(ttl=3), 2)
+    b, spare = (group.join(worker, 2) for _ in range(2))
+    before = group.settle({a: 1, b: 1, spare: 0})
+    a.worker.kill()
+    assert moved(before, group.settle({b: 1, spare: 1}, timeout=6)) == set(a.running)
+
+
+@libraries
+def test_paused_worker_has_no_fences_and_joins_again(cluster, start, group):
+    a = group.join(start(ttl=3), 3)
+    b = group.join(start(ttl=LONG_TTL), 3)
+    group.settle({a: 2, b: 1})
+    index = min(a.running)
+    with paused(a.worker.process):
+        group.settle({b: 3})
+        a.send("partition-fence", index)
+        # Only its own clock can tell the worker now.
+        with cluster.frozen(*a.worker.servers):
+            a.worker.process.send_signal(signal.SIGCONT)
+            assert a.worker.expect(a.id, "partition-fence").text == f"{index} none", "the fence is stale"
+            wait_until(lambda: not a.running, "the work is not cancelled", 5)
+    group.settle({b: 2, a: 1})
+
+
+@libraries
+def test_new_count_waits_for_the_last_old_worker(cluster, start, group):
+    old = group.join(start(ttl=LONG_TTL), 2, "stubborn")
+    before = group.settle({old: 2})
+    new = group.join(start(ttl=LONG_TTL), 5)
+    new.await_warning("another count")
+    # It has the count in effect, but must not overtake the new worker.
+    late = group.join(old.worker, 2)
+    old.send("leave")
+    group.await_values("count=2 leaving", "count=5", "count=2")
+    group.expect_no_change(1)
+    assert group.runs() == 2 and not cluster.waiters(group.partitions_lock), "a waiting worker acquires"
+    assert new.warnings("another count") == 1
+    old.send("unblock")
+    old.expect_left()
+    before = group.settle({new: 5, late: 0}, after=before)
+    new.leave()
+    group.settle({late: 2}, after=before)
+
+
+@libraries
+def test_stubborn_work_keeps_its_slot(cluster, start, group):
+    a = group.join(start(), 100, "stubborn")
+    before = group.settle({a: 100})
+    b = group.join(start(ttl=3), 100)
+    a.await_warning("still running")
+    a.send("leave")
+    group.await_values("count=100 leaving", "count=100")
+    # Waiting in the queue for more than a TTL is no reason to leave.
+    group.expect_no_change(4)
+    assert group.slots() == before, "a slot was released under its work"
+    assert len(cluster.waiters(group.partitions_lock)) == WAITS_MAX
+    assert a.warnings("still running") <= 10, "the warnings flood the log"
+    a.worker.expect_nothing(a.id)
+    a.send("unblock")
+    a.expect_left()
+    group.settle({b: 100}, after=before)
+
+
+@libraries
+def test_waits_starve_no_other_lock_and_are_cancelled(cluster, start, group, name):
+    worker = start(ttl=LONG_TTL)
+    unblock = cluster.block(group.partitions_lock)
+    members = [group.join(worker, 120) for _ in range(3)]
+    cluster.await_waiters(group.partitions_lock, 3 * WAITS_MAX)
+    worker.acquire("lock", f"{name}-lock")
+
+    worker.send(f"partitions other {name}-other 1 other prompt")
+    worker.expect("other", "started", timeout=5)
+    for member in members:
+        member.leave()
+    wait_until(lambda: not cluster.waiters(group.partitions_lock), "a wait remains", 5)
+    unblock()
+
+
+@libraries
+def test_failed_work_restarts_with_backoff_under_the_same_hold(start, group):
+    a = group.join(start(ttl=LONG_TTL), 2)
+    before = group.settle({a: 2})
+    for runs in range(3, 9):
+        failed = time.monotonic()
+        a.send("fail", 1)
+        wait_until(lambda runs=runs: group.runs() == runs, "the work has not restarted")
+    assert time.monotonic() - failed > 1.5, "the sixth restart must wait 1.6 s"
+    assert a.starts[2:] == [(1, before[1][1])] * 6
+    assert group.settle({a: 2}) == before
+    a.await_warning("restarting")
+    a.send("fail", 1)
+    wait_until(lambda: 1 not in a.running, "the work has not failed")
+    a.worker.ask(f"leave {a.id}", "left", timeout=2.5)
+    assert group.runs() == 8, "cancelled work has restarted"
+
+
+@libraries
+@pytest.mark.parametrize("options", ["", "--force"], ids=["request", "force"])
+def test_revoked_slot_stops_only_its_work(start, group, options):
+    a = group.join(start(), 3, "stubborn")
+    before = group.settle({a: 3})
+    (index,) = group.revoke(group.partitions_lock, options)
+    a.await_warning("still running")
+    if options:
+        assert a.fence(index) is None, "the fence is stale"
+        assert index not in group.slots(), "stopping work does not count towards the quota"
+    else:
+        assert group.slots() == before, "the slot was released under its work"
+    a.send("unblock")
+    wait_until(lambda: group.runs() == 4, "the partition is not taken again")
+    assert moved(before, group.settle({a: 3})) == {index}
+
+
+@libraries
+def test_revoke_request_for_members_makes_the_worker_leave_and_join_again(start, group):
+    a = group.join(start(), 3, "stubborn")
+    before = group.settle({a: 3})
+    sessions = group.sessions()
+    group.revoke(group.members_lock)
+    group.await_values("count=3 leaving")
+    a.await_warning("still running")
+    assert group.slots() == before, "a slot was released under its work"
+    a.send("unblock")
+    group.settle({a: 3}, after=before)
+    assert group.values() == ["count=3"] and group.sessions() != sessions
+
+
+@libraries
+def test_losing_members_loses_every_slot_at_once(cluster, start, group):
+    # The watch reports the loss long before a keep-alive would.
+    a = group.join(start(ttl=LONG_TTL), 3, "stubborn")
+    before = group.settle({a: 3})
+    group.revoke(group.members_lock, "--force")
+    cluster.await_unused(group.partitions_lock, timeout=5)
+    assert not any(a.fence(index) for index in range(3)), "a fence is stale"
+    time.sleep(1)
+    assert not group.sessions(), "the worker has joined again before its work returned"
+    a.send("unblock")
+    group.settle({a: 3}, after=before)
+
+
+@libraries
+def test_worker_and_follower_survive_a_move_and_an_outage(cluster, start, group, name):
+    a = group.join(start(ttl=3), 3, "stubborn")
+    a.worker.send(f"owners follower {name} {KEY}")
+    slots = group.settle({a: 3})
+    with cluster.moving(group.members_lock):
+        a.send("unblock")
+    slots = group.settle({a: 3}, after=slots)
+    expect_owners(a.worker, 3, slots)
+    with cluster.killed(*NODES):
+        wait_until(lambda: not a.running, "the work outlasts its deadline", 5)
+    expect_owners(a.worker, 3, group.settle({a: 3}, after=slots, timeout=40))
+
+
+@libraries
+@pytest.mark.parametrize("fault, seconds", [("killed", 7), ("frozen", 20)])
+def test_failed_server_moves_nothing(cluster, start, group, fault, seconds):
+    """Each fault outlasts the TTL, and a freeze also the 12 s in which a watch notices it."""
+    worker = start()
+    a, b = (group.join(worker, 4) for _ in range(2))
+    before = group.settle({a: 2, b: 2})
+    runs = group.runs()
+    for server in ["leader"] if worker.language in NATIVE else ["leader", *PROXIES]:
+        with getattr(cluster, fault)(cluster.leader(group.name) if server == "leader" else server):
+            time.sleep(seconds)
+        assert group.settle({a: 2, b: 2}) == before and group.runs() == runs, f"a {fault} {server} has moved work"
+    # The watch still works.
+    a.leave()
+    group.settle({b: 4})
+
+
+@libraries
+def test_worker_leaves_if_its_acquires_are_refused(cluster, start, group, name):
+    worker = start(ttl=3)
+    with cluster.restricted(f'namespaces."{name.split("/")[2]}" = {{ lock = ["token:app"], max_locks = 3 }}'):
+        started = time.monotonic()
+        a = group.join(worker, 4, "stubborn")
+        group.await_values("count=4 leaving")
+        assert time.monotonic() - started > 3, "the worker has left within a TTL"
+        before = group.settle({a: 2})
+    unblocked = time.monotonic()
+    a.send("unblock")
+    group.settle({a: 4}, after=before)
+    assert time.monotonic() - unblocked > 3, "the worker has joined again within a TTL"
+
+
+@libraries
+def test_worker_leaves_if_it_cannot_watch(cluster, start, group):
+    a = group.join(start(), 2, "stubborn")
+    before = group.settle({a: 2})
+    with cluster.restricted('principals."token:app".max_watches = 0'):
+        # A quota ends no watch, but a rolling restart does.
+        for server in a.worker.servers:
+            with cluster.killed(server):
+                pass
+            cluster.await_health()
+        group.await_values("count=2 leaving", timeout=30)
+        a.send("unblock")
+        cluster.await_unused(group.members_lock)
+        # Longer than the delay before it tries to join again.
+        group.expect_no_change(7)
+    group.settle({a: 2}, after=before)
+
+
+@libraries
+def test_member_values_are_parsed_strictly(cluster, start, group):
+    strangers = ["", "count=0", "count=06", "count=+6", "count=6x", "count=1001", "count=٦", " count=6", "count=6\tx"]
+    # Only the last two are active workers.
+    values = [*strangers, "count=6 zone=a leaving", "count=6 zone=a", "count=6 leavings"]
+    releases = [cluster.block(group.members_lock, f"--shared --value '{value}'") for value in values]
+    a = group.join(start(ttl=LONG_TTL), 6)
+    for share in (2, 3, 6):
+        group.settle({a: share})
+        releases.pop()()
+
+
+@libraries
+def test_follower_reports_only_workers_as_owners(cluster, start, group, name):
+    worker = start(ttl=LONG_TTL)
+    release = cluster.block(group.partitions_lock, "--permits 3 --value stranger")
+    cluster.block(f"{name}/nested/members", "--shared --value count=9")
+    worker.send(f"owners follower {name} {KEY}")
+    expect_owners(worker, 0, {})
+    a = group.join(worker, 3, "stubborn")
+    cluster.await_waiter(group.partitions_lock)
+    expect_owners(worker, 3, {index: slot for index, slot in group.slots().items() if index != 0})
+    release()
+    slots = group.settle({a: 3})
+    expect_owners(worker, 3, slots)
+    b = group.join(worker, 5)
+    a.send("leave")
+    group.await_values("count=3 leaving", "count=5")
+    expect_owners(worker, 3, slots)
+    a.send("unblock")
+    expect_owners(worker, 5, group.settle({b: 5}))
+    b.leave()
+    expect_owners(worker, 0, {})
+
+
+def join_with_equal_tokens(cluster, group, workers, count):
+    """One release grants all their holds. Returns the members in the order of their sessions."""
+    unblock = cluster.block(group.members_lock)
+    members = []
+    for worker in workers:
+        members.append(group.start(worker, count))
+        cluster.await_waiters(group.members_lock, len(members))
+    unblock()
+    assert len({holder["token"] for holder in cluster.holders(group.members_lock)}) == 1
+    return members
+
+
+@libraries
+def test_equal_tokens_are_ordered_by_session(cluster, start, group):
+    a, b, c, d = join_with_equal_tokens(cluster, group, [start(ttl=LONG_TTL)] * 4, 6)
+    group.settle({a: 2, b: 2, c: 1, d: 1})
+    assert group.runs() == 6, "a worker has acted on a partial view"
+
+
+@libraries
+def test_one_worker_owns_a_thousand_and_hands_half_over(start, group, name):
+    a = group.join(start(ttl=10), 1000)
+    before = group.settle({a: 1000}, timeout=60)
+    b = group.join(start(ttl=10), 1000)
+    slots = group.settle({a: 500, b: 500}, timeout=30)
+    assert len(moved(before, slots)) == 500 and group.runs() == 1500
+    b.worker.send(f"owners follower {name} {KEY}")
+    expect_owners(b.worker, 1000, slots)
+    # A read of the session lists only its first 128 holds.
+    revoked = group.revoke(group.partitions_lock, "--force")
+    wait_until(lambda: group.runs() > 1500, "the revoked partition is not taken again")
+    assert moved(slots, group.settle({a: 500, b: 500})) == revoked
+    a.leave()
+    group.settle({b: 1000}, timeout=30)
+
+
+@libraries
+def test_settled_worker_has_one_session_and_writes_nothing(cluster, start, group):
+    # In the shared cluster, the leases and sessions of earlier cases cause writes.
+    with cluster.development_server() as operate:
+        server = "dev" if start.language in NATIVE else "dev-proxy"
+        a = group.start(start(ttl=3, servers=[server], TLS_CA=None, TOKEN_FILE=None), 4)
+        wait_until(lambda: len(a.running) == 4, "the work has not started")
+        before = json.loads(operate(f"get {group.members_lock} --json"))["revision"]
+        # An idle watch is silent for 5 s, which is longer than the TTL.
+        time.sleep(11)
+        assert json.loads(operate(f"get {group.members_lock} --json"))["revision"] == before, "the log has grown"
+        assert len(operate("sessions --json").splitlines()) == 1
+        a.leave()
+        assert not operate("sessions --json"), "the session is still open"
+
+
+@libraries
+def test_invalid_arguments_fail_before_any_request(cluster, start, name):
+    worker = start()
+    longest = name.ljust(512 - len("/partitions"), "x")
+    names = ["job", "/ls/shop", f"{name}/", f"{name}//a", f"{name}\x7f", f"{longest}x", f"{longest[:-1]}é"]
+    invalid = [f"{name} 0 a", f"{name} 1001 a", f"{name} 4 {'é' * 513}", *(f"{bad} 4 a" for bad in names)]
+    with cluster.frozen(*worker.servers):
+        for i, arguments in enumerate(invalid):
+            worker.ask(f"partitions invalid{i} {arguments} prompt", "error", timeout=3)
+    worker.ask(f"partitions valid {longest} 1 {'é' * 512} prompt", "started")
+    worker.ask(f"owners follower job {KEY}", "error")
+
+
+@libraries
+def test_reader_can_follow_but_not_join(start, name):
+    worker = start(TOKEN_FILE="reader.token")
+    worker.ask(f"partitions a {name} 4 a prompt", "error")
+    worker.send(f"owners follower {name} {KEY}")
+    expect_owners(worker, 0, {})
+
+
+@libraries
+def test_keys_map_to_their_crc32(start):
+    worker = start()
+    # The first checksum has its top bit set.
+    for i, (key, count) in enumerate([("123456789", 1000), (KEY, 997), ("a", 256), ("a", 1)]):
+        assert (
+            int(worker.ask(f"partition-of key{i} {key} {count}", "partition").text) == zlib.crc32(key.encode()) % count
+        )
+    for count in (0, 1001):
+        worker.ask(f"partition-of count{count} a {count}", "error")
+
+
+def test_all_languages_share_a_group(cluster, group, name):
+    def settle(members, count, after=None):
+        share, remainder = divmod(count, len(members))
+        slots = group.settle({member: share + (rank < remainder) for rank, member in enumerate(members)}, after=after)
+        for member in members:
+            expect_owners(member.worker, count, slots)
+        return slots
+
+    with Workers(cluster, None) as start:
+        workers = [start(language) for language in LANGUAGES]
+        for worker in workers:
+            worker.send(f"owners follower {name} {KEY}")
+        members = join_with_equal_tokens(cluster, group, workers, 23)
+        slots = settle(members, 23)
+
+        # A rolling restart gives each library each rank.
+        for worker in workers:
+            handed_over = set(members[0].running)
+            members.pop(0).leave()
+            reduced = settle(members, 23)
+            assert moved(slots, reduced) == handed_over
+            members.append(group.join(worker, 23))
+            slots = settle(members, 23)
+            assert moved(reduced, slots) == set(members[-1].running)
+
+        successors = []
+        for member in members:
+            successors.append(group.join(member.worker, 37))
+            successors[-1].await_warning("another count")
+            assert not any(successor.starts for successor in successors), "two counts are in effect"
+            member.leave()
+        slots = settle(successors, 37, after=slots)
+
+        killed = successors.pop(0)
+        killed.worker.kill()
+        assert moved(slots, settle(successors, 37)) == set(killed.running)
