@@ -59,7 +59,7 @@ class Cluster:
         with contextlib.ExitStack() as stack:
             self.addresses = {
                 name: f"{HOST}:{stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1]}"
-                for name in (*NODES, *PROXIES, *(f"{node}-peer" for node in NODES), "dev", "dev-proxy")
+                for name in (*NODES, *PROXIES, *(f"{node}-peer" for node in NODES), "dev", "dev-proxy", "dev-http")
             }
         self._operator = f"--endpoints {self.join(NODES)} {tls_flags('ops')} --timeout 30s"
 
@@ -147,6 +147,7 @@ class Cluster:
     def development_server(self):
         """Runs a new cluster without TLS, whose servers are `dev` and `dev-proxy`. Yields its `operate`."""
         listen = f"--listen {self.addresses['dev']} --proxy-listen {self.addresses['dev-proxy']}"
+        listen += f" --http-listen {self.addresses['dev-http']}"
         self._spawn("dev", f"dev --replicas 1 --cells 2 --data dev {listen}")
         try:
             self._await_proxy(f"http://{self.addresses['dev-proxy']}")
@@ -169,11 +170,11 @@ class Cluster:
         return paused(*(self.processes[server] for server in servers))
 
     @contextlib.contextmanager
-    def restricted(self, line):
+    def amended_policy(self, line):
         """Adds a line to the policy for a block."""
-        (self.directory / "restricted.toml").write_text((self.directory / "policy.toml").read_text() + line)
+        (self.directory / "amended.toml").write_text((self.directory / "policy.toml").read_text() + line)
         try:
-            self.operate("policy apply restricted.toml")
+            self.operate("policy apply amended.toml")
             yield
         finally:
             self.operate("policy apply policy.toml")

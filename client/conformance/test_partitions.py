@@ -1,8 +1,9 @@
 """The protocol of docs/design/partitions.md. With `LONG_TTL`, a handover that waits for an expiry fails its case."""
 
-import json
+import re
 import signal
 import time
+import urllib.request
 import zlib
 
 import pytest
@@ -210,10 +211,10 @@ def test_worker_and_follower_survive_a_move_and_an_outage(cluster, start, group,
 
 
 @libraries
-@pytest.mark.parametrize("fault, seconds", [("killed", 7), ("frozen", 20)])
-def test_failed_server_moves_nothing(cluster, start, group, fault, seconds):
-    """Each fault outlasts the TTL, and a freeze also the 12 s in which a watch notices it."""
-    worker = start()
+@pytest.mark.parametrize("fault, ttl, seconds", [("killed", 4, 6), ("frozen", 6, 20)], ids=["killed", "frozen"])
+def test_failed_server_moves_nothing(cluster, start, group, fault, ttl, seconds):
+    """A resumed watch can be silent for longer than the first TTL. A native watch notices a freeze after 12 s."""
+    worker = start(ttl=ttl)
     a, b = (group.join(worker, 4) for _ in range(2))
     before = group.settle({a: 2, b: 2})
     runs = group.runs()
@@ -229,7 +230,7 @@ def test_failed_server_moves_nothing(cluster, start, group, fault, seconds):
 @libraries
 def test_worker_leaves_if_its_acquires_are_refused(cluster, start, group, name):
     worker = start(ttl=3)
-    with cluster.restricted(f'namespaces."{name.split("/")[2]}" = {{ lock = ["token:app"], max_locks = 3 }}'):
+    with cluster.amended_policy(f'namespaces."{name.split("/")[2]}" = {{ lock = ["token:app"], max_locks = 3 }}'):
         started = time.monotonic()
         a = group.join(worker, 4, "stubborn")
         group.await_values("count=4 leaving")
@@ -245,7 +246,7 @@ def test_worker_leaves_if_its_acquires_are_refused(cluster, start, group, name):
 def test_worker_leaves_if_it_cannot_watch(cluster, start, group):
     a = group.join(start(), 2, "stubborn")
     before = group.settle({a: 2})
-    with cluster.restricted('principals."token:app".max_watches = 0'):
+    with cluster.amended_policy('principals."token:app".max_watches = 0'):
         # A quota ends no watch, but a rolling restart does.
         for server in a.worker.servers:
             with cluster.killed(server):
@@ -331,16 +332,23 @@ def test_one_worker_owns_a_thousand_and_hands_half_over(start, group, name):
 
 
 @libraries
-def test_settled_worker_has_one_session_and_writes_nothing(cluster, start, group):
-    # In the shared cluster, the leases and sessions of earlier cases cause writes.
+def test_settled_worker_has_one_session_and_only_keeps_it_alive(cluster, start, group):
+    def requests():
+        with urllib.request.urlopen(f"http://{cluster.addresses['dev-http']}/metrics", timeout=5) as response:
+            series = re.findall(r"(?m)^lockstep_requests_total.*", response.read().decode())
+        return {line for line in series if "keep_alive" not in line}
+
     with cluster.development_server() as operate:
         server = "dev" if start.language in NATIVE else "dev-proxy"
         a = group.start(start(ttl=3, servers=[server], TLS_CA=None, TOKEN_FILE=None), 4)
         wait_until(lambda: len(a.running) == 4, "the work has not started")
-        before = json.loads(operate(f"get {group.members_lock} --json"))["revision"]
-        # An idle watch is silent for 5 s, which is longer than the TTL.
+        # The keep-alive after a grant may prompt one read of the session.
+        time.sleep(3)
+        before = requests()
+        assert any("acquire" in line for line in before)
+        # An idle watch is silent for up to 10 s, which is longer than the TTL.
         time.sleep(11)
-        assert json.loads(operate(f"get {group.members_lock} --json"))["revision"] == before, "the log has grown"
+        assert requests() == before, "the worker writes or polls"
         assert len(operate("sessions --json").splitlines()) == 1
         a.leave()
         assert not operate("sessions --json"), "the session is still open"
@@ -365,6 +373,22 @@ def test_reader_can_follow_but_not_join(start, name):
     worker.ask(f"partitions a {name} 4 a prompt", "error")
     worker.send(f"owners follower {name} {KEY}")
     expect_owners(worker, 0, {})
+
+
+@libraries
+def test_denied_worker_stops_its_work_and_fails(cluster, start, group, name):
+    with cluster.amended_policy(f'namespaces."{name.split("/")[2]}".lock = ["token:reader"]'):
+        a = group.join(start(ttl=LONG_TTL), 2)
+        denied = group.join(start(ttl=LONG_TTL, TOKEN_FILE="reader.token"), 2, "stubborn")
+        group.settle({a: 1, denied: 1})
+    # Holds outlast the permission, so only the next acquire fails.
+    a.leave()
+    denied.await_warning("still running")
+    denied.worker.expect_nothing(denied.id)
+    group.settle({denied: 1})
+    denied.send("unblock")
+    denied.worker.expect(denied.id, "error")
+    cluster.await_unused(group.members_lock, timeout=5)
 
 
 @libraries
