@@ -21,8 +21,8 @@ use crate::engine::options::FleetOptions;
 use crate::host::environment::{CpuTimes, Environment};
 use crate::host::limits::require_io_uring;
 use crate::profile::{
-    capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, peak, scale,
-    scorecard, soak, storm,
+    capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, partitions,
+    peak, scale, scorecard, soak, storm,
 };
 use crate::report::{Report, Verdict, log};
 
@@ -49,6 +49,9 @@ pub fn main() -> ExitCode {
 fn run(mut arguments: Arguments, name: &str) -> anyhow::Result<Verdict> {
     let cpu_at_start = CpuTimes::now();
     credentials::configure(arguments.tls.clone(), arguments.token_file.as_deref(), arguments.local.tls)?;
+    if let Profile::PartitionWorker(options) = &arguments.profile {
+        return partitions::worker::run(options).map(|()| Verdict::Passed);
+    }
     arguments.reporting.prepare()?;
     let mut setting = Setting::default();
     let report = if let Profile::Merge { logs } = &arguments.profile {
@@ -91,7 +94,8 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     let create_caps = |percent| Caps::create(local.cgroup.as_deref(), local.nodes(), percent);
     let _caps = local.cpu_percent.map(create_caps).transpose()?;
     // These profiles stop and query nodes on purpose, so the nodes' counters cannot confirm their results.
-    let restarts_nodes = matches!(profile, Profile::Failover(_) | Profile::Capacity(_));
+    let restarts_nodes =
+        matches!(profile, Profile::Failover(_) | Profile::Capacity(_) | Profile::Partitions(_));
     // Dropping the cluster stops it, so keep it until the run ends.
     let mut cluster = None;
     let mut endpoints = profile.fleet().map(|fleet| fleet.endpoints.clone()).unwrap_or_default();
@@ -142,6 +146,7 @@ fn dispatch(profile: &mut Profile, cluster: Option<&mut Cluster>) -> anyhow::Res
         Profile::Storm(options) => storm::run(options, cluster),
         Profile::Failover(options) => failover::run(options, cluster.expect(LOCAL)),
         Profile::NoisyNeighbor(options) => noisy_neighbor::run(options, cluster.expect(LOCAL)),
+        Profile::Partitions(options) => partitions::run(options, cluster.expect(LOCAL)),
         Profile::Leases(options) => leases::run(options),
         Profile::Soak(options) => {
             if let Some(cluster) = cluster {
@@ -152,6 +157,6 @@ fn dispatch(profile: &mut Profile, cluster: Option<&mut Cluster>) -> anyhow::Res
         }
         Profile::Scorecard(options) => scorecard::run(options),
         Profile::Scale(_) => unreachable!("`scale` starts its own clusters"),
-        Profile::Merge { .. } => unreachable!("`merge` measures nothing"),
+        Profile::Merge { .. } | Profile::PartitionWorker(_) => unreachable!("these measure nothing"),
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod leases;
 pub(crate) mod noisy_neighbor;
 pub(crate) mod overload;
 pub(crate) mod pairs;
+pub(crate) mod partitions;
 pub(crate) mod peak;
 mod population;
 pub(crate) mod scale;

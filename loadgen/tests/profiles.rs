@@ -360,3 +360,16 @@ fn lease_pairs_are_compared_with_session_pairs() {
     assert!(run.number("/results/ratio") > 0.0 && run.report["flaws"] == json!([]));
     assert!(run.report["runs"][1]["last_error"] == "" && run.number("/safety/violations_total") == 0.0);
 }
+
+#[test]
+fn partitions_move_only_when_workers_change() {
+    let run = Loadgen::run(
+        "partitions --partitions 60 --workers 3 --ttl-ms 4000 --tls --cells 1 --group-size 3 --disk . --svg chart.svg",
+    );
+    assert_eq!(run.report["flaws"], json!([]));
+    assert_eq!([run.number("/safety/violations_total"), run.number("/sessions_lost")], [0.0, 0.0]);
+    let moved = [0, 1, 3, 4, 5].map(|stage| run.number(&format!("/results/stages/{stage}/moved")));
+    assert_eq!(moved, [15.0, 15.0, 20.0, 0.0, 0.0]);
+    // `.ci/nightly` checks the times, at the full size and on an idle machine.
+    assert!(run.read("chart.svg").contains("worker killed"));
+}

@@ -27,7 +27,7 @@ pub use self::connection::{ClusterArgs, CredentialArgs, parse_address, parse_end
 use self::exit::exit_code;
 #[cfg(target_os = "linux")]
 use self::locks::lock;
-use self::locks::{blocked, check, get, history, lease, list, revoke, sessions, unblock, watch};
+use self::locks::{blocked, check, get, history, lease, list, partitions, revoke, sessions, unblock, watch};
 pub use self::output::{print, print_stderr};
 #[cfg(target_os = "linux")]
 use self::process::{reexec, supervisor};
@@ -45,6 +45,7 @@ pub enum Command {
     History(history::HistoryArgs),
     Blocked(blocked::BlockedArgs),
     List(list::ListArgs),
+    Partitions(partitions::PartitionsArgs),
     Sessions(sessions::SessionsArgs),
     Revoke(revoke::RevokeArgs),
     ClearDelay(unblock::ClearDelayArgs),
@@ -105,6 +106,7 @@ impl Command {
             Command::History(args) => block_on(history::run(args)),
             Command::Blocked(args) => block_on(blocked::run(args)),
             Command::List(args) => block_on(list::run(args)),
+            Command::Partitions(args) => block_on(partitions::run(args)),
             Command::Sessions(args) => block_on(sessions::run(args)),
             Command::Revoke(args) => block_on(revoke::run(args)),
             Command::Check(args) => block_on(check::run(args)),

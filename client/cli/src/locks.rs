@@ -10,6 +10,7 @@ pub(crate) mod list;
 #[cfg(target_os = "linux")]
 pub(crate) mod lock;
 pub(crate) mod outage;
+pub(crate) mod partitions;
 pub(crate) mod revoke;
 pub(crate) mod sessions;
 pub(crate) mod unblock;

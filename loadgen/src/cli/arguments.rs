@@ -9,8 +9,8 @@ use super::publish::ReportOptions;
 use crate::cluster::{local, proxy};
 use crate::engine::options::FleetOptions;
 use crate::profile::{
-    capacity, contend, deploy, failover, leases, noisy_neighbor, overload, pairs, peak, scale, scorecard,
-    soak, storm,
+    capacity, contend, deploy, failover, leases, noisy_neighbor, overload, pairs, partitions, peak, scale,
+    scorecard, soak, storm,
 };
 
 #[derive(Debug, Parser)]
@@ -100,6 +100,10 @@ pub(super) enum Profile {
     Failover(failover::Options),
     /// Compare a tenant's latency alone and beside one at 10x its quota (local cluster only).
     NoisyNeighbor(noisy_neighbor::Options),
+    /// 50 worker processes share 1,000 partitions through joins, restarts and failures (local cluster only).
+    Partitions(partitions::Options),
+    #[command(hide = true)]
+    PartitionWorker(partitions::worker::Options),
     /// Compare lease pairs with session pairs.
     #[command(
         mut_arg("sessions_per_connection", |arg| arg.default_value("8")),
@@ -134,7 +138,12 @@ impl Profile {
     /// Returns the fleet options, or `None` if the profile cannot target an external cluster.
     pub(super) fn fleet(&mut self) -> Option<&mut FleetOptions> {
         Some(match self {
-            Profile::Failover(_) | Profile::NoisyNeighbor(_) | Profile::Scale(_) | Profile::Merge { .. } => {
+            Profile::Failover(_)
+            | Profile::NoisyNeighbor(_)
+            | Profile::Partitions(_)
+            | Profile::PartitionWorker(_)
+            | Profile::Scale(_)
+            | Profile::Merge { .. } => {
                 return None;
             }
             Profile::Capacity(options) => &mut options.population.fleet,
@@ -171,6 +180,13 @@ impl Arguments {
             );
             options.validate()?;
         }
+        if let Profile::Partitions(options) = &*profile {
+            ensure!(
+                reporting.log.is_none() && reporting.slo.is_none(),
+                "`partitions` does not support --log or --slo"
+            );
+            ensure!(options.workers < options.partitions, "--workers must be less than --partitions");
+        }
         if let Profile::Scale(options) = &*profile {
             ensure!(
                 reporting.log.is_none() && reporting.slo.is_none(),
@@ -182,9 +198,13 @@ impl Arguments {
             reporting.svg.is_none()
                 || matches!(
                     profile,
-                    Profile::Capacity(_) | Profile::Deploy(_) | Profile::Scale(_) | Profile::Storm(_)
+                    Profile::Capacity(_)
+                        | Profile::Deploy(_)
+                        | Profile::Partitions(_)
+                        | Profile::Scale(_)
+                        | Profile::Storm(_)
                 ),
-            "only `deploy`, `storm`, `capacity` and `scale` support --svg; use --html"
+            "only `deploy`, `storm`, `capacity`, `partitions` and `scale` support --svg; use --html"
         );
         ensure!(
             profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())

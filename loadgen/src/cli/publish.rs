@@ -24,7 +24,7 @@ pub(super) struct ReportOptions {
     /// Write an HTML report with charts to this file.
     #[arg(long, global = true, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write the chart of `deploy`, `storm`, `capacity` or `scale` to this file.
+    /// Write the chart of `deploy`, `storm`, `capacity`, `partitions` or `scale` to this file.
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) svg: Option<PathBuf>,
     /// Write latencies to this file as an HdrHistogram interval log. Use `merge` to combine logs from several

@@ -68,6 +68,7 @@ knobs! {
         "sessions" from 1 to 4: workload.sessions as usize,
         "names" from 1 to 8: workload.names as usize,
         "movers" from 0 to 3: movers as usize,
+        "partitions" from 0 to 200: partitions as u16,
         "nodes" from 1 to 7: nodes as usize,
         "spares" from 0 to 10: spares as usize,
         "early_spares" from 0 to 4: early_spares as usize,

@@ -241,6 +241,14 @@ marks! {
     DelayCleared => "a delay was cleared",
     /// Operators: a session received a release request.
     SessionAskedToRelease => "a session received a release request",
+    /// Partitions: a worker waited for those with another count.
+    WorkerAwaitedCount => "a worker waited for a count change",
+    /// Partitions: a worker lost its membership.
+    WorkerLost => "a worker lost its membership",
+    /// Partitions: a worker left because it could not watch or acquire.
+    StalledWorkerLeft => "a stalled worker left its group",
+    /// Partitions: one join or departure was checked in a settled group.
+    PartitionMovesCounted => "a settled group gained or lost one worker",
     /// Operators: a revocation promoted a waiter.
     HoldRevoked => "a revocation promoted a waiter",
     /// Operators: a session was ended by an operator.

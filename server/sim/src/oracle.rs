@@ -25,6 +25,7 @@ pub mod nonce;
 pub mod once;
 pub mod orphan;
 pub mod ownership;
+pub(crate) mod partition;
 pub mod proxy;
 pub mod queue;
 pub mod reads;

@@ -50,6 +50,8 @@ pub enum Purpose {
     Shards,
     /// Moves of cells, and the fate of stored directories.
     Groups,
+    /// The workers that divide partitions.
+    Partitions,
 }
 
 impl RngStream {

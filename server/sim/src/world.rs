@@ -28,6 +28,7 @@ mod node;
 mod observation;
 pub mod operator;
 pub mod plan;
+mod pool;
 mod probe;
 mod process;
 mod proxies;

@@ -11,7 +11,10 @@ use super::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),
     ("Use locks and elections", &["lock", "elect", "lease", "check", "watch", "observe"]),
-    ("Inspect and manage locks", &["get", "list", "blocked", "history", "sessions", "revoke", "clear-delay"]),
+    (
+        "Inspect and manage locks",
+        &["get", "list", "blocked", "history", "partitions", "sessions", "revoke", "clear-delay"],
+    ),
     ("Run a node", &["check-host", "cert", "serve", "init", "proxy"]),
     (
         "Operate a cluster",

@@ -25,6 +25,7 @@ mod members;
 mod messages;
 mod multi_lock;
 mod namespaces;
+mod partitions;
 mod pause;
 mod pipes;
 mod policy;

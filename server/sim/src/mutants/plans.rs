@@ -21,6 +21,11 @@ pub(super) fn proxied_callers(seed: u64) -> Plan {
     plan
 }
 
+/// Workers divide partitions, with a remainder, and some of them crash.
+pub(super) fn partitions(seed: u64) -> Plan {
+    Plan { partitions: 7, faults: FaultPlan { client_crashes: true, ..faults(8_000) }, ..short(seed) }
+}
+
 /// A single node with a slow disk and frequent power loss.
 pub(super) fn single_node_power_loss(seed: u64) -> Plan {
     let mut plan = short(seed);

@@ -6,7 +6,7 @@
 use lockstep_wire::mutant::Mutant;
 
 use crate::oracle::{
-    cell_time, hosting, lease, level, membership, once, orphan, ownership, queue, timer, value,
+    cell_time, hosting, lease, level, membership, once, orphan, ownership, partition, queue, timer, value,
 };
 
 use super::{Bug, Case, Trial, plans, scenarios};
@@ -212,6 +212,10 @@ pub const TABLE: &[Case] = &[
         200,
     )
     .with_first_seed(8),
+    without_model(Mutant::LeavingWorkerForgotten, partition::ONE_COUNT, Trial::Plan(plans::partitions), 300),
+    without_model(Mutant::RemainderUnassigned, partition::BALANCED, Trial::Plan(plans::partitions), 30),
+    without_model(Mutant::RemainderToNewest, partition::MINIMAL, Trial::Plan(plans::partitions), 30),
+    without_model(Mutant::SlotReleasedBeforeReturn, partition::ONE_OWNER, Trial::Plan(plans::partitions), 30),
     driver(Defect::MoveSkipsId, Trial::Plan(plans::cell_moves), 30),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

@@ -35,6 +35,7 @@ use crate::oracle::nonce::Nonces;
 use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
 use crate::oracle::ownership::{self, Ownership};
+use crate::oracle::partition::Owners;
 use crate::oracle::proxy::Renewals;
 use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
@@ -156,6 +157,7 @@ pub(super) struct SessionEnd {
 pub(super) struct Checkers {
     cells: BTreeMap<CellId, CellCheckers>,
     pub(super) resources: Resources,
+    pub(super) partitions: Owners,
     pub(super) tokens: Tokens,
     pub(super) ownership: Ownership,
     pub(super) hosting: Hosting,
@@ -224,6 +226,7 @@ impl Checkers {
         Checkers {
             cells: (0..plan.cells).map(|cell| (CellId(cell), checkers(cell))).collect(),
             resources: Resources::default(),
+            partitions: Owners::default(),
             tokens: Tokens::default(),
             ownership: Ownership::new(plan.cells),
             hosting: Hosting::new(plan.cells),

@@ -12,11 +12,13 @@ use super::checker::Checkers;
 use super::clock::Clock;
 use super::network::{End, Fabric, Listener, Site, WireId};
 use super::plan::Plan;
+use super::pool::Worker;
 use super::schedule::SimTime;
 use super::workload::{Driver, TaskHold};
 use crate::oracle::exclusion::ClientHold;
 use crate::oracle::expiry::{self, Lease};
 use crate::oracle::once::RequestKey;
+use crate::oracle::partition::Owner;
 use crate::random::{Purpose, RngStream};
 
 /// A network event for a client.
@@ -42,6 +44,7 @@ pub(super) struct Client {
     pub(super) clock: Clock,
     pub(super) core: ClientCore,
     pub(super) driver: Driver,
+    pub(super) worker: Option<Worker>,
     pub(super) is_paused: bool,
     pub(super) is_running: bool,
     pub(super) next_wake: Option<SimTime>,
@@ -72,6 +75,7 @@ impl Client {
             core: ClientCore::new(config, local),
             clock,
             driver: Driver::new(plan, (index, cell), incarnation, now),
+            worker: (plan.partitions > 0).then(|| Worker::new(plan, cell, number, local)),
             is_paused: false,
             is_running: true,
             next_wake: None,
@@ -119,6 +123,9 @@ impl Client {
         self.core.on_tick(local);
         self.handle_events(&leases, env);
         self.run_due_tasks(env);
+        if let Some(worker) = &mut self.worker {
+            worker.poll(&mut self.core, local, env.checkers);
+        }
         self.handle_events(&[], env);
         self.execute_actions(env);
     }
@@ -182,9 +189,17 @@ impl Client {
     }
 
     /// The time of the next poll.
-    pub(super) fn next_deadline(&self) -> Option<SimTime> {
+    pub(super) fn next_deadline(&self, now: SimTime) -> Option<SimTime> {
         let core = self.core.deadline().and_then(|deadline| self.clock.time_of(deadline.0));
-        [core, self.driver.next_deadline()].into_iter().flatten().min()
+        let worker = self.worker.as_ref().map(|worker| worker.deadline(self.local_time(now)));
+        let worker = worker.filter(|at| *at < Time::NEVER).and_then(|at| self.clock.time_of(at.0));
+        [core, worker, self.driver.next_deadline()].into_iter().flatten().min()
+    }
+
+    /// The work that relies on a partition.
+    pub(super) fn owners(&self, checkers: &Checkers, now: SimTime) -> Vec<Owner> {
+        let worker = self.worker.as_ref().filter(|_| self.is_running);
+        worker.map(|worker| worker.owners(&self.core, self.local_time(now), checkers)).unwrap_or_default()
     }
 
     /// The client's view of its sessions.
@@ -268,7 +283,8 @@ impl Client {
 
     /// Whether all requests, including cancels, have completed.
     pub(super) fn is_settled(&self) -> bool {
-        !self.is_running || self.driver.is_idle() && self.core.outstanding_total() == 0
+        let is_idle = self.driver.is_idle() && self.worker.as_ref().is_none_or(Worker::is_done);
+        !self.is_running || is_idle && self.core.outstanding_total() == 0
     }
 
     pub(super) fn close_sessions(&mut self, env: &mut ClientEnv<'_>) {

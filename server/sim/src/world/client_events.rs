@@ -22,6 +22,10 @@ impl Client {
             let now = env.fabric.now();
             let words = [30, self.index as u64, self.incarnation, hash_debug(&event)];
             env.fabric.trace.record(now, &words, || format!("client {}: {event:?}", self.index));
+            let local = self.local_time(now);
+            if let Some(worker) = &mut self.worker {
+                self.driver.holds_changed |= worker.on_event(&event, &mut self.core, local);
+            }
             match event {
                 Event::Queued { .. } | Event::Confirmed { .. } => {}
                 Event::ReleaseRequested { acquire, .. } => {

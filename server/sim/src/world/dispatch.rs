@@ -293,7 +293,7 @@ impl World {
         let state = &mut self.clients[client];
         if state.is_running
             && !state.is_paused
-            && let Some(due) = state.next_deadline()
+            && let Some(due) = state.next_deadline(now)
         {
             let at = due.max(now + 1_000);
             if state.next_wake.is_none_or(|wake| at < wake) {
@@ -360,6 +360,9 @@ impl World {
         let client_holds: Vec<_> =
             client_holds.chain(self.proxies.valid_holds(&self.checkers, now)).collect();
         self.checkers.record(check_client_holds(&client_holds));
+        let owners: Vec<_> = self.clients.iter().flat_map(|it| it.owners(&self.checkers, now)).collect();
+        let verdict = self.checkers.partitions.check(&owners);
+        self.checkers.record(verdict);
     }
 
     fn on_resource_write(&mut self, write: &Write) {

@@ -460,6 +460,7 @@ impl World {
         self.clients[client] = new;
         if self.is_winding_down {
             self.clients[client].driver.wind_down();
+            self.clients[client].worker = None;
         }
         self.fabric.schedule.at(now, Event::Wake { client });
         true

@@ -43,6 +43,7 @@ impl World {
         }
         self.proxies.wind_down();
         self.wind_down_movers();
+        self.check_pools()?;
         self.settle(World::unsettled)?;
         self.start_probes();
         self.settle(World::unsettled)?;
@@ -58,7 +59,7 @@ impl World {
         Ok(())
     }
 
-    fn settle(&mut self, unsettled: impl Fn(&World) -> Option<Violation>) -> Verdict {
+    pub(super) fn settle(&mut self, unsettled: impl Fn(&World) -> Option<Violation>) -> Verdict {
         let deadline = self.fabric.now() + SETTLE_TIMEOUT;
         while let Some(unsettled) = unsettled(self) {
             if self.fabric.now() >= deadline {
@@ -357,7 +358,7 @@ impl World {
     }
 
     /// Whether bootstrap can never complete, because an initial member is down for good or was reformatted.
-    fn cannot_bootstrap(&self, cell: CellId) -> bool {
+    pub(super) fn cannot_bootstrap(&self, cell: CellId) -> bool {
         let is_bootstrapped =
             |node: usize| self.nodes[node].cell(cell).is_some_and(|cell| cell.raft().is_bootstrapped());
         if (0..self.nodes.len()).any(|node| self.is_healthy(node) && is_bootstrapped(node)) {

@@ -173,6 +173,8 @@ pub struct Plan {
     pub callers: usize,
     /// Number of clients that use and move shared namespaces. They need at least two cells.
     pub movers: usize,
+    /// Number of partitions that the clients of each cell divide among themselves.
+    pub partitions: u16,
     /// Small limits force sliced batches, compaction and rejected watches.
     pub watch_limits: WatchLimits,
     /// The enabled faults.
@@ -249,6 +251,9 @@ impl Plan {
         plan.shards_max = RngStream::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
         if seed >= FIRST_SEED_WITH_GROUPS && seed % 8 == 2 {
             plan.draw_groups(&mut RngStream::new(seed, Purpose::Groups, u64::MAX));
+        }
+        if seed >= FIRST_SEED_WITH_PARTITIONS && seed.is_multiple_of(5) {
+            plan.partitions = RngStream::new(seed, Purpose::Partitions, 0).one_of(&[1, 3, 7, 12, 40]);
         }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
@@ -354,6 +359,7 @@ impl Plan {
             watchers: 0,
             callers: 0,
             movers: 0,
+            partitions: 0,
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
@@ -582,6 +588,8 @@ const FIRST_SEED_WITH_MOVES: u64 = 1_000;
 const FIRST_SEED_WITH_UPGRADES: u64 = 540;
 /// The same for moves of cells.
 const FIRST_SEED_WITH_GROUPS: u64 = 460;
+/// The same for partitions.
+const FIRST_SEED_WITH_PARTITIONS: u64 = 350;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]

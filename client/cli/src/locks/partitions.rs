@@ -1,0 +1,146 @@
+//! `lockstep partitions`: the workers of a group, and what they own.
+
+use clap::Args;
+use lockstep_client::{Assignment, Client, Error, HoldInfo, WorkerInfo, WorkerState};
+use lockstep_inspect::status::diagnose;
+use lockstep_inspect::table;
+use lockstep_inspect::text::pluralize;
+use serde_json::{Value, json};
+
+use crate::connection::ClusterArgs;
+use crate::output::{escape, format_label, print};
+
+/// Show the workers of a group and their partitions.
+///
+/// An active worker's quota is the number of partitions that it should own. A worker with a new partition count waits
+/// until the earlier workers have left. A leaving worker keeps each partition until that partition's work returns.
+///
+/// A worker that has crashed is shown until its session expires.
+#[derive(Args, Debug)]
+pub struct PartitionsArgs {
+    /// Group name, as given to the library (/ls/<namespace>/...)
+    name: String,
+    /// Print JSON, with each partition's fence (64-bit integers as strings).
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+pub(crate) async fn run(args: PartitionsArgs) -> Result<u8, Error> {
+    let client = args.cluster.connect().await?;
+    let group = match read(&client, &args).await {
+        Ok(group) => group,
+        Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
+    };
+    print(&if args.json { as_json(&args.name, &group).to_string() } else { describe(&args.name, &group) });
+    Ok(0)
+}
+
+/// Unlike a list, a watch returns the holders of both locks at one revision.
+async fn read(client: &Client, args: &PartitionsArgs) -> Result<Assignment, Error> {
+    match tokio::time::timeout(args.cluster.timeout, client.observe_partitions(&args.name).next()).await {
+        Ok(group) => group,
+        Err(_) => Err(Error::Unavailable {
+            operation: format!("reading {}", args.name),
+            last_error: client.last_error(&args.name).await?,
+        }),
+    }
+}
+
+fn slots_of<'a>(worker: &WorkerInfo, group: &'a Assignment) -> Vec<&'a HoldInfo> {
+    let owners = (0..worker.count).filter_map(|index| group.owner(index));
+    owners.filter(|owner| owner.session == worker.hold.session).collect()
+}
+
+fn unowned(group: &Assignment) -> Vec<u32> {
+    (0..group.count().unwrap_or(0)).filter(|index| group.owner(*index).is_none()).collect()
+}
+
+fn state_name(state: WorkerState) -> &'static str {
+    match state {
+        WorkerState::Active => "active",
+        WorkerState::Waiting => "waiting",
+        WorkerState::Leaving => "leaving",
+    }
+}
+
+fn describe(name: &str, group: &Assignment) -> String {
+    let name = escape(name);
+    let Some(count) = group.count() else { return format!("{name} has no workers") };
+    let workers = group.workers();
+    let unowned = unowned(group);
+    let mut lines = vec![format!(
+        "{name}: {}, {}, {} unowned\n",
+        pluralize(count, "partition"),
+        pluralize(workers.len() as u64, "worker"),
+        unowned.len()
+    )];
+    let heading = ["WORKER", "SESSION", "ADDRESS", "STATE", "COUNT", "QUOTA", "OWNS", "PARTITIONS"];
+    let rows = workers.iter().map(|worker| columns(worker, group));
+    lines.extend(table::align([heading.map(str::to_owned)].into_iter().chain(rows), &[]));
+    if !unowned.is_empty() {
+        lines.push(format!("\nunowned: {}", format_ranges(&unowned)));
+    }
+    if let Some(earlier) = workers.iter().position(|worker| worker.count != count) {
+        lines.push(format!(
+            "\ncount change: {count} to {}, waiting for {} to leave",
+            workers[earlier].count,
+            pluralize(earlier as u64, "earlier worker")
+        ));
+    }
+    lines.join("\n")
+}
+
+fn columns(worker: &WorkerInfo, group: &Assignment) -> [String; 8] {
+    let slots = slots_of(worker, group);
+    let address = slots.first().map(|slot| escape(&String::from_utf8_lossy(&slot.value)));
+    let indexes: Vec<u32> = slots.iter().map(|slot| slot.slot.into()).collect();
+    [
+        format_label(&worker.hold.client_id),
+        worker.hold.session.to_string(),
+        address.unwrap_or_default(),
+        state_name(worker.state).to_owned(),
+        worker.count.to_string(),
+        worker.quota.to_string(),
+        slots.len().to_string(),
+        format_ranges(&indexes),
+    ]
+    .map(|text| if text.is_empty() { "-".to_owned() } else { text })
+}
+
+/// Formats ascending numbers: `0-3,7`.
+fn format_ranges(indexes: &[u32]) -> String {
+    let ranges = indexes.chunk_by(|one, next| one + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
+}
+
+fn as_json(name: &str, group: &Assignment) -> Value {
+    let partition = |slot: &HoldInfo| {
+        json!({
+            "index": slot.slot,
+            "fence": slot.fence.to_string(),
+            "address": String::from_utf8_lossy(&slot.value),
+        })
+    };
+    let worker = |worker: &WorkerInfo| {
+        json!({
+            "client_id": worker.hold.client_id,
+            "session": worker.hold.session.to_string(),
+            "token": worker.hold.token.to_string(),
+            "state": state_name(worker.state),
+            "count": worker.count,
+            "quota": worker.quota,
+            "partitions": slots_of(worker, group).into_iter().map(partition).collect::<Value>(),
+        })
+    };
+    json!({
+        "name": name,
+        "count": group.count(),
+        "workers": group.workers().iter().map(worker).collect::<Value>(),
+        "unowned": unowned(group),
+    })
+}

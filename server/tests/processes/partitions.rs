@@ -1,0 +1,44 @@
+//! `lockstep partitions`, with workers from the library.
+
+use lockstep_client::Client;
+use serde_json::json;
+
+use crate::cli::{Cli, number};
+use crate::cluster::Cluster;
+
+const NAME: &str = "/ls/shop/orders";
+
+#[tokio::test]
+async fn command_shows_owners_gaps_and_count_changes() {
+    let mut cluster = Cluster::start(3);
+    let cli = Cli::of(&cluster);
+    let show = format!("partitions {NAME}");
+    cli.prints(&show, "has no workers");
+    cli.fails("partitions orders", 2, "orders");
+
+    let client = Client::connect(cluster.endpoints()[0].to_string()).await.unwrap();
+    let old = client.partitions(NAME, 6).address("old:80").join().unwrap();
+    let mut guards = Vec::new();
+    for _ in 0..6 {
+        guards.push(old.next().await.unwrap().unwrap());
+    }
+    cli.prints(&show, "6 partitions, 1 worker, 0 unowned");
+    let fence = guards.iter().find(|guard| guard.index() == 1).unwrap().fence().unwrap();
+    let _new = client.partitions(NAME, 8).join().unwrap();
+    cli.eventually(&show, 0, "count change: 6 to 8, waiting for 1 earlier worker to leave");
+
+    old.leave();
+    guards.retain(|guard| guard.index() == 1);
+    cli.eventually(&show, 0, "leaving");
+    assert!(cli.eventually(&show, 0, "unowned: 0,2-5").contains("old:80"));
+    let group = cli.json(&show);
+    assert_eq!(group["unowned"], json!([0, 2, 3, 4, 5]));
+    assert_eq!(number(&group["workers"][0]["partitions"][0]["fence"]), fence.0);
+    assert_eq!(group["workers"][1]["state"], "waiting");
+    drop(guards);
+    cli.eventually(&show, 0, "8 partitions, 1 worker, 0 unowned");
+
+    cluster.kill(1);
+    cluster.kill(2);
+    cli.fails(&format!("{show} --timeout 2s"), 69, NAME);
+}
