@@ -10,9 +10,14 @@ import {
 } from "./errors.js";
 import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
+import { reportAcquire } from "./listener.js";
 import { CLIENT_CLOSED, type Hold, type Lock } from "./lock.js";
 import { HoldSet, type LockSet } from "./lockset.js";
 import { checkPrefix, orderNames, parseName } from "./name.js";
+import { type Assignment, followOwners } from "./partitions/assignment.js";
+import { parseGroupName } from "./partitions/group.js";
+import type { Partition } from "./partitions/work.js";
+import { type PartitionOptions, parseWorker, runWorker } from "./partitions.js";
 import {
   type AbortOptions,
   checkAbortOptions,
@@ -133,7 +138,8 @@ export class Client implements AsyncDisposable {
   async resumeLease(name: string, key: string, options: AbortOptions = {}): Promise<Lease> {
     checkRead(name, options);
     if (typeof key !== "string") throw new InvalidArgumentError("key must be the string from lease.key");
-    return this.#report(
+    return reportAcquire(
+      this.#transport.listener,
       name,
       this.#run(options, (scope) => resumeLease(this.#transport, { name, key }, scope)),
     );
@@ -177,6 +183,39 @@ export class Client implements AsyncDisposable {
   async *observe(name: string, options: AbortOptions = {}): AsyncGenerator<Holder | null, void> {
     checkRead(name, options);
     yield* this.#follow(options, (scope) => followLeader(watch(this.#transport, { name }, scope)));
+  }
+
+  /**
+   * Joins a group of workers that divide `count` partitions evenly, from 1 to 1,000, and calls `work` for each
+   * partition that this worker owns.
+   *
+   * `partition.signal` tells `work` to stop. Unless the partition is lost, it stays owned until `work` ends.
+   * If `work` returns or throws by itself, the client logs that, and calls it again after 50 ms to 5 s.
+   *
+   * The worker continues through outages, and joins again after a loss. After `options.signal` aborts, it hands
+   * over its partitions, and the promise resolves. The promise never settles before all work has ended.
+   *
+   * @throws {@link InvalidArgumentError}, {@link PermissionDeniedError} or {@link ClosedError}.
+   */
+  async partitions(
+    name: string,
+    count: number,
+    work: (partition: Partition) => unknown,
+    options: PartitionOptions = {},
+  ): Promise<void> {
+    const worker = parseWorker(name, count, work, options);
+    checkWork(work, "third");
+    await keepProcessAlive(runWorker(this.#transport, worker, this.#closed, options.signal));
+  }
+
+  /**
+   * Yields the owners of a group's {@link partitions}: at first, and then after each change.
+   *
+   * It continues through outages, during which the last result may be out of date. It ends when `options.signal`
+   * aborts or the client is closed.
+   */
+  async *observePartitions(name: string, options: AbortOptions = {}): AsyncGenerator<Assignment, void> {
+    yield* followOwners(parseGroupName(name), this.watchPrefix(name, options));
   }
 
   /**
@@ -321,26 +360,7 @@ export class Client implements AsyncDisposable {
         await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope);
       }
     });
-    return this.#report(request.name, acquired);
-  }
-
-  /** Tells the listener how an acquire has ended. */
-  async #report<T extends Lock | null>(name: string, acquired: Promise<T>): Promise<T> {
-    const { listener } = this.#transport;
-    const startedAtMs = performance.now();
-    try {
-      const lock = await acquired;
-      listener.onAcquire?.(
-        name,
-        performance.now() - startedAtMs,
-        lock ? undefined : new LockBusyError(name, []),
-      );
-      return lock;
-    } catch (cause) {
-      const error = cause instanceof Error ? cause : new Error("the acquire was aborted", { cause });
-      listener.onAcquire?.(name, performance.now() - startedAtMs, error);
-      throw cause;
-    }
+    return reportAcquire(this.#transport.listener, request.name, acquired);
   }
 
   async #throwBusy(name: string): Promise<never> {
@@ -418,8 +438,8 @@ async function runHolding<H extends Hold | HoldSet, T>(
   }
 }
 
-function checkWork(work: unknown): void {
-  if (typeof work !== "function") throw invalid("the second argument", "a function", work);
+function checkWork(work: unknown, position = "second"): void {
+  if (typeof work !== "function") throw invalid(`the ${position} argument`, "a function", work);
 }
 
 function checkRead(name: string, options: AbortOptions): void {

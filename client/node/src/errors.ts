@@ -63,6 +63,13 @@ export function checkText(name: string, value: unknown, bytesMax: number): void 
   }
 }
 
+/** A lone surrogate has no UTF-8 form. */
+export function checkUnicode(name: string, value: unknown): void {
+  if (typeof value !== "string" || /\p{Cs}/u.test(value)) {
+    throw invalid(name, "a string without lone surrogates", value);
+  }
+}
+
 /** Rejects unknown options: a misspelled `timeoutMs` would otherwise wait forever. */
 export function checkKeys(options: object, valid: readonly string[]): void {
   if (typeof options !== "object" || options === null) {
@@ -76,4 +83,9 @@ export function checkKeys(options: object, valid: readonly string[]): void {
 
 export function hasCode(error: unknown, codes: string[]): boolean {
   return error instanceof LockstepError && codes.includes(error.code ?? "");
+}
+
+/** An application can throw any value, even one without a string form. */
+export function describeError(error: unknown): string {
+  return error instanceof Error ? String(error) : inspect(error);
 }

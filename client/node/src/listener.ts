@@ -1,7 +1,6 @@
 //! The events from which an application derives its metrics.
 
-import { inspect } from "node:util";
-import { invalid, type LockLostError, type LockstepError } from "./errors.js";
+import { describeError, invalid, LockBusyError, type LockLostError, type LockstepError } from "./errors.js";
 import type { Log } from "./log.js";
 
 /**
@@ -46,9 +45,31 @@ export function guardListener(listener: Listener, log: Log): Listener {
       } catch (error) {
         if (performance.now() - warnedAtMs < WARNING_INTERVAL_MS) return;
         warnedAtMs = performance.now();
-        log.warn(`the listener's ${event} failed: ${error instanceof Error ? error : inspect(error)}`);
+        log.warn(`the listener's ${event} failed: ${describeError(error)}`);
       }
     };
   }
   return guarded;
+}
+
+/** Tells the listener how an acquire has ended. */
+export async function reportAcquire<T extends object | null>(
+  listener: Listener,
+  name: string,
+  acquired: Promise<T>,
+): Promise<T> {
+  const startedAtMs = performance.now();
+  try {
+    const lock = await acquired;
+    listener.onAcquire?.(
+      name,
+      performance.now() - startedAtMs,
+      lock ? undefined : new LockBusyError(name, []),
+    );
+    return lock;
+  } catch (cause) {
+    const error = cause instanceof Error ? cause : new Error("the acquire was aborted", { cause });
+    listener.onAcquire?.(name, performance.now() - startedAtMs, error);
+    throw cause;
+  }
 }

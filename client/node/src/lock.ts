@@ -53,8 +53,9 @@ export interface Lock extends AsyncDisposable {
   release(): Promise<boolean>;
 }
 
-/** The one reason for a loss that the application has asked for, and that needs no warning. */
+/** The reasons for a loss that is intended, and needs no warning. */
 export const CLIENT_CLOSED = "the client was closed";
+export const GROUP_LEFT = "the worker has left its group";
 
 /** What a hold needs from its session or lease. */
 export interface Backing {
@@ -114,6 +115,10 @@ export class Hold implements Lock {
 
   get signal(): AbortSignal {
     return this.stop.signal;
+  }
+
+  get releaseRequest(): Scope {
+    return this.#releaseRequested;
   }
 
   get releaseRequested(): AbortSignal {
@@ -207,7 +212,7 @@ export class Hold implements Lock {
 
   #recordLoss(reason: string): void {
     this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
-    if (reason === CLIENT_CLOSED) return;
+    if (reason === CLIENT_CLOSED || reason === GROUP_LEFT) return;
     this.#transport.log.onLost(this.name, reason);
     this.#transport.listener.onLoss?.(this.name, this.#loss);
   }

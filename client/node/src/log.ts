@@ -4,11 +4,14 @@ import type { Logger } from "./settings.js";
 
 const RETRY_INTERVAL_MS_MIN = 10_000;
 const RETRY_INTERVAL_MS_MAX = 60_000;
+const STUCK_BATCH_MS = 100;
 
 export class Log {
   readonly #logger: Logger;
   /** The names of the lost locks that are not logged yet, by reason. */
   readonly #losses = new Map<string, string[]>();
+  /** The indexes of the stuck partitions that are not logged yet, by lock. */
+  readonly #stuck = new Map<string, number[]>();
   #retryLoggedAtMs = -Infinity;
   #retryIntervalMs = RETRY_INTERVAL_MS_MIN;
 
@@ -32,6 +35,20 @@ export class Log {
     this.#retryIntervalMs = RETRY_INTERVAL_MS_MIN;
   }
 
+  /** Partitions that were told to stop together share one line. */
+  onStuck(name: string, index: number): void {
+    const indexes = this.#stuck.get(name) ?? [];
+    this.#stuck.set(name, indexes);
+    indexes.push(index);
+    if (indexes.length > 1) return;
+    setTimeout(() => {
+      this.#stuck.delete(name);
+      this.warn(
+        `the work on partition ${index}${andOthers(indexes)} of ${name} is still running; it must end when partition.signal aborts`,
+      );
+    }, STUCK_BATCH_MS).unref();
+  }
+
   /** Locks that are lost together share one line. */
   onLost(name: string, reason: string): void {
     const names = this.#losses.get(reason) ?? [];
@@ -40,7 +57,11 @@ export class Log {
     if (names.length > 1) return;
     queueMicrotask(() => {
       this.#losses.delete(reason);
-      this.warn(`lost ${name}${names.length > 1 ? ` (and ${names.length - 1} more)` : ""}: ${reason}`);
+      this.warn(`lost ${name}${andOthers(names)}: ${reason}`);
     });
   }
+}
+
+function andOthers({ length }: unknown[]): string {
+  return length > 1 ? ` (and ${length - 1} more)` : "";
 }

@@ -1,6 +1,6 @@
 //! Lock names.
 
-import { checkText, invalid } from "./errors.js";
+import { checkText, checkUnicode, invalid } from "./errors.js";
 
 const NAME_BYTES_MAX = 512;
 /** Captures the namespace and the last segment after it. `Cs` is a lone surrogate, which has no UTF-8 form. */
@@ -13,9 +13,7 @@ const PATH = /^\/ls\/([^/\p{Cc}\p{Cs}]+)(\/[^/\p{Cc}\p{Cs}]+)*$/u;
  * @throws {@link InvalidArgumentError} if `text` is not a string of valid Unicode.
  */
 export function escapeSegment(text: string): string {
-  if (typeof text !== "string" || /\p{Cs}/u.test(text)) {
-    throw invalid("a segment", "a string without lone surrogates", text);
-  }
+  checkUnicode("a segment", text);
   const percentEncode = (character: string) => `%${character.charCodeAt(0).toString(16).toUpperCase()}`;
   return encodeURIComponent(text).replace(/[!'()*]/g, percentEncode) || "%";
 }

@@ -1,6 +1,6 @@
 //! An acquire's options, and the long poll that sessions and leases share.
 
-import { checkKeys, checkRange, checkText, invalid } from "./errors.js";
+import { checkKeys, checkRange, checkText, checkUnicode, invalid } from "./errors.js";
 import { parseName } from "./name.js";
 import type { Replies } from "./protocol.js";
 import type { Scope } from "./scope.js";
@@ -42,6 +42,7 @@ export interface LeaseOptions extends LockOptions {
 }
 
 export const DAY_MS = 86_400_000;
+export const VALUE_BYTES_MAX = 1_024;
 export const POLL_MS = 10_000;
 /** How long a timed acquire waits for the cluster's verdict, which tells a busy lock from an outage. */
 const VERDICT_WAIT_MS = 1_000;
@@ -50,10 +51,8 @@ export const LEAD_KEYS = ["signal", "mode", "permits", "value", "minHoldMs", "ma
 export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
 
 export function encodeValue(value: string): string {
-  checkText("value", value, 1_024);
-  if (/\p{Cs}/u.test(value)) {
-    throw invalid("value", "a string without lone surrogates", value);
-  }
+  checkText("value", value, VALUE_BYTES_MAX);
+  checkUnicode("value", value);
   return value && Buffer.from(value).toString("base64");
 }
 
@@ -125,10 +124,12 @@ export class LockRequest {
     method: "acquire" | "acquire-lease",
     identity: () => object,
     scope: Scope,
+    onRetry?: () => void,
   ): Promise<Reply<Replies["acquire"]>> {
     const body = () => Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
     for (;;) {
-      const reply = await transport.call(method, body, { scope, pollMs: Math.min(this.#waitMs(), POLL_MS) });
+      const pollMs = Math.min(this.#waitMs(), POLL_MS);
+      const reply = await transport.call(method, body, { scope, pollMs, onRetry });
       scope.throwIfAborted();
       if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
     }

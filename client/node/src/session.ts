@@ -52,6 +52,7 @@ export class Session {
   #lastRequestId = 0;
   #changeCounter = "0";
   #isRefreshing = false;
+  #closed: Promise<unknown> = Promise.resolve();
   /** Ends the pause before the next keep-alive. */
   #wake: (() => void) | undefined;
 
@@ -73,13 +74,18 @@ export class Session {
     return this.#claims.size + this.#deliveries < CLAIMS_MAX;
   }
 
-  async acquire(request: LockRequest, caller: Scope): Promise<Hold | Miss> {
+  /** After `end`, resolves when the attempt to close the session is over. */
+  get closed(): Promise<unknown> {
+    return this.#closed;
+  }
+
+  async acquire(request: LockRequest, caller: Scope, onRetry?: () => void): Promise<Hold | Miss> {
     const claim: Claim = { request, requestId: 0, changeCounter: this.#changeCounter };
     this.#claims.add(claim);
     const scope = new Scope(caller, this.#life);
     try {
       const deadline = this.#deadline ?? (await this.#awaitOpen(scope));
-      const { body, sentAt } = await this.#send(claim, scope);
+      const { body, sentAt } = await this.#send(claim, scope, onRetry);
       if (!body.grant) return missOf(body.outcome);
       if (deadline.hasPassed) this.#onDeadline();
       scope.throwIfAborted();
@@ -100,6 +106,19 @@ export class Session {
     }
   }
 
+  /** Asks whether the cluster has queued or granted any pending acquire. Returns `false` if it does not answer in a TTL. */
+  async hasAcceptedAcquire(): Promise<boolean> {
+    const options = { scope: this.#life, timeoutMs: this.#transport.settings.ttlMs };
+    try {
+      const { body } = await this.#transport.call("get-session", { session: this.#handle }, options);
+      const accepted = new Set(body.claims.map((row) => Number(row.request_id)));
+      return [...this.#claims].some((claim) => !claim.hold && accepted.has(claim.requestId));
+    } catch (error) {
+      this.#endIfGone(error);
+      return false;
+    }
+  }
+
   /** Loses all locks, and frees them in the cluster unless `shouldClose` is false. */
   end(reason: string, shouldClose = true): void {
     if (this.#life.aborted) return;
@@ -117,7 +136,8 @@ export class Session {
     if (this.#handle && shouldClose) {
       // The session expires by itself if this is not delivered.
       const options = { timeoutMs: this.#transport.settings.ttlMs };
-      this.#transport.track(this.#transport.call("close-session", { session: this.#handle }, options));
+      const closing = this.#transport.call("close-session", { session: this.#handle }, options);
+      this.#closed = this.#transport.track(closing).catch(() => {});
     }
   }
 
@@ -147,12 +167,14 @@ export class Session {
   }
 
   /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */
-  #send(claim: Claim, scope: Scope) {
+  #send(claim: Claim, scope: Scope, onRetry?: () => void) {
     const identity = () => {
       claim.requestId ||= ++this.#lastRequestId;
       return { session: this.#handle, request_id: claim.requestId };
     };
-    return this.#transit.run(scope, () => claim.request.poll(this.#transport, "acquire", identity, scope));
+    return this.#transit.run(scope, () =>
+      claim.request.poll(this.#transport, "acquire", identity, scope, onRetry),
+    );
   }
 
   async #keepAlive(deadline: Deadline, openedAt: Instant): Promise<never> {

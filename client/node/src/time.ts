@@ -6,6 +6,8 @@ import { type Scope, TIMER_MS_MAX } from "./scope.js";
 
 /** How long a release or `close` waits for confirmation, and so delays the exit of the process. */
 export const CLEANUP_WAIT_MS = 2_000;
+const BACKOFF_MS_MIN = 50;
+const BACKOFF_MS_MAX = 5_000;
 
 /** A time on both clocks. The monotonic one may stop while the machine is suspended, and the wall clock may be set. */
 export interface Instant {
@@ -125,6 +127,51 @@ export class Gate {
       this.#vacancies++;
     }
   }
+}
+
+/** Spaces the runs of a task. The delay doubles, and starts over after a run as long as the longest delay. */
+export class Backoff {
+  #delayMs = BACKOFF_MS_MIN;
+  #startedAtMs = performance.now();
+
+  /** Resolves when the next run is due, or `scope` aborts. */
+  async wait(scope: Scope): Promise<void> {
+    if (performance.now() - this.#startedAtMs >= BACKOFF_MS_MAX) this.#delayMs = BACKOFF_MS_MIN;
+    await pause(this.#delayMs, scope);
+    this.#delayMs = Math.min(this.#delayMs * 2, BACKOFF_MS_MAX);
+    this.#startedAtMs = performance.now();
+  }
+}
+
+/** Fires once, `delayMs` after the first `set` since the last `clear`. */
+export class Alarm {
+  readonly #delayMs: number;
+  readonly #onFired: () => void;
+  #timer: NodeJS.Timeout | undefined;
+  hasFired = false;
+
+  constructor(delayMs: number, onFired: () => void) {
+    this.#delayMs = delayMs;
+    this.#onFired = onFired;
+  }
+
+  readonly set = (): void => {
+    this.#timer ??= setTimeout(() => {
+      this.hasFired = true;
+      this.#onFired();
+    }, this.#delayMs).unref();
+  };
+
+  readonly clear = (): void => {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    this.hasFired = false;
+  };
+}
+
+/** Like `sleep`, but resolves if `scope` aborts. */
+export async function pause(ms: number, scope: Scope): Promise<void> {
+  if (!scope.aborted) await sleep(ms, scope).catch(() => {});
 }
 
 export function sleep(ms: number, scope: Scope): Promise<void> {

@@ -23,6 +23,8 @@ export interface CallOptions {
   isPersistent?: boolean;
   /** Called for each failed attempt that the cluster may have executed. */
   onUnknownOutcome?: () => void;
+  /** Called for each failed attempt that will be repeated. */
+  onRetry?: () => void;
 }
 
 export interface Reply<T> {
@@ -188,6 +190,7 @@ export class Transport {
     this.#lastFailure = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure)}`;
     this.log.onRetry(call.method, this.#lastFailure);
     this.listener.onRetry?.(call.method, new UnavailableError(this.#lastFailure, { code, cause: failure }));
+    call.options.onRetry?.();
     await sleep(delayMs, call.scope);
   }
 }

@@ -29,24 +29,45 @@ export interface Change {
 /** Why a hold ended. */
 export type EndReason = "released" | "cancelled" | "expired" | "closed" | "revoked" | "max-hold";
 
+/**
+ * Follows the outages of a watch. Such a watch starts over after a failure, because an initial state arrives at once,
+ * whereas a resumed stream can be silent for 5 s.
+ */
+export interface WatchHealth {
+  onRetry(): void;
+  onMessage(): void;
+}
+
 export async function* watch(
   transport: Transport,
   target: { name: string; prefix?: boolean },
   scope: Scope,
+  health?: WatchHealth,
 ): AsyncGenerator<Batch> {
   let cursor = "";
   let rows: ChangeRow[] = [];
   const request = () => {
     // A new stream repeats an incomplete batch.
     rows = [];
-    return { ...target, cursor };
+    return { ...target, cursor: health ? "" : cursor };
   };
-  for await (const message of transport.stream("watch", request, { scope, pollMs: POLL_MS })) {
+  const options = { scope, pollMs: POLL_MS, onRetry: health?.onRetry };
+  for await (const message of transport.stream("watch", request, options)) {
+    health?.onMessage();
     rows.push(...message.changes);
     if (!message.cursor) continue;
     cursor = message.cursor;
     const changes = rows.splice(0).map(toChange);
     if (message.resync || changes.length > 0) yield { isInitialState: message.resync, changes };
+  }
+}
+
+/** Updates the holders of the lock `name`, whose keys are hold ids. */
+export function applyBatch(batch: Batch, name: string, holders: Map<string, Holder>): void {
+  if (batch.isInitialState) holders.clear();
+  for (const { holdId, held } of batch.changes.filter((change) => change.name === name)) {
+    if (held) holders.set(holdId, held);
+    else holders.delete(holdId);
   }
 }
 

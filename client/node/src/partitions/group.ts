@@ -1,0 +1,60 @@
+//! A group's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
+
+import { checkRange } from "../errors.js";
+import type { Holder } from "../holders.js";
+import { parseName } from "../name.js";
+
+const COUNT_MAX = 1_000;
+
+export interface GroupNames {
+  members: string;
+  slots: string;
+}
+
+export interface Member {
+  session: string;
+  count: number;
+  isLeaving: boolean;
+}
+
+export function checkCount(count: number): void {
+  checkRange("count", count, 1, COUNT_MAX);
+}
+
+/** Checks a group's name, and returns those of its locks. */
+export function parseGroupName(name: string): GroupNames {
+  parseName(name);
+  const slots = `${name}/partitions`;
+  parseName(slots);
+  return { members: `${name}/members`, slots };
+}
+
+/** Returns the workers among the holders of `members`, earliest first. */
+export function toMembers(holders: Iterable<Holder>): Member[] {
+  return [...holders].sort(compareHolders).flatMap(({ session, value }) => {
+    const [first = "", ...words] = value.split(" ");
+    const digits = /^count=([1-9]\d*)$/.exec(first)?.[1];
+    if (!digits || Number(digits) > COUNT_MAX) return [];
+    return [{ session, count: Number(digits), isLeaving: words.includes("leaving") }];
+  });
+}
+
+export function quotaOf(own: Member, members: Member[]): number {
+  const active: Member[] = [];
+  for (const member of members) {
+    if (member.count !== own.count) break;
+    if (!member.isLeaving) active.push(member);
+  }
+  const rank = active.indexOf(own);
+  if (rank < 0) return 0;
+  return Math.floor(own.count / active.length) + (rank < own.count % active.length ? 1 : 0);
+}
+
+function compareHolders(a: Holder, b: Holder): number {
+  return Number(a.token - b.token || sessionId(a) - sessionId(b) || a.requestId - b.requestId);
+}
+
+/** A session's name is `CELL:ID`, and all holders of a lock are in one cell. */
+function sessionId({ session }: Holder): bigint {
+  return BigInt(session.slice(session.indexOf(":") + 1));
+}
