@@ -27,7 +27,7 @@ async function freeAddress() {
 }
 
 /**
- * `certs/shop.crt` and `shop.token` in `directory` may lock `/ls/shop`.
+ * `certs/shop.crt` and `shop.token` in `directory` may lock `/ls/shop`, and take three locks in `/ls/small`.
  * The cluster knows neither `unknown.token` nor the CA and the certificate in `other/`.
  */
 export async function startSecuredCluster(directory) {
@@ -56,7 +56,8 @@ export async function startSecuredCluster(directory) {
     join(directory, "policy.toml"),
     `principals."cert:shop" = {}
     principals."token:shop".tokens = ["${lockstep("token create shop.token")}"]
-    namespaces.shop.lock = ["cert:shop", "token:shop"]`,
+    namespaces.shop.lock = ["cert:shop", "token:shop"]
+    namespaces.small = { lock = ["cert:shop", "token:shop"], max_locks = 3 }`,
   );
   const node = spawn(binary, ["serve", "--config", "node.toml"], { ...options, stdio: "ignore" });
   const exited = once(node, "exit");

@@ -1,7 +1,14 @@
 //! The conformance worker: runs commands from stdin through the public API. See client/conformance.
 
 import { createInterface } from "node:readline";
-import { Client, escapeSegment, LockBusyError, LockLostError, UnavailableError } from "lockstep-client";
+import {
+  Client,
+  escapeSegment,
+  LockBusyError,
+  LockLostError,
+  partitionOf,
+  UnavailableError,
+} from "lockstep-client";
 
 /** In the order of the `metrics` event. */
 const totals = { grants: 0, failures: 0, releases: 0, losses: 0, retries: 0, waitedMs: 0, heldMs: 0 };
@@ -20,6 +27,8 @@ const listener = {
 const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) });
 /** By ID: `{ controller, settled, lock, fences }`, or for `run` `{ lock, fences, finish }`. */
 const claims = new Map();
+/** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail }` by index. */
+const groups = new Map();
 let isClosing = false;
 
 function emit(...words) {
@@ -67,6 +76,15 @@ function start(id, acquire, fences = (lock) => [lock.fence]) {
   })();
 }
 
+function fenceOrNone(read) {
+  try {
+    return read();
+  } catch (error) {
+    if (!(error instanceof LockLostError || error instanceof UnavailableError)) throw error;
+    return "none";
+  }
+}
+
 const commands = {
   acquire(id, name, modeWord, waitWord) {
     const [mode, number] = modeWord.split(":");
@@ -87,13 +105,9 @@ const commands = {
     emit("cancelled", id);
   },
   fence(id) {
-    try {
-      const { lock, fences } = claims.get(id);
-      emit("fence", id, fences(lock)[0]);
-    } catch (error) {
-      if (!(error instanceof LockLostError || error instanceof UnavailableError)) throw error;
-      emit("fence", id, "none");
-    }
+    const { lock, fences } = claims.get(id);
+    const fence = fenceOrNone(() => fences(lock)[0]);
+    emit("fence", id, fence);
   },
   async renew(id, ttlMs) {
     await claims.get(id).lock.renew(Number(ttlMs));
@@ -144,6 +158,44 @@ const commands = {
   async observe(id, name) {
     for await (const leader of client.observe(name)) emit("leader", id, leader?.value ?? "-");
   },
+  async partitions(id, name, count, address, style) {
+    const group = { shutdown: new AbortController(), runs: new Map() };
+    const unblocked = new Promise((resolve) => {
+      group.unblock = resolve;
+    });
+    groups.set(id, group);
+    async function work(partition) {
+      const fence = fenceOrNone(() => partition.fence);
+      if (fence === "none") return;
+      emit("started", id, partition.index, fence);
+      try {
+        await new Promise((resolve, fail) => {
+          group.runs.set(partition.index, { partition, fail });
+          onAbort(partition.signal, resolve);
+        });
+        if (style === "stubborn") await unblocked;
+      } finally {
+        emit("stopped", id, partition.index);
+      }
+    }
+    await client.partitions(name, Number(count), work, { address, signal: group.shutdown.signal });
+    emit("left", id);
+  },
+  leave: (id) => groups.get(id).shutdown.abort(),
+  unblock: (id) => groups.get(id).unblock(),
+  fail: (id, index) => groups.get(id).runs.get(Number(index)).fail(new Error("told to fail")),
+  "partition-fence"(id, index) {
+    const latest = groups.get(id).runs.get(Number(index));
+    emit("partition-fence", id, index, latest ? fenceOrNone(() => latest.partition.fence) : "none");
+  },
+  async owners(id, name, key) {
+    for await (const assignment of client.observePartitions(name)) {
+      const owners = Array.from({ length: assignment.count }, (_, index) => assignment.owner(index));
+      const addresses = [assignment.ownerOf(key), ...owners].map((owner) => owner?.value ?? "-");
+      emit("owners", id, assignment.count, ...addresses);
+    }
+  },
+  "partition-of": (id, key, count) => emit("partition", id, partitionOf(key, Number(count))),
   block(id, ms) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, Number(ms));
     commands.fence(id);
@@ -163,3 +215,4 @@ for await (const line of createInterface(process.stdin)) run(...line.split(" "))
 isClosing = true;
 await client.close();
 for (const { finish } of claims.values()) finish?.();
+for (const { unblock } of groups.values()) unblock();
