@@ -10,7 +10,7 @@ import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { TestServer } from "lockstep-client/testing";
-import { startSecuredCluster } from "./cluster.mjs";
+import { startSecuredCluster, until } from "./cluster.mjs";
 
 const source = join(import.meta.dirname, "..");
 const project = mkdtempSync(join(tmpdir(), "lockstep-project-"));
@@ -119,6 +119,24 @@ test("the election example hands over on SIGTERM, well before its TTL", async (t
   assert.equal(await leader.exited, 0);
   assert.match(await standby.line(), /running/);
   assert.ok(performance.now() - startMs < 5_000);
+});
+
+test("the pool example has ten lines and hands over on SIGTERM, and the router follows it", async (t) => {
+  assert.ok(examples.get("pool.mjs").trim().split("\n").length <= 10);
+  const router = start(t, "node", "router.mjs");
+  assert.equal(await router.line(), "no owner");
+  const first = start(t, "node", "pool.mjs", "a:80");
+  await until(async () => /^partition \d+ is at a:80$/.test(await router.line()));
+  const second = start(t, "node", "pool.mjs", "b:80");
+  assert.match(await second.line(), /processing partition \d+ with fence \d+/);
+  const startMs = performance.now();
+  first.child.kill("SIGTERM");
+  assert.equal(await first.exited, 0);
+  await until(async () => /is at b:80$/.test(await router.line()));
+  assert.ok(performance.now() - startMs < 5_000);
+  second.child.kill("SIGINT");
+  assert.equal(await second.exited, 0);
+  assert.equal((await server.client().get("/ls/shop/orders/members")).holderCount, 0);
 });
 
 test("a pending acquire keeps the process alive, but a held lock does not", async (t) => {
