@@ -1,5 +1,5 @@
-// Package lockstep is a client for the Lockstep lock service: locks, semaphores, leases and leader election. It uses
-// the HTTP API of one or more proxies.
+// Package lockstep is a client for the Lockstep lock service: locks, semaphores, leases, leader election and
+// partitions. It uses the HTTP API of one or more proxies.
 //
 // [Client.Do] runs a function under a lock. The client renews the lock in the background, and cancels the function's
 // context if the lock is lost.

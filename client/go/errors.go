@@ -18,7 +18,8 @@ var (
 	ErrLost = errors.New("the lock was lost")
 	// ErrReleased means that the lock was used after its release.
 	ErrReleased = errors.New("the lock was released")
-	// ErrReleaseRequested is the cause with which [Client.Lead] stops a leader that was asked to release its lock.
+	// ErrReleaseRequested is the cause with which [Client.Lead] stops a leader that was asked to release its lock,
+	// and [Client.Partitions] stops the work of a partition that must move.
 	ErrReleaseRequested = errors.New("the holder was asked to release the lock")
 	// ErrUnavailable means that the cluster could not serve the call in time, or has yet to confirm a lock after a
 	// suspend. It is safe to retry.

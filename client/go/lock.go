@@ -187,8 +187,7 @@ func (l *Lock) startRelease() {
 	mustReport := false
 	l.releaseOnce.Do(func() {
 		mustReport = l.takeReport()
-		l.Err() // A deadline that has passed takes precedence over the release.
-		l.life.end(fmt.Errorf("lockstep: %s: %w", l.name, ErrReleased))
+		l.markReleased()
 		if err := l.client.enter(); err != nil {
 			l.finishRelease(err)
 			return
@@ -201,6 +200,12 @@ func (l *Lock) startRelease() {
 	if mustReport {
 		l.reportEnd()
 	}
+}
+
+// markReleased ends the lock locally.
+func (l *Lock) markReleased() {
+	l.Err() // A deadline that has passed takes precedence over the release.
+	l.life.end(fmt.Errorf("lockstep: %s: %w", l.name, ErrReleased))
 }
 
 func (l *Lock) finishRelease(err error) {
@@ -239,7 +244,11 @@ func (l *Lock) reportEnd() {
 func (l *Lock) reportLoss(err error) {
 	l.client.reporter.onLoss(l.name, err)
 	// A lease may have been left to expire, or passed to another process.
-	if l.claim != nil {
+	if l.claim == nil {
+		return
+	}
+	// A worker logs the end of its session once, not for each partition.
+	if session := l.claim.session; !session.isPrivate || session.err() == nil {
 		l.client.logger.Warn("lockstep: lock lost", "name", l.name, "fence", l.fence, "error", err)
 	}
 }

@@ -59,6 +59,13 @@ func (c *Client) reserve(ctx context.Context, name string) (*session, error) {
 	return nil, interrupted(ctx, nil)
 }
 
+// reserveIn is like reserve for a private session, whose owner limits its claims.
+func (c *Client) reserveIn(s *session) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.claims++
+}
+
 func (c *Client) unreserve(s *session) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -68,6 +68,8 @@ type request struct {
 	isLongPoll bool
 	// onSend, if set, is called before the request is sent for the first time.
 	onSend func()
+	// onRetry, if set, is called for each failed attempt that will be repeated.
+	onRetry func(error)
 
 	// sentAt is the time just before the last attempt, from which its reply's validity counts.
 	sentAt clock.Instant

@@ -17,6 +17,8 @@ type session struct {
 	*lifetime
 	client    *Client
 	namespace string
+	// isPrivate means that the session belongs to one partition worker, whose locks have no lock-delay.
+	isPrivate bool
 	// handle is a secret, and id is public.
 	handle, id    string
 	ttl           time.Duration
@@ -74,6 +76,32 @@ func (c *Client) openSession(ctx context.Context, namespace string) (*session, e
 	s.confirm = s.renew
 	s.extend(r.sentAt, reply.validity)
 	return s, nil
+}
+
+// openPrivateSession opens a session that other acquires do not use. The returned function closes it, and waits up to
+// closeTimeout for the cluster.
+func (c *Client) openPrivateSession(ctx context.Context, namespace string) (*session, func(), error) {
+	if err := c.enter(); err != nil {
+		return nil, nil, err
+	}
+	defer c.tasks.Done()
+	ctx, cancel := join(ctx, c.open)
+	defer cancel()
+	s, err := c.openSession(ctx, namespace)
+	if err != nil {
+		return nil, nil, err
+	}
+	s.isPrivate = true
+	unclosed, onClosed := context.WithCancel(context.Background())
+	c.spawn(func() {
+		defer onClosed()
+		s.keepAlive()
+		s.close()
+	})
+	return s, func() {
+		s.end(ErrReleased)
+		sleep(unclosed, closeTimeout)
+	}, nil
 }
 
 // call sends a request of this session, and ends the session if the cluster has.
@@ -164,18 +192,12 @@ func (s *session) checkLocks() {
 		return
 	}
 
-	var reply struct {
-		Claims []struct {
-			RequestID        uint64 `json:"request_id,string"`
-			ReleaseRequested bool   `json:"release_requested"`
-		} `json:"claims"`
-	}
-	r := &request{method: methodGetSession, name: s.namespace, body: fields{}}
-	if err := s.call(s.ctx, r, &reply); err != nil {
+	claims, err := s.readClaims(s.ctx)
+	if err != nil {
 		return // The next keep-alive tries again.
 	}
 	requested := map[uint64]bool{}
-	for _, claim := range reply.Claims {
+	for _, claim := range claims {
 		requested[claim.RequestID] = claim.ReleaseRequested
 	}
 	for _, claim := range outdated {
@@ -188,6 +210,22 @@ func (s *session) checkLocks() {
 	}
 }
 
+// A claimState is a hold or wait as the cluster reports it.
+type claimState struct {
+	RequestID uint64 `json:"request_id,string"`
+	// Token is 0 for a wait.
+	Token            uint64 `json:"token,string"`
+	ReleaseRequested bool   `json:"release_requested"`
+}
+
+func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
+	var reply struct {
+		Claims []claimState `json:"claims"`
+	}
+	err := s.call(ctx, &request{method: methodGetSession, name: s.namespace, body: fields{}}, &reply)
+	return reply.Claims, err
+}
+
 // close ends the session in the cluster, which frees its waits at once.
 func (s *session) close() {
 	if s.err() == errSessionEnded {
@@ -197,7 +235,7 @@ func (s *session) close() {
 	}
 	hasLostLocks := s.loseLocks() > 0 && !errors.Is(s.err(), ErrClosed)
 	// Lost locks are left to expire, because closing would skip their lock-delay.
-	if hasLostLocks {
+	if hasLostLocks && !s.isPrivate {
 		return
 	}
 	ctx, cancel := context.WithTimeout(s.client.cleanup, max(s.ttl, 2*closeTimeout))

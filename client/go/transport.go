@@ -145,6 +145,9 @@ func (t *transport) toleratesRejection() bool {
 
 // onRetry reports a retry, and logs one per logInterval, however many calls an outage affects.
 func (t *transport) onRetry(ctx context.Context, r *request, failure error) {
+	if r.onRetry != nil {
+		r.onRetry(failure)
+	}
 	t.reporter.onRetry(r.method.name, failure)
 	t.mu.Lock()
 	t.retries++

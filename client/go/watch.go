@@ -72,6 +72,18 @@ type watcher struct {
 	yield                    func(Batch, error) bool
 	cursor                   string
 	hasProgressed, isStopped bool
+	// skipsResume starts every stream with an initial state. A resumed stream can be silent for 5 s, so it does not show
+	// that the watch has recovered.
+	skipsResume bool
+	onRetry     func(error)
+}
+
+func (w *watcher) request() *request {
+	body := fields{"name": w.name, "prefix": w.isPrefix}
+	if !w.skipsResume {
+		body["cursor"] = w.cursor
+	}
+	return &request{method: methodWatch, name: w.name, body: body, isLongPoll: true, onRetry: w.onRetry}
 }
 
 func (c *Client) watch(ctx context.Context, w *watcher) {
@@ -82,8 +94,7 @@ func (c *Client) watch(ctx context.Context, w *watcher) {
 		err = checkPrefix(w.name)
 	}
 	for err == nil {
-		body := fields{"name": w.name, "prefix": w.isPrefix, "cursor": w.cursor}
-		r := &request{method: methodWatch, name: w.name, body: body, isLongPoll: true}
+		r := w.request()
 		var failure error
 		err = c.transport.stream(ctx, r, func(events io.Reader) error {
 			w.hasProgressed = false

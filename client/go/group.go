@@ -1,0 +1,177 @@
+// The workers of a partition group and their partitions, as a watch reports them. All languages share these rules.
+
+package lockstep
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"hash/crc32"
+	"iter"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+)
+
+const (
+	membersSuffix    = "/members"
+	partitionsSuffix = "/partitions"
+	partitionsMax    = 1000
+	nameBytesMax     = 512
+)
+
+// PartitionOf returns the index of a key's partition: crc32(key) % count, as in the clients for other languages. It
+// fails with [ErrInvalid] unless count is from 1 to 1,000.
+func PartitionOf(key string, count int) (int, error) {
+	if err := checkCount(count); err != nil {
+		return 0, fmt.Errorf("lockstep: %w", err)
+	}
+	return int(crc32.ChecksumIEEE([]byte(key)) % uint32(count)), nil
+}
+
+// An Assignment is an immutable snapshot of the owners of a group's partitions. The zero value has no workers.
+type Assignment struct {
+	owners []*Holder
+}
+
+// Count returns the partition count in effect, or 0 if the group has no workers.
+func (a Assignment) Count() int { return len(a.owners) }
+
+// Owner returns the owner of a partition, whose Value is its address. It returns false if the partition is unowned or
+// does not exist.
+func (a Assignment) Owner(index int) (Holder, bool) {
+	if index < 0 || index >= len(a.owners) || a.owners[index] == nil {
+		return Holder{}, false
+	}
+	return *a.owners[index], true
+}
+
+// OwnerOf returns the [Assignment.Owner] of a key's partition.
+func (a Assignment) OwnerOf(key string) (Holder, bool) {
+	index, err := PartitionOf(key, a.Count())
+	if err != nil {
+		return Holder{}, false
+	}
+	return a.Owner(index)
+}
+
+// ObservePartitions yields the owners in a group of [Client.Partitions], at first and after each change. It reconnects
+// and ends like [Client.Observe].
+//
+// The result is a hint for routing. A partition can move at any time, so its worker must still use the fence.
+func (c *Client) ObservePartitions(ctx context.Context, name string) iter.Seq2[Assignment, error] {
+	return func(yield func(Assignment, error) bool) {
+		if err := checkGroupName(name); err != nil {
+			yield(Assignment{}, annotate("observe", name, err))
+			return
+		}
+		members, slots := holdSet{}, holdSet{}
+		for batch, err := range c.WatchPrefix(ctx, name) {
+			if err != nil {
+				yield(Assignment{}, err)
+				return
+			}
+			members.apply(batch, name+membersSuffix)
+			slots.apply(batch, name+partitionsSuffix)
+			if !yield(newAssignment(workersOf(members), slots), nil) {
+				return
+			}
+		}
+	}
+}
+
+func newAssignment(workers []worker, slots holdSet) Assignment {
+	if len(workers) == 0 {
+		return Assignment{}
+	}
+	count := workers[0].count
+	// The holds of an ended session disappear one by one, and its slots may belong to an earlier count.
+	sessions := map[string]bool{}
+	for _, w := range workers {
+		if w.count == count {
+			sessions[w.Session] = true
+		}
+	}
+	owners := make([]*Holder, count)
+	for _, holder := range slots {
+		if sessions[holder.Session] && holder.Slot < count {
+			owners[holder.Slot] = holder
+		}
+	}
+	return Assignment{owners}
+}
+
+// A holdSet has the holders of one lock, by hold id.
+type holdSet map[string]*Holder
+
+func (s holdSet) apply(batch Batch, name string) {
+	if batch.IsInitialState {
+		clear(s)
+	}
+	for _, change := range batch.Changes {
+		switch {
+		case change.Name != name:
+		case change.Held == nil:
+			delete(s, change.HoldID)
+		default:
+			s[change.HoldID] = change.Held
+		}
+	}
+}
+
+// A worker is a holder of NAME/members with a value such as "count=256" or "count=256 leaving".
+type worker struct {
+	*Holder
+	count, quota int
+	isLeaving    bool
+}
+
+func memberValue(count int) string { return "count=" + strconv.Itoa(count) }
+
+// workersOf returns the workers in the order in which they joined.
+func workersOf(members holdSet) []worker {
+	var workers []worker
+	for _, holder := range members {
+		words := strings.Split(holder.Value, " ")
+		count, _ := strconv.Atoi(strings.TrimPrefix(words[0], "count="))
+		if checkCount(count) == nil && words[0] == memberValue(count) {
+			workers = append(workers, worker{Holder: holder, count: count, isLeaving: slices.Contains(words, "leaving")})
+		}
+	}
+	slices.SortFunc(workers, func(a, b worker) int {
+		// A lock's sessions have the form CELL:NUMBER with the same cell, so this order is numeric.
+		bySession := cmp.Or(cmp.Compare(len(a.Session), len(b.Session)), cmp.Compare(a.Session, b.Session))
+		return cmp.Or(cmp.Compare(a.Token, b.Token), bySession, cmp.Compare(a.RequestID, b.RequestID))
+	})
+
+	var active []*worker
+	for i := 0; i < len(workers) && workers[i].count == workers[0].count; i++ {
+		if !workers[i].isLeaving {
+			active = append(active, &workers[i])
+		}
+	}
+	// The remainder goes to the oldest workers, so that a join raises no quota and a departure lowers none.
+	for rank, w := range active {
+		w.quota = w.count / len(active)
+		if rank < w.count%len(active) {
+			w.quota++
+		}
+	}
+	return workers
+}
+
+func checkCount(count int) error {
+	return invalid(checkRange("the partition count", count, 1, partitionsMax))
+}
+
+// checkGroupName applies all of the cluster's rules, so that a worker never joins a group whose slots it cannot name.
+func checkGroupName(name string) error {
+	if _, err := namespaceOf(name); err != nil {
+		return err
+	}
+	if strings.Contains(name+"/", "//") || strings.ContainsFunc(name, unicode.IsControl) {
+		return fmt.Errorf("%w: a lock name has no empty segments or control characters, got %q", ErrInvalid, name)
+	}
+	return invalid(checkRange("the length of a group's name", len(name), 1, nameBytesMax-len(partitionsSuffix)))
+}

@@ -1,0 +1,208 @@
+// One stay of a worker in a partition group, with a private session and a watch.
+//
+// The hold on NAME/members is never released by itself. Closing the session ends it together with any slot or wait in
+// flight, so no slot outlives its membership.
+
+package lockstep
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+)
+
+var (
+	errMembershipEnded = errors.New("the worker's membership has ended")
+	errStalled         = errors.New("the worker has been stalled for one TTL")
+)
+
+type membership struct {
+	client        *Client
+	name, address string
+	count         int
+	work          func(context.Context, *Partition) error
+
+	// staying is the parent of all waits and work, so leave cancels them with its cause.
+	staying context.Context
+	leave   context.CancelCauseFunc
+	// slots counts the goroutines of the waits and work.
+	slots                    sync.WaitGroup
+	watchStall, acquireStall stall
+
+	mu sync.Mutex
+	// session and member are each set once, while joining.
+	session *session
+	member  *Lock
+	// isListed means that a view has had this worker's hold.
+	isListed, hasLoggedWait bool
+	quota                   int
+	// Each list ends with its newest slot.
+	waiting, running, stopping []*slot
+	// overdue has the indexes for the next warning about work that has not stopped.
+	overdue []int
+}
+
+// run returns why the worker has left, once all work has returned.
+func (m *membership) run(ctx context.Context) error {
+	m.staying, m.leave = context.WithCancelCause(ctx)
+	defer m.leave(nil)
+	// The watch continues while the worker leaves, because it reveals a loss sooner than a keep-alive does.
+	watching, stopWatching := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopWatching()
+	hasView := make(chan struct{})
+	go m.watch(watching, sync.OnceFunc(func() { close(hasView) }))
+	select {
+	case <-hasView:
+	case <-m.staying.Done():
+		return context.Cause(m.staying)
+	}
+
+	namespace, _ := namespaceOf(m.name)
+	session, closeSession, err := m.client.openPrivateSession(m.staying, namespace)
+	if err != nil {
+		return annotate("join", m.name, err)
+	}
+	defer closeSession()
+	m.update(func() { m.session = session })
+	// The end of the session invalidates every fence and closes it, even if work is stuck.
+	context.AfterFunc(session.ctx, func() {
+		m.leave(fmt.Errorf("lockstep: %s: %w: %w", m.name, ErrLost, session.err()))
+	})
+
+	member, err := m.acquire(m.staying, membersSuffix, nil, Shared(), Value(memberValue(m.count)))
+	if err != nil {
+		return err
+	}
+	defer member.markReleased()
+	context.AfterFunc(member.Context(), func() { session.end(errMembershipEnded) })
+	context.AfterFunc(member.releaseRequested, func() { m.leave(ErrReleaseRequested) })
+	m.update(func() { m.member = member })
+
+	<-m.staying.Done()
+	go m.markLeaving()
+	m.update(func() { m.quota = 0 }) // No slot is added after this.
+	m.slots.Wait()
+	return context.Cause(m.staying)
+}
+
+// acquire waits for one of the group's locks, in the private session only.
+func (m *membership) acquire(ctx context.Context, suffix string, onRetry func(error), options ...Option) (*Lock, error) {
+	once := func(ctx context.Context, _ string, r *request) (*Lock, error) {
+		r.onRetry = onRetry
+		m.client.reserveIn(m.session)
+		return m.session.acquire(ctx, r)
+	}
+	return m.client.acquire(ctx, m.name+suffix, m.client.newSettings(options), once)
+}
+
+func (m *membership) markLeaving() {
+	held := m.member.Context()
+	for attempt := 1; m.member.SetValue(held, memberValue(m.count)+" leaving") != nil; attempt++ {
+		if !sleep(held, backoff(attempt, time.Second)) {
+			return
+		}
+	}
+}
+
+func (m *membership) watch(ctx context.Context, afterView func()) {
+	members := holdSet{}
+	w := &watcher{name: m.name + membersSuffix, skipsResume: true, onRetry: m.onWatchFailed}
+	w.yield = func(batch Batch, err error) bool {
+		switch {
+		case err == nil:
+			m.watchStall.end()
+			members.apply(batch, w.name)
+			m.update(func() { m.onView(workersOf(members)) })
+			afterView()
+		case isPermanent(err):
+			m.leave(err)
+		case ctx.Err() == nil:
+			m.client.transport.onRetry(ctx, w.request(), err)
+		}
+		return true
+	}
+	for attempt := 1; m.staying.Err() == nil; attempt++ {
+		m.client.watch(ctx, w)
+		sleep(m.staying, backoff(attempt, time.Second))
+	}
+}
+
+// onView needs the mutex.
+func (m *membership) onView(workers []worker) {
+	own := slices.IndexFunc(workers, func(w worker) bool { return m.session != nil && w.Session == m.session.id })
+	if own < 0 {
+		if m.isListed {
+			m.session.end(errMembershipEnded)
+		}
+		return
+	}
+	m.isListed = true
+	m.quota = workers[own].quota
+	other := slices.IndexFunc(workers[:own], func(w worker) bool { return w.count != m.count })
+	if other >= 0 && !m.hasLoggedWait {
+		m.hasLoggedWait = true
+		go m.warn("waiting for earlier workers with another count to leave", "count", m.count, "other_count", workers[other].count)
+	}
+}
+
+func (m *membership) onWatchFailed(err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.member != nil {
+		m.watchStall.begin(m.staying, m.session.ttl, func(context.Context) {
+			m.leave(fmt.Errorf("%w: cannot watch the other workers: %v", errStalled, err))
+		})
+	}
+}
+
+func (m *membership) onAcquireFailed(err error) {
+	m.acquireStall.begin(m.staying, m.session.ttl, func(stalled context.Context) {
+		// A retry that has reached the queue gets no reply for 10 s, so only a read can confirm it.
+		ctx, cancel := context.WithTimeout(stalled, m.session.ttl)
+		defer cancel()
+		claims, _ := m.session.readClaims(ctx)
+		isQueued := slices.ContainsFunc(claims, func(c claimState) bool { return c.Token == 0 })
+		if !isQueued && stalled.Err() == nil {
+			m.leave(fmt.Errorf("%w: cannot acquire partitions: %v", errStalled, err))
+		}
+		m.acquireStall.end()
+	})
+}
+
+func (m *membership) warn(message string, attributes ...any) {
+	m.client.logger.With("name", m.name).WarnContext(m.staying, "lockstep: "+message, attributes...)
+}
+
+// A stall times a series of failures. The quotas add up to exactly the count, so a stalled worker must leave, or its
+// share would stay unowned.
+type stall struct {
+	mu sync.Mutex
+	// cancel is nil between stalls.
+	cancel context.CancelFunc
+}
+
+// begin starts a stall, unless there is one. onTimeout gets a context that ends with the stall.
+func (s *stall) begin(ctx context.Context, timeout time.Duration, onTimeout func(context.Context)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cancel == nil {
+		ctx, s.cancel = context.WithCancel(ctx)
+		go func() {
+			if sleep(ctx, timeout) {
+				onTimeout(ctx)
+			}
+		}()
+	}
+}
+
+func (s *stall) end() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cancel != nil {
+		s.cancel()
+		s.cancel = nil
+	}
+}
