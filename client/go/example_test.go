@@ -151,6 +151,70 @@ func ExampleClient_Observe() {
 	// Output: the leader is 10.0.0.1:80
 }
 
+// consume stands for a partition's work. The last partition shuts this process down, as a deploy would.
+func consume(ctx context.Context, index int, _ uint64) error {
+	if index == 255 {
+		fmt.Println("consuming partition", index)
+		if err := syscall.Kill(os.Getpid(), syscall.SIGTERM); err != nil {
+			return err
+		}
+	}
+	<-ctx.Done()
+	return nil
+}
+
+func ExampleClient_Partitions() {
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
+	defer stop()
+	err = client.Partitions(ctx, "/ls/shop/orders", 256, "10.0.0.5:80", func(ctx context.Context, p *lockstep.Partition) error {
+		fence, err := p.Fence()
+		if err != nil {
+			return err
+		}
+		return consume(ctx, p.Index(), fence) // Runs until ctx ends, and sends the fence with every write.
+	})
+	fmt.Println("stopped, with error", err)
+	// Output:
+	// consuming partition 255
+	// stopped, with error <nil>
+}
+
+func ExampleClient_ObservePartitions() {
+	ctx := context.Background()
+	client, err := lockstep.New(lockstep.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	go client.Partitions(ctx, "/ls/shop/orders", 4, "10.0.0.5:80", func(ctx context.Context, _ *lockstep.Partition) error {
+		<-ctx.Done()
+		return nil
+	})
+
+	for assignment, err := range client.ObservePartitions(ctx, "/ls/shop/orders") {
+		if err != nil {
+			log.Println("stopped observing:", err)
+			break
+		}
+		if owner, isOwned := assignment.OwnerOf("customer-42"); isOwned {
+			fmt.Println("send it to", owner.Value)
+			break
+		}
+	}
+	// Output: send it to 10.0.0.5:80
+}
+
+func ExamplePartitionOf() {
+	fmt.Println(lockstep.PartitionOf("123456789", 1000))
+	// Output: 262 <nil>
+}
+
 func ExampleClient_AcquireLease() {
 	ctx := context.Background()
 	client, err := lockstep.New(lockstep.Config{})
