@@ -32,6 +32,7 @@ type task struct {
 	// fence and release belong to the lock, or to a set of locks.
 	fence   func() (uint64, error)
 	release func(context.Context) error
+	member  member
 }
 
 // totals has the listener's counts, and its times in nanoseconds.
@@ -70,7 +71,7 @@ func main() {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := strings.Fields(lines.Text())
 		t := tasks[words[1]]
-		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run"}, words[0]) {
+		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run", "partitions"}, words[0]) {
 			t = &task{client: client, id: words[1], commands: make(chan []string, 64)}
 			t.ctx, t.cancel = context.WithCancel(context.Background())
 			tasks[t.id] = t
@@ -127,6 +128,21 @@ func (t *task) run(command string, arguments []string) {
 		t.watch(t.client.Watch(t.ctx, arguments[0]))
 	case "watch-prefix":
 		t.watch(t.client.WatchPrefix(t.ctx, arguments[0]))
+	case "partitions":
+		t.partitions(arguments[0], number(arguments[1]), arguments[2], arguments[3])
+	case "leave":
+		t.cancel()
+	case "partition-fence":
+		t.partitionFence(number(arguments[0]))
+	case "fail":
+		t.fail(number(arguments[0]))
+	case "unblock":
+		t.member.unblock()
+	case "owners":
+		t.owners(arguments[0], arguments[1])
+	case "partition-of":
+		index, err := lockstep.PartitionOf(arguments[0], number(arguments[1]))
+		t.report("partition", err, index)
 	case "escape":
 		t.emit("escaped", lockstep.EscapeSegment(strings.Join(arguments, " ")))
 	case "metrics":
