@@ -47,12 +47,46 @@ class Metrics(lockstep.Listener):
         return *counts, int(sum(self.grants + self.failures) * 1000), int(sum(self.releases) * 1000)
 
 
+class Pool:
+    """The work of one `partitions` command."""
+
+    def __init__(self, id, style):
+        self.id = id
+        self.leave = asyncio.Event()
+        self.unblocked = asyncio.Event()
+        if style == "prompt":
+            self.unblocked.set()
+        # By index, the latest partition, and the event that makes its work fail.
+        self.partitions = {}
+        self.failures = {}
+
+    async def work(self, partition):
+        self.partitions[partition.index] = partition
+        failure = self.failures[partition.index] = asyncio.Event()
+        emit("started", self.id, partition.index, partition.fence)
+        try:
+            await failure.wait()
+            raise RuntimeError("the work was told to fail")
+        except asyncio.CancelledError:
+            await self.unblocked.wait()
+            raise
+        finally:
+            emit("stopped", self.id, partition.index)
+
+    def fence(self, index):
+        try:
+            return self.partitions[index].fence
+        except (KeyError, lockstep.LockLostError):
+            return "none"
+
+
 class Worker:
     def __init__(self, client, metrics):
         self.client = client
         self.metrics = metrics
         self.tasks = {}
         self.holds = {}
+        self.pools = {}
         # By ID, the first name of an `acquire-all`, and the event that ends the work of a `run`.
         self.first_names = {}
         self.work_ends = {}
@@ -97,6 +131,11 @@ class Worker:
                     emit("held", id, change.name, describe(change))
                 else:
                     emit("ended", id, change.name, change.reason)
+
+    async def follow_owners(self, id, name, key):
+        async for assignment in self.client.observe_partitions(name):
+            owners = [assignment.owner_of(key), *map(assignment.owner, range(assignment.count))]
+            emit("owners", id, assignment.count, *(owner.value.decode() if owner else "-" for owner in owners))
 
     async def stop_task(self, id):
         self.tasks[id].cancel()
@@ -153,6 +192,22 @@ class Worker:
                 emit("escaped", id, lockstep.escape_segment("".join(text)))
             case ("metrics",):
                 emit("metrics", id, *self.metrics.totals())
+            case "partitions", name, count, address, style:
+                pool = self.pools[id] = Pool(id, style)
+                await self.client.partitions(name, int(count), address=address).run_until(pool.leave, pool.work)
+                emit("left", id)
+            case ("leave",):
+                self.pools[id].leave.set()
+            case ("unblock",):
+                self.pools[id].unblocked.set()
+            case "fail", index:
+                self.pools[id].failures[int(index)].set()
+            case "partition-fence", index:
+                emit("partition-fence", id, index, self.pools[id].fence(int(index)))
+            case "owners", name, key:
+                await self.follow_owners(id, name, key)
+            case "partition-of", key, count:
+                emit("partition", id, lockstep.partition_of(key, int(count)))
             case _:
                 sys.exit(f"unknown command: {command}")
 
@@ -173,6 +228,8 @@ async def main():
             emit("ready")
             while words := (await asyncio.to_thread(sys.stdin.readline)).split():
                 worker.tasks.setdefault(words[1], group.create_task(worker.report(*words)))
+            for pool in worker.pools.values():
+                pool.unblocked.set()
             for task in worker.tasks.values():
                 task.cancel()
 

@@ -13,6 +13,7 @@ use crate::error::{Result, invalid};
 use crate::listener::Events;
 use crate::local::{Local, Slot};
 use crate::lock::{Lease, Lock, LockOptions};
+use crate::partition::Worker;
 use crate::record::{Record, records};
 use crate::task::Task;
 use crate::watch::Watch;
@@ -173,6 +174,14 @@ impl Client {
 
     fn observe(&self, name: &str) -> Result<Watch> {
         Ok(Watch::holders(self.client()?.observe(name)))
+    }
+
+    fn join(&self, name: String, count: u32, address: Vec<u8>) -> Result<Worker> {
+        Ok(Worker::new(self.client()?.partitions(name, count).address(address).join()?))
+    }
+
+    fn observe_partitions(&self, name: &str) -> Result<Watch> {
+        Ok(Watch::assignments(self.client()?.observe_partitions(name)))
     }
 }
 

@@ -11,6 +11,7 @@ mod listener;
 mod local;
 mod lock;
 mod log;
+mod partition;
 mod record;
 mod task;
 mod watch;
@@ -23,6 +24,8 @@ mod _native {
     use crate::lock::{Hold, Lease, Lock};
     #[pymodule_export]
     use crate::log::take_logs;
+    #[pymodule_export]
+    use crate::partition::{Assignment, Worker, partition_of};
     #[pymodule_export]
     use crate::task::{Task, Wakeups};
     #[pymodule_export]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockstep_client::{LockGuard, LockHandle};
+use lockstep_client::{LockGuard, LockHandle, PartitionGuard};
 use pyo3::prelude::*;
 
 use crate::error::Result;
@@ -65,12 +65,21 @@ impl Lock {
     }
 }
 
+enum Guard {
+    Lock(LockGuard),
+    Partition(PartitionGuard),
+}
+
 #[pyclass(frozen, module = "lockstep._native")]
-pub(crate) struct Hold(Local<(LockHandle, Slot<LockGuard>)>);
+pub(crate) struct Hold(Local<(LockHandle, Slot<Guard>)>);
 
 impl Hold {
     fn new(guard: LockGuard) -> Hold {
-        Hold(Local::new((guard.handle(), Slot::new(guard))))
+        Hold(Local::new((guard.handle(), Slot::new(Guard::Lock(guard)))))
+    }
+
+    pub(crate) fn of_partition(guard: PartitionGuard) -> Hold {
+        Hold(Local::new((LockHandle::clone(&guard), Slot::new(Guard::Partition(guard)))))
     }
 
     fn handle(&self) -> Result<&LockHandle> {
@@ -120,8 +129,10 @@ impl Hold {
     fn release(&self) -> Result<Task> {
         let guard = self.0.get()?.1.take();
         Ok(Task::new(async move {
-            if let Some(guard) = guard {
-                guard.release().await?;
+            match guard {
+                Some(Guard::Lock(guard)) => guard.release().await?,
+                Some(Guard::Partition(guard)) => drop(guard),
+                None => {}
             }
             Ok(())
         }))

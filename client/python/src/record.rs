@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use lockstep_client::admin::LockSummary;
 use lockstep_client::{
-    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, RequestId, TokenInfo, WaiterInfo,
+    Assignment, Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, RequestId, TokenInfo, WaiterInfo,
 };
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -119,6 +119,7 @@ conversions! { py;
             delay = seconds(delay_ms),
         ),
     };
+    assignment: Assignment => record!(py, "Assignment", owners = crate::partition::Assignment(assignment));
     batch: Batch => record!(py, "Batch",
         revision = batch.revision.0,
         is_initial_state = batch.is_initial_state,

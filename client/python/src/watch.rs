@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockstep_client::{Batch, Error, HoldInfo, Observer, Shutdown};
+use lockstep_client::{Assignment, Batch, Error, HoldInfo, Observer, PartitionObserver, Shutdown};
 use pyo3::prelude::*;
 use tokio::sync::Mutex;
 
@@ -14,12 +14,14 @@ use crate::task::Task;
 enum Source {
     Changes(lockstep_client::Watch),
     Holders(Observer),
+    Assignments(PartitionObserver),
 }
 
 #[derive(IntoPyObject)]
 enum Item {
     Batch(Record<Batch>),
     Holder(Option<Record<HoldInfo>>),
+    Assignment(Record<Assignment>),
 }
 
 #[pyclass(frozen, generic, module = "lockstep._native")]
@@ -32,6 +34,10 @@ impl Watch {
 
     pub(crate) fn holders(observer: Observer) -> Watch {
         Watch::new(Source::Holders(observer))
+    }
+
+    pub(crate) fn assignments(observer: PartitionObserver) -> Watch {
+        Watch::new(Source::Assignments(observer))
     }
 
     fn new(source: Source) -> Watch {
@@ -50,6 +56,7 @@ impl Watch {
             Ok(match &mut *source.lock().await {
                 Source::Changes(watch) => Item::Batch(Record(watch.next().await?)),
                 Source::Holders(observer) => Item::Holder(observer.next().await?.map(Record)),
+                Source::Assignments(observer) => Item::Assignment(Record(observer.next().await?)),
             })
         };
         Ok(Task::new(async move {

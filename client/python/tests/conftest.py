@@ -4,9 +4,10 @@ import shutil
 import subprocess
 import sys
 import textwrap
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeAlias
+from typing import IO, TypeAlias
 
 import pytest
 
@@ -54,3 +55,20 @@ def spawn(server: Server) -> Iterator[Spawn]:
     for process in processes:
         with process:
             process.kill()
+
+
+def wait_until(condition: Callable[[], object], timeout: float = 30) -> None:
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert time.monotonic() < deadline, "the condition stayed false"
+        time.sleep(0.02)
+
+
+def read_until(stream: IO[str] | None, text: str) -> str:
+    """Return the next line that contains `text`."""
+    skipped = []
+    for line in stream or ():
+        if text in line:
+            return line
+        skipped.append(line)
+    pytest.fail(f"the output ended without {text!r}:\n{''.join(skipped)}")

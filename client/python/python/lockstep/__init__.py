@@ -8,7 +8,7 @@
 `AsyncClient` is the asyncio version, and `lockstep.testing` provides pytest fixtures.
 """
 
-from ._async import AsyncClient, AsyncHold, AsyncLease, AsyncLock, AsyncWatch
+from ._async import AsyncClient, AsyncHold, AsyncLease, AsyncLock, AsyncPartition, AsyncPartitions, AsyncWatch
 from ._base import Duration, LockOptions, Tls, escape_segment
 from ._errors import (
     ClosedError,
@@ -24,7 +24,9 @@ from ._errors import (
     UnavailableError,
 )
 from ._listener import Listener
+from ._partition import partition_of
 from ._records import (
+    Assignment,
     Batch,
     Delay,
     Ended,
@@ -37,13 +39,16 @@ from ._records import (
     TokenInfo,
     Waiter,
 )
-from ._sync import Client, Hold, Lease, Lock, Watch
+from ._sync import Client, Hold, Lease, Lock, Partition, Partitions, Watch
 
 __all__ = [
+    "Assignment",
     "AsyncClient",
     "AsyncHold",
     "AsyncLease",
     "AsyncLock",
+    "AsyncPartition",
+    "AsyncPartitions",
     "AsyncWatch",
     "Batch",
     "Client",
@@ -69,6 +74,8 @@ __all__ = [
     "LockstepError",
     "Mode",
     "OutcomeUnknownError",
+    "Partition",
+    "Partitions",
     "PermissionDeniedError",
     "QuotaExceededError",
     "Tls",
@@ -77,6 +84,7 @@ __all__ = [
     "Waiter",
     "Watch",
     "escape_segment",
+    "partition_of",
 ]
 
 # Show the public names in tracebacks.

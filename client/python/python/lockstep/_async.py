@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack, cast
+from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack, cast
 
 from . import _native
 from ._base import (
@@ -23,11 +23,15 @@ from ._base import (
     seconds,
 )
 from ._decorator import Decorated
-from ._errors import ClosedError, LockLostError
-from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
+from ._errors import ClosedError, LockLostError, LockstepError
+from ._partition import BasePartition, BasePartitions, Restarts
+from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._wait import wait
 
 T = TypeVar("T")
+
+# An event loop keeps only weak references to its tasks.
+_partition_tasks: set[asyncio.Task[None]] = set()
 
 
 class AsyncClient(BaseClient):
@@ -92,6 +96,18 @@ class AsyncClient(BaseClient):
     def observe(self, name: str) -> "AsyncWatch[Held | None]":
         """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
         return AsyncWatch(self._client().observe(name), self)
+
+    def partitions(self, name: str, /, count: int, *, address: bytes | str = b"") -> "AsyncPartitions":
+        """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
+
+        Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
+        If the count can ever change, the resource must keep the fence with each key's data.
+        """
+        return AsyncPartitions(self, name, count, address)
+
+    def observe_partitions(self, name: str) -> "AsyncWatch[Assignment]":
+        """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
+        return AsyncWatch(self._client().observe_partitions(name), self)
 
 
 class AsyncLock(BaseLock):
@@ -200,13 +216,8 @@ class AsyncLock(BaseLock):
         await self._hold.__aexit__(kind, error, traceback)
 
 
-class AsyncHold(BaseHold):
-    """An acquired lock. As a context manager, it behaves like `AsyncLock`."""
-
-    async def release(self) -> None:
-        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
-        with self._releasing() as task:
-            await wait(task)
+class AsyncHandle(BaseHold):
+    """The methods that holds and partitions share."""
 
     async def set_value(self, value: bytes | str) -> None:
         """Replace the value that readers and watchers see, up to 1 KiB."""
@@ -227,6 +238,15 @@ class AsyncHold(BaseHold):
         except TimeoutError:
             return False
         return self.release_requested
+
+
+class AsyncHold(AsyncHandle):
+    """An acquired lock. As a context manager, it behaves like `AsyncLock`."""
+
+    async def release(self) -> None:
+        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
+        with self._releasing() as task:
+            await wait(task)
 
     async def __aenter__(self) -> Self:
         self._enter()
@@ -253,6 +273,85 @@ class AsyncHold(BaseHold):
         finally:
             with ending_block(error), self._releasing() as task:
                 await wait(task, RELEASE_TIMEOUT)
+
+
+class AsyncPartition(BasePartition, AsyncHandle):
+    """A partition that this worker owns. It reports a loss as soon as its work must stop."""
+
+
+_Work: TypeAlias = Callable[[AsyncPartition], Awaitable[object]]
+
+
+class AsyncPartitions(BasePartitions):
+    """A description of a group of workers, from `AsyncClient.partitions`."""
+
+    async def run(self, work: _Work) -> None:
+        """Join the group, and run `work` in a new task for each partition that this worker owns.
+
+        The task is cancelled when its partition is lost or must move. A partition is handed over only after
+        its work has returned. Work that returns or raises earlier is logged, and restarts after 50 ms,
+        doubling up to 5 s.
+
+        Outages are retried. A permanent error, such as `InvalidRequestError`, `PermissionDeniedError` or
+        `ClosedError`, is raised once all work has returned. So is the first cancellation of this call.
+        """
+        await self.run_until(asyncio.Event(), work)
+
+    async def run_until(self, stop: asyncio.Event, work: _Work) -> None:
+        """Like `run`, but cancel all work, leave the group and return once `stop` is set."""
+        if not inspect.iscoroutinefunction(stop.wait):
+            raise TypeError("waiting for `stop` would block the event loop; use an asyncio.Event")
+        worker = self._join()
+        monitor = asyncio.create_task(stop.wait())
+        monitor.add_done_callback(lambda _: worker.leave())
+        try:
+            while grant := await wait(worker.next()):
+                partition = AsyncPartition(self, *grant)
+                _start(partition, _serve(partition, Restarts(partition, worker, stop), work))
+        except asyncio.CancelledError:
+            worker.leave()
+            with contextlib.suppress(LockstepError):
+                while grant := await wait(worker.next()):
+                    AsyncPartition(self, *grant)._hand_over()
+            raise
+        finally:
+            monitor.cancel()
+            worker.close()
+
+
+def _start(partition: AsyncPartition, serving: Coroutine[Any, Any, None]) -> None:
+    """Run a task that a loss cancels, and hand the partition over when it ends."""
+
+    async def cancel_on_loss() -> None:
+        await partition.wait_lost()
+        task.cancel()
+
+    def on_done(_: object) -> None:
+        _partition_tasks.remove(task)
+        monitor.cancel()
+        partition._hand_over()
+
+    task = asyncio.create_task(serving, name=str(partition))
+    monitor = asyncio.create_task(cancel_on_loss())
+    _partition_tasks.add(task)
+    # Unlike `finally`, a callback also runs for a task that is cancelled before its first step.
+    task.add_done_callback(on_done)
+
+
+async def _serve(partition: AsyncPartition, restarts: Restarts, work: _Work) -> None:
+    while restarts.should_run():
+        try:
+            await work(partition)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            # The work has awaited something that was cancelled.
+            restarts.on_returned(error)
+        except Exception as error:
+            restarts.on_returned(error)
+        else:
+            restarts.on_returned(None)
+        await partition.wait_lost(restarts.delay)
 
 
 class AsyncLease(BaseLease):

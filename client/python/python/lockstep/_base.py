@@ -427,12 +427,15 @@ class BaseHold:
         margin = timedelta.max if self._is_released else duration(margin, "margin")
         return self._hold.ending(margin, self._is_leader)
 
+    def _mark_released(self) -> None:
+        self._is_released = True
+        _holds.pop(self._hold, None)
+
     @contextlib.contextmanager
     def _releasing(self) -> Iterator["_native.Task[object]"]:
         task = self._hold.release()
         self._was_lost |= not self._is_released and not self.held
-        self._is_released = True
-        _holds.pop(self._hold, None)
+        self._mark_released()
         try:
             yield task
         except LockLostError:

@@ -2,14 +2,29 @@ from datetime import timedelta
 from types import GenericAlias
 from typing import Any, Generic, Self, TypeVar, final
 
+from . import _records
 from ._base import Request, Settings
 from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
 
-__all__ = ["Client", "Hold", "Lease", "Lock", "Task", "Wakeups", "Watch", "escape_segment", "take_logs"]
+__all__ = [
+    "Assignment",
+    "Client",
+    "Hold",
+    "Lease",
+    "Lock",
+    "Task",
+    "Wakeups",
+    "Watch",
+    "Worker",
+    "escape_segment",
+    "partition_of",
+    "take_logs",
+]
 
 _T_co = TypeVar("_T_co", covariant=True)
 
 def escape_segment(segment: bytes) -> str: ...
+def partition_of(key: bytes, count: int) -> int: ...
 def take_logs() -> list[str]: ...
 
 @final
@@ -41,6 +56,20 @@ class Client:
     def release_lease(self, name: str, key: str) -> Task[object]: ...
     def watch(self, path: str, prefix: bool) -> Watch[Batch]: ...
     def observe(self, name: str) -> Watch[Held | None]: ...
+    def join(self, name: str, count: int, address: bytes) -> Worker: ...
+    def observe_partitions(self, name: str) -> Watch[_records.Assignment]: ...
+
+@final
+class Worker:
+    def next(self) -> Task[tuple[int, Hold] | None]: ...
+    def leave(self) -> None: ...
+    def close(self) -> None: ...
+
+@final
+class Assignment:
+    def count(self) -> int | None: ...
+    def owner(self, index: int) -> dict[str, Any] | None: ...
+    def owner_of(self, key: bytes) -> dict[str, Any] | None: ...
 
 @final
 class Lock:

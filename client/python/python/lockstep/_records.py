@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast
+
+from . import _native
 
 Mode: TypeAlias = Literal["exclusive", "shared", "semaphore"]
 EndReason: TypeAlias = Literal["released", "cancelled", "expired", "closed", "revoked", "max-hold"]
@@ -125,6 +127,29 @@ class Batch:
     is_initial_state: bool
     """The batch lists all holds, and replaces all earlier ones. Set on the first batch and after a gap."""
     changes: list[Held | Ended]
+
+
+class Assignment:
+    """The owners of a group's partitions at one moment. An owner's `value` is its worker's address."""
+
+    def __init__(self, owners: _native.Assignment) -> None:
+        self._owners = owners
+
+    @property
+    def count(self) -> int:
+        """The partition count in effect, or 0 if the group has no workers."""
+        return self._owners.count() or 0
+
+    def owner(self, index: int) -> Held | None:
+        """Return the owner of a partition, or `None` if it is unowned or does not exist."""
+        return build(self._owners.owner(index)) if 0 <= index < self.count else None
+
+    def owner_of(self, key: bytes | str) -> Held | None:
+        """Return the owner of the key's partition, or `None`. See `partition_of`."""
+        return cast(Held | None, build(self._owners.owner_of(key.encode() if isinstance(key, str) else key)))
+
+    def __repr__(self) -> str:
+        return f"<Assignment count={self.count}>"
 
 
 def build(value: Any) -> Any:

@@ -23,8 +23,9 @@ from ._base import (
 )
 from ._decorator import Decorated
 from ._errors import ClosedError, LockLostError
-from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
-from ._wait import block
+from ._partition import BasePartition, BasePartitions, Restarts
+from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
+from ._wait import POLL_SECONDS_MAX, ThreadDispatcher, block
 
 T = TypeVar("T")
 
@@ -91,6 +92,18 @@ class Client(BaseClient):
     def observe(self, name: str) -> "Watch[Held | None]":
         """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
         return Watch(self._client().observe(name), self)
+
+    def partitions(self, name: str, /, count: int, *, address: bytes | str = b"") -> "Partitions":
+        """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
+
+        Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
+        If the count can ever change, the resource must keep the fence with each key's data.
+        """
+        return Partitions(self, name, count, address)
+
+    def observe_partitions(self, name: str) -> "Watch[Assignment]":
+        """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
+        return Watch(self._client().observe_partitions(name), self)
 
 
 def _finished(result: T) -> T:
@@ -194,13 +207,8 @@ class Lock(BaseLock):
         self._hold.__exit__(kind, error, traceback)
 
 
-class Hold(BaseHold):
-    """An acquired lock. As a context manager, it releases the lock at the end of the block."""
-
-    def release(self) -> None:
-        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
-        with self._releasing() as task:
-            block(task)
+class Handle(BaseHold):
+    """The methods that holds and partitions share."""
 
     def set_value(self, value: bytes | str) -> None:
         """Replace the value that readers and watchers see, up to 1 KiB."""
@@ -222,6 +230,15 @@ class Hold(BaseHold):
             return False
         return self.release_requested
 
+
+class Hold(Handle):
+    """An acquired lock. As a context manager, it releases the lock at the end of the block."""
+
+    def release(self) -> None:
+        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
+        with self._releasing() as task:
+            block(task)
+
     def __enter__(self) -> Self:
         self._enter()
         return self
@@ -230,6 +247,101 @@ class Hold(BaseHold):
         if not self._hold.is_inherited():
             with ending_block(error), self._releasing() as task:
                 block(task, RELEASE_TIMEOUT)
+
+
+class Partition(BasePartition, Handle):
+    """A partition that this worker owns. It reports a loss as soon as its work must stop."""
+
+
+class Partitions(BasePartitions):
+    """A description of a group of workers, from `Client.partitions`."""
+
+    def run(self, work: Callable[[Partition], object]) -> None:
+        """Join the group, and call `work` on a new thread for each partition that this worker owns.
+
+        `work` must read `partition.fence` or `partition.held` at each step, and sleep with
+        `partition.wait_lost(seconds)`. A partition is handed over only after its work has returned. Work that
+        returns or raises earlier is logged, and restarts after 50 ms, doubling up to 5 s.
+
+        Outages are retried. A permanent error, such as `InvalidRequestError`, `PermissionDeniedError` or
+        `ClosedError`, is raised once all work has returned. So is the first `KeyboardInterrupt`.
+        """
+        self.run_until(threading.Event(), work)
+
+    def run_until(self, stop: threading.Event, work: Callable[[Partition], object]) -> None:
+        """Like `run`, but stop all work, leave the group and return once `stop` is set."""
+        if inspect.iscoroutinefunction(work):
+            raise TypeError(_ASYNC_WORK)
+        _Supervisor(self, stop, work).run()
+
+
+class _Supervisor:
+    """Starts and wakes the threads of a worker's partitions, on a thread that signals cannot interrupt."""
+
+    def __init__(self, group: Partitions, stop: threading.Event, work: Callable[[Partition], object]) -> None:
+        self._group = group
+        self._stop = stop
+        self._work = work
+        self._worker = group._join()
+        self._has_left = threading.Event()
+        self._error: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            threading.Thread(
+                target=self._supervise, name=f"worker of {self._group._name}", daemon=True
+            ).start()
+        except BaseException:
+            self._worker.leave()
+            raise
+        try:
+            while not self._stop.is_set() and not self._has_left.wait(POLL_SECONDS_MAX):
+                pass
+        finally:
+            self._worker.leave()
+            while not self._has_left.wait(POLL_SECONDS_MAX):
+                pass
+        if self._error:
+            raise self._error
+
+    def _supervise(self) -> None:
+        try:
+            dispatcher = ThreadDispatcher()
+            dispatcher.attach()
+            while grant := block(self._worker.next()):
+                self._start(Partition(self._group, *grant), dispatcher)
+        except BaseException as error:
+            self._error = error
+        finally:
+            self._worker.close()
+            self._has_left.set()
+
+    def _start(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
+        thread = threading.Thread(
+            target=self._serve, args=(partition, dispatcher), name=str(partition), daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError as error:
+            # The process is out of threads. Staying in the group would strand part of its share.
+            self._error = error
+            self._worker.leave()
+            partition._hand_over()
+
+    def _serve(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
+        dispatcher.attach()
+        restarts = Restarts(partition, self._worker, self._stop)
+        try:
+            while restarts.should_run():
+                try:
+                    _finished(self._work(partition))
+                except BaseException as error:
+                    restarts.on_returned(error)
+                else:
+                    restarts.on_returned(None)
+                partition.wait_lost(restarts.delay)
+        finally:
+            partition._hand_over()
 
 
 class Lease(BaseLease):

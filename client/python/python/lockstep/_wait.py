@@ -5,14 +5,17 @@ interrupted in any way is cancelled, which leaves the lock's wait queue.
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import math
 import os
+import queue
 import select
 import threading
 import time
 import weakref
+from collections.abc import Callable, Iterator
 from typing import TypeVar, cast
 
 from ._listener import deliver_events
@@ -23,7 +26,9 @@ T = TypeVar("T")
 
 # A signal that is delivered to another thread does not interrupt `poll`. This bounds the delay of
 # its handler, of a stop event, and of the client's log messages.
-_POLL_SECONDS_MAX = 0.25
+POLL_SECONDS_MAX = 0.25
+# A queue rejects an infinite timeout.
+_SLEEP_SECONDS_MAX = 86_400
 
 logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
@@ -50,18 +55,60 @@ def block(task: Task[T], timeout: float | None = None, stop: threading.Event | N
     """Return the task's result. Raises `TimeoutError` at the timeout, or soon after `stop` is set."""
     try:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        wakeups, poller = Wakeups(), select.poll()
-        poller.register(wakeups.fileno(), select.POLLIN)
-        while (ready := task.poll(wakeups, 0)) is None:
-            checkpoint()
-            if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
-                raise TimeoutError
-            poller.poll(min(left, _POLL_SECONDS_MAX) * 1000)
-            wakeups.take()
+        key = next(_keys)
+        dispatcher = getattr(_thread, "dispatcher", None) or ThreadDispatcher()
+        with dispatcher.sleeper(key) as sleep:
+            while (ready := task.poll(dispatcher.wakeups, key)) is None:
+                checkpoint()
+                if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
+                    raise TimeoutError
+                sleep(min(left, POLL_SECONDS_MAX if stop else _SLEEP_SECONDS_MAX))
         return cast(T, build(ready[0]))
     finally:
         task.cancel()
         checkpoint()
+
+
+class ThreadDispatcher:
+    """Wakes blocked threads through one socket, which the creating thread reads while it is in `block`.
+
+    A call normally has its own dispatcher. A worker's threads share one, so that 1,000 partitions neither
+    need 2,000 file descriptors nor poll.
+    """
+
+    def __init__(self) -> None:
+        self.wakeups = Wakeups()
+        self._reader = threading.get_ident()
+        self._sleepers: dict[int, queue.SimpleQueue[None]] = {}
+        self._poller = select.poll()
+        self._poller.register(self.wakeups.fileno(), select.POLLIN)
+
+    def attach(self) -> None:
+        """Use this dispatcher for all calls of the current thread."""
+        _thread.dispatcher = self
+
+    @contextlib.contextmanager
+    def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
+        """Provide a function that sleeps until `key` is woken, or at most the given seconds."""
+
+        def sleep(seconds: float) -> None:
+            with contextlib.suppress(queue.Empty):
+                self._sleepers[key].get(timeout=seconds)
+
+        if threading.get_ident() == self._reader:
+            yield self._read
+            return
+        self._sleepers[key] = queue.SimpleQueue()
+        try:
+            yield sleep
+        finally:
+            del self._sleepers[key]
+
+    def _read(self, seconds: float) -> None:
+        self._poller.poll(min(seconds, POLL_SECONDS_MAX) * 1000)
+        for key in self.wakeups.take():
+            if sleeper := self._sleepers.get(key):
+                sleeper.put(None)
 
 
 async def wait(task: Task[T], timeout: float | None = None) -> T:
@@ -101,7 +148,7 @@ class _Dispatcher:
 
     def _log(self) -> None:
         """Emit the client's warnings for as long as a task is waiting."""
-        self._log_timer = self._loop.call_later(_POLL_SECONDS_MAX, self._log) if self._sleepers else None
+        self._log_timer = self._loop.call_later(POLL_SECONDS_MAX, self._log) if self._sleepers else None
         checkpoint()
 
     def _wake(self) -> None:
@@ -112,9 +159,11 @@ class _Dispatcher:
 
 def _forget_parent() -> None:
     _dispatchers.clear()
+    _thread.dispatcher = None
     take_logs()
 
 
+_thread = threading.local()
 _keys = itertools.count()
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_forget_parent)
