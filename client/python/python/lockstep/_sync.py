@@ -252,6 +252,21 @@ class Hold(Handle):
 class Partition(BasePartition, Handle):
     """A partition that this worker owns. It reports a loss as soon as its work must stop."""
 
+    def __init__(self, group: BasePartitions, index: int, hold: _native.Hold) -> None:
+        super().__init__(group, index, hold)
+        self._lost = threading.Event()
+
+    def wait_lost(self, timeout: Duration | None = None, *, margin: Duration = 0) -> bool:
+        """Wait until the work must stop, or at most `margin` remains. Return `False` on timeout."""
+        if margin or self._hold.is_inherited():
+            return super().wait_lost(timeout, margin=margin)
+        # Up to 1,000 idle threads sleep here, and an event costs them much less than a native task.
+        return not self.held or self._lost.wait(seconds(timeout))
+
+    def _hand_over(self) -> None:
+        super()._hand_over()
+        self._lost.set()
+
 
 class Partitions(BasePartitions):
     """A description of a group of workers, from `Client.partitions`."""
@@ -317,6 +332,7 @@ class _Supervisor:
             self._has_left.set()
 
     def _start(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
+        dispatcher.set_when_done(partition._ending(0), partition._lost)
         thread = threading.Thread(
             target=self._serve, args=(partition, dispatcher), name=str(partition), daemon=True
         )

@@ -29,6 +29,9 @@ T = TypeVar("T")
 POLL_SECONDS_MAX = 0.25
 # A queue rejects an infinite timeout.
 _SLEEP_SECONDS_MAX = 86_400
+# Threads that wait for the GIL poll it, so hundreds that wake together leave no CPU time for its holder.
+_WAKE_BATCH = 16
+_WAKE_PAUSE_SECONDS = 0.001
 
 logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
@@ -79,7 +82,7 @@ class ThreadDispatcher:
     def __init__(self) -> None:
         self.wakeups = Wakeups()
         self._reader = threading.get_ident()
-        self._sleepers: dict[int, queue.SimpleQueue[None]] = {}
+        self._callbacks: dict[int, Callable[[], None]] = {}
         self._poller = select.poll()
         self._poller.register(self.wakeups.fileno(), select.POLLIN)
 
@@ -87,28 +90,43 @@ class ThreadDispatcher:
         """Use this dispatcher for all calls of the current thread."""
         _thread.dispatcher = self
 
+    def set_when_done(self, task: Task[object], event: threading.Event) -> None:
+        """Run a task that cannot fail on the reading thread, which must be the caller."""
+
+        def poll() -> None:
+            if task.poll(self.wakeups, key):
+                del self._callbacks[key]
+                event.set()
+
+        key = next(_keys)
+        self._callbacks[key] = poll
+        poll()
+
     @contextlib.contextmanager
     def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
         """Provide a function that sleeps until `key` is woken, or at most the given seconds."""
 
         def sleep(seconds: float) -> None:
             with contextlib.suppress(queue.Empty):
-                self._sleepers[key].get(timeout=seconds)
+                woken.get(timeout=seconds)
 
         if threading.get_ident() == self._reader:
             yield self._read
             return
-        self._sleepers[key] = queue.SimpleQueue()
+        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._callbacks[key] = lambda: woken.put(None)
         try:
             yield sleep
         finally:
-            del self._sleepers[key]
+            del self._callbacks[key]
 
     def _read(self, seconds: float) -> None:
         self._poller.poll(min(seconds, POLL_SECONDS_MAX) * 1000)
-        for key in self.wakeups.take():
-            if sleeper := self._sleepers.get(key):
-                sleeper.put(None)
+        for number, key in enumerate(self.wakeups.take(), 1):
+            if callback := self._callbacks.get(key):
+                callback()
+            if number % _WAKE_BATCH == 0:
+                time.sleep(_WAKE_PAUSE_SECONDS)
 
 
 async def wait(task: Task[T], timeout: float | None = None) -> T:
