@@ -5,14 +5,17 @@ interrupted in any way is cancelled, which leaves the lock's wait queue.
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import math
 import os
+import queue
 import select
 import threading
 import time
 import weakref
+from collections.abc import Callable, Iterator
 from typing import TypeVar, cast
 
 from ._listener import deliver_events
@@ -23,7 +26,12 @@ T = TypeVar("T")
 
 # A signal that is delivered to another thread does not interrupt `poll`. This bounds the delay of
 # its handler, of a stop event, and of the client's log messages.
-_POLL_SECONDS_MAX = 0.25
+POLL_SECONDS_MAX = 0.25
+# A queue rejects an infinite timeout.
+_SLEEP_SECONDS_MAX = 86_400
+# Threads that wait for the GIL poll it, so hundreds that wake together leave no CPU time for its holder.
+_WAKE_BATCH = 16
+_WAKE_PAUSE_SECONDS = 0.001
 
 logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
@@ -50,18 +58,75 @@ def block(task: Task[T], timeout: float | None = None, stop: threading.Event | N
     """Return the task's result. Raises `TimeoutError` at the timeout, or soon after `stop` is set."""
     try:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        wakeups, poller = Wakeups(), select.poll()
-        poller.register(wakeups.fileno(), select.POLLIN)
-        while (ready := task.poll(wakeups, 0)) is None:
-            checkpoint()
-            if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
-                raise TimeoutError
-            poller.poll(min(left, _POLL_SECONDS_MAX) * 1000)
-            wakeups.take()
+        key = next(_keys)
+        dispatcher = getattr(_thread, "dispatcher", None) or ThreadDispatcher()
+        with dispatcher.sleeper(key) as sleep:
+            while (ready := task.poll(dispatcher.wakeups, key)) is None:
+                checkpoint()
+                if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
+                    raise TimeoutError
+                sleep(min(left, POLL_SECONDS_MAX if stop else _SLEEP_SECONDS_MAX))
         return cast(T, build(ready[0]))
     finally:
         task.cancel()
         checkpoint()
+
+
+class ThreadDispatcher:
+    """Wakes blocked threads through one socket, which the creating thread reads while it is in `block`.
+
+    A call normally has its own dispatcher. A worker's threads share one, so that 1,000 partitions neither
+    need 2,000 file descriptors nor poll.
+    """
+
+    def __init__(self) -> None:
+        self.wakeups = Wakeups()
+        self._reader = threading.get_ident()
+        self._callbacks: dict[int, Callable[[], None]] = {}
+        self._poller = select.poll()
+        self._poller.register(self.wakeups.fileno(), select.POLLIN)
+
+    def attach(self) -> None:
+        """Use this dispatcher for all calls of the current thread."""
+        _thread.dispatcher = self
+
+    def set_when_done(self, task: Task[object], event: threading.Event) -> None:
+        """Run a task that cannot fail on the reading thread, which must be the caller."""
+
+        def poll() -> None:
+            if task.poll(self.wakeups, key):
+                del self._callbacks[key]
+                event.set()
+
+        key = next(_keys)
+        self._callbacks[key] = poll
+        poll()
+
+    @contextlib.contextmanager
+    def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
+        """Provide a function that sleeps until `key` is woken, or at most the given seconds."""
+
+        def sleep(seconds: float) -> None:
+            with contextlib.suppress(queue.Empty):
+                woken.get(timeout=seconds)
+
+        if threading.get_ident() == self._reader:
+            yield self._read
+            return
+        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._callbacks[key] = lambda: woken.put(None)
+        try:
+            yield sleep
+        finally:
+            del self._callbacks[key]
+
+    def _read(self, seconds: float) -> None:
+        self._poller.poll(min(seconds, POLL_SECONDS_MAX) * 1000)
+        for number, key in enumerate(self.wakeups.take(), 1):
+            if callback := self._callbacks.get(key):
+                callback()
+            if number % _WAKE_BATCH == 0:
+                time.sleep(_WAKE_PAUSE_SECONDS)
 
 
 async def wait(task: Task[T], timeout: float | None = None) -> T:
@@ -101,7 +166,7 @@ class _Dispatcher:
 
     def _log(self) -> None:
         """Emit the client's warnings for as long as a task is waiting."""
-        self._log_timer = self._loop.call_later(_POLL_SECONDS_MAX, self._log) if self._sleepers else None
+        self._log_timer = self._loop.call_later(POLL_SECONDS_MAX, self._log) if self._sleepers else None
         checkpoint()
 
     def _wake(self) -> None:
@@ -112,9 +177,11 @@ class _Dispatcher:
 
 def _forget_parent() -> None:
     _dispatchers.clear()
+    _thread.dispatcher = None
     take_logs()
 
 
+_thread = threading.local()
 _keys = itertools.count()
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_forget_parent)
