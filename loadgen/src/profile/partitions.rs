@@ -15,7 +15,6 @@ use lockstep_client::core::partition::PARTITIONS_MAX;
 use lockstep_local::WAIT_TIMEOUT;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
-use lockstep_local::connection::NodeStatus;
 use lockstep_local::process::{Process, Signal, error_message};
 use lockstep_local::summary::table;
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
@@ -25,6 +24,7 @@ use serde_json::json;
 
 use self::ledger::{Change, Event, Ledger, Summary};
 use crate::clock;
+use crate::cluster::metrics::Metrics;
 use crate::cluster::{caps, local};
 use crate::console::progress;
 use crate::report::Report;
@@ -104,14 +104,14 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
 
 fn measure(pool: &mut Pool<'_>, report: &mut Report) -> anyhow::Result<()> {
     let Options { workers, ttl_ms, .. } = *pool.options;
-    let before = pool.leader_status()?;
+    let before = pool.requests()?;
     pool.pause(ttl_ms)?;
-    let NodeStatus { committed, sessions, .. } = pool.leader_status()?;
-    let entries = committed - before.committed;
+    let requests = pool.requests()? - before;
+    let sessions = pool.sessions()?;
     report.check(
-        "settled: no writes, and one session per worker",
-        entries == 0 && sessions == u64::from(workers),
-        format!("{entries} log entries in one TTL, {sessions} sessions"),
+        "settled: only keep-alives, and one session per worker",
+        before > 0.0 && requests == 0.0 && sessions == u64::from(workers),
+        format!("{requests} other requests in one TTL, {sessions} sessions"),
     );
 
     let mut limit = |stage: Stage, quantity: &str, ms: u64, ms_max: u64| {
@@ -229,9 +229,16 @@ impl Pool<'_> {
         Ok(local::leaders(self.cluster)?[usize::from(self.cell.0)])
     }
 
-    fn leader_status(&mut self) -> anyhow::Result<NodeStatus> {
+    fn sessions(&mut self) -> anyhow::Result<u64> {
         let leader = self.leader()?;
-        self.cluster.node_status(leader, self.cell).context("the leader did not respond")
+        Ok(self.cluster.node_status(leader, self.cell).context("the leader did not respond")?.sessions)
+    }
+
+    /// Returns how many requests the nodes have served, other than keep-alives.
+    fn requests(&self) -> anyhow::Result<f64> {
+        const METRIC: &str = "lockstep_requests_total";
+        let nodes = Metrics::scrape(&local::http_endpoints(self.cluster))?;
+        Ok(nodes.iter().map(|node| node.sum(METRIC, &[]) - node.sum(METRIC, &[("call", "keep_alive")])).sum())
     }
 
     fn await_balance(&mut self) -> anyhow::Result<()> {
