@@ -31,6 +31,7 @@ fn runbook_messages_exist_in_the_source() {
     let source_text = [
         "client/cli/src",
         "client/inspect/src",
+        "client/src/api",
         "server/src",
         "server/node/src",
         "server/core/src",
