@@ -211,6 +211,19 @@ def test_worker_and_follower_survive_a_move_and_an_outage(cluster, start, group,
 
 
 @libraries
+def test_lost_session_is_closed_after_a_long_outage(cluster, start, group):
+    """Sessions do not expire during an outage, which here outlasts the TTL and then any call's timeout."""
+    a = group.join(start(ttl=12), 3)
+    slots = group.settle({a: 3})
+    with cluster.killed(*NODES):
+        wait_until(lambda: not a.running, "the work outlasts its deadline", 15)
+        time.sleep(14)
+    group.settle({a: 3}, after=slots, timeout=40)
+    history = cluster.operate(f"history {group.members_lock} --json")
+    assert '"closed"' in history and '"expired"' not in history, "the partitions waited for an expiry"
+
+
+@libraries
 @pytest.mark.parametrize("fault, ttl, seconds", [("killed", 4, 6), ("frozen", 6, 20)], ids=["killed", "frozen"])
 def test_failed_server_moves_nothing(cluster, start, group, fault, ttl, seconds):
     """A resumed watch can be silent for longer than the first TTL. A native watch notices a freeze after 12 s."""

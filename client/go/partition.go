@@ -58,7 +58,8 @@ func (p *Partition) SetValue(ctx context.Context, value string) error {
 // Ending ctx is a graceful shutdown: Partitions hands its partitions over and returns nil. It continues through outages
 // and exceeded limits, and fails only with [ErrInvalid], [ErrDenied] or [ErrClosed]. It always waits for all work.
 func (c *Client) Partitions(ctx context.Context, name string, count int, address string, work func(context.Context, *Partition) error) error {
-	if err := cmp.Or(checkGroupName(name), checkCount(count), invalid(checkValue(address))); err != nil {
+	addressErr := checkRange("the address's length", len(address), 0, 1024)
+	if err := cmp.Or(checkGroupName(name), checkCount(count), invalid(addressErr)); err != nil {
 		return annotate("join", name, err)
 	}
 	if work == nil {

@@ -226,6 +226,10 @@ func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
 	return reply.Claims, err
 }
 
+// closeRetryMax limits the retries of a close. Sessions do not expire while the cluster is down, so one that is left open
+// would keep its locks for up to a TTL after the outage.
+const closeRetryMax = time.Hour
+
 // close ends the session in the cluster, which frees its waits at once.
 func (s *session) close() {
 	if s.err() == errSessionEnded {
@@ -238,7 +242,7 @@ func (s *session) close() {
 	if hasLostLocks && !s.isPrivate {
 		return
 	}
-	ctx, cancel := context.WithTimeout(s.client.cleanup, max(s.ttl, 2*closeTimeout))
+	ctx, cancel := context.WithTimeout(s.client.cleanup, closeRetryMax)
 	defer cancel()
 	// After a failure, the session expires instead.
 	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)

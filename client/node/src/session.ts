@@ -18,6 +18,7 @@ const TRANSIT_MS = 100;
 /** The cluster allows 1,024 holds and waits per session. */
 const CLAIMS_MAX = 1_000;
 const IDLE_MS_MAX = 60_000;
+const CLOSE_RETRY_MS_MAX = 3_600_000;
 const GONE = "it expired, or an operator ended it";
 const NOT_RENEWED = "it was not renewed within ttlMs, because of an outage, a pause or a blocked event loop";
 
@@ -134,8 +135,8 @@ export class Session {
       hold?.onLost(reason);
     }
     if (this.#handle && shouldClose) {
-      // The session expires by itself if this is not delivered.
-      const options = { timeoutMs: this.#transport.settings.ttlMs };
+      // Sessions do not expire while the cluster is down, so this one would keep its locks after an outage.
+      const options = { timeoutMs: CLOSE_RETRY_MS_MAX };
       const closing = this.#transport.call("close-session", { session: this.#handle }, options);
       this.#closed = this.#transport.track(closing).catch(() => {});
     }

@@ -13,9 +13,10 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use lockstep_wire::limit::VALUE_BYTES_MAX;
+use tokio::sync::oneshot;
 
 pub use self::observer::PartitionObserver;
-pub use self::worker::{PartitionGuard, Worker};
+pub use self::worker::Worker;
 use crate::api::client::{Client, parse_name};
 use crate::api::election::{unless, with_cleanup};
 use crate::api::guard::LockHandle;
@@ -204,6 +205,38 @@ impl Deref for Partition {
 
     fn deref(&self) -> &LockHandle {
         &self.handle
+    }
+}
+
+/// Keeps a [`Partition`] from moving to another worker. Drop it when its fence fails and the work has stopped.
+#[derive(Debug)]
+#[must_use = "the partition is released when the guard is dropped"]
+pub struct PartitionGuard {
+    partition: Partition,
+    /// Stays valid during a handover.
+    lease: LockHandle,
+    /// Dropping it reports that the work has returned.
+    _running: oneshot::Sender<()>,
+}
+
+impl PartitionGuard {
+    /// Returns a handle for use in other tasks. The guard still controls the release.
+    pub fn partition(&self) -> Partition {
+        self.partition.clone()
+    }
+}
+
+impl Deref for PartitionGuard {
+    type Target = Partition;
+
+    fn deref(&self) -> &Partition {
+        &self.partition
+    }
+}
+
+impl Drop for PartitionGuard {
+    fn drop(&mut self) {
+        self.partition.resign();
     }
 }
 

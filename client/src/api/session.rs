@@ -258,7 +258,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// Fails if the cell does not confirm in time. The session then expires after its TTL.
+    /// Fails if the cell does not confirm in time. The close is then retried in the background.
     pub async fn close(self) -> Result<ClosedSessionInfo, Error> {
         let (operation, session) = ("closing the session", self.key());
         let outcome =

@@ -86,3 +86,16 @@ async fn session_closes_with_its_last_handle() {
     sleep(TTL / 10).await;
     assert_eq!(client.end_session(name).await, Ok(None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn close_continues_after_its_timeout() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let session = client.open_session(NAME, 6 * TTL).await.unwrap();
+    let _held = session.acquire(NAME).await.unwrap();
+    cell.partition(&client);
+    assert!(session.close().await.is_err());
+    cell.reconnect(&client);
+    sleep(2 * TTL).await;
+    assert!(!cell.is_held(NAME));
+}

@@ -26,6 +26,7 @@ async fn command_shows_owners_gaps_and_count_changes() {
     let fence = guards.iter().find(|guard| guard.index() == 1).unwrap().fence().unwrap();
     let _new = client.partitions(NAME, 8).join().unwrap();
     cli.eventually(&show, 0, "count change: 6 to 8, waiting for 1 earlier worker to leave");
+    cli.prints(&show, &format!("if the count should stay 6, stop those with another: {}", client.id()));
 
     old.leave();
     guards.retain(|guard| guard.index() == 1);

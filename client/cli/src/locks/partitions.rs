@@ -88,6 +88,12 @@ fn describe(name: &str, group: &Assignment) -> String {
             workers[earlier].count,
             pluralize(earlier as u64, "earlier worker")
         ));
+        let others = workers.iter().filter(|worker| worker.count != count);
+        let labels: Vec<_> = others.map(|worker| format_label(&worker.hold.client_id)).collect();
+        lines.push(format!(
+            "all later workers wait too; if the count should stay {count}, stop those with another: {}",
+            labels.join(", ")
+        ));
     }
     lines.join("\n")
 }

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use lockstep_wire::Status;
 use lockstep_wire::request::Mode;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::worker::{Grants, PartitionGuard};
-use super::{Partition, Partitions};
+use super::{Partition, PartitionGuard, Partitions};
 use crate::api::claim::Claim;
 use crate::api::client::call_timeout_ms;
 use crate::api::election::{CLEANUP_TIMEOUT, Shutdown, unless};
@@ -22,8 +21,11 @@ use crate::api::lock::{BACKOFF_MAX, RELEASE_TIMEOUT};
 use crate::api::session::{Hold, Session};
 use crate::api::watch::Watch;
 use crate::core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
-use crate::core::{AcquireOptions, Batch};
+use crate::core::{AcquireOptions, Batch, Time};
 use crate::error::{Error, ErrorKind};
+
+/// Carries the guards to the application, and then the error that ended the worker.
+pub(super) type Grants = mpsc::UnboundedSender<Result<PartitionGuard, Error>>;
 
 /// The result of one of the membership's tasks.
 enum Event {
@@ -55,6 +57,8 @@ pub(super) struct Membership<'a> {
     waits: BTreeMap<ClaimId, AbortHandle>,
     slots: BTreeMap<ClaimId, Slot>,
     has_logged_wait: bool,
+    /// Acquires fail together, so further failures are not logged before this time.
+    next_failure_log: Time,
     is_closed: bool,
     /// The permanent error that makes the worker leave.
     error: Option<Error>,
@@ -104,6 +108,7 @@ impl<'a> Membership<'a> {
             waits: BTreeMap::new(),
             slots: BTreeMap::new(),
             has_logged_wait: false,
+            next_failure_log: Time(0),
             is_closed: false,
             error: None,
         }))
@@ -217,11 +222,12 @@ impl<'a> Membership<'a> {
         } else if is_permanent(&error) {
             self.fail(error);
         } else {
-            // Acquires fail together, so only the last one is logged.
-            if self.waits.is_empty() && self.balancer.departure().is_none() {
+            let host = self.member.host();
+            if self.next_failure_log <= host.now() && self.balancer.departure().is_none() {
+                self.next_failure_log = host.after(BACKOFF_MAX);
                 self.options.client.on_acquire_retried(&self.acquire.name, &error);
             }
-            self.balancer.on_failed(claim, self.member.host().now());
+            self.balancer.on_failed(claim, host.now());
         }
     }
 

@@ -1,25 +1,20 @@
 //! The application's side of a worker, and the task that keeps it in its group.
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::SendError;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc};
 
-use super::membership::{Membership, is_permanent};
-use super::{Partition, Partitions};
+use super::membership::{Grants, Membership, is_permanent};
+use super::{PartitionGuard, Partitions};
 use crate::api::driver::ReplySender;
 use crate::api::election::{Shutdown, unless};
 use crate::api::exit;
-use crate::api::guard::LockHandle;
 use crate::core::Outcome;
 use crate::core::partition::Backoff;
 use crate::error::Error;
 use crate::runtime::host::Host;
-
-/// Carries at most one guard per partition, and then the error that ended the worker.
-pub(super) type Grants = mpsc::UnboundedSender<Result<PartitionGuard, Error>>;
 
 /// A member of a group. See [`Partitions::join`].
 ///
@@ -107,36 +102,4 @@ async fn stay_joined(options: &Partitions, leave: &Shutdown, grants: &Grants) ->
         unless(leave.triggered(), unless(client.closed().triggered(), delay)).await;
     }
     Ok(())
-}
-
-/// Keeps a [`Partition`] from moving to another worker. Drop it when its fence fails and the work has stopped.
-#[derive(Debug)]
-#[must_use = "the partition is released when the guard is dropped"]
-pub struct PartitionGuard {
-    pub(super) partition: Partition,
-    /// Stays valid during a handover.
-    pub(super) lease: LockHandle,
-    /// Dropping it reports that the work has returned.
-    pub(super) _running: oneshot::Sender<()>,
-}
-
-impl PartitionGuard {
-    /// Returns a handle for use in other tasks. The guard still controls the release.
-    pub fn partition(&self) -> Partition {
-        self.partition.clone()
-    }
-}
-
-impl Deref for PartitionGuard {
-    type Target = Partition;
-
-    fn deref(&self) -> &Partition {
-        &self.partition
-    }
-}
-
-impl Drop for PartitionGuard {
-    fn drop(&mut self) {
-        self.partition.resign();
-    }
 }

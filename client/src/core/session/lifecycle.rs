@@ -12,6 +12,10 @@ use crate::core::outcome::{CallId, Condition, Event, Failure, LossReason, Outcom
 use crate::core::retry::Effect;
 use crate::core::time::Time;
 
+/// How long a close is retried after its timeout. Sessions do not expire while a cell has no leader, so one that is
+/// left open would keep its locks for up to a TTL after the outage.
+const CLOSE_RETRY_MS: u64 = 3_600_000;
+
 impl ClientCore {
     /// Extends the lease after the cell acknowledged a request sent at `sent_at`.
     pub(super) fn confirm(&mut self, key: SessionKey, sent_at: Time, ttl_ms: u32) {
@@ -229,10 +233,11 @@ impl ClientCore {
                 self.finish(call, Outcome::Failed(failure));
                 self.end_session(key, LossReason::Unconfirmed);
             }
-            (Body::Close, Some(key)) => {
-                self.finish(call, Outcome::Failed(failure));
-                self.remove_session(key);
+            (Body::Close, Some(_)) if !state.is_background => {
+                self.report_failure(call, failure);
+                self.set_deadline(call, self.now.plus_ms(CLOSE_RETRY_MS));
             }
+            (Body::Close, Some(key)) => self.remove_session(key),
             (body, _) if keeps_retrying || (body.is_mutation() && has_request_id) => {
                 self.report_failure(call, failure);
                 self.withdraw(call);

@@ -25,7 +25,7 @@ public final class PartitionRequest {
      * @throws IllegalArgumentException if the address is too long
      */
     public PartitionRequest withAddress(String address) {
-        return new PartitionRequest(client, name, count, address);
+        return new PartitionRequest(client, name, count, Arguments.text("the address", address, 0, 1024));
     }
 
     /**

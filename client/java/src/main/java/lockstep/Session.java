@@ -19,8 +19,8 @@ import java.util.concurrent.locks.Condition;
  */
 final class Session implements Runnable {
     private static final Duration IDLE_TIMEOUT = Duration.ofMinutes(1);
-    /** The longest TTL. After that, the session expires about as soon as it could be closed. */
-    private static final Duration CLOSE_TIMEOUT = Duration.ofMinutes(1);
+    /** Sessions do not expire while the cluster is down, so one that is left open keeps its locks after an outage. */
+    private static final Duration CLOSE_TIMEOUT = Duration.ofHours(1);
     /** Below the cluster's limit of 1,024 holds and waits per session. */
     private static final int CLAIMS_MAX = 1_000;
 
