@@ -103,12 +103,10 @@ impl Group {
         let mut counts_agree = true;
         for hold in self.holds.of_lock(&self.members_lock) {
             let Some(MemberValue { count, is_leaving }) = MemberValue::parse(&hold.value) else { continue };
-            mutant!(LeavingWorkerForgotten, {
-                if is_leaving {
-                    continue;
-                }
-            });
             counts_agree &= workers.first().is_none_or(|first| first.count == count);
+            mutant!(LeavingWorkerForgotten, {
+                counts_agree = workers.iter().all(|it| it.count == count || it.state == WorkerState::Leaving);
+            });
             let state = match (is_leaving, counts_agree) {
                 (true, _) => WorkerState::Leaving,
                 (false, true) => WorkerState::Active,
