@@ -257,19 +257,24 @@ def test_worker_leaves_if_its_acquires_are_refused(cluster, start, group, name):
 
 @libraries
 def test_worker_leaves_if_it_cannot_watch(cluster, start, group):
-    a = group.join(start(), 2, "stubborn")
+    a = group.join(start(ttl=10), 2, "stubborn")
     before = group.settle({a: 2})
     with cluster.amended_policy('principals."token:app".max_watches = 0'):
         # A quota ends no watch, but a rolling restart does.
         for server in a.worker.servers:
-            with cluster.killed(server):
-                pass
-            cluster.await_health()
-        group.await_values("count=2 leaving", timeout=30)
+            # Until a node has replayed its log, it would admit the watch under an earlier quota.
+            with paused(a.worker.process):
+                with cluster.killed(server):
+                    pass
+                cluster.await_health()
+                time.sleep(0.5)
+            # Lets the worker renew its session.
+            time.sleep(1)
+        group.await_values("count=2 leaving", timeout=40)
         a.send("unblock")
         cluster.await_unused(group.members_lock)
         # Longer than the delay before it tries to join again.
-        group.expect_no_change(7)
+        group.expect_no_change(12)
     group.settle({a: 2}, after=before)
 
 
