@@ -5,8 +5,8 @@
 //! connections.
 //!
 //! A connection becomes half-open when one end loses power or, between peers, times out on unacknowledged
-//! data. The other end finds out when the remote machine resets it. TCP keep-alive is too slow to matter and
-//! is not modeled.
+//! data. The other end finds out when the remote machine resets it. TCP keep-alive is modeled only after such
+//! a timeout, because a peer that has left its cells never reconnects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,8 @@ use crate::random::RngStream;
 
 /// How long data sent to a peer may stay unacknowledged before the sender drops the connection.
 const UNACKNOWLEDGED_MAX: u64 = 3_000 * MS;
+/// The longest that a node's TCP keep-alive needs to detect a dead connection: 10 s idle, then three probes.
+const KEEP_ALIVE_MAX: SimTime = 40_000 * MS;
 /// The largest write that passes an MTU black hole.
 const SMALL_PACKET_BYTES_MAX: usize = 600;
 
@@ -367,6 +369,7 @@ impl Fabric {
         }
         direction.held.clear();
         self.schedule.after(0, Event::Closed { wire, end });
+        self.schedule.after(KEEP_ALIVE_MAX, Event::Closed { wire, end: end.other() });
         true
     }
 
