@@ -232,6 +232,8 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
     let statuses = handle.statuses().await;
     let mut checks = check_shards(&statuses);
     checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
+    let is_stopping = statuses.iter().flatten().any(|status| status.shard.is_stopping);
+    checks.extend(is_stopping.then(|| Err("the node is shutting down".to_owned())));
     let is_expired = handle.ingress.tls_state().is_some_and(|state| state.is_expired);
     checks.extend(is_expired.then(|| Err("the node's certificate has expired".to_owned())));
     probe_response(&checks, query.as_deref())

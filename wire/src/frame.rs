@@ -123,6 +123,14 @@ pub fn duplicate(out: &mut Vec<u8>, frame: Range<usize>, correlation: Correlatio
     copy[4..PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
 
+/// Returns the size of the first frame in the output of [`encode`].
+///
+/// # Panics
+/// Panics if `bytes` is shorter than a length field.
+pub fn encoded_len(bytes: &[u8]) -> usize {
+    PREFIX_BYTES + u32_at(bytes, 0) as usize
+}
+
 fn u16_at(bytes: &[u8], offset: usize) -> u16 {
     u16::from_le_bytes([bytes[offset], bytes[offset + 1]])
 }

@@ -7,12 +7,12 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::Rows;
-use crate::{CellSet, ClusterId, Incarnation, Lineage, NodeId, Placement, Status, Term};
+use crate::{
+    CellId, CellSet, ClusterId, Incarnation, Lineage, NamespaceHash, NodeId, Placement, Status, Term,
+};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
-/// The longest delay of a reply to a Hello that [awaits a leader](Hello::awaits_leader).
-pub const LEADER_WAIT_MS_MAX: u64 = 100;
 /// The detail with which a TLS port rejects a plaintext Hello.
 pub const TLS_REQUIRED: &str =
     "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
@@ -28,6 +28,8 @@ pub enum Role {
     PeerControl(PeerIdentity),
     /// A peer's bulk lane, which carries entries.
     PeerBulk(PeerIdentity),
+    /// A peer's streams lane, which carries [`crate::stream::StreamMessage`]s in both directions.
+    PeerStreams(PeerIdentity),
     /// Any node of the cluster, for one exchange of [`crate::directory::ExchangeMessage`]s.
     PeerExchange(PeerIdentity),
 }
@@ -79,10 +81,9 @@ pub struct Hello<'a> {
     pub cluster: ClusterId,
     /// The sender's role.
     pub role: Role,
-    /// Lets the node delay its reply, by up to [`LEADER_WAIT_MS_MAX`], while it expects a new leader. The term is
-    /// that of a leader that the sender doubts, or 0: the node also waits to hear from a leader that is no newer.
-    /// Not encoded for peers.
-    pub awaits_leader: Option<Term>,
+    /// Selects the cell instead of the frame header, for a client that does not know the cell count yet. The reply's
+    /// header names that cell. Encoded only for [`Role::Client`].
+    pub namespace: Option<NamespaceHash>,
     /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,
     /// The text of a client's bearer token, or empty.
@@ -131,24 +132,30 @@ structs! {
 }
 
 impl<'a> Hello<'a> {
+    /// The cell that the sender asks for, given the one in the frame header and the cluster's cell count.
+    pub fn cell(&self, in_header: CellId, cells: u16) -> CellId {
+        self.namespace.map_or(in_header, |namespace| namespace.cell(cells))
+    }
+
     /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.protocol_min);
         out.put_u16(self.protocol_max);
         out.put(&self.cluster.0);
         let (code, identity) = match self.role {
-            Role::Client => (if self.awaits_leader.is_some() { 3 } else { 0 }, None),
-            Role::Proxy => (if self.awaits_leader.is_some() { 5 } else { 4 }, None),
+            Role::Client => (if self.namespace.is_some() { 3 } else { 0 }, None),
+            Role::Proxy => (4, None),
             Role::PeerControl(identity) => (1, Some(identity)),
             Role::PeerBulk(identity) => (2, Some(identity)),
+            Role::PeerStreams(identity) => (5, Some(identity)),
             Role::PeerExchange(identity) => (6, Some(identity)),
         };
         out.put_u8(code);
         if let Some(identity) = identity {
             identity.put(out);
             out.put_bytes(self.peer_address.as_bytes());
-        } else if let Some(term) = self.awaits_leader {
-            term.put(out);
+        } else if let (Role::Client, Some(namespace)) = (self.role, self.namespace) {
+            namespace.put(out);
         }
         out.put_bytes(self.credentials);
     }
@@ -169,22 +176,23 @@ impl<'a> Hello<'a> {
         let mut peer_address = "";
         let role = match code {
             0 | 3 => Role::Client,
-            4 | 5 => Role::Proxy,
-            1 | 2 | 6 => {
+            4 => Role::Proxy,
+            1 | 2 | 5 | 6 => {
                 let identity = PeerIdentity::read(&mut reader, "identity")?;
                 peer_address = reader.text(ADDRESS_BYTES_MAX, "peer_address")?;
                 match code {
                     1 => Role::PeerControl(identity),
                     2 => Role::PeerBulk(identity),
+                    5 => Role::PeerStreams(identity),
                     _ => Role::PeerExchange(identity),
                 }
             }
             _ => return Err(DecodeError::Invalid("role")),
         };
-        let awaits_leader = matches!(code, 3 | 5).then(|| Term::read(&mut reader, "term")).transpose()?;
+        let namespace = (code == 3).then(|| NamespaceHash::read(&mut reader, "namespace")).transpose()?;
         let credentials = reader.bytes(CREDENTIALS_BYTES_MAX, "credentials")?;
         reader.finish()?;
-        Ok(Hello { protocol_min, protocol_max, cluster, role, awaits_leader, peer_address, credentials })
+        Ok(Hello { protocol_min, protocol_max, cluster, role, namespace, peer_address, credentials })
     }
 }
 

@@ -40,6 +40,7 @@ mod rows;
 pub mod secret;
 mod snapshot;
 mod status;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 pub mod transport;
@@ -52,7 +53,9 @@ pub use id::*;
 pub use level::Levels;
 pub use lineage::Lineage;
 pub use membership::{MemberChange, MemberRow, Members};
-pub use name::{Name, NameError, cell_of, namespace_in_cell, routing_name, validate_namespace};
+pub use name::{
+    Name, NameError, NamespaceHash, cell_of, namespace_in_cell, routing_name, validate_namespace,
+};
 pub use placement::{CellSet, Placement, ShardView};
 pub use record::RecordKind;
 pub use rows::{Rows, RowsIter};

@@ -73,6 +73,8 @@ pub const CLIENT_FRAME_BYTES_MAX: usize = 64 * 1024;
 pub const REPLY_FRAME_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a frame between peers.
 pub const PEER_FRAME_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum length of a frame that carries a stream. It fits the largest reply behind several small ones.
+pub const STREAM_FRAME_BYTES_MAX: usize = REPLY_FRAME_BYTES_MAX + CLIENT_FRAME_BYTES_MAX;
 /// Maximum payload size of a log entry.
 pub const ENTRY_BYTES_MAX: usize = 32 * 1024;
 /// Maximum total size of the entries in an append, including their headers. One entry always fits.

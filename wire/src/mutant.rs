@@ -93,13 +93,17 @@ mutants! {
     /// The client measures its lease from the reply instead of the request (guarantee 2).
     DeadlineFromReceipt = "deadline-from-receipt",
     /// A link asks no other member when its own goes silent.
-    LinkNeverProbes = "link-never-probes",
-    /// A link leaves a slow leader after any reply to its probe.
-    ProbeIgnoresTerm = "probe-ignores-term",
+    LinkNeverDoubts = "link-never-doubts",
+    /// A member executes the requests that a client sent before it learned of a reset.
+    RequestCrossesReset = "request-crosses-reset",
+    /// A leader authenticates a stream as the member that forwards it.
+    StreamTakesLinkIdentity = "stream-takes-link-identity",
+    /// A link leaves a slow cell although its pings are answered.
+    PingReplyIgnored = "ping-reply-ignored",
     /// A link gives up a connection attempt after 1 s (`docs/design/client.md`).
     FixedAttemptTimeout = "fixed-attempt-timeout",
-    /// A link turns to the followers when the leader is slow to admit it (`docs/design/client.md`).
-    SlowLeaderAvoided = "slow-leader-avoided",
+    /// A link gives up its place at a member that is slow to admit it (`docs/design/client.md`).
+    SlowMemberAvoided = "slow-member-avoided",
     /// A retried acquire is reported as granted after its hold has ended (guarantee 5).
     ReplayIgnoresHold = "replay-ignores-hold",
     /// A retried release ends the session's newer hold on the same lock (guarantee 5).

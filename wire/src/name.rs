@@ -114,8 +114,28 @@ pub fn routing_name(path: &str) -> String {
 /// # Panics
 /// Panics if `cells` is 0.
 pub fn cell_of(namespace: &str, cells: u16) -> CellId {
-    let cell = crc32fast::hash(namespace.as_bytes()) % u32::from(cells);
-    CellId(u16::try_from(cell).expect("a remainder is below its divisor"))
+    NamespaceHash::of(namespace).cell(cells)
+}
+
+/// The CRC-32 of a namespace, from which [`cell_of`] derives its cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NamespaceHash(pub u32);
+
+newtypes!(NamespaceHash);
+
+impl NamespaceHash {
+    /// Hashes a namespace.
+    pub fn of(namespace: &str) -> NamespaceHash {
+        NamespaceHash(crc32fast::hash(namespace.as_bytes()))
+    }
+
+    /// Returns the namespace's initial cell.
+    ///
+    /// # Panics
+    /// Panics if `cells` is 0.
+    pub fn cell(self, cells: u16) -> CellId {
+        CellId(u16::try_from(self.0 % u32::from(cells)).expect("a remainder is below its divisor"))
+    }
 }
 
 /// Checks that `namespace` is one path segment, with room for a lock name.

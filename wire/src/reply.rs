@@ -22,7 +22,9 @@ use crate::rng::Rng;
 use crate::route::{Generation, NamespaceRows, Route};
 use crate::rows::Rows;
 use crate::watch::Changes;
-use crate::{BackupChunk, CellId, Correlation, FencingToken, NodeId, RequestId, SessionId, Status, Term};
+use crate::{
+    BackupChunk, CellId, Correlation, FencingToken, Lineage, NodeId, RequestId, SessionId, Status, Term,
+};
 
 /// Maximum length of a rejection's detail text. Longer text is truncated when encoded.
 pub const DETAIL_BYTES_MAX: usize = 512;
@@ -152,6 +154,19 @@ impl<'a> Field<'a> for Rejection<'a> {
 }
 
 structs! {
+    /// The leader at the end of a stream.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct LeaderView<'a> {
+        /// The leader.
+        pub node: NodeId,
+        /// Its term.
+        pub term: Term,
+        /// The cell's lineage, which the member may not have known at the time of the Hello.
+        pub lineage: Lineage,
+        /// The leader's client address, or empty if unknown.
+        pub address: &'a str as Max<ADDRESS_BYTES_MAX>,
+    }
+
     /// A lock that was granted.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Grant {
@@ -240,6 +255,8 @@ macro_rules! replies {
 }
 
 replies! {
+    /// The stream leads to this leader.
+    StreamOpened(leader: LeaderView<'a>) = Ok,
     /// The session is open.
     Opened {
         /// The session id.
@@ -396,13 +413,8 @@ variants! {
             /// Why the session ended.
             reason: EndReason,
         } = 2,
-        /// The node is stopping. The client should reconnect to the leader or any other member.
-        ShuttingDown {
-            /// The current leader, or 0 if unknown.
-            leader: NodeId,
-            /// The leader's client address, or empty if unknown.
-            leader_address: &'a str as Max<ADDRESS_BYTES_MAX>,
-        } = 3,
+        /// The connected member is stopping. It keeps forwarding for a while, and the client should move to another.
+        ShuttingDown = 3,
         /// The cell's members or their addresses changed.
         MembersChanged {
             /// The new client addresses.
@@ -410,6 +422,12 @@ variants! {
         } = 4,
         /// An operator asks the holder to release.
         ReleaseRequested(hold: HoldId<'a>) = 5,
+        /// A stream has ended, and its unanswered requests may have executed. The member discards further ones until
+        /// the client opens another stream.
+        Reset {
+            /// The correlation id of the stream's `OpenStream`.
+            stream: Correlation,
+        } = 6,
     }
 }
 

@@ -143,6 +143,11 @@ requests! {
     /// A client request.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub enum Request<'a> in codes {
+        /// Starts a stream to the leader, which answers it. The correlation id is the stream's number. Repeated with
+        /// the same number, it tests the stream.
+        OpenStream
+            = 0x0100 OPEN_STREAM, Class::Release, Need::Nothing, Relay::Never, [StreamOpened];
+
         /// Opens a session, or returns the one already opened with this nonce.
         OpenSession {
             /// Human-readable client name, such as host and PID.

@@ -2,15 +2,17 @@
 
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The role that a certificate has in its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CertificateRole {
-    /// A cluster member.
-    Node,
-    /// A session proxy.
-    Proxy,
-    /// An application or operator.
-    Client,
+byte_enum! {
+    /// The role that a certificate has in its cluster.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum CertificateRole as "role" {
+        /// A cluster member.
+        Node = 0,
+        /// A session proxy.
+        Proxy = 1,
+        /// An application or operator.
+        Client = 2,
+    }
 }
 
 /// The first 8 bytes of a certificate's fingerprint, as a little-endian integer. Cells match it against the deny-list.
@@ -51,6 +53,13 @@ pub struct Transport {
     pub remote: Option<SocketAddr>,
     /// The remote end's certificate, if it presented one.
     pub certificate: Option<CertificateIdentity>,
+}
+
+impl Transport {
+    /// Whether the connection is known to come from another host.
+    pub fn is_remote(&self) -> bool {
+        self.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
+    }
 }
 
 /// The address to which per-host limits apply: an IPv4 address, or the /64 that one IPv6 host can control.

@@ -100,10 +100,26 @@ impl Cluster {
     ///
     /// Fails if no endpoint responds.
     pub async fn connect(&self) -> Result<Client, Error> {
-        let mut config = Config::new(self.endpoints.iter());
-        config.call_timeout = self.timeout;
-        config.credentials.clone_from(&self.credentials);
-        Client::connect(config).await
+        Client::connect(self.config()).await
+    }
+
+    /// Like [`Cluster::connect`], but the connection also serves the first call on the lock `name`.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the name is invalid.
+    pub async fn connect_for(&self, name: &str) -> Result<Client, Error> {
+        let client = Client::connect_lazy(self.config())?;
+        client.cell(name).await?;
+        Ok(client)
+    }
+
+    fn config(&self) -> Config {
+        Config {
+            call_timeout: self.timeout,
+            credentials: self.credentials.clone(),
+            ..Config::new(self.endpoints.iter())
+        }
     }
 }
 

@@ -91,7 +91,7 @@ pub async fn cluster_at(
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
     let finder = Finder { host: &system()?, timeout, credentials };
-    finder.discover(endpoints, &finder.start(endpoints)?).await.map(|(_, node)| node)
+    finder.discover(endpoints, &finder.start(endpoints, None)?).await.map(|(_, node)| node)
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.

@@ -73,7 +73,7 @@ async fn request(
         protocol_max: PROTOCOL.1,
         cluster: ClusterId::default(),
         role: Role::Client,
-        awaits_leader: None,
+        namespace: None,
         peer_address: "",
         credentials: token.as_ref().map_or("", BearerToken::expose).as_bytes(),
     };

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
+use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name};
 use tokio::sync::{Mutex, watch};
 
 use crate::api::claim::Owners;
@@ -32,7 +32,7 @@ const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
 /// Client configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Member addresses as `host:port`. One reachable member is enough to discover the rest.
+    /// Addresses of members or of a TCP load balancer, as `host:port`. One reachable member is enough.
     pub endpoints: Vec<String>,
     /// Human-readable name shown on this client's holds.
     pub client_id: String,
@@ -42,6 +42,9 @@ pub struct Config {
     pub call_timeout: Duration,
     /// How long a session may stay in jeopardy before the client abandons it.
     pub grace: Duration,
+    /// Move each connection to its cell's leader in the background. That saves a hop per call, but every election then
+    /// sends this client to one node for a handshake. Use it for a few busy clients, not for a fleet.
+    pub prefer_leader: bool,
     /// Encryption and authentication.
     pub credentials: Credentials,
     /// Receives wait times, hold times, losses and retries.
@@ -60,6 +63,7 @@ impl Config {
             ttl: Duration::from_secs(10),
             call_timeout: Duration::from_secs(10),
             grace: Duration::from_secs(45),
+            prefer_leader: false,
             credentials: Credentials::default(),
             listener: None,
         }
@@ -144,7 +148,7 @@ pub(crate) struct Discovery {
     pub(crate) endpoints: Vec<String>,
     /// Index of that member in the endpoint list.
     pub(crate) first: usize,
-    /// The connection to that member, for the first cell.
+    /// The connection to that member, for the cell of the client's first call.
     pub(crate) spare: Option<Spare>,
 }
 
@@ -163,6 +167,8 @@ struct Shared {
     /// The drivers of an unfinished discovery. A caller that times out reads their errors, and the next one
     /// continues their attempts.
     discovery_drivers: watch::Sender<Vec<Handle>>,
+    /// The namespace of the call that started the discovery, so that both can use one connection.
+    first_namespace: OnceLock<Option<NamespaceHash>>,
     closed: Shutdown,
 }
 
@@ -195,7 +201,8 @@ impl Client {
     }
 
     /// Creates a client that connects on first use, so that a service can start while the cluster is down.
-    /// Until a member responds, calls behave as in any other outage.
+    /// Until a member responds, calls behave as in any other outage. The first call also discovers the cluster, which
+    /// saves a handshake.
     ///
     /// # Errors
     /// Fails if the configuration is invalid.
@@ -235,6 +242,7 @@ impl Client {
             router,
             discovery,
             discovery_drivers,
+            first_namespace: OnceLock::new(),
             closed,
         }))
     }
@@ -250,6 +258,16 @@ impl Client {
         cells.ok_or_else(|| Error::Closed { operation: "sending a request".to_owned() })
     }
 
+    /// Like [`Client::connected`], for a call on the lock `name`.
+    async fn connected_for(&self, name: Name<'_>) -> Result<&[Cell], Error> {
+        self.0.first_namespace.get_or_init(|| Some(NamespaceHash::of(name.namespace())));
+        self.connected().await
+    }
+
+    fn first_namespace(&self) -> Option<NamespaceHash> {
+        *self.0.first_namespace.get_or_init(|| None)
+    }
+
     async fn discover(&self) -> Result<&[Cell], Error> {
         let started = self.host().now();
         let mut failure = self.0.discovery.lock().await;
@@ -263,7 +281,7 @@ impl Client {
         let finder = Finder { host: self.host(), timeout: *call_timeout, credentials };
         let mut drivers = self.0.discovery_drivers.borrow().clone();
         if drivers.is_empty() {
-            drivers = finder.start(&endpoints)?;
+            drivers = finder.start(&endpoints, self.first_namespace())?;
             self.0.discovery_drivers.send_replace(drivers.clone());
         }
         let found = finder.discover(&endpoints, &drivers).await;
@@ -292,6 +310,7 @@ impl Client {
             call_timeout_ms: call_timeout_ms(config.call_timeout),
             grace_ms: call_timeout_ms(config.grace),
             first_endpoint: Some(first),
+            prefer_leader: config.prefer_leader,
             cluster,
             ..ClientConfig::new(CellId(cell), endpoints.clone(), &config.client_id, seed ^ u64::from(cell))
         });
@@ -301,7 +320,8 @@ impl Client {
             let handles =
                 start(self.host(), configs.collect(), Some(&routes), &config.credentials, self.reporter());
             if let Some(spare) = spare {
-                handles[0].notify(Command::UseConnection(spare));
+                let cell = self.first_namespace().map_or(CellId(0), |namespace| namespace.cell(cells));
+                handles[usize::from(cell.0)].notify(Command::UseConnection(spare));
             }
             self.0.router.get_or_init(|| (routes, handles.iter().map(Handle::commands).collect()));
             handles.into_iter().map(cell).collect()
@@ -515,7 +535,8 @@ impl Client {
     ///
     /// Fails if the name is invalid, or like [`Client::cells`].
     pub async fn cell(&self, name: &str) -> Result<CellId, Error> {
-        Ok(route(parse_name(name)?, self.connected().await?))
+        let name = parse_name(name)?;
+        Ok(route(name, self.connected_for(name).await?))
     }
 
     pub(crate) async fn query_cell(
@@ -552,7 +573,8 @@ impl Client {
     }
 
     async fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
-        Ok(owner_of(parse_name(name)?, self.connected().await?))
+        let name = parse_name(name)?;
+        Ok(owner_of(name, self.connected_for(name).await?))
     }
 }
 

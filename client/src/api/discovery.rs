@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{CellId, ClusterId, Status};
+use lockstep_wire::{CellId, ClusterId, NamespaceHash, Status};
 
 use crate::api::client::{call_timeout_ms, random_seed};
 use crate::api::driver::{Command, Handle, start};
@@ -40,13 +40,24 @@ pub(crate) struct Finder<'a> {
 }
 
 impl Finder<'_> {
-    /// Starts one driver per endpoint, for [`Finder::discover`].
-    pub(crate) fn start(&self, endpoints: &[String]) -> Result<Vec<Handle>, Error> {
-        self.start_for(endpoints, (ClusterId::default(), FIRST_CELL))
+    /// Starts one driver per endpoint, for [`Finder::discover`]. They connect to the cell of `namespace`, or to cell 0.
+    pub(crate) fn start(
+        &self,
+        endpoints: &[String],
+        namespace: Option<NamespaceHash>,
+    ) -> Result<Vec<Handle>, Error> {
+        self.start_for(endpoints, (ClusterId::default(), FIRST_CELL), namespace)
     }
 
-    fn start_for(&self, endpoints: &[String], cell: (ClusterId, CellId)) -> Result<Vec<Handle>, Error> {
-        let configs = endpoints.iter().map(|endpoint| pinned_config(endpoint, cell, self.timeout));
+    fn start_for(
+        &self,
+        endpoints: &[String],
+        cell: (ClusterId, CellId),
+        namespace: Option<NamespaceHash>,
+    ) -> Result<Vec<Handle>, Error> {
+        let configs = endpoints.iter().map(|endpoint| {
+            pinned_config(endpoint, cell, self.timeout).map(|config| ClientConfig { namespace, ..config })
+        });
         Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials, None))
     }
 
@@ -145,7 +156,7 @@ impl Search<'_> {
             result => return result.map(Ok),
         };
         members.retain(|it| self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(it.clone()));
-        let drivers = self.finder.start_for(&members, cell)?;
+        let drivers = self.finder.start_for(&members, cell, None)?;
         let verdict = |index: usize| self.verdict_of(&members[index], &drivers[index]);
         let first = self.race(&drivers, verdict).await;
         first.map(|(_, verdict)| verdict).map_err(|_| self.unavailable(String::new()))
@@ -174,7 +185,7 @@ impl Search<'_> {
     }
 
     async fn ask(&self, endpoint: &str, cell: (ClusterId, CellId)) -> Result<NodeInfo, Error> {
-        self.query(&self.finder.start_for(&[endpoint.to_owned()], cell)?[0]).await
+        self.query(&self.finder.start_for(&[endpoint.to_owned()], cell, None)?[0]).await
     }
 
     async fn query(&self, driver: &Handle) -> Result<NodeInfo, Error> {

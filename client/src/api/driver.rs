@@ -182,7 +182,7 @@ impl Driver {
     fn take_connection(&mut self, now: Time) -> Option<Spare> {
         let token = self.credentials.token.as_ref().map(TokenSource::current);
         let connection = self.core.idle_connection()?;
-        let endpoint = self.core.leader_endpoint()?.to_owned();
+        let endpoint = self.core.member_endpoint()?.to_owned();
         self.core.on_disconnected(connection, "handed over", now);
         let stream = self.sockets.take(connection)?;
         Some(Spare { endpoint, stream, token, expires_at: now.plus_ms(SPARE_MS) })

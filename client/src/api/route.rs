@@ -112,8 +112,9 @@ impl Client {
     }
 
     pub(crate) async fn locate_for(&self, name: &str, operation: &str) -> Result<CellId, Error> {
+        let cell = self.cell(name).await?;
         if self.cells().await? == 1 {
-            return self.cell(name).await;
+            return Ok(cell);
         }
         // Only the owner answers a read. Any other cell redirects it.
         let query = Query::Lock { name: name.to_owned() };

@@ -1,6 +1,6 @@
 //! The settings that all layers of the core share.
 
-use lockstep_wire::{CellId, ClusterId};
+use lockstep_wire::{CellId, ClusterId, NamespaceHash};
 
 use crate::core::link::AddressBook;
 use crate::core::token_source::TokenSource;
@@ -10,6 +10,8 @@ use crate::core::token_source::TokenSource;
 pub struct ClientConfig {
     /// The cell to connect to.
     pub cell: CellId,
+    /// Connect to this namespace's initial cell instead. Used for discovery, before the cell count is known.
+    pub namespace: Option<NamespaceHash>,
     /// Expected cluster id. If zero, the client adopts the id of the first member that responds.
     pub cluster: ClusterId,
     /// At least one member address as `host:port`. The rest are discovered.
@@ -23,16 +25,18 @@ pub struct ClientConfig {
     pub token: Option<TokenSource>,
     /// Seed for jitter. Should differ between clients.
     pub seed: u64,
-    /// How long a connection may leave requests unanswered before the client opens another to the same member. Capped
+    /// How long a connection may go without a reply from the leader before the client opens another. Capped
     /// at a quarter of the shortest TTL.
     pub silence_timeout_ms: u64,
     /// Timeout for a call, excluding the time an acquire may wait in the queue.
     pub call_timeout_ms: u64,
     /// How long a session may stay in jeopardy before the client abandons it.
     pub grace_ms: u64,
-    /// Stay with the connected member even if it is not the leader, and treat a rejected Hello as final. Used
+    /// Send requests to the endpoint itself instead of its leader, and treat a rejected Hello as final. Used
     /// for `status` and `members`, which any member serves.
     pub is_pinned: bool,
+    /// Move to the leader in the background, which saves a hop but costs a handshake after each election.
+    pub prefer_leader: bool,
     /// Index of the endpoint to try first, until another has answered. Random if `None`.
     pub first_endpoint: Option<usize>,
     /// Size of a watch's unconsumed batches above which the watch is paused.
@@ -48,6 +52,8 @@ impl ClientConfig {
     pub fn new(cell: CellId, endpoints: Vec<String>, client_id: &str, seed: u64) -> ClientConfig {
         ClientConfig {
             cell,
+            namespace: None,
+            prefer_leader: false,
             cluster: ClusterId::default(),
             endpoints,
             book: AddressBook::default(),

@@ -152,8 +152,8 @@ impl Leases {
     }
 
     /// Handles an established connection. Like all inputs, it is ignored for other links' connections.
-    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        self.link.on_connected(connection, now);
+    pub fn on_connected(&mut self, connection: ConnectionId) {
+        self.link.on_connected(connection);
     }
 
     /// Handles a lost connection or a failed connection attempt.
@@ -191,7 +191,8 @@ impl Leases {
             match event {
                 LinkEvent::Ready => {}
                 LinkEvent::Retrying(_) => self.retry_counts.connects += 1,
-                LinkEvent::Lost(calls) => calls.into_iter().for_each(|id| self.resend(id)),
+                // That includes the calls that back off, because the next leader may accept them.
+                LinkEvent::Lost(_) => self.calls.sorted_keys().into_iter().for_each(|id| self.resend(id)),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
         }
@@ -223,7 +224,7 @@ impl Leases {
 
     /// Returns the leader's address, if the connection is ready.
     pub fn leader_endpoint(&self) -> Option<&str> {
-        self.link.endpoint()
+        self.link.leader_endpoint()
     }
 
     /// Returns the number of pending calls, including background releases.
@@ -309,7 +310,7 @@ impl Leases {
             (Reply::Done, _) => Outcome::Released,
             (_, _) => {
                 pending.attempts.mark_in_doubt();
-                self.link.fail_over("unexpected reply", "", now);
+                self.link.fail_over("unexpected reply", now);
                 return self.resend(id);
             }
         };
@@ -341,14 +342,10 @@ impl Leases {
 
     fn on_rejected(&mut self, id: CallId, rejection: &Rejection<'_>, now: Time) {
         let Some(pending) = self.calls.get_mut(&id) else { return };
-        let Rejection { status, detail, retry_after_ms, leader_address, .. } = *rejection;
+        let Rejection { status, detail, retry_after_ms, .. } = *rejection;
         self.refusals += u64::from(retry::is_refusal(status));
         match pending.attempts.on_rejected(rejection, now) {
-            Decision::BackOff => self.back_off(id, retry_after_ms, now),
-            Decision::FailOver | Decision::Reattach => {
-                self.link.fail_over(&describe_rejection(status, detail), leader_address, now);
-                self.resend(id);
-            }
+            Decision::BackOff | Decision::Reattach => self.back_off(id, retry_after_ms, now),
             Decision::TimeOut => self.time_out(id, now),
             Decision::NotExecuted => self.fail(id, Failure::from_rejection(rejection), now),
             Decision::OutcomeUnknown => {

@@ -14,6 +14,7 @@ mod handshake;
 mod history;
 mod known_cell;
 mod pacing;
+mod silence;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +26,7 @@ use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, CellSet, ClusterId, Correlation};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, NodeId, Status, mutant};
 
 pub use self::address_book::AddressBook;
 pub use self::dialer::Target;
@@ -34,6 +35,7 @@ use self::handshake::HELLO_CORRELATION;
 pub use self::handshake::describe_rejection;
 pub(crate) use self::history::truncate_utf8;
 pub use self::known_cell::KnownCell;
+use self::silence::Silence;
 use crate::core::collections::IdMap;
 use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
@@ -57,7 +59,7 @@ impl ConnectionId {
 pub enum LinkEvent<T> {
     /// The handshake succeeded, so requests can be sent.
     Ready,
-    /// The connection ended. The requests with these tags were in flight and may have executed.
+    /// The connection or its stream ended. The requests with these tags were in flight and may have executed.
     Lost(Vec<T>),
     /// The link has no connection, and retries for this many times since a member last served a request.
     Retrying(u32),
@@ -83,15 +85,6 @@ pub struct ReadBuffer {
     assembler: Assembler,
 }
 
-/// The next step in testing whether a silent connection still works.
-#[derive(Clone, Copy, Debug)]
-enum PathTest {
-    /// Repeat the Hello. A node answers it at once, even while requests wait for its disks or its peers.
-    Ping(Time),
-    /// Open another connection, because the ping has had no reply either.
-    Redial(Time),
-}
-
 /// A request in flight.
 #[derive(Debug)]
 struct Pending<T> {
@@ -110,11 +103,8 @@ pub struct Link<T> {
     in_flight: IdMap<Correlation, Pending<T>>,
     /// The number of requests in flight that await their first reply.
     unanswered: usize,
-    /// Since when input is due. The reply to a ping does not count, because a deposed leader sends one too.
-    silent_since: Option<Time>,
-    path_test: Option<PathTest>,
-    /// Whether a ping is overdue.
-    is_unresponsive: bool,
+    /// Set while input is due.
+    silence: Option<Silence>,
     events: VecDeque<LinkEvent<T>>,
 }
 
@@ -133,9 +123,7 @@ impl<T> Link<T> {
             last_correlation: HELLO_CORRELATION,
             in_flight: IdMap::default(),
             unanswered: 0,
-            silent_since: None,
-            path_test: None,
-            is_unresponsive: false,
+            silence: None,
             events: VecDeque::new(),
         }
     }
@@ -144,15 +132,15 @@ impl<T> Link<T> {
     pub fn connect_if(&mut self, is_needed: bool, now: Time) {
         self.is_needed = is_needed;
         self.dialer.follow_other_links(now);
-        if !self.is_ready() {
+        if !self.is_ready() || self.dialer.is_searching() {
             self.dialer.on_tick(is_needed, now);
         }
         self.handle_dialer_events();
     }
 
     /// Handles an established connection. Like all inputs, it is ignored for other links' connections.
-    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        self.dialer.on_connected(connection, now);
+    pub fn on_connected(&mut self, connection: ConnectionId) {
+        self.dialer.on_connected(connection);
     }
 
     /// Handles a lost connection or a failed connection attempt.
@@ -183,17 +171,20 @@ impl<T> Link<T> {
         if buffer.connection.replace(connection) != Some(connection) {
             buffer.assembler = Assembler::default();
         }
+        let has_input = !bytes.is_empty();
         let result = match buffer.assembler.next(bytes, REPLY_FRAME_BYTES_MAX) {
             Ok(Some(frame)) => self.on_frame(&frame, now),
             Ok(None) => {
                 // A large frame on a slow network can hold up the reply to a ping.
-                self.on_path_confirmed(now);
+                if has_input {
+                    self.on_ping_reply(|silence| silence.on_leader_reply(false), now);
+                }
                 return None;
             }
             Err(error) => Err(error.to_string()),
         };
         Some(result.unwrap_or_else(|violation| {
-            self.fail_over(&violation, "", now);
+            self.fail_over(&violation, now);
             Incoming::Handled
         }))
     }
@@ -203,27 +194,27 @@ impl<T> Link<T> {
         if !self.is_ready() {
             return;
         }
-        if self.probe_time().is_some_and(|at| at <= now) {
-            self.dialer.start_probing(now);
+        if self.silence.as_ref().is_some_and(|silence| silence.next_ping <= now) {
+            self.ping(now);
         }
-        match self.path_test {
-            Some(PathTest::Ping(at)) if at <= now => self.ping(now),
-            Some(PathTest::Redial(at)) if at <= now => {
-                self.is_unresponsive = true;
-                self.dialer.redial(now);
-                self.path_test = Some(PathTest::Redial(now.plus_ms(self.dialer.pacing.stagger_ms_max())));
+        let is_doubted = !self.dialer.is_searching() && self.is_doubted(now);
+        if let Some(silence) = &mut self.silence {
+            silence.is_overdue = silence.overdue_time(&self.dialer.pacing).is_some_and(|at| at <= now);
+            if is_doubted {
+                self.dialer.doubt(silence.is_member_silent(), now);
             }
-            Some(_) | None => {}
         }
-        self.dialer.on_tick(true, now);
+        self.dialer.on_tick(self.is_needed, now);
         self.handle_dialer_events();
     }
 
     /// Returns when [`Link::on_tick`] and [`Link::connect_if`] must be called next.
     pub fn deadline(&self) -> Option<Time> {
-        let path_test = self.path_test.map(|(PathTest::Ping(at) | PathTest::Redial(at))| at);
-        let dialer = self.dialer.deadline(self.is_needed || self.is_ready());
-        [path_test, self.probe_time(), dialer].into_iter().flatten().min()
+        let dialer = self.dialer.deadline(self.is_needed);
+        let Some(silence) = &self.silence else { return dialer };
+        let overdue = silence.overdue_time(&self.dialer.pacing).filter(|_| !silence.is_overdue);
+        let doubt = self.doubt_time().filter(|_| !self.dialer.is_searching());
+        [Some(silence.next_ping), overdue, doubt, dialer].into_iter().flatten().min()
     }
 
     /// Queues a request. All requests queued before the next [`Link::poll_action`] are written together.
@@ -250,20 +241,23 @@ impl<T> Link<T> {
 
     /// Counts the time from `since` as silence, until the next frame arrives.
     pub(crate) fn expect_input(&mut self, since: Time, now: Time) {
-        if self.is_ready() && self.silent_since.is_none_or(|earlier| since < earlier) {
-            self.silent_since = Some(since);
-            if !matches!(self.path_test, Some(PathTest::Redial(_))) {
-                self.path_test = Some(PathTest::Ping(self.after_half_timeout(since.max(now))));
-            }
+        if self.is_ready()
+            && self.silence.as_ref().is_none_or(|it| since < it.since && it.is_path_confirmed())
+        {
+            self.silence = Some(Silence::new(since, &self.dialer.pacing, now));
         }
     }
 
-    /// Tests the connection, even if no reply is due. It is replaced if it has failed, or its member no longer leads.
+    /// Tests the path to the leader, even if no reply is due. The connection is replaced if that has failed.
     pub fn ping(&mut self, now: Time) {
-        if self.is_ready() && !matches!(self.path_test, Some(PathTest::Redial(_))) {
-            self.out.extend(self.dialer.handshake.encode(None, false));
-            self.silent_since.get_or_insert(now);
-            self.path_test = Some(PathTest::Redial(self.after_half_timeout(now)));
+        let Dialer { member: Some(member), pacing, handshake, .. } = &self.dialer else { return };
+        let silence = self.silence.get_or_insert_with(|| Silence::new(now, pacing, now));
+        let ping = silence.ping(member.stream.is_some(), pacing, now);
+        if ping.to_member {
+            self.out.extend(handshake.encode(None));
+        }
+        if let Some(stream) = member.stream.as_ref().filter(|_| ping.to_leader) {
+            Request::OpenStream.encode(handshake.cell, stream.number, &mut self.out);
         }
     }
 
@@ -292,9 +286,9 @@ impl<T> Link<T> {
         self.events.pop_front()
     }
 
-    /// Closes the connection and moves on to another member. `hint` is the leader's address, or empty.
-    pub fn fail_over(&mut self, reason: &str, hint: &str, now: Time) {
-        self.dialer.fail_over(reason, hint, now);
+    /// Closes the connection and moves on to another member.
+    pub fn fail_over(&mut self, reason: &str, now: Time) {
+        self.dialer.fail_over(reason, now);
         self.handle_dialer_events();
     }
 
@@ -314,7 +308,7 @@ impl<T> Link<T> {
         self.dialer.record_error(reason);
     }
 
-    /// Describes each endpoint's latest failure since the last progress, starting with the leader's.
+    /// Describes each endpoint's latest failure since the last progress, starting with the one that served last.
     pub fn last_error(&self) -> String {
         self.dialer.last_error()
     }
@@ -327,6 +321,11 @@ impl<T> Link<T> {
     /// Returns the address of the connected member.
     pub fn endpoint(&self) -> Option<&str> {
         self.dialer.member.as_ref().map(|member| member.address.as_str())
+    }
+
+    /// Returns the address of the node that answers the requests.
+    pub fn leader_endpoint(&self) -> Option<&str> {
+        self.dialer.member.as_ref().map(|member| member.remote_leader().unwrap_or(&member.address))
     }
 
     /// Returns the number of cells, which is 0 until a node has accepted or redirected a Hello.
@@ -342,7 +341,7 @@ impl<T> Link<T> {
     /// Returns whether the link is ready, and its member has not missed a ping. A link keeps a silent connection until
     /// it has a better one.
     pub fn is_responsive(&self) -> bool {
-        self.is_ready() && !self.is_unresponsive
+        self.is_ready() && !self.silence.as_ref().is_some_and(|silence| silence.is_overdue)
     }
 
     /// The cells that the connected member hosts.
@@ -367,12 +366,13 @@ impl<T> Link<T> {
         &mut self.dialer.pacing.rng
     }
 
-    fn probe_time(&self) -> Option<Time> {
-        self.dialer.probe_time(self.silent_since?)
+    fn doubt_time(&self) -> Option<Time> {
+        mutant!(LinkNeverDoubts, { return None });
+        self.silence.as_ref()?.doubt_time(self.dialer.has_other_members, &self.dialer.pacing)
     }
 
-    fn after_half_timeout(&self, time: Time) -> Time {
-        time.plus_ms(self.dialer.pacing.silence_ms.div_ceil(2))
+    fn is_doubted(&self, now: Time) -> bool {
+        self.doubt_time().is_some_and(|at| at <= now)
     }
 
     fn handle_dialer_events(&mut self) {
@@ -382,9 +382,7 @@ impl<T> Link<T> {
                 DialerEvent::Disconnected => {
                     self.out.clear();
                     self.unanswered = 0;
-                    self.silent_since = None;
-                    self.path_test = None;
-                    self.is_unresponsive = false;
+                    self.silence = None;
                     LinkEvent::Lost(self.in_flight.take_sorted().into_iter().map(|(_, it)| it.tag).collect())
                 }
                 DialerEvent::Retrying(count) => LinkEvent::Retrying(count),
@@ -394,61 +392,73 @@ impl<T> Link<T> {
         }
     }
 
-    fn end_silence(&mut self) {
-        if self.silent_since.take().is_some() {
-            self.path_test = None;
-            self.is_unresponsive = false;
-            self.dialer.stop_probing();
+    fn end_silence(&mut self, now: Time) {
+        self.silence = None;
+        self.dialer.trust(now);
+    }
+
+    fn on_ping_reply(&mut self, record: impl FnOnce(&mut Silence), now: Time) {
+        mutant!(PingReplyIgnored, { return });
+        let Some(silence) = &mut self.silence else { return };
+        record(silence);
+        if silence.is_path_confirmed() && self.unanswered == 0 {
+            self.end_silence(now);
+        } else if !silence.has_failed() {
+            self.dialer.trust(now);
         }
     }
 
-    fn on_path_confirmed(&mut self, now: Time) {
-        if matches!(self.path_test, Some(PathTest::Redial(_))) {
-            self.path_test = Some(PathTest::Ping(self.after_half_timeout(now)));
-            self.is_unresponsive = false;
-            self.dialer.cancel_redial();
-        }
-    }
-
-    fn on_ping_reply(&mut self, reply: &HelloReply<'_>, now: Time) {
-        if !self.dialer.target.accepts(reply) {
-            self.fail_over("not the leader", reply.leader_address, now);
-        } else if self.unanswered == 0 {
-            self.end_silence();
-        } else {
-            self.on_path_confirmed(now);
-        }
+    fn is_current_stream(&self, number: Correlation) -> bool {
+        self.dialer.member.as_ref().and_then(|it| it.stream.as_ref()).is_some_and(|it| it.number == number)
     }
 
     /// Returns a protocol violation as an error.
     fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
         let Header { kind, cell, correlation } = frame.header;
         if kind == kind::HELLO | kind::REPLY {
-            self.on_ping_reply(&HelloReply::decode(frame.body).map_err(|error| error.to_string())?, now);
+            let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
+            if self.dialer.target == Target::AnyMember && reply.leader == NodeId(0) {
+                self.fail_over("no known leader", now);
+            }
+            self.on_ping_reply(Silence::on_member_reply, now);
             return Ok(Incoming::Handled);
-        }
-        self.end_silence();
-        if cell != self.dialer.handshake.cell {
+        } else if cell != self.dialer.handshake.cell {
             return Err("received a frame for another cell".to_owned());
         } else if kind == kind::EVENT {
-            match ServerEvent::decode(frame).map_err(|error| error.to_string())? {
-                ServerEvent::ShuttingDown { leader_address, .. } => {
-                    self.fail_over("shutting down", leader_address, now);
-                }
-                ServerEvent::MembersChanged { members } => self.dialer.on_members(&members),
-                event => return Ok(Incoming::Event(event)),
-            }
-        } else if let Some(pending) = self.in_flight.get_mut(&correlation) {
-            if kind != pending.kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
-                return Err("reply kind does not match the request".to_owned());
-            }
-            self.unanswered -= usize::from(!pending.is_answered);
-            pending.is_answered = true;
-            return Ok(Incoming::Reply(
-                correlation,
-                Reply::decode(frame).map_err(|error| error.to_string())?,
-            ));
+            return Ok(self.on_event(ServerEvent::decode(frame).map_err(|error| error.to_string())?, now));
         }
-        Ok(Incoming::Handled)
+        let reply = Reply::decode(frame).map_err(|error| error.to_string())?;
+        if kind == kind::OPEN_STREAM | kind::REPLY {
+            // A leader that has stepped down resets the stream next.
+            let is_cut_off = reply.status() == Status::NoQuorum;
+            self.on_ping_reply(|silence| silence.on_leader_reply(is_cut_off), now);
+            return Ok(Incoming::Handled);
+        }
+        // A leader that is cut off rejects promptly, so only a ping can tell it from one with slow disks.
+        if reply.status() != Status::NoQuorum {
+            self.end_silence(now);
+        }
+        let Some(pending) = self.in_flight.get_mut(&correlation) else { return Ok(Incoming::Handled) };
+        if kind != pending.kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
+            return Err("reply kind does not match the request".to_owned());
+        }
+        self.unanswered -= usize::from(!pending.is_answered);
+        pending.is_answered = true;
+        Ok(Incoming::Reply(correlation, reply))
+    }
+
+    fn on_event<'f>(&mut self, event: ServerEvent<'f>, now: Time) -> Incoming<'f> {
+        match event {
+            ServerEvent::Reset { stream } if self.is_current_stream(stream) => self.dialer.on_reset(now),
+            ServerEvent::Reset { .. } => {}
+            ServerEvent::ShuttingDown => self.dialer.on_shutting_down(now),
+            ServerEvent::MembersChanged { members } => self.dialer.on_members(&members),
+            event => {
+                self.end_silence(now);
+                return Incoming::Event(event);
+            }
+        }
+        self.handle_dialer_events();
+        Incoming::Handled
     }
 }

@@ -58,10 +58,8 @@ pub enum Effect {
 /// The response to a rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Resend on the same connection, after [`Attempts::next_delay_ms`].
+    /// Resend on the same connection, after [`Attempts::next_delay_ms`] or when the link has a new stream.
     BackOff,
-    /// Resend to another member.
-    FailOver,
     /// Resend after attaching the session again.
     Reattach,
     /// End the call as if its deadline had passed.
@@ -129,23 +127,22 @@ impl Attempts {
 
     /// Decides how a call continues after the cell rejected its latest attempt.
     pub fn on_rejected(&mut self, rejection: &Rejection<'_>, now: Time) -> Decision {
-        let Rejection { status, detail, leader_address, .. } = *rejection;
+        let Rejection { status, detail, .. } = *rejection;
         if status.retry() == Retry::SameRequestId {
             self.mark_in_doubt();
         }
-        // Failing over would interrupt the relay's other callers, so only a former leader causes it.
-        let is_shared = self.sender == Sender::Relay;
         let decision = match status {
             _ if self.effect == Effect::WriteOnce => self.conclude(status),
             _ if is_refusal(status) => self.on_refused(status, now),
-            Status::NotLeader | Status::ShuttingDown => Decision::FailOver,
-            Status::NoQuorum if !is_shared => Decision::FailOver,
-            Status::OutcomeUnknown if !is_shared && !leader_address.is_empty() => Decision::FailOver,
             Status::NotAttached if self.sender == Sender::Session => Decision::Reattach,
-            Status::NoQuorum | Status::OutcomeUnknown | Status::NotAttached => Decision::BackOff,
+            Status::NotLeader
+            | Status::ShuttingDown
+            | Status::NoQuorum
+            | Status::OutcomeUnknown
+            | Status::NotAttached => Decision::BackOff,
             _ => self.conclude(status),
         };
-        if !matches!(decision, Decision::FailOver | Decision::Reattach) {
+        if decision != Decision::Reattach {
             self.record_error(describe_rejection(status, detail));
         }
         decision

@@ -111,9 +111,9 @@ impl ClientCore {
     /// Handles an established connection.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
         self.advance_time(now);
-        self.link.on_connected(connection, self.now);
-        self.watches.on_connected(connection, self.now);
-        self.leases.on_connected(connection, self.now);
+        self.link.on_connected(connection);
+        self.watches.on_connected(connection);
+        self.leases.on_connected(connection);
         self.flush();
     }
 
@@ -277,7 +277,12 @@ impl ClientCore {
 
     /// Returns the leader's address, if the connection for sessions or the one for leases is ready.
     pub fn leader_endpoint(&self) -> Option<&str> {
-        self.link.endpoint().or_else(|| self.leases.leader_endpoint())
+        self.link.leader_endpoint().or_else(|| self.leases.leader_endpoint())
+    }
+
+    /// Returns the address of the member that the connection for sessions leads to, if it is ready.
+    pub fn member_endpoint(&self) -> Option<&str> {
+        self.link.endpoint()
     }
 
     /// Returns the connection if another core could take it over: it is idle, and its token is current.
@@ -340,8 +345,8 @@ impl ClientCore {
     }
 
     /// Closes the connection and moves on to another member.
-    fn fail_over(&mut self, reason: &str, hint: &str) {
-        self.link.fail_over(reason, hint, self.now);
+    fn fail_over(&mut self, reason: &str) {
+        self.link.fail_over(reason, self.now);
         self.handle_link_events();
     }
 
@@ -359,6 +364,14 @@ impl ClientCore {
                 } else {
                     self.requeue(call);
                 }
+            }
+        }
+        for call in self.calls.sorted_keys() {
+            // The next leader may accept a call that is backing off.
+            if self.calls.get_mut(&call).is_some_and(|state| std::mem::take(&mut state.not_before) != Time(0))
+            {
+                self.requeue(call);
+                self.arm_call_timer(call);
             }
         }
         for key in self.sessions.sorted_keys() {

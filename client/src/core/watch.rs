@@ -26,7 +26,7 @@ use crate::core::time::{Time, Timers};
 /// Maximum number of watches per cell.
 pub const WATCHES_MAX: usize = 64 * WATCHES_PER_CONNECTION_MAX;
 /// Fail over after this long without a reply to any watch on a connection. Members report progress every 5 s,
-/// so the link starts probing after half of it.
+/// so the link starts pinging after half of it.
 pub(super) const SILENCE_MS_MAX: u64 = 12_000;
 /// Delay before restarting a watch that a member ended. It doubles until a batch completes.
 const RETRY_MS_MIN: u64 = 20;
@@ -239,8 +239,8 @@ impl Watches {
     }
 
     /// Handles an established connection.
-    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        self.links.iter_mut().for_each(|shared| shared.link.on_connected(connection, now));
+    pub fn on_connected(&mut self, connection: ConnectionId) {
+        self.links.iter_mut().for_each(|shared| shared.link.on_connected(connection));
     }
 
     /// Handles a lost connection or a failed connection attempt.
@@ -269,7 +269,7 @@ impl Watches {
         for shared in &mut self.links {
             shared.link.on_tick(now);
             if shared.silence_deadline().is_some_and(|at| at <= now) {
-                shared.link.fail_over("no watch progress", "", now);
+                shared.link.fail_over("no watch progress", now);
             }
         }
     }
@@ -393,9 +393,9 @@ impl Watches {
                 self.fail(id, Failure::from_rejection(rejection));
             }
             (_, Reply::Rejected(rejection)) => {
-                shared.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);
+                shared.link.fail_over(&describe_rejection(rejection.status, rejection.detail), now);
             }
-            (_, _) => shared.link.fail_over("unexpected reply", "", now),
+            (_, _) => shared.link.fail_over("unexpected reply", now),
         }
     }
 

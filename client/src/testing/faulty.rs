@@ -8,7 +8,7 @@ use lockstep_core::ConnectionId;
 use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{Endpoint, HelloReply, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use lockstep_wire::reply::{Event, Rejection, Reply};
+use lockstep_wire::reply::{Event, LeaderView, Rejection, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, Incarnation, Lineage, NodeId, Rows, SessionId, Status, Term};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -30,11 +30,10 @@ struct Connection {
 /// How a [`FaultyCell`] deviates from its replica.
 #[derive(Default)]
 pub(crate) struct Faults {
-    /// The leader's address in Hello replies. `None` means that this node leads, and empty that no node does.
-    pub(crate) leader_hint: Option<String>,
+    pub(crate) is_leaderless: bool,
     /// The member addresses in Hello replies.
     pub(crate) members: Vec<String>,
-    /// The lineage in Hello replies.
+    /// The lineage in the replies to Hello and `OpenStream`.
     pub(crate) lineage: Lineage,
     /// Each entry rejects one request of its kind.
     pub(crate) rejections: VecDeque<(u16, Status)>,
@@ -146,6 +145,9 @@ impl FaultyCell {
             Reply::Rejected(Rejection::new(status, "injected")).encode(kind, CELL, correlation, &mut bytes);
             return Some(bytes);
         }
+        if kind == kind::OPEN_STREAM {
+            return Some(self.faults.stream_reply(frame.header));
+        }
         self.received.push(describe(&Request::decode(frame).expect("a valid request")));
         match kind {
             kind::KEEP_ALIVE if self.faults.ignores_keep_alives => {}
@@ -181,6 +183,23 @@ impl FaultyCell {
 }
 
 impl Faults {
+    /// Encodes the reply to the `OpenStream` with this header.
+    pub(crate) fn stream_reply(&self, request: Header) -> Vec<u8> {
+        let reply = if self.is_leaderless {
+            Reply::Rejected(Rejection::new(Status::NoQuorum, "no known leader"))
+        } else {
+            Reply::StreamOpened(LeaderView {
+                node: NodeId(1),
+                term: Term(1),
+                lineage: self.lineage,
+                address: "",
+            })
+        };
+        let mut bytes = Vec::new();
+        reply.encode(request.kind, request.cell, request.correlation, &mut bytes);
+        bytes
+    }
+
     /// Encodes the reply to the Hello with this header.
     pub(crate) fn hello_reply(&self, hello: Header, status: Status) -> Vec<u8> {
         let members: Vec<_> = self.members.iter().map(|member| Endpoint(member)).collect();
@@ -193,12 +212,8 @@ impl Faults {
             incarnation: Incarnation::default(),
             ttl_ms_min: TTL_MS_MIN,
             ttl_ms_max: TTL_MS_MAX,
-            leader: match self.leader_hint.as_deref() {
-                None => NodeId(1),
-                Some("") => NodeId(0),
-                Some(_) => NodeId(2),
-            },
-            leader_address: self.leader_hint.as_deref().unwrap_or_default(),
+            leader: NodeId((!self.is_leaderless).into()),
+            leader_address: "",
             cells: 1,
             placement: lockstep_wire::Placement::new(1, 1),
             hosted: lockstep_wire::CellSet::all(1),

@@ -122,7 +122,7 @@ async fn hold_is_at_risk_at_the_lease_deadline() {
     let guard = session.acquire(NAME).await.unwrap();
     server.with(|cell| cell.faults.ignores_keep_alives = true);
     server.disconnect_all();
-    server.with(|cell| cell.faults.leader_hint = Some(String::new()));
+    server.with(|cell| cell.faults.is_leaderless = true);
     let deadline = guard.safe_until();
     timeout(latency_limit(Duration::from_secs(3)), guard.at_risk()).await.unwrap();
     assert!(crate::clock::now() >= deadline);
@@ -130,7 +130,7 @@ async fn hold_is_at_risk_at_the_lease_deadline() {
     assert_eq!(session.condition(), Condition::Jeopardy);
     server.with(|cell| {
         cell.faults.ignores_keep_alives = false;
-        cell.faults.leader_hint = None;
+        cell.faults.is_leaderless = false;
     });
     let mut conditions = session.conditions();
     let is_safe = conditions.wait_for(|condition| *condition == Condition::Safe);

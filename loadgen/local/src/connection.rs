@@ -203,6 +203,17 @@ impl Connection {
         })
     }
 
+    /// Opens a stream, so that the node passes further requests to its leader.
+    ///
+    /// # Errors
+    /// Fails like [`Connection::call`], or if the stream is rejected.
+    pub fn open_stream(mut self) -> io::Result<Connection> {
+        if let Reply::Rejected(rejection) = self.call(&Request::OpenStream)?.reply() {
+            return Err(io::Error::other(format!("{}: {}", rejection.status.name(), rejection.detail)));
+        }
+        Ok(self)
+    }
+
     /// Sends a request without waiting for the response.
     ///
     /// # Errors
@@ -301,7 +312,7 @@ fn hello_with(cell: CellId, cluster: ClusterId, role: Role, token: &str) -> Vec<
         protocol_max: PROTOCOL.1,
         cluster,
         role,
-        awaits_leader: None,
+        namespace: None,
         peer_address: "",
         credentials: token.as_bytes(),
     };

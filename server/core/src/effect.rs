@@ -31,6 +31,8 @@ pub enum Lane {
     Control,
     /// Log entries and snapshot chunks.
     Bulk,
+    /// The frames of forwarded clients. Only the shard sends on it.
+    Streams,
 }
 
 /// The header of a log record.

@@ -83,11 +83,12 @@ pub enum Accepted {
 }
 
 /// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell of
-/// its first frame. Shard 0 gets all others.
-pub fn route(placement: Placement, mut bytes: &[u8]) -> u16 {
+/// its Hello, in a cluster of `cells`. Shard 0 gets all others.
+pub fn route(placement: Placement, cells: u16, mut bytes: &[u8]) -> u16 {
     let mut assembler = Assembler::default();
     let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok().flatten();
-    frame.and_then(|frame| placement.shard_of(frame.header.cell)).unwrap_or(0)
+    let cell = frame.and_then(|frame| Some(Hello::decode(frame.body).ok()?.cell(frame.header.cell, cells)));
+    cell.and_then(|cell| placement.shard_of(cell)).unwrap_or(0)
 }
 
 /// Returns an error message if any of `cells` knows for certain that `node` has a different incarnation.
@@ -109,7 +110,7 @@ pub fn encode_peer_hello(local: &Identity, peer_address: &str, role: Role, cell:
         protocol_max: PROTOCOL.1,
         cluster: local.cluster,
         role,
-        awaits_leader: None,
+        namespace: None,
         peer_address,
         credentials: b"",
     };
@@ -258,15 +259,16 @@ pub fn accept<'c>(
         (Role::Client | Role::Proxy, Port::Peer) => {
             reject(Status::Denied, "this is the peer port; clients must use the client port".to_owned())
         }
-        (Role::PeerControl(_) | Role::PeerBulk(_) | Role::PeerExchange(_), Port::Client) => {
-            reject(Status::Denied, "this is the client port; peers must use the peer port".to_owned())
-        }
+        (
+            Role::PeerControl(_) | Role::PeerBulk(_) | Role::PeerStreams(_) | Role::PeerExchange(_),
+            Port::Client,
+        ) => reject(Status::Denied, "this is the client port; peers must use the peer port".to_owned()),
         // Any node will do. After a restore, the one at this address may even have the sender's id.
         (Role::PeerExchange(peer), Port::Peer) => match cells_mismatch(local, &peer) {
             Some(detail) => reject(Status::Denied, detail),
             None => Ok(Accepted::Exchange),
         },
-        (Role::PeerControl(peer) | Role::PeerBulk(peer), Port::Peer) => {
+        (Role::PeerControl(peer) | Role::PeerBulk(peer) | Role::PeerStreams(peer), Port::Peer) => {
             match peer_mismatch(local, &peer)
                 .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation))
             {
@@ -326,7 +328,7 @@ mod tests {
             protocol_max: 1,
             cluster: local_identity().cluster,
             role,
-            awaits_leader: None,
+            namespace: None,
             peer_address: "",
             credentials: b"",
         }

@@ -166,7 +166,7 @@ impl Network for MemoryHost {
 
     fn accept(&mut self, _: Port) {}
 
-    fn stop_accepting(&mut self) {}
+    fn stop_accepting(&mut self, _: Port) {}
 
     fn set_receive_barrier(&mut self) -> bool {
         true

@@ -50,6 +50,8 @@ impl HandshakeCounts {
 pub struct Ingress {
     pub(crate) mailboxes: Mailboxes,
     pub(crate) placement: Placement,
+    /// The cluster's cell count.
+    cells: u16,
     pub(crate) tls: Option<Tls>,
     /// The division of the open file limit.
     pub descriptors: Descriptors,
@@ -67,6 +69,7 @@ impl Ingress {
         node: NodeId,
         mailboxes: Mailboxes,
         placement: Placement,
+        cells: u16,
         tls: Option<Tls>,
         open_files: u64,
     ) -> Arc<Ingress> {
@@ -76,6 +79,7 @@ impl Ingress {
         Arc::new(Ingress {
             mailboxes,
             placement,
+            cells,
             tls,
             descriptors,
             client_admission: Admission::new(descriptors.clients, descriptors.clients, workers::count()),
@@ -98,7 +102,14 @@ impl Ingress {
         placement: Placement,
     ) -> io::Result<Arc<Ingress>> {
         let tls = tls.map(|files| Tls::start(files, Mailboxes::default())).transpose()?;
-        Ok(Ingress::new(node, Mailboxes::default(), placement, tls, raise_open_files()))
+        Ok(Ingress::new(
+            node,
+            Mailboxes::default(),
+            placement,
+            placement.cells.count(),
+            tls,
+            raise_open_files(),
+        ))
     }
 
     /// The limits of a port before Hello.
@@ -218,7 +229,7 @@ impl Handshakes {
         };
         ingress.count(port, Outcome::Completed);
         let Established { transport, channel, certificate, plaintext: bytes } = established;
-        let mailbox = &ingress.mailboxes[usize::from(route(ingress.placement, &bytes))];
+        let mailbox = &ingress.mailboxes[usize::from(route(ingress.placement, ingress.cells, &bytes))];
         let stream = Stream::inbound(port, channel, certificate.as_ref(), descriptor);
         mailbox.push(Handoff::Accepted { fd, port, transport, bytes, stream, _slot: slot });
     }

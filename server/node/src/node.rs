@@ -1,7 +1,7 @@
 //! Starts and stops the shard threads of a node.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -23,7 +23,7 @@ use crate::random::random;
 use crate::requirements::raise_open_files;
 use crate::resolver::Resolver;
 use crate::shard::handoff::{Mailbox, Mailboxes};
-use crate::shard::{self, ShardError, ShardPlan};
+use crate::shard::{self, ShardError, ShardPlan, StopRequest};
 use crate::status::StatusHandle;
 use crate::tls::Tls;
 
@@ -31,16 +31,22 @@ use crate::tls::Tls;
 #[derive(Clone, Debug)]
 pub struct StopHandle {
     mailboxes: Mailboxes,
-    stop: Arc<AtomicBool>,
+    stop: Arc<StopRequest>,
 }
 
 impl StopHandle {
-    /// Requests a graceful shutdown: each shard transfers its leaderships, then exits.
+    /// Requests a graceful shutdown: each shard transfers its leaderships, waits for its clients to move to other
+    /// members, and exits.
     pub fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
+        self.stop.is_made.store(true, Ordering::Release);
         for mailbox in self.mailboxes.iter() {
             mailbox.wake();
         }
+    }
+
+    /// Makes a current or later shutdown end without waiting for the clients.
+    pub fn hurry(&self) {
+        self.stop.is_hurried.store(true, Ordering::Release);
     }
 }
 
@@ -81,7 +87,7 @@ impl Node {
         level::mark_used(&config.data)
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(StopRequest::default());
         let (locations, directory_writer) = Locations::start(&config.data, placement.cells)?;
         let own = config.nodes.iter().find(|other| other.node == config.node);
         let peer_address = own.map_or_else(String::new, |own| own.peer.clone());
@@ -94,7 +100,8 @@ impl Node {
             .map(|files| Tls::start(files, Arc::clone(&mailboxes)))
             .transpose()
             .map_err(NodeError::kernel("cannot spawn the TLS threads"))?;
-        let ingress = Ingress::new(config.node, Arc::clone(&mailboxes), placement, tls, open_files);
+        let ingress =
+            Ingress::new(config.node, Arc::clone(&mailboxes), placement, superblock.cells, tls, open_files);
         for shard in views {
             let plan = ShardPlan {
                 backend,
@@ -166,6 +173,7 @@ impl Node {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     outcome = outcome.and(Err(error.into()));
+                    self.stop_handle.hurry();
                     self.stop_handle.stop();
                 }
                 Err(mpsc::RecvError) => unreachable!("every shard reports its result"),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use lockstep_core::raft::Stall;
 use lockstep_core::{AuditEvent, AuditOutcome, Report};
 use lockstep_ring::{Driver, Socket};
-use lockstep_shard::LogEvent;
+use lockstep_shard::{LogEvent, Remote};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::route::MoveAction;
 use lockstep_wire::{CellId, NodeId};
@@ -173,9 +173,13 @@ impl Reporter {
         let Some(suppressed) = kind.map_or(Some(0), |kind| self.admit(kind, Instant::now())) else { return };
         let own = self.node;
         let from = |socket: &Socket| address(driver, *socket);
+        let client = |remote: &Remote<Socket>| match remote {
+            Remote::Socket(socket) => from(socket),
+            Remote::Forwarded(address) => address.to_string(),
+        };
         match event {
-            LogEvent::Unauthenticated { from: socket, detail } => {
-                let (from, action, outcome) = (from(socket), "hello", "denied");
+            LogEvent::Unauthenticated { from: remote, detail } => {
+                let (from, action, outcome) = (client(remote), "hello", "denied");
                 tracing::info!(target: "audit", node = %own, from, action, outcome, detail, suppressed, "audit");
             }
             LogEvent::ProtocolError { from: socket, reason } => {
@@ -195,8 +199,8 @@ impl Reporter {
             LogEvent::ConnectionLimit { connections_max } => {
                 tracing::warn!(connections_max, suppressed, "rejected connection: too many connections");
             }
-            LogEvent::SlowClient { from: socket } => {
-                let from = from(socket);
+            LogEvent::SlowClient { from: remote } => {
+                let from = client(remote);
                 tracing::warn!(
                     from,
                     suppressed,
@@ -246,7 +250,7 @@ impl Reporter {
                 tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell, and is deleting its replica");
             }
             LogEvent::Report { cell, report, requested_by } => {
-                log_cell_report(own, *cell, report, requested_by.as_ref().map(from), suppressed);
+                log_cell_report(own, *cell, report, requested_by.as_ref().map(client), suppressed);
             }
         }
     }

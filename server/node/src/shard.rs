@@ -39,6 +39,13 @@ pub(crate) const RING: RingConfig =
 /// Maximum time that an iteration waits for completions.
 const WAIT_MAX: Duration = Duration::from_millis(50);
 
+/// See [`crate::StopHandle`].
+#[derive(Debug, Default)]
+pub(crate) struct StopRequest {
+    pub(crate) is_made: AtomicBool,
+    pub(crate) is_hurried: AtomicBool,
+}
+
 /// Startup parameters passed to a shard's thread.
 pub(crate) struct ShardPlan {
     pub(crate) shard: u16,
@@ -57,7 +64,7 @@ pub(crate) struct ShardPlan {
     /// Set only for the shard that starts and stops the acceptors.
     pub(crate) listeners: Option<Listeners>,
     pub(crate) ingress: Arc<Ingress>,
-    pub(crate) stop: Arc<AtomicBool>,
+    pub(crate) stop: Arc<StopRequest>,
     pub(crate) locations: Locations,
     /// The instant that corresponds to `Time(0)`.
     pub(crate) origin: Instant,
@@ -148,13 +155,18 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         let instant = Instant::now();
         let now = time_since(plan.origin, instant);
         shard.begin_iteration(now);
+        if plan.stop.is_hurried.load(Ordering::Acquire) {
+            shard.hurry();
+        }
         let end = completions
             .into_iter()
             .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
             .and_then(|()| handoffs.into_iter().try_for_each(|handoff| host.on_handoff(handoff, &mut shard)))
             .and_then(|()| host.check_certificates(now, &mut shard))
             .and_then(|()| host.check_connects(instant, &mut shard))
-            .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })
+            .and_then(
+                |()| if plan.stop.is_made.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) },
+            )
             .and_then(|()| shard.end_iteration(&mut host));
         if end? {
             return Ok(());

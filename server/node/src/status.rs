@@ -91,7 +91,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_requests_share_a_status_query() {
         let ingress =
-            Ingress::new(NodeId(1), Vec::new().into(), lockstep_wire::Placement::new(1, 1), None, 1_024);
+            Ingress::new(NodeId(1), Vec::new().into(), lockstep_wire::Placement::new(1, 1), 1, None, 1_024);
         let handle = StatusHandle::new(ClusterId::default(), NodeId(1), 1, Backend::Epoll, ingress);
         let mut running = handle.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {

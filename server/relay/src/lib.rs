@@ -241,11 +241,11 @@ impl Relay {
     }
 
     /// Handles an established connection.
-    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
-        self.discovery.on_connected(connection, now);
+    pub fn on_connected(&mut self, connection: ConnectionId) {
+        self.discovery.on_connected(connection);
         if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
-            links.uplinks.iter_mut().for_each(|uplink| uplink.link.on_connected(connection, now));
-            links.watches.on_connected(connection, now);
+            links.uplinks.iter_mut().for_each(|uplink| uplink.link.on_connected(connection));
+            links.watches.on_connected(connection);
         }
     }
 
@@ -479,6 +479,8 @@ impl Relay {
                         if uplink == KEEP_ALIVES {
                             // Long polls expect no reply, so they cannot reveal that their connection has failed too.
                             self.links(cell).uplinks[REQUESTS].link.ping(now);
+                        } else {
+                            self.end_delays(cell);
                         }
                         for id in sent.into_iter().flat_map(|sent| sent.calls) {
                             if let Some(call) = self.calls.get_mut(&id) {
@@ -490,6 +492,19 @@ impl Relay {
                 }
             }
             self.links(cell).uplinks[uplink].link.expect_replies(now);
+        }
+    }
+
+    /// Queues the calls that back off, because the next leader may accept them.
+    fn end_delays(&mut self, cell: CellId) {
+        for id in self.calls.sorted_keys() {
+            if self
+                .calls
+                .get(&id)
+                .is_some_and(|call| call.cell == cell && matches!(call.state, State::Delayed(_)))
+            {
+                self.enqueue(id);
+            }
         }
     }
 
@@ -548,6 +563,7 @@ fn link_config(config: &RelayConfig, book: &AddressBook, cell: CellId) -> Client
     ClientConfig {
         book: book.clone(),
         is_proxy: true,
+        prefer_leader: true,
         silence_timeout_ms: config.silence_timeout_ms,
         ..ClientConfig::new(cell, config.endpoints.clone(), "", config.seed)
     }

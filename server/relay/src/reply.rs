@@ -1,6 +1,5 @@
 //! Turns a leader's replies into results, further requests or retries.
 
-use lockstep_client::core::link::describe_rejection;
 use lockstep_client::core::retry::Decision;
 use lockstep_client::core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, WatchId};
 use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
@@ -24,17 +23,8 @@ impl Relay {
         let (is_batch, is_queued) = (uplink == KEEP_ALIVES, matches!(reply, Reply::Queued { .. }));
         let uplink = &mut self.cells[usize::from(cell.0)].uplinks[uplink];
         let calls = uplink.on_reply(correlation, !is_queued);
-        match reply {
-            Reply::Rejected(Rejection {
-                status: status @ (Status::NotLeader | Status::ShuttingDown),
-                leader_address,
-                ..
-            }) => {
-                uplink.link.fail_over(&describe_rejection(*status, ""), leader_address, now);
-                return calls.into_iter().for_each(|id| self.enqueue(id));
-            }
-            Reply::Rejected(_) => {}
-            _ => uplink.link.on_progress(),
+        if !matches!(reply, Reply::Rejected(_)) {
+            uplink.link.on_progress();
         }
         if is_batch {
             let rows = if let Reply::Renewed(rows) = reply { *rows } else { Rows::Slice(&[]) };
@@ -96,7 +86,7 @@ impl Relay {
         }
         match call.attempts.on_rejected(rejection, now) {
             Decision::BackOff => self.delay(id, rejection.retry_after_ms, now),
-            Decision::FailOver | Decision::Reattach => self.enqueue(id),
+            Decision::Reattach => self.enqueue(id),
             Decision::NotExecuted => self.finish(id, Err(Error::rejected(rejection))),
             Decision::OutcomeUnknown | Decision::TimeOut => {
                 self.finish(id, Err(Error { status: Status::OutcomeUnknown, ..Error::rejected(rejection) }));

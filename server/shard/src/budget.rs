@@ -220,7 +220,7 @@ impl DeferredInput {
                 self.spent += INPUT_QUANTUM;
                 self.spent > budget
             };
-            if is_over_budget || self.throttled.contains(&id) {
+            if is_over_budget || self.throttled.contains(&id) || connections.is_blocked(id) {
                 host.stop_reading(socket);
             }
         } else if let Some(backlog) = self.backlogs.get_mut(&id) {
@@ -269,10 +269,8 @@ impl DeferredInput {
         } else if backlog.is_disconnected {
             return true;
         } else {
-            if backlog.is_paused
-                && let Some(socket) = connections.socket(id)
-            {
-                host.read(id, socket, SINGLE_READ);
+            if backlog.is_paused {
+                connections.read(id, SINGLE_READ, host);
             }
             self.backlogs.remove(&id);
             connections.set_deferred_charge(id, 0);

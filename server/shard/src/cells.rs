@@ -105,10 +105,12 @@ impl Cells {
         Some(replica)
     }
 
-    /// The size of the latest step's frames and records.
+    /// The size of the latest step's frames and records, or 0 if there was no step since the last call.
     #[inline]
-    pub(crate) fn output_bytes(&self) -> usize {
-        self.fx.bytes().len()
+    pub(crate) fn take_output_bytes(&mut self) -> usize {
+        let bytes = self.fx.bytes().len();
+        self.fx.clear();
+        bytes
     }
 
     pub(crate) fn active_ids(&self) -> impl Iterator<Item = CellId> + use<> {

@@ -3,6 +3,8 @@
 //! Connection ids are never reused within a process. Each connection has at most one send in flight; later
 //! writes are batched into the next.
 
+mod streams;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -14,13 +16,17 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Incarnation, NodeId};
 
-use crate::host::{Host, ReadMode};
+pub(crate) use self::streams::Forwarded;
+use crate::host::{Host, ReadMode, Remote};
 use crate::link::LinkId;
+use crate::stream::StreamEnd;
 
 /// The low bits of an id are the slot index. The rest are the slot's generation.
 const INDEX_BITS: u32 = 20;
-/// Upper bound of the connection limit. The remaining slots are for peers and for rejected connections.
+/// Upper bound of the connection limit. The remaining slots are for streams, peers and rejected connections.
 pub(crate) const CONNECTIONS_MAX: usize = 1 << (INDEX_BITS - 1);
+/// The limit on a shard's forwarded clients.
+pub(crate) const FORWARDED_MAX: usize = CONNECTIONS_MAX / 2;
 /// Maximum capacity of a send buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 * 1024;
 
@@ -69,8 +75,11 @@ const DUPLICATE_AGE_MIN: Span = Span::from_ms(4_000);
 
 #[derive(Debug)]
 pub(crate) struct Connection<S> {
+    /// For a forwarded client, that of its trunk.
     pub(crate) socket: S,
     pub(crate) stage: Stage,
+    pub(crate) forwarded: Option<Box<Forwarded>>,
+    pub(crate) stream: Option<Box<StreamEnd>>,
     /// Set for incoming control connections.
     pub(crate) activity: Option<PeerActivity>,
     pub(crate) assembler: Assembler,
@@ -86,6 +95,7 @@ pub(crate) struct Connection<S> {
     charged_bytes: usize,
     is_dirty: bool,
     closes_after_send: bool,
+    closes_after_forwarding: bool,
     /// When the first byte of the current partial frame arrived.
     frame_started_at: Option<Time>,
     /// Whether the connection is queued for a frame timeout check.
@@ -102,12 +112,17 @@ pub(crate) struct Connections<S> {
     slots: Vec<Slot<S>>,
     free: Vec<usize>,
     dirty: VecDeque<ConnectionId>,
+    /// The clients whose streams need a turn.
+    sendable: VecDeque<ConnectionId>,
+    /// The clients whose streams are full, each with the read that is postponed.
+    blocked: BTreeMap<ConnectionId, Option<ReadMode>>,
     len: usize,
+    forwarded_len: usize,
     charged_bytes: usize,
     /// Reusable buffer for encoding a frame.
     scratch: Vec<u8>,
-    /// Connections to close for exceeding their send backlog limit.
-    overflowed: Vec<ConnectionId>,
+    /// Connections to close at the end of the iteration.
+    to_close: Vec<ConnectionId>,
     /// Connections to check for writability on behalf of a cell.
     awaiting_writable: Vec<(CellId, ConnectionId)>,
     /// Bytes written to other nodes since startup, before encryption.
@@ -128,18 +143,27 @@ impl<S: Copy> Connections<S> {
             slots: Vec::new(),
             free: Vec::new(),
             dirty: VecDeque::new(),
+            sendable: VecDeque::new(),
+            blocked: BTreeMap::new(),
             len: 0,
+            forwarded_len: 0,
             charged_bytes: 0,
             scratch: Vec::new(),
-            overflowed: Vec::new(),
+            to_close: Vec::new(),
             awaiting_writable: Vec::new(),
             peer_bytes: 0,
             now: Time(0),
         }
     }
 
+    /// The number of sockets.
     pub(crate) fn len(&self) -> usize {
-        self.len
+        self.len - self.forwarded_len
+    }
+
+    /// Whether work is left for the next iteration.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.awaiting_writable.is_empty() || !self.sendable.is_empty()
     }
 
     fn iter(&self) -> impl Iterator<Item = (ConnectionId, &Connection<S>)> {
@@ -150,7 +174,7 @@ impl<S: Copy> Connections<S> {
     /// Returns the number of client connections and of peer connections in either direction.
     pub(crate) fn counts(&self) -> (u64, u64) {
         self.iter().fold((0, 0), |(clients, peers), (_, connection)| match connection.stage {
-            Stage::Client { .. } => (clients + 1, peers),
+            Stage::Client { .. } => (clients + u64::from(connection.forwarded.is_none()), peers),
             Stage::Peer { .. } | Stage::Link { .. } => (clients, peers + 1),
             Stage::Handshake { .. } | Stage::Exchange | Stage::Closing => (clients, peers),
         })
@@ -196,16 +220,20 @@ impl<S: Copy> Connections<S> {
         duplicates
     }
 
+    /// The id that the next connection will get.
+    pub(crate) fn next_id(&self) -> ConnectionId {
+        let index = self.free.last().copied().unwrap_or(self.slots.len());
+        assert!(index < 1 << INDEX_BITS, "connection count exceeds the index space");
+        id(self.slots.get(index).map_or(0, |slot| slot.generation) + 1, index)
+    }
+
     /// Adds a connection whose socket is created from its id, which may fail.
     pub(crate) fn try_insert<E>(
         &mut self,
         stage: Stage,
         socket: impl FnOnce(ConnectionId) -> Result<S, E>,
     ) -> Result<ConnectionId, E> {
-        let index = self.free.last().copied().unwrap_or(self.slots.len());
-        assert!(index < 1 << INDEX_BITS, "connection count exceeds the index space");
-        let generation = self.slots.get(index).map_or(0, |slot| slot.generation) + 1;
-        let id = id(generation, index);
+        let id = self.next_id();
         let connection = Connection {
             socket: socket(id)?,
             stage,
@@ -219,12 +247,15 @@ impl<S: Copy> Connections<S> {
             charged_bytes: 0,
             is_dirty: false,
             closes_after_send: false,
+            closes_after_forwarding: false,
+            forwarded: None,
+            stream: None,
             frame_started_at: None,
             has_frame_timer: false,
             awaiting_writable: None,
             awaited_sends: 0,
         };
-        let slot = Slot { generation, connection: Some(connection) };
+        let slot = Slot { generation: id.0 >> INDEX_BITS, connection: Some(connection) };
         match self.free.pop() {
             Some(index) => self.slots[index] = slot,
             None => self.slots.push(slot),
@@ -245,6 +276,10 @@ impl<S: Copy> Connections<S> {
 
     pub(crate) fn socket(&mut self, id: ConnectionId) -> Option<S> {
         self.get(id).map(|connection| connection.socket)
+    }
+
+    pub(crate) fn remote(&mut self, id: ConnectionId) -> Option<Remote<S>> {
+        self.get(id).map(|connection| connection.remote())
     }
 
     pub(crate) fn is_in_handshake(&mut self, id: ConnectionId) -> bool {
@@ -268,7 +303,7 @@ impl<S: Copy> Connections<S> {
             Stage::Peer { .. } | Stage::Link { .. } | Stage::Exchange => ReadMode::Peer,
             Stage::Handshake { .. } | Stage::Closing => return,
         };
-        host.read(id, connection.socket, mode);
+        self.read(id, mode, host);
     }
 
     /// Removes a connection whose socket was closed.
@@ -278,6 +313,7 @@ impl<S: Copy> Connections<S> {
         self.free.push(index);
         self.len -= 1;
         let connection = self.slots[index].connection.take()?;
+        self.forwarded_len -= usize::from(connection.forwarded.is_some());
         self.charged_bytes -= connection.charged_bytes;
         Some(connection)
     }
@@ -306,6 +342,9 @@ impl<S: Copy> Connections<S> {
         self.charged_bytes = 0;
         for connection in self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()) {
             connection.spare = Vec::new();
+            if let Some(end) = &mut connection.stream {
+                end.free_idle_buffer(0);
+            }
             if connection.out.is_empty() {
                 connection.out = Vec::new();
             }
@@ -319,14 +358,16 @@ impl<S: Copy> Connections<S> {
 
     /// The clients that hold memory, by descending `bytes * time stalled`. Size alone would evict a busy,
     /// healthy client before many small, stalled ones.
-    pub(crate) fn eviction_order(&self) -> Vec<(ConnectionId, S)> {
+    pub(crate) fn eviction_order(&self) -> Vec<(ConnectionId, Remote<S>)> {
         let mut clients: Vec<_> = self.iter().filter(|(_, client)| client.charged_bytes > 0).collect();
         clients.sort_by_cached_key(|(_, client)| {
             let send = (client.in_flight_bytes > 0).then_some(client.send_started_at);
-            let since = send.into_iter().chain(client.frame_started_at).min().unwrap_or(self.now);
+            let stream = client.stream.as_ref().and_then(|end| end.stalled_since());
+            let since =
+                [send, stream, client.frame_started_at].into_iter().flatten().min().unwrap_or(self.now);
             Reverse((client.charged_bytes as u64).saturating_mul(self.now.since(since).ms() + 1))
         });
-        clients.into_iter().map(|(id, client)| (id, client.socket)).collect()
+        clients.into_iter().map(|(id, client)| (id, client.remote())).collect()
     }
 
     /// Buffers bytes for the end of the iteration. Returns `false` if the buffer would exceed `bytes_max`.
@@ -335,8 +376,12 @@ impl<S: Copy> Connections<S> {
         if matches!(connection.stage, Stage::Closing) {
             return true;
         }
-        if connection.out.len() + bytes.len() > bytes_max {
+        if connection.buffered_bytes() + bytes.len() > bytes_max {
             return false;
+        }
+        if connection.forwarded.is_some() {
+            self.forward(id, |out| out.extend_from_slice(bytes));
+            return true;
         }
         let grows = connection.out.len() + bytes.len() > connection.out.capacity();
         connection.out.extend_from_slice(bytes);
@@ -370,11 +415,11 @@ impl<S: Copy> Connections<S> {
 
     /// Records a failed write. The shard closes the connection at the end of the iteration.
     pub(crate) fn mark_overflowed(&mut self, id: ConnectionId) {
-        self.overflowed.push(id);
+        self.to_close.push(id);
     }
 
-    pub(crate) fn poll_overflowed(&mut self) -> Option<ConnectionId> {
-        self.overflowed.pop()
+    pub(crate) fn poll_to_close(&mut self) -> Option<ConnectionId> {
+        self.to_close.pop()
     }
 
     pub(crate) fn queue_writable_check(&mut self, cell: CellId, id: ConnectionId) {
@@ -424,7 +469,7 @@ impl<S: Copy> Connections<S> {
     pub(crate) fn shutdown_idle(&mut self, host: &mut impl Host<Socket = S>) {
         for connection in self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()) {
             let is_idle = connection.in_flight_bytes == 0 && connection.out.is_empty();
-            if is_idle && !matches!(connection.stage, Stage::Closing) {
+            if is_idle && connection.forwarded.is_none() && !matches!(connection.stage, Stage::Closing) {
                 connection.stage = Stage::Closing;
                 host.shutdown_write(connection.socket);
             }
@@ -434,7 +479,12 @@ impl<S: Copy> Connections<S> {
     /// Closes a connection immediately or, with `after_send`, once it is flushed.
     pub(crate) fn close(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId, after_send: bool) {
         let now = self.now;
+        self.blocked.remove(&id);
         let Some(connection) = self.get(id) else { return };
+        if connection.forwarded.is_some() {
+            self.remove(id);
+            return;
+        }
         connection.send(host, id, now);
         if after_send && connection.in_flight_bytes > 0 {
             connection.closes_after_send = true;
@@ -456,12 +506,25 @@ fn index(id: ConnectionId) -> usize {
 }
 
 impl<S: Copy> Connection<S> {
+    fn remote(&self) -> Remote<S> {
+        self.forwarded.as_ref().map_or(Remote::Socket(self.socket), |it| Remote::Forwarded(it.address))
+    }
+
+    /// The output that has not been passed to the host or to a trunk.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        match (&self.forwarded, &self.stream) {
+            (Some(_), Some(end)) => end.unsent_bytes(),
+            (_, _) => self.out.len(),
+        }
+    }
+
     fn charge(&self) -> usize {
         if !matches!(self.stage, Stage::Client { .. }) {
             return 0;
         }
         let output = self.out.capacity() + self.spare.capacity() + self.in_flight_bytes;
-        output + self.assembler.capacity() + self.deferred_charge
+        let stream = self.stream.as_ref().map_or(0, |end| end.capacity());
+        output + stream + self.assembler.capacity() + self.deferred_charge
     }
 
     fn send(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId, now: Time) {
@@ -475,6 +538,9 @@ impl<S: Copy> Connection<S> {
     }
 
     fn is_writable(&self) -> bool {
+        if self.forwarded.is_some() {
+            return self.stream.as_ref().is_some_and(|end| !end.is_full());
+        }
         // A busy connection may always have a send in flight.
         self.awaited_sends == SENDS_TO_FLUSH
             || (self.in_flight_bytes == 0 && self.out.len() < WRITABLE_THRESHOLD_BYTES)

@@ -4,7 +4,7 @@
 //! overload, it skips throttled and crowded connections. A cell then waits for each of those separately, and
 //! only on behalf of that connection's sessions.
 //!
-//! Invariant: a drain reports every open connection whose input it skipped.
+//! Invariant: a drain reports every open connection whose input it skipped, unless that input is for another node.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -92,6 +92,10 @@ impl Drains {
         }
         self.skip_throttled(deferred, connections, budget, host);
         if self.is_receiving {
+            // These sockets wait for another node, which must not delay the expiries here.
+            for socket in connections.blocked().into_iter().filter_map(|id| connections.open_socket(id)) {
+                host.exempt_from_barrier(socket);
+            }
             if !host.is_receive_barrier_reached() {
                 return false;
             }
@@ -116,7 +120,8 @@ impl Drains {
         for id in deferred.crowded().chain(deferred.throttled()).collect::<Vec<_>>() {
             let Some(socket) = connections.open_socket(id) else { continue };
             let position = if self.is_receiving {
-                host.exempt_from_barrier(socket)
+                // A trunk carries other clients too, so it is never skipped.
+                if connections.forwarded(id).is_some() { None } else { host.exempt_from_barrier(socket) }
             } else {
                 deferred.exempt_from_barrier(id).then_some(0)
             };

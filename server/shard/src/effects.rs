@@ -82,7 +82,7 @@ impl<S: Copy> Executor<'_, S> {
             Effect::Reply { connection, frame, request_time } => {
                 self.metrics.on_reply(cell, &bytes[frame.clone()], *request_time, self.now);
                 if !self.connections.write(*connection, &bytes[frame.clone()], CLIENT_UNSENT_BYTES_MAX) {
-                    if let Some(from) = self.connections.socket(*connection) {
+                    if let Some(from) = self.connections.remote(*connection) {
                         host.log(LogEvent::SlowClient { from });
                     }
                     self.connections.mark_overflowed(*connection);
@@ -119,8 +119,8 @@ impl<S: Copy> Executor<'_, S> {
                     metrics.on_report(report, || host.wall_clock_ms());
                 }
                 let requested_by = match report {
-                    Report::Audit(event) => event.connection.and_then(|id| self.connections.socket(id)),
-                    Report::MembershipChange { connection, .. } => self.connections.socket(*connection),
+                    Report::Audit(event) => event.connection.and_then(|id| self.connections.remote(id)),
+                    Report::MembershipChange { connection, .. } => self.connections.remote(*connection),
                     _ => None,
                 };
                 host.log(LogEvent::Report { cell, report, requested_by });

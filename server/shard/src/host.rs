@@ -3,14 +3,16 @@
 //! I/O methods start an operation and never block; completions arrive as [`Event`]s. A host makes no
 //! policy decisions.
 
+use core::net::SocketAddr;
 use std::fmt::Debug;
 use std::ops::DerefMut;
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report};
+use lockstep_core::{Cell, ConnectionId, Credentials, Directory, Effect, RecordHead, Report};
 use lockstep_wal::disk::DiskOp;
 use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
+use lockstep_wire::stream::{Origin, StreamId};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
 
@@ -136,7 +138,7 @@ pub trait Network {
     /// The host's handle for a connection.
     type Socket: Copy + Debug;
 
-    /// Starts connecting to a peer. Returns the socket and the dialed address, for logging. Completes with
+    /// Starts connecting to a peer. Returns the socket and the dialed `ip:port`. Completes with
     /// [`Event::Connected`] or [`Event::DialFailed`].
     ///
     /// # Errors
@@ -164,8 +166,8 @@ pub trait Network {
     /// Starts accepting on `port` if this shard owns the listener. Produces [`Event::Accepted`].
     fn accept(&mut self, port: Port);
 
-    /// Stops listening, so that new connections are refused.
-    fn stop_accepting(&mut self);
+    /// Stops listening on `port`, so that new connections are refused.
+    fn stop_accepting(&mut self, port: Port);
 
     /// Sets a barrier after all data that has reached the sockets. Returns `false` if the caller must retry
     /// later.
@@ -208,8 +210,18 @@ pub trait Observer<S> {
     /// Checker hook: a client completed the handshake.
     fn on_client(&mut self, _id: CellId, _socket: S) {}
 
+    /// Checker hook: a forwarded client was admitted, on a trunk's socket.
+    fn on_forwarded(
+        &mut self,
+        _connection: ConnectionId,
+        _stream: (S, StreamId),
+        _origin: &Origin<'_>,
+        _caller: &Credentials,
+    ) {
+    }
+
     /// Checker hook: a cell is about to handle a request.
-    fn on_request(&mut self, _cell: &Cell, _id: CellId, _socket: S, _request: &Request<'_>) {}
+    fn on_request(&mut self, _cell: &Cell, _id: CellId, _connection: ConnectionId, _request: &Request<'_>) {}
 
     /// Checker hook: an effect is about to be executed.
     fn on_effect(&mut self, _cell: &Cell, _id: CellId, _effect: &Effect, _bytes: &[u8]) {}
@@ -224,13 +236,22 @@ pub trait Observer<S> {
     fn on_stepped(&mut self, _cell: &Cell, _id: CellId, _before: LogIndex) {}
 }
 
+/// Where a client is connected. `S` is the host's socket type.
+#[derive(Clone, Copy, Debug)]
+pub enum Remote<S> {
+    /// To this node.
+    Socket(S),
+    /// To another member, from this address.
+    Forwarded(SocketAddr),
+}
+
 /// An event for the operator's log. `S` is the host's socket type.
 #[derive(Clone, Copy, Debug)]
 pub enum LogEvent<'a, S> {
     /// A client's credentials were rejected.
     Unauthenticated {
         /// The connection, which is being closed.
-        from: S,
+        from: Remote<S>,
         /// The reason.
         detail: &'a str,
     },
@@ -261,7 +282,7 @@ pub enum LogEvent<'a, S> {
     /// A client has too many unread replies or unprocessed requests.
     SlowClient {
         /// The connection, which is being closed.
-        from: S,
+        from: Remote<S>,
     },
     /// A peer rejected this node's Hello or has the wrong identity.
     PeerHandshakeFailed {
@@ -336,6 +357,6 @@ pub enum LogEvent<'a, S> {
         /// The report.
         report: &'a Report,
         /// The client that triggered it, if any and still connected.
-        requested_by: Option<S>,
+        requested_by: Option<Remote<S>>,
     },
 }

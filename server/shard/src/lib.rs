@@ -11,6 +11,7 @@ mod connections;
 mod drain;
 mod effects;
 mod exchange;
+mod forwarding;
 mod hello;
 mod host;
 mod level;
@@ -23,13 +24,15 @@ mod peers;
 mod recovery;
 mod schedule;
 mod shard;
+mod stream;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod trunks;
 
 pub use budget::ClientBudget;
 pub use config::ShardConfig;
-pub use host::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, ShardExit};
+pub use host::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Remote, ShardExit};
 pub use level::{UnsupportedLevel, find_unsupported_level};
 pub use listener::peer_connections_max;
 pub use metrics::{

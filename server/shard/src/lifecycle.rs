@@ -5,16 +5,32 @@ use lockstep_wire::{CellId, CellSet};
 
 /// How long a graceful shutdown waits for leadership transfers.
 const STOP_TIMEOUT: Span = Span::from_ms(3_000);
+/// How long it then waits for its clients to move to other members.
+const DISMISSAL_TIMEOUT: Span = Span::from_ms(20_000);
 /// Time allowed for flushing final replies at shutdown.
 const LINGER: Span = Span::from_ms(100);
+
+/// The phases of a shard, in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    #[default]
+    Running,
+    /// The cells transfer their leadership.
+    Transferring { until: Time },
+    /// The clients move to other members. The shard still votes and forwards.
+    Dismissing { until: Time },
+    /// Final replies are flushed.
+    Lingering { until: Time },
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
     /// The cells that have removed this node in this iteration.
     removed: CellSet,
     stopped: CellSet,
-    stop_deadline: Option<Time>,
-    linger_until: Option<Time>,
+    phase: Phase,
+    /// The shutdown does not wait for clients.
+    is_hurried: bool,
 }
 
 impl Lifecycle {
@@ -26,30 +42,41 @@ impl Lifecycle {
         std::mem::take(&mut self.removed)
     }
 
-    pub(crate) fn begin_stop(&mut self, now: Time) {
-        self.stop_deadline = Some(now + STOP_TIMEOUT);
+    pub(crate) fn phase(&self) -> Phase {
+        self.phase
     }
 
-    /// Set once a graceful shutdown has started.
-    pub(crate) fn stop_deadline(&self) -> Option<Time> {
-        self.stop_deadline
+    pub(crate) fn begin_stop(&mut self, now: Time) {
+        self.phase = Phase::Transferring { until: now + STOP_TIMEOUT };
+    }
+
+    pub(crate) fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    pub(crate) fn is_hurried(&self) -> bool {
+        self.is_hurried
     }
 
     pub(crate) fn on_stopped(&mut self, cell: CellId) {
         self.stopped = self.stopped.union(CellSet::of(cell));
     }
 
-    /// Whether a shutdown no longer waits for any of `cells`.
-    pub(crate) fn has_stopped(&self, cells: CellSet, now: Time) -> bool {
-        self.stop_deadline.is_some_and(|deadline| cells.without(self.stopped).is_empty() || now >= deadline)
+    /// Returns `true` once, when a shutdown no longer waits for any of `cells`.
+    pub(crate) fn poll_dismissal(&mut self, cells: CellSet, now: Time) -> bool {
+        let Phase::Transferring { until } = self.phase else { return false };
+        let is_due = cells.without(self.stopped).is_empty() || now >= until;
+        if is_due {
+            self.phase = Phase::Dismissing { until: now + DISMISSAL_TIMEOUT };
+        }
+        is_due
     }
 
     pub(crate) fn begin_linger(&mut self, now: Time) {
-        self.linger_until = Some(now + LINGER);
+        self.phase = Phase::Lingering { until: now + LINGER };
     }
 
-    /// Set once the cells have stopped. Final replies are flushed until this time.
     pub(crate) fn linger_until(&self) -> Option<Time> {
-        self.linger_until
+        if let Phase::Lingering { until } = self.phase { Some(until) } else { None }
     }
 }

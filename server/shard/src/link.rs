@@ -1,16 +1,18 @@
 //! The outgoing links to a peer.
 //!
-//! A link joins the local shard to one shard of the peer, and serves the cells that both run. It has one control
-//! and one bulk connection. A new peer gets one link for all cells, which is divided once a Hello reply shows the
+//! A link joins the local shard to one shard of the peer, and serves the cells that both run. It has one
+//! connection per lane. A new peer gets one link for all cells, which is divided once a Hello reply shows the
 //! peer's placement.
 //!
-//! A link is up once both handshakes succeed, and down when either connection fails. It is redialed
+//! A link is up once all handshakes succeed, and down when any connection fails. It is redialed
 //! immediately after going down, so that "connection refused" reveals a crashed peer quickly, and again when
 //! the peer connects to this node.
 
 use lockstep_core::{ConnectionId, Lane, Span, Time};
 use lockstep_wire::peer::Heartbeat;
 use lockstep_wire::{CellId, CellSet, NodeId};
+
+pub(crate) const LANES: [Lane; 3] = [Lane::Control, Lane::Bulk, Lane::Streams];
 
 /// Maximum reconnect backoff.
 const RETRY_MAX: Span = Span::from_ms(500);
@@ -22,7 +24,7 @@ const CONNECT_TIMEOUT: Span = Span::from_ms(2_000);
 /// Shorter outages, such as restarts, are not logged.
 const UNREACHABLE_REPORT_DELAY: Span = Span::from_ms(5_000);
 
-/// The state of one of a link's two connections.
+/// The state of one of a link's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LaneState {
     Down,
@@ -65,8 +67,10 @@ pub(crate) struct Link {
     pub(crate) cells: CellSet,
     /// Consecutive failed attempts. Selects the next address.
     pub(crate) failures: usize,
-    control: LaneState,
-    bulk: LaneState,
+    /// Indexed by [`Lane`].
+    lanes: [LaneState; LANES.len()],
+    /// Whether the streams lane was dialed to this host.
+    pub(crate) is_loopback: bool,
     /// Whether the cells consider the link up.
     pub(crate) is_up: bool,
     /// Heartbeats batched until the end of the iteration.
@@ -150,8 +154,8 @@ impl Link {
         Link {
             cells,
             failures: 0,
-            control: LaneState::Down,
-            bulk: LaneState::Down,
+            lanes: [LaneState::Down; LANES.len()],
+            is_loopback: false,
             is_up: false,
             heartbeats: Vec::new(),
             due: now,
@@ -166,39 +170,28 @@ impl Link {
         LinkId { node, cell: self.cells.iter().next().expect("a link serves a cell") }
     }
 
-    fn lane_mut(&mut self, lane: Lane) -> &mut LaneState {
-        match lane {
-            Lane::Control => &mut self.control,
-            Lane::Bulk => &mut self.bulk,
-        }
-    }
-
     /// The lane's connection, if its handshake is complete.
     pub(crate) fn connection(&self, lane: Lane) -> Option<ConnectionId> {
-        let state = match lane {
-            Lane::Control => self.control,
-            Lane::Bulk => self.bulk,
-        };
-        match state {
+        match self.lanes[lane as usize] {
             LaneState::Up(id) => Some(id),
             LaneState::Down | LaneState::Dialing(_) => None,
         }
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> + use<> {
-        [self.control, self.bulk].into_iter().filter_map(|state| match state {
+        self.lanes.into_iter().filter_map(|state| match state {
             LaneState::Dialing(id) | LaneState::Up(id) => Some(id),
             LaneState::Down => None,
         })
     }
 
-    /// Whether neither lane is up or dialing.
+    /// Whether no lane is up or dialing.
     pub(crate) fn is_idle(&self) -> bool {
-        self.control == LaneState::Down && self.bulk == LaneState::Down
+        self.connections().next().is_none()
     }
 
     pub(crate) fn on_dialed(&mut self, lane: Lane, id: ConnectionId, now: Time) {
-        *self.lane_mut(lane) = LaneState::Dialing(id);
+        self.lanes[lane as usize] = LaneState::Dialing(id);
         self.dialed_at = now;
         self.due = now + CONNECT_TIMEOUT;
     }
@@ -212,8 +205,8 @@ impl Link {
 
     /// Records a completed handshake. Returns whether this brings the link up.
     pub(crate) fn on_lane_up(&mut self, lane: Lane, id: ConnectionId) -> bool {
-        *self.lane_mut(lane) = LaneState::Up(id);
-        !self.is_up && self.connection(Lane::Control).is_some() && self.connection(Lane::Bulk).is_some()
+        self.lanes[lane as usize] = LaneState::Up(id);
+        !self.is_up && LANES.iter().all(|lane| self.connection(*lane).is_some())
     }
 
     pub(crate) fn on_up(&mut self) {
@@ -227,8 +220,7 @@ impl Link {
     /// counts from the start of the attempt, so a slow failure adds no delay.
     pub(crate) fn on_down(&mut self, now: Time) {
         let attempted_at = if self.is_idle() { now } else { self.dialed_at };
-        self.control = LaneState::Down;
-        self.bulk = LaneState::Down;
+        self.lanes.fill(LaneState::Down);
         self.heartbeats.clear();
         if std::mem::take(&mut self.is_up) {
             self.due = now;

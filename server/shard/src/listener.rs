@@ -10,15 +10,16 @@ use lockstep_wire::limit::MEMBERS_MAX;
 use crate::config::ShardConfig;
 use crate::connections::{CONNECTIONS_MAX, Connections};
 use crate::host::{Host, LogEvent};
+use crate::link::LANES;
 
 const HANDSHAKE_TIMEOUT: Span = Span::from_ms(5_000);
 /// Time allowed between the first and last byte of a frame.
 const FRAME_TIMEOUT: Span = Span::from_ms(10_000);
 
 /// The connections that a node with these `cells` may need for its peers, beyond the limit for clients. Whatever
-/// the shard counts, a peer needs at most one link per cell in each direction, and a link has two connections.
+/// the shard counts, a peer needs at most one link per cell in each direction, and a link has three connections.
 pub fn peer_connections_max(cells: CellSet) -> usize {
-    MEMBERS_MAX * usize::from(cells.count()) * 4
+    MEMBERS_MAX * usize::from(cells.count()) * 2 * LANES.len()
 }
 
 /// The node's free connection slots for `port`. The slot of the connection being admitted counts as free.

@@ -20,8 +20,8 @@ const UNKNOWN_KIND: u16 = 0;
 pub struct ShardMetrics {
     /// Duration of event-loop iterations.
     pub iterations: Histogram,
-    /// Hello replies delayed by a leadership change.
-    pub delayed_hellos: u64,
+    /// Streams of this node's clients that were reset.
+    pub stream_resets: u64,
     /// Latency of durable log writes.
     pub log_writes: Histogram,
     /// Records that those writes made durable.
@@ -261,6 +261,10 @@ impl CellStatus {
 /// A copy of a shard's status and metrics.
 #[derive(Clone, Debug)]
 pub struct ShardStatus {
+    /// Whether a graceful shutdown has started.
+    pub is_stopping: bool,
+    /// The clients that other members forward to this shard.
+    pub forwarded_clients: u64,
     /// The shard number.
     pub shard: u16,
     /// Counters since startup.

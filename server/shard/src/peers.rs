@@ -5,6 +5,7 @@
 //! Dialing tries the advertised address and then those known to the cells, until one has the expected node id
 //! and incarnation.
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
 
 use lockstep_core::{Cell, Lane, Member, Span, Time};
@@ -13,7 +14,7 @@ use lockstep_wire::{CellId, CellSet, NodeId};
 
 use crate::connections::{Connections, PEER_BACKLOG_BYTES_MAX, Stage};
 use crate::host::{DialTarget, Host, LogEvent};
-use crate::link::{Link, LinkId, Peer};
+use crate::link::{LANES, Link, LinkId, Peer};
 
 /// Beyond this many peers, nodes unknown to the cells get no links. This bounds the cost of arbitrary
 /// connections to the peer port. Members and guests are exempt.
@@ -184,7 +185,7 @@ impl Peers {
         (std::mem::replace(&mut self.duplicate_node, duplicate) != duplicate).then_some(duplicate)
     }
 
-    /// Dials both lanes of an idle link. Returns `false` if the host failed to, so that the link must be broken.
+    /// Dials all lanes of an idle link. Returns `false` if the host failed to, so that the link must be broken.
     #[must_use]
     pub(crate) fn dial<S: Copy>(
         &mut self,
@@ -209,7 +210,7 @@ impl Peers {
             return true;
         };
         let target = DialTarget { node, address: &address, failures };
-        for lane in [Lane::Control, Lane::Bulk] {
+        for lane in LANES {
             let mut dialed = String::new();
             let connection =
                 connections.try_insert(Stage::Link { link: link_id, lane, incarnation: None }, |id| {
@@ -220,6 +221,10 @@ impl Peers {
             match connection {
                 Ok(id) => {
                     link.last_error = format!("no response from {dialed}");
+                    if lane == Lane::Streams {
+                        link.is_loopback =
+                            dialed.parse().is_ok_and(|to: SocketAddr| to.ip().to_canonical().is_loopback());
+                    }
                     link.on_dialed(lane, id, now);
                 }
                 Err(error) => {
@@ -232,7 +237,7 @@ impl Peers {
         true
     }
 
-    /// Closes both connections of a link and schedules a redial. Returns the cells to notify, if any.
+    /// Closes the connections of a link and schedules a redial. Returns the cells to notify, if any.
     #[must_use]
     pub(crate) fn break_link<S: Copy>(
         &mut self,

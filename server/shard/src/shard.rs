@@ -10,12 +10,13 @@
 mod dispatch;
 mod handshake;
 mod links;
+mod streams;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, Directory, Input, LogRead, Restore, SnapshotRead, Time};
+use lockstep_core::{Cell, Directory, Input, LogRead, Restore, SnapshotRead, Span, Time};
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, CellSet, NodeId, Term, mutant};
@@ -27,14 +28,15 @@ use crate::connections::Connections;
 use crate::drain::Drains;
 use crate::effects::Executor;
 use crate::exchange::Exchanges;
-use crate::hello::DelayedHellos;
+use crate::forwarding::Forwarding;
 use crate::host::{Host, LogEvent, ShardExit};
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::{Lifecycle, Phase};
 use crate::listener::Listener;
 use crate::log::{ReadResult, ShardLog};
 use crate::metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
 use crate::peers::Peers;
 use crate::tenants::Tenants;
+use crate::trunks::Trunks;
 
 /// A group of cells that share one event loop, log and set of connections.
 pub struct Shard<S> {
@@ -43,7 +45,8 @@ pub struct Shard<S> {
     log: ShardLog,
     pub(crate) connections: Connections<S>,
     listener: Listener,
-    pub(crate) delayed_hellos: DelayedHellos,
+    forwarding: Forwarding,
+    trunks: Trunks,
     tenants: Tenants,
     pub(crate) deferred: DeferredInput,
     drains: Drains,
@@ -81,7 +84,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             config,
             connections: Connections::new(),
             listener: Listener::default(),
-            delayed_hellos: DelayedHellos::default(),
+            forwarding: Forwarding::default(),
+            trunks: Trunks::default(),
             tenants: Tenants::new(),
             deferred: DeferredInput::new(),
             drains: Drains::default(),
@@ -114,7 +118,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.log.log()
     }
 
-    /// Number of connections, in any state. See [`Host::other_connections`].
+    /// Number of sockets, in any state. See [`Host::other_connections`].
     pub fn connections_len(&self) -> usize {
         self.connections.len()
     }
@@ -127,6 +131,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             cells: self.cells().iter().map(|(id, cell)| CellStatus::new(*id, cell, self.now)).collect(),
             connections: self.connections.counts(),
             throttled_connections: self.deferred.throttled().count() as u64,
+            forwarded_clients: self.connections.forwarded_len() as u64,
+            is_stopping: self.is_stopping(),
             peer_bytes: self.connections.peer_bytes,
             is_low_on_space: self.log.log().is_low_on_space(),
             free_bytes: self.log.free_bytes(),
@@ -141,7 +147,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
 
     /// Whether a graceful shutdown has started.
     pub fn is_stopping(&self) -> bool {
-        self.lifecycle.stop_deadline().is_some()
+        self.lifecycle.phase() != Phase::Running
     }
 
     /// When the next iteration must run even if no event arrives.
@@ -149,16 +155,19 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if let Some(end) = self.lifecycle.linger_until() {
             return end;
         }
-        if !self.deferred.is_empty() || self.drains.is_ready() {
+        if !self.deferred.is_empty()
+            || self.drains.is_ready()
+            || self.forwarding.has_due()
+            || self.connections.has_work()
+        {
             return self.now;
         }
         let deadlines = [
             self.peers.deadline(),
             self.listener.deadline(),
-            self.delayed_hellos.deadline(self.cells(), self.now),
             self.exchanges.deadline(),
             self.log.deadline(host),
-            self.lifecycle.stop_deadline().unwrap_or(Time::NEVER),
+            self.phase_deadline(),
         ];
         deadlines.into_iter().fold(self.cells.deadline(), Time::min)
     }
@@ -212,24 +221,30 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.deliver_writable(host)?;
         self.run_timers(host)?;
         self.deliver_snapshots(host)?;
+        let stepped = self.cells.active_ids().collect();
         self.flush_cells(host)?;
         self.retire_removed(host)?;
         self.run_exchanges(host);
         self.peers.flush_heartbeats(&mut self.connections);
-        self.hello_responder().release_due(host);
-        self.close_overflowed(host)?;
+        if self.lifecycle.poll_dismissal(self.cells.ids(), self.now) {
+            host.stop_accepting(Port::Client);
+            self.forwarding.dismiss_all();
+        }
+        self.flush_streams(stepped, host)?;
+        self.close_marked(host)?;
         self.enforce_buffer_budget(host)?;
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
-        if self.lifecycle.has_stopped(self.cells.ids(), self.now) {
+        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. }) && self.now >= self.phase_deadline() {
             self.lifecycle.begin_linger(self.now);
-            host.stop_accepting();
+            host.stop_accepting(Port::Peer);
             self.connections.shutdown_idle(host);
         }
         Ok(false)
     }
 
-    /// Starts a graceful shutdown: the cells transfer leadership, then the shard exits.
+    /// Starts a graceful shutdown: the cells transfer leadership, the clients move to other members, and the shard
+    /// exits.
     ///
     /// # Errors
     ///
@@ -240,6 +255,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         }
         self.lifecycle.begin_stop(self.now);
         self.step_all(|_| Input::Stop, host)
+    }
+
+    /// Makes a graceful shutdown end without waiting for the clients to move.
+    pub fn hurry(&mut self) {
+        self.lifecycle.hurry();
     }
 
     /// Steps one cell and executes its effects.
@@ -292,6 +312,23 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         self.cells.ids().iter().try_for_each(|cell| self.step(cell, input(cell), host))
+    }
+
+    /// When the current phase of a shutdown ends.
+    fn phase_deadline(&self) -> Time {
+        match self.lifecycle.phase() {
+            Phase::Running => Time::NEVER,
+            Phase::Transferring { until } | Phase::Lingering { until } => until,
+            Phase::Dismissing { .. } if self.lifecycle.is_hurried() => self.now,
+            Phase::Dismissing { until } => {
+                let election_max = Span::from_ms(self.config.identity.timing.election_ms_max.into());
+                let own = self.config.identity.node;
+                let has_other_voter = |cell: &Cell| cell.raft().membership().voters().any(|node| node != own);
+                let cells = self.cells().iter().filter(|(_, cell)| has_other_voter(cell));
+                let needed = cells.filter_map(|(id, _)| self.forwarding.needed_until(*id, election_max));
+                needed.fold(self.now, Time::max).min(until)
+            }
+        }
     }
 
     fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
@@ -389,6 +426,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if self.cells.poll_wall_clock(now) {
             let ms = host.wall_clock_ms();
             self.step_all(|_| Input::WallClock { ms }, host)?;
+            self.reset_silent_members(host)?;
             for id in self.tenants.poll_locked_out(self.cells.replicas(), now) {
                 self.close_connection(id, true, host)?;
             }
@@ -447,6 +485,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     }
 
     fn retire(&mut self, id: CellId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        self.reset_forwarded_of(id, self.connections.clients_of(id), host)?;
         for connection in self.connections.clients_of(id) {
             self.close_connection(connection, false, host)?;
         }

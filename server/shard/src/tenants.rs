@@ -11,13 +11,25 @@ use lockstep_flow::{Charge, Class, Ledger};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{CellId, Status};
 
+use crate::connections::FORWARDED_MAX;
+
 /// How long a removed principal can still release its locks.
 const LOCK_OUT_DELAY: Span = Span::from_ms(10_000);
+
+/// What a new client occupies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Slot {
+    /// One of the node's `free` descriptors.
+    Socket { free: usize },
+    /// Only memory, because another member has the socket.
+    Stream,
+}
 
 #[derive(Debug)]
 struct Client {
     cell: CellId,
-    slot: Charge,
+    slot: Slot,
+    charge: Charge,
     /// The principal whose `max_connections` applies, if any.
     principal: Option<PrincipalId>,
 }
@@ -26,7 +38,9 @@ struct Client {
 #[derive(Debug)]
 pub(crate) struct Tenants {
     clients: BTreeMap<ConnectionId, Client>,
-    slots: Ledger,
+    sockets: Ledger,
+    sockets_len: usize,
+    streams: Ledger,
     /// The number of clients by principal. There are no more keys than the policy has principals.
     counts: BTreeMap<PrincipalId, usize>,
     /// The sum of the cells' policy versions.
@@ -38,21 +52,23 @@ impl Tenants {
     pub(crate) fn new() -> Tenants {
         Tenants {
             clients: BTreeMap::new(),
-            slots: Ledger::new(0),
+            sockets: Ledger::new(0),
+            sockets_len: 0,
+            streams: Ledger::new(FORWARDED_MAX),
             counts: BTreeMap::new(),
             policy_versions: 0,
             sweep_due: None,
         }
     }
 
-    /// Counts an authenticated connection, unless its principal or flow has too many. `free_slots` includes its own.
+    /// Counts an authenticated connection, unless its principal or flow has too many.
     pub(crate) fn admit(
         &mut self,
         id: ConnectionId,
         cell: CellId,
         replica: &Cell,
         credentials: &Credentials,
-        free_slots: usize,
+        slot: Slot,
     ) -> Result<(), HelloRejection> {
         let reject = |detail| HelloRejection { status: Status::QuotaExceeded, detail };
         let entry = replica.policy_entry(credentials);
@@ -64,23 +80,35 @@ impl Tenants {
                 entry.name, entry.connections_max
             )));
         }
-        // Peers and handshakes take slots too, so what is left for clients varies.
-        self.slots.set_capacity(self.clients.len() + free_slots);
+        let ledger = match slot {
+            Slot::Socket { free } => {
+                // Peers and handshakes take descriptors too, so what is left for clients varies.
+                self.sockets.set_capacity(self.sockets_len + free);
+                &mut self.sockets
+            }
+            Slot::Stream => &mut self.streams,
+        };
         let flow = credentials.flow();
-        let slot = self.slots.admit(flow, id, Class::Open, 1).ok_or_else(|| {
-            let count = self.slots.used(flow);
+        let charge = ledger.admit(flow, id, Class::Open, 1).ok_or_else(|| {
+            let count = ledger.used(flow);
             reject(format!(
                 "this principal or host has {count} connections, and the rest are reserved for others"
             ))
         })?;
         self.counts.extend(principal.map(|principal| (principal, count + 1)));
-        self.clients.insert(id, Client { cell, slot, principal });
+        self.sockets_len += usize::from(slot != Slot::Stream);
+        self.clients.insert(id, Client { cell, slot, charge, principal });
         Ok(())
     }
 
     pub(crate) fn on_closed(&mut self, id: ConnectionId) {
         let Some(client) = self.clients.remove(&id) else { return };
-        self.slots.refund(client.slot);
+        if client.slot == Slot::Stream {
+            self.streams.refund(client.charge);
+        } else {
+            self.sockets.refund(client.charge);
+            self.sockets_len -= 1;
+        }
         if let Some(principal) = client.principal {
             *self.counts.get_mut(&principal).expect("the connection was counted") -= 1;
         }

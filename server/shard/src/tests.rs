@@ -2,7 +2,6 @@
 
 mod budget;
 mod cells;
-mod delayed_hello;
 mod groups;
 mod peers;
 mod tenants;
@@ -87,7 +86,7 @@ impl Network for MockHost {
         self.is_accepting = true;
     }
 
-    fn stop_accepting(&mut self) {
+    fn stop_accepting(&mut self, _: Port) {
         self.is_accepting = false;
     }
 
@@ -312,16 +311,12 @@ impl Harness {
 }
 
 fn hello(cluster: ClusterId) -> Vec<u8> {
-    encode_hello(cluster, false)
-}
-
-fn encode_hello(cluster: ClusterId, awaits_leader: bool) -> Vec<u8> {
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
         cluster,
         role: Role::Client,
-        awaits_leader: awaits_leader.then_some(lockstep_wire::Term(0)),
+        namespace: None,
         peer_address: "",
         credentials: b"",
     };

@@ -145,6 +145,12 @@ marks! {
     MembersNotified => "a client was notified of a membership change",
     /// Members: a membership change was rejected for lack of a majority.
     ChangeLacksMajority => "a membership change was rejected for lack of a majority",
+    /// Streams: a leader admitted another member's client.
+    ClientForwarded => "a leader admitted another member's client",
+    /// Streams: a reset left a write in doubt.
+    WriteReset => "a reset left a write in doubt",
+    /// Streams: a stopping member asked a client to move.
+    ClientDismissed => "a stopping member asked a client to move",
     /// Groups: cells moved to a new group.
     CellsMoved => "cells moved to a new group",
     /// Groups: a move of cells was aborted.

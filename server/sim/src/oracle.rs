@@ -33,6 +33,7 @@ pub mod rejection;
 pub mod routing;
 pub mod space;
 pub mod staleness;
+pub mod stream;
 pub mod timer;
 pub mod token;
 pub mod value;

@@ -43,7 +43,8 @@ impl Signals {
 }
 
 /// Waits for all nodes to exit, shutting them down gracefully on SIGINT or SIGTERM. Returns on the first
-/// failure. The proxy drains first, because its last requests need the nodes.
+/// failure. The proxy drains first, because its last requests need the nodes. After a second signal, the nodes do not
+/// wait for their clients.
 pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Option<Proxy>) -> Result<()> {
     let handles: Vec<_> = nodes.iter().map(Node::stop_handle).collect();
     let mut running = nodes.len();
@@ -56,13 +57,21 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
         Some(proxy) => proxy.stop(),
         None => handles.iter().for_each(lockstep_node::StopHandle::stop),
     };
+    // The nodes of one process are a whole cluster, so their clients have nowhere to go.
+    let mut is_hurried = handles.len() > 1;
+    let mut on_signal = |proxy: &Option<Proxy>| {
+        if std::mem::replace(&mut is_hurried, true) {
+            handles.iter().for_each(lockstep_node::StopHandle::hurry);
+        }
+        stop(proxy);
+    };
     while running > 0 || handles.is_empty() && proxy.is_some() {
         tokio::select! {
-            _ = signals.interrupt.recv() => stop(&proxy),
-            _ = signals.terminate.recv() => stop(&proxy),
+            _ = signals.interrupt.recv() => on_signal(&proxy),
+            _ = signals.terminate.recv() => on_signal(&proxy),
             _ = signals.hang_up.recv() => match signals.on_hang_up {
                 OnHangUp::Ignore => tracing::info!("ignoring SIGHUP; restart to apply configuration changes"),
-                OnHangUp::Stop => stop(&proxy),
+                OnHangUp::Stop => on_signal(&proxy),
             },
             Some(was_requested) = async { Some(proxy.as_ref()?.stopped().await) } => {
                 ensure!(was_requested, "the proxy stopped unexpectedly; see the log");

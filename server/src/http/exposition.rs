@@ -136,9 +136,18 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "shard_iteration_duration_seconds", "Duration of event-loop iterations.", |it| {
         durations(&it.shard.metrics.iterations)
     })?;
-    shards.encode(out, "delayed_handshakes", "Client handshakes that waited for a new leader.", |it| {
-        ConstCounter::new(it.shard.metrics.delayed_hellos)
-    })?;
+    shards.encode(
+        out,
+        "stream_resets",
+        "Times that a connected client lost its path to the leader.",
+        |it| ConstCounter::new(it.shard.metrics.stream_resets),
+    )?;
+    shards.encode(
+        out,
+        "forwarded_clients",
+        "Clients that reach this leader through other members.",
+        |it| gauge(it.shard.forwarded_clients),
+    )?;
     shards.encode(out, "shard_cpu_seconds", "CPU time used by the shard thread.", |it| {
         ConstCounter::new(it.cpu.as_secs_f64())
     })?;

@@ -13,12 +13,12 @@ use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
 use lockstep_wire::{CellId, Nonce, RequestId, Rows, SessionId, Status};
 use rustix::process::Signal;
 
-use crate::WAIT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::connection::{Connection, leader};
 use crate::hostile::SLOW_ELECTIONS;
 use crate::load::client_config;
 use crate::process::SINGLE_CELL;
+use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
 const FLOODERS: u8 = 4;
@@ -32,9 +32,28 @@ const TIMING: &str = "timing.election_ms_min = 1500\ntiming.election_ms_max = 20
 /// Allowed memory growth, including the log cache.
 const GROWTH_KIB_MAX: u64 = 512 * 1024;
 
+/// The node to which a test's flood connects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Leader,
+    Follower,
+}
+
+impl Entry {
+    fn node(self, leader: usize) -> usize {
+        if self == Entry::Leader { leader } else { (leader + 2) % 3 }
+    }
+}
+
+fn connect(endpoint: SocketAddr) -> Connection {
+    wait_until("a stream opens", WAIT_TIMEOUT, || {
+        Connection::open(endpoint, CELL).and_then(Connection::open_stream).ok()
+    })
+}
+
 /// Sends maximum-size acquires as fast as possible. Returns the granted and rejected counts.
 fn flood(endpoint: SocketAddr, number: u8) -> (u64, u64) {
-    let mut connection = Connection::open(endpoint, CELL).expect("handshake failed");
+    let mut connection = connect(endpoint);
     connection.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let (mut granted, mut rejected, start) = (0, 0, Instant::now());
     for round in (0..SESSIONS_MAX).take_while(|round| *round < 2 || start.elapsed() < FLOOD_MAX) {
@@ -68,6 +87,15 @@ fn send_largest(connection: &mut Connection, session: SessionId, id: u64) {
 
 #[test]
 fn request_flood_causes_no_election_or_session_loss() {
+    flood_with_requests(Entry::Leader);
+}
+
+#[test]
+fn forwarded_request_flood_causes_no_election_or_session_loss() {
+    flood_with_requests(Entry::Follower);
+}
+
+fn flood_with_requests(entry: Entry) {
     let mut cluster = Cluster::format(3, SINGLE_CELL, if checks_latency() { TIMING } else { SLOW_ELECTIONS });
     cluster.start_all();
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
@@ -77,7 +105,9 @@ fn request_flood_causes_no_election_or_session_loss() {
     let memory_before = cluster.process(leader_index).memory_kib();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let client = runtime.block_on(Client::connect(client_config(&endpoints))).expect("a client");
+    let client = runtime
+        .block_on(Client::connect(client_config(&[endpoints[entry.node(leader_index)]])))
+        .expect("a client");
     let guard = runtime.block_on(async {
         let session = client
             .open_session("/ls/quiet/job", latency_limit(Duration::from_secs(2)))
@@ -91,7 +121,7 @@ fn request_flood_causes_no_election_or_session_loss() {
     let counts: Vec<(u64, u64)> = std::thread::scope(|scope| {
         let flooders: Vec<_> = (0..FLOODERS)
             .map(|number| {
-                let endpoint = endpoints[leader_index];
+                let endpoint = endpoints[entry.node(leader_index)];
                 scope.spawn(move || flood(endpoint, number))
             })
             .collect();
@@ -142,12 +172,23 @@ const READERS: usize = 10;
 /// Backpressure makes the server produce replies only as they are read, without affecting other clients.
 #[test]
 fn unread_replies_cause_no_memory_growth_or_election() {
+    leave_replies_unread(Entry::Leader);
+}
+
+#[test]
+fn forwarded_unread_replies_cause_no_memory_growth_or_election() {
+    leave_replies_unread(Entry::Follower);
+}
+
+fn leave_replies_unread(entry: Entry) {
     let mut cluster = Cluster::format(3, SINGLE_CELL, if checks_latency() { "" } else { SLOW_ELECTIONS });
     cluster.start_all();
     let mut holder = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
     let leader_index = cluster.leader(CELL);
-    let (endpoint, before) =
-        (cluster.endpoints()[leader_index], cluster.node_status(leader_index, CELL).expect("no reply"));
+    let (endpoint, before) = (
+        cluster.endpoints()[entry.node(leader_index)],
+        cluster.node_status(leader_index, CELL).expect("no reply"),
+    );
     let open = Request::OpenSession { client_id: "crowd", ttl_ms: 60_000, nonce: Nonce([9; 16]) };
     let opened = holder.call(&open).expect("no reply from the leader");
     let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
@@ -162,10 +203,11 @@ fn unread_replies_cause_no_memory_growth_or_election() {
         });
         assert_eq!(holder.call(&acquire).expect("no reply from the leader").reply().status(), Status::Ok);
     }
-    let memory_before = cluster.process(leader_index).memory_kib();
+    let mut memory_kib = || (0..3).map(|node| cluster.process(node).memory_kib()).sum::<u64>();
+    let memory_before = memory_kib();
+    let mut bystander = connect(endpoint);
     let get_lock = Request::GetLock { name: SHARED_LOCK };
-    let mut readers: Vec<Connection> =
-        (0..READERS).map(|_| Connection::open(endpoint, CELL).expect("handshake failed")).collect();
+    let mut readers: Vec<Connection> = (0..READERS).map(|_| connect(endpoint)).collect();
     for reader in &mut readers {
         for _ in 0..READS {
             reader.send(&get_lock).expect("send failed");
@@ -173,7 +215,7 @@ fn unread_replies_cause_no_memory_growth_or_election() {
     }
     for _ in 0..50 {
         let sent_at = Instant::now();
-        assert_eq!(holder.call(&get_lock).expect("no reply from the leader").reply().status(), Status::Ok);
+        assert_eq!(bystander.call(&get_lock).expect("no reply from the leader").reply().status(), Status::Ok);
         assert!(
             sent_at.elapsed() < latency_limit(Duration::from_millis(500)),
             "{:?} for one view",
@@ -181,7 +223,7 @@ fn unread_replies_cause_no_memory_growth_or_election() {
         );
         std::thread::sleep(Duration::from_millis(20));
     }
-    let grown = cluster.process(leader_index).memory_kib().saturating_sub(memory_before);
+    let grown = memory_kib().saturating_sub(memory_before);
     assert!(grown < 64 * 1024, "{grown} KiB");
     let reader = &mut readers[0];
     reader.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
@@ -194,13 +236,14 @@ fn unread_replies_cause_no_memory_growth_or_election() {
 }
 
 /// The flood is several times what the receive buffers hold, and what a drain would wait for.
-fn lock_passes_on_during_a_flood(backend: &str) {
-    let mut cluster = Cluster::format(1, SINGLE_CELL, &format!("io = \"{backend}\"\n{SLOW_ELECTIONS}"));
+fn lock_passes_on_during_a_flood(backend: &str, entry: Entry) {
+    let nodes = if entry == Entry::Leader { 1 } else { 3 };
+    let mut cluster = Cluster::format(nodes, SINGLE_CELL, &format!("io = \"{backend}\"\n{SLOW_ELECTIONS}"));
     cluster.start_all();
-    let mut client = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
+    let endpoint = cluster.endpoints()[entry.node(cluster.leader(CELL))];
+    let mut client = connect(endpoint);
     client.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
-    let connect = |_| Connection::open(cluster.endpoints()[0], CELL).expect("handshake failed");
-    let mut flooders: Vec<_> = (0..300).map(connect).collect();
+    let mut flooders: Vec<_> = (0..300).map(|_| connect(endpoint)).collect();
     let [_, waiting] = [(1, 1_000), (2, 60_000)].map(|(number, ttl_ms)| {
         let open = Request::OpenSession { client_id: "quiet", ttl_ms, nonce: Nonce([number; 16]) };
         let opened = client.call(&open).expect("no reply from the leader");
@@ -227,10 +270,12 @@ fn lock_passes_on_during_a_flood(backend: &str) {
 #[test]
 fn lock_passes_on_during_a_flood_on_io_uring() {
     lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(1 << 20));
-    lock_passes_on_during_a_flood("uring");
+    lock_passes_on_during_a_flood("uring", Entry::Leader);
+    lock_passes_on_during_a_flood("uring", Entry::Follower);
 }
 
 #[test]
 fn lock_passes_on_during_a_flood_on_epoll() {
-    lock_passes_on_during_a_flood("epoll");
+    lock_passes_on_during_a_flood("epoll", Entry::Leader);
+    lock_passes_on_during_a_flood("epoll", Entry::Follower);
 }

@@ -612,7 +612,7 @@ fn is_mutation_reply(reply: &Reply<'_>) -> bool {
             false
         }
         Reply::Status(_) | Reply::Members(_) | Reply::Policy(_) | Reply::Namespaces(_) => false,
-        Reply::Transferred { .. } => false,
+        Reply::Transferred { .. } | Reply::StreamOpened(_) => false,
         Reply::BackupChunk(_) | Reply::SnapshotCompacted | Reply::Changes(_) | Reply::Compacted => false,
         Reply::Opened { .. } | Reply::Closed { .. } | Reply::Granted(_) | Reply::Queued { .. } => true,
         Reply::TimedOut | Reply::Cancelled | Reply::Lost { .. } => true,

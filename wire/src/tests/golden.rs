@@ -7,6 +7,7 @@ mod moves;
 mod peers;
 mod proxied;
 mod requests;
+mod streams;
 mod transfers;
 
 use std::collections::BTreeSet;
@@ -449,7 +450,7 @@ fn events() -> Vec<(&'static str, Message<'static>)> {
             },
         ),
         ("event.session-ended", Event::SessionEnded { session: SESSION, reason: EndReason::Expired }),
-        ("event.shutting-down", Event::ShuttingDown { leader: NodeId(2), leader_address: ADDRESS }),
+        ("event.shutting-down", Event::ShuttingDown),
         ("event.members-changed", Event::MembersChanged { members: Rows::Slice(MEMBER_ADDRESSES) }),
     ]
     .map(|(name, event)| (name, Message::Event(event)))
@@ -469,6 +470,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(peers::HEARTBEATS))));
     all.extend(moves::samples());
     all.extend(transfers::samples());
+    all.extend(streams::samples());
     all
 }
 

@@ -7,6 +7,7 @@ use crate::hello::{Hello, HelloReply};
 use crate::peer::{self, Heartbeat, PeerMessage};
 use crate::reply::{Event, Reply};
 use crate::request::{self, Kind, Request};
+use crate::stream::{StreamId, StreamMessage};
 use crate::{CellId, Correlation, DecodeResult, Rows};
 
 pub(super) const CELL: CellId = CellId(3);
@@ -16,10 +17,12 @@ const HELLO_REPLY: u16 = request::kind::HELLO | request::kind::REPLY;
 pub(super) fn all_kinds() -> Vec<u16> {
     let mut kinds = vec![request::kind::HELLO, HELLO_REPLY, request::kind::EVENT, peer::kind::HEARTBEATS];
     kinds.extend(Kind::all().flat_map(|kind| [kind.code(), kind.code() | request::kind::REPLY]));
-    kinds.extend(
-        (0..request::kind::REPLY)
-            .filter(|kind| PeerMessage::name_of(*kind).or(ExchangeMessage::name_of(*kind)).is_some()),
-    );
+    kinds.extend((0..request::kind::REPLY).filter(|kind| {
+        PeerMessage::name_of(*kind)
+            .or(ExchangeMessage::name_of(*kind))
+            .or(StreamMessage::name_of(*kind))
+            .is_some()
+    }));
     kinds
 }
 
@@ -33,6 +36,7 @@ pub(super) enum Message<'a> {
     Event(Event<'a>),
     Peer(PeerMessage<'a>),
     Exchange(ExchangeMessage<'a>),
+    Stream(StreamMessage<'a>),
     Heartbeats(Rows<'a, Heartbeat>),
 }
 
@@ -51,6 +55,7 @@ impl<'a> Message<'a> {
             kind if ExchangeMessage::name_of(kind).is_some() => {
                 Message::Exchange(ExchangeMessage::decode(frame)?)
             }
+            kind if StreamMessage::name_of(kind).is_some() => Message::Stream(StreamMessage::decode(frame)?),
             _ => Message::Peer(PeerMessage::decode(frame)?),
         })
     }
@@ -71,6 +76,7 @@ impl<'a> Message<'a> {
             Message::Event(event) => event.encode(CELL, &mut out),
             Message::Peer(message) => message.encode(CELL, &mut out),
             Message::Exchange(message) => message.encode(CELL, &mut out),
+            Message::Stream(message) => message.encode(CELL, StreamId(CORRELATION.0), &mut out),
             Message::Heartbeats(heartbeats) => {
                 peer::encode_heartbeats(&heartbeats.iter().collect::<Vec<_>>(), &mut out)
             }

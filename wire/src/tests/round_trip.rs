@@ -21,6 +21,7 @@ fn hello(rng: &mut Rng) -> Hello<'static> {
             Role::Proxy,
             Role::PeerControl(identity),
             Role::PeerBulk(identity),
+            Role::PeerStreams(identity),
             Role::PeerExchange(identity),
         ],
     );
@@ -31,7 +32,7 @@ fn hello(rng: &mut Rng) -> Hello<'static> {
         protocol_max: u16::arbitrary(rng).max(protocol_min),
         cluster: ClusterId::arbitrary(rng),
         role,
-        awaits_leader: (!is_peer && rng.percent(50)).then(|| crate::Term::arbitrary(rng)),
+        namespace: (role == Role::Client && rng.percent(50)).then(|| Field::arbitrary(rng)),
         peer_address: if is_peer { arbitrary_text(rng, ADDRESS_BYTES_MAX) } else { "" },
         credentials: arbitrary_bytes(rng, CREDENTIALS_BYTES_MAX),
     }
@@ -64,6 +65,7 @@ pub(super) fn message(rng: &mut Rng) -> Message<'static> {
         4 => Message::Exchange(Field::arbitrary(rng)),
         5..=6 => Message::Peer(Field::arbitrary(rng)),
         7..=11 => Message::Request(Field::arbitrary(rng)),
+        12 => Message::Stream(Field::arbitrary(rng)),
         _ => reply(rng),
     }
 }

@@ -34,7 +34,11 @@ pub struct CheckArgs {
 
 pub(crate) async fn run(args: CheckArgs) -> Result<u8, Error> {
     let request = async {
-        args.cluster.connect().await?.check(&args.name, FencingToken(args.token), args.session).await
+        args.cluster
+            .connect_for(&args.name)
+            .await?
+            .check(&args.name, FencingToken(args.token), args.session)
+            .await
     };
     let checked = match request.await {
         Ok(checked) => checked,

@@ -27,7 +27,7 @@ pub struct GetArgs {
 }
 
 pub(crate) async fn run(args: GetArgs) -> Result<u8, Error> {
-    let request = async { args.cluster.connect().await?.get(&args.name).await };
+    let request = async { args.cluster.connect_for(&args.name).await?.get(&args.name).await };
     let mut lock = match request.await {
         Ok(lock) => lock,
         Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),

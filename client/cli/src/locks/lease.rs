@@ -126,7 +126,7 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<u8, Error> {
 }
 
 async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
-    let (client, name, path) = (args.cluster.connect().await?, &new.name, &*new.key_file);
+    let (client, name, path) = (args.cluster.connect_for(&new.name).await?, &new.name, &*new.key_file);
     client.cell(name).await?;
     // The acquire retries for its whole wait. Without a leader, fail within --timeout, before there is a key.
     if let Err(error @ Error::Unavailable { .. }) = client.get(name).await {
@@ -271,7 +271,9 @@ async fn end_key(client: &Client, record: &Record) -> Result<(), Error> {
 
 async fn renew(args: &LeaseArgs, stored: &StoredLease, ttl: Option<Duration>) -> Result<u8, Error> {
     let (_, record) = load(args, stored).await?;
-    match renew_record(&args.cluster.connect().await?, &record, ttl.unwrap_or(record.ttl)).await {
+    match renew_record(&args.cluster.connect_for(&record.name).await?, &record, ttl.unwrap_or(record.ttl))
+        .await
+    {
         Ok(lease) => print_lease(&lease, args.json),
         Err(error) => Err(diagnose(&args.cluster, &record.name, error).await),
     }
@@ -287,7 +289,7 @@ async fn renew_record(client: &Client, record: &Record, ttl: Duration) -> Result
 
 async fn release(args: &LeaseArgs, stored: &StoredLease) -> Result<u8, Error> {
     let (file, Record { name, key, token, .. }) = load(args, stored).await?;
-    let result = match args.cluster.connect().await?.release_lease(&name, &key).await {
+    let result = match args.cluster.connect_for(&name).await?.release_lease(&name, &key).await {
         Ok(()) => Ok(true),
         Err(error) if error.kind() != ErrorKind::Lost => {
             return Err(diagnose(&args.cluster, &name, error).await);

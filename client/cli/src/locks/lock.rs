@@ -278,7 +278,7 @@ async fn report_missed_renewal(client: &Client, hold: &Hold) {
 
 /// Acquires each lock in its own session. On failure, dropping the earlier holds releases them.
 async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<Hold>, Error> {
-    let client = client.get_or_try_init(|| args.cluster.connect()).await?;
+    let client = client.get_or_try_init(|| args.cluster.connect_for(&args.names[0])).await?;
     let deadline = args
         .options
         .wait()

@@ -36,24 +36,28 @@ impl Script {
         self.leases.flush(self.now);
         while let Some(action) = self.leases.poll_action() {
             match action {
-                Action::Connect { connection, .. } => self.leases.on_connected(connection, self.now),
+                Action::Connect { connection, .. } => self.leases.on_connected(connection),
                 Action::Disconnect { .. } => {}
                 Action::Send { connection, bytes } => {
-                    let mut assembler = Assembler::default();
-                    let header =
-                        assembler.next(&mut &*bytes, CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header;
-                    if header.kind == kind::HELLO {
-                        // A connection whose request gets no reply ignores pings too.
-                        if self.sent.iter().all(|(used, _)| *used != connection) {
-                            let reply = Faults::default().hello_reply(header, Status::Ok);
-                            self.leases.on_bytes(connection, &reply, self.now);
-                        }
-                    } else {
-                        self.sent.push((connection, header));
+                    let (mut assembler, mut rest) = (Assembler::default(), &bytes[..]);
+                    while let Some(frame) = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX).unwrap() {
+                        self.on_frame(connection, frame.header);
                     }
                 }
             }
             self.leases.flush(self.now);
+        }
+    }
+
+    fn on_frame(&mut self, connection: ConnectionId, header: Header) {
+        let reply = match header.kind {
+            kind::HELLO => Faults::default().hello_reply(header, Status::Ok),
+            kind::OPEN_STREAM => Faults::default().stream_reply(header),
+            _ => return self.sent.push((connection, header)),
+        };
+        // A connection whose request gets no reply ignores pings too.
+        if self.sent.iter().all(|(used, _)| *used != connection) {
+            self.leases.on_bytes(connection, &reply, self.now);
         }
     }
 

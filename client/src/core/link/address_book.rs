@@ -27,6 +27,11 @@ impl AddressBook {
         self.lock().members.get(&cell).cloned().unwrap_or_default()
     }
 
+    /// Whether a member of any cell advertises `address`.
+    pub(super) fn is_advertised(&self, address: &str) -> bool {
+        self.lock().members.values().flatten().any(|member| member == address)
+    }
+
     /// Returns all addresses, starting with the one that is most likely to answer.
     pub(super) fn addresses(&self) -> Vec<String> {
         self.lock().addresses.clone()

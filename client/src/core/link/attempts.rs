@@ -1,4 +1,4 @@
-//! The connections of a link that carry only Hellos.
+//! The connections of a link that do not carry its requests yet.
 //!
 //! An attempt may be waiting in a node's handshake queue, and closing it would forfeit its place. A further attempt
 //! therefore replaces only the newest.
@@ -7,20 +7,26 @@ use std::collections::VecDeque;
 
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::policy::BearerToken;
+use lockstep_wire::{CellSet, Correlation, NodeId};
 
 use crate::core::outcome::{Action, ConnectionId};
 use crate::core::time::Time;
 
+/// Those to the link's home do not count.
 const ATTEMPTS_MAX: usize = 3;
 const ATTEMPTS_PER_ADDRESS_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Connecting,
-    /// A Hello was sent at this time.
-    Asked(Time),
-    /// The member has answered, and is probed at this time.
-    Idle(Time),
+    /// The first Hello awaits its reply.
+    Greeting,
+    /// The member has accepted the connection. An `OpenStream` or a repeated Hello awaits its reply.
+    Asking,
+    /// The member has no leader.
+    Refused {
+        retry_at: Time,
+    },
 }
 
 #[derive(Debug)]
@@ -29,21 +35,54 @@ pub(super) struct Attempt {
     pub(super) address: String,
     pub(super) started_at: Time,
     pub(super) stage: Stage,
-    /// The member does not lead. The connection stays open, so that probing it needs no further handshake.
-    pub(super) is_follower: bool,
+    /// From the Hello reply.
+    pub(super) node: NodeId,
+    pub(super) hosted: CellSet,
+    /// The number of the latest `OpenStream`.
+    pub(super) stream: Correlation,
+    pub(super) refusals: u32,
+    /// A refusal has suggested that another member may do better.
+    pub(super) may_be_cut_off: bool,
+    /// The member has asked the link to move.
+    pub(super) is_stopping: bool,
     /// The token in the first Hello.
     pub(super) token: Option<BearerToken>,
     pub(super) assembler: Assembler,
 }
 
 impl Attempt {
-    /// Describes an attempt that has not failed.
-    pub(super) fn state(&self) -> &'static str {
-        if self.stage == Stage::Connecting { "still connecting" } else { "no reply" }
+    pub(super) fn new(connection: ConnectionId, address: String, now: Time) -> Attempt {
+        Attempt {
+            connection,
+            address,
+            started_at: now,
+            stage: Stage::Connecting,
+            node: NodeId(0),
+            hosted: CellSet::default(),
+            stream: Correlation(0),
+            refusals: 0,
+            may_be_cut_off: false,
+            is_stopping: false,
+            token: None,
+            assembler: Assembler::default(),
+        }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        matches!(self.stage, Stage::Idle(_))
+    /// Describes an attempt that has not failed.
+    pub(super) fn state(&self) -> &'static str {
+        match self.stage {
+            Stage::Connecting => "still connecting",
+            Stage::Greeting => "no reply",
+            Stage::Asking | Stage::Refused { .. } => "no reply from a leader",
+        }
+    }
+
+    pub(super) fn is_greeted(&self) -> bool {
+        matches!(self.stage, Stage::Asking | Stage::Refused { .. })
+    }
+
+    pub(super) fn retry_time(&self) -> Option<Time> {
+        if let Stage::Refused { retry_at } = self.stage { Some(retry_at) } else { None }
     }
 }
 
@@ -52,43 +91,33 @@ pub(super) struct OpenAttempts {
     /// Oldest first.
     pub(super) list: Vec<Attempt>,
     pub(super) actions: VecDeque<Action>,
-    /// When the latest attempt started, even if it has ended.
-    pub(super) last_started_at: Time,
     last_connection: ConnectionId,
 }
 
 impl OpenAttempts {
     /// Connection ids start above `id_base`.
     pub(super) fn new(id_base: u64) -> OpenAttempts {
-        OpenAttempts {
-            list: Vec::new(),
-            actions: VecDeque::new(),
-            last_started_at: Time(0),
-            last_connection: ConnectionId(id_base),
-        }
+        OpenAttempts { list: Vec::new(), actions: VecDeque::new(), last_connection: ConnectionId(id_base) }
     }
 
-    pub(super) fn open(&mut self, address: String, now: Time) {
-        let is_address_full = self.count_to(&address) >= ATTEMPTS_PER_ADDRESS_MAX;
-        if is_address_full || self.list.len() >= ATTEMPTS_MAX {
-            let is_surplus =
-                |it: &&Attempt| if is_address_full { it.address == address } else { !it.is_idle() };
-            let newest = self.list.iter().rfind(is_surplus).map(|it| it.connection);
-            self.close_if(|it| Some(it.connection) == newest);
-        }
+    /// Whether one more attempt, on `address` or elsewhere, is sure to replace none.
+    pub(super) fn has_room(&self, address: &str) -> bool {
+        self.list.len() < ATTEMPTS_MAX && self.count_to(address) < ATTEMPTS_PER_ADDRESS_MAX
+    }
+
+    pub(super) fn open(&mut self, address: String, home: Option<&str>, now: Time) {
+        let mut others = self.list.iter().filter(|it| Some(&*it.address) != home);
+        let replaced = if self.count_to(&address) >= ATTEMPTS_PER_ADDRESS_MAX {
+            self.list.iter().rfind(|it| it.address == address)
+        } else {
+            others.nth(ATTEMPTS_MAX - 1).filter(|_| Some(&*address) != home)
+        };
+        let replaced = replaced.map(|it| it.connection);
+        self.close_if(|it| Some(it.connection) == replaced);
         self.last_connection.0 += 1;
-        self.last_started_at = now;
         let connection = self.last_connection;
         self.actions.push_back(Action::Connect { connection, endpoint: address.clone() });
-        self.list.push(Attempt {
-            connection,
-            address,
-            started_at: now,
-            stage: Stage::Connecting,
-            is_follower: false,
-            token: None,
-            assembler: Assembler::default(),
-        });
+        self.list.push(Attempt::new(connection, address, now));
     }
 
     pub(super) fn close_if(&mut self, is_unwanted: impl Fn(&Attempt) -> bool) {
@@ -97,7 +126,7 @@ impl OpenAttempts {
         }
     }
 
-    /// Drops the Hellos that are still queued for a connection that has closed.
+    /// Drops the frames that are still queued for a connection that has closed.
     pub(super) fn cancel_sends(&mut self, closed: ConnectionId) {
         self.actions
             .retain(|action| !matches!(action, Action::Send { connection, .. } if *connection == closed));
@@ -115,9 +144,5 @@ impl OpenAttempts {
 
     pub(super) fn count_to(&self, address: &str) -> usize {
         self.list.iter().filter(|it| it.address == address).count()
-    }
-
-    pub(super) fn addresses(&self) -> Vec<&str> {
-        self.list.iter().map(|it| it.address.as_str()).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Ranks the addresses that a link can dial.
 //!
-//! The presumed leader comes first. The rest take turns in *rounds*: the cell's members, and then other nodes, until one
-//! of those answers or stays silent. A dead group among the other nodes therefore delays a round only once.
+//! The link's home is dialed separately. The rest take turns in *rounds*: the cell's members, and then other nodes, until
+//! one of those answers or stays silent. A dead group among the other nodes therefore delays a round only once.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,12 @@ pub(super) struct Candidates {
     book: AddressBook,
     /// The initial endpoints, which are never forgotten.
     configured: Vec<String>,
-    /// Selects the first member. It is random, to spread the clients of a failed leader.
+    /// Selects the first member. It is random, to spread the clients of a failed member.
     rotation: usize,
-    /// The presumed leader, until an attempt on it fails.
-    pub(super) preferred: Option<String>,
+    /// The address that served the link last, or is the most likely to.
+    pub(super) home: Option<String>,
+    /// The next selection: the leader's address, from a member that may not forward the link.
+    pub(super) hint: Option<String>,
     /// The latest turn of each address since the link last made progress.
     turns: BTreeMap<String, u64>,
     last_turn: u64,
@@ -39,6 +41,8 @@ struct Rank {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
+    /// A configured endpoint that no node advertises, if the home is one too. Only those may be reachable.
+    Alias,
     /// Another node, while several members are silent. The cell may have moved, and that node would know.
     Directory,
     /// Any address counts as a member until the members are known.
@@ -59,24 +63,40 @@ impl Candidates {
             book,
             configured,
             rotation,
-            preferred: None,
+            home: None,
+            hint: None,
             turns: BTreeMap::new(),
             last_turn: 0,
             round_start: 0,
         }
     }
 
-    /// Returns the best address, and records its turn. Skips the addresses that are `busy` with an attempt, and those
-    /// of the `connected` member.
-    pub(super) fn select(&mut self, busy: &[&str], connected: &[&str]) -> Option<String> {
-        let is_free = |address: &str| !busy.contains(&address) && !connected.contains(&address);
-        let address = match self.preferred.clone() {
-            Some(address) if is_free(&address) => address,
+    /// Makes the node that answered last the home, unless it belongs to another group. Returns whether to start there,
+    /// which the link does unless that member has just been of no use.
+    pub(super) fn choose_home(&mut self) -> bool {
+        let first = self.book.addresses().into_iter().next();
+        self.home = first.filter(|it| !self.is_other_node(it) || !self.book.is_advertised(it));
+        self.home.as_ref().is_some_and(|home| !self.turns.contains_key(home) || self.may_home_be_balancer())
+    }
+
+    pub(super) fn is_home(&self, address: &str) -> bool {
+        self.home.as_deref() == Some(address)
+    }
+
+    /// Whether another connection to the home may reach another node.
+    pub(super) fn may_home_be_balancer(&self) -> bool {
+        self.home.as_ref().is_some_and(|home| !self.book.is_advertised(home))
+    }
+
+    /// Returns the best address, and records its turn. Skips the home, and those that are `busy` with a connection.
+    pub(super) fn select(&mut self, busy: &[&str]) -> Option<String> {
+        let address = match self.hint.take() {
+            Some(address) if !busy.contains(&&*address) => address,
             _ => {
-                if self.best(busy, connected)?.0.has_had_turn {
+                if self.best(busy)?.0.has_had_turn {
                     self.round_start = self.last_turn;
                 }
-                self.best(busy, connected)?.1
+                self.best(busy)?.1
             }
         };
         self.record_turn(&address);
@@ -84,9 +104,9 @@ impl Candidates {
     }
 
     /// Whether the next selection repeats earlier work: a member that has failed before, or a new round.
-    pub(super) fn needs_backoff(&self, busy: &[&str], connected: &[&str]) -> bool {
-        self.best(busy, connected).is_none_or(|(rank, _)| match rank.class {
-            Class::Member => rank.last_turn > 0,
+    pub(super) fn needs_backoff(&self, busy: &[&str]) -> bool {
+        self.best(busy).is_none_or(|(rank, _)| match rank.class {
+            Class::Alias | Class::Member => rank.last_turn > 0,
             Class::Directory | Class::Other => rank.has_had_turn || self.round_start == self.last_turn,
         })
     }
@@ -103,12 +123,11 @@ impl Candidates {
         self.end_round_at(address);
     }
 
-    /// Records that `address` cannot serve the link. Returns whether it was the preferred one.
-    pub(super) fn on_failure(&mut self, address: &str) -> bool {
+    /// Records that `address` has had a turn.
+    pub(super) fn on_tried(&mut self, address: &str) {
         if !self.turns.contains_key(address) {
             self.record_turn(address);
         }
-        self.preferred.take_if(|preferred| preferred == address).is_some()
     }
 
     /// Forgets all turns, because a member has served a request.
@@ -144,7 +163,7 @@ impl Candidates {
         all
     }
 
-    fn best(&self, busy: &[&str], connected: &[&str]) -> Option<(Rank, String)> {
+    fn best(&self, busy: &[&str]) -> Option<(Rank, String)> {
         let members = self.members();
         let busy_members = members.iter().filter(|member| busy.contains(&member.as_str()));
         // Members and other nodes then alternate.
@@ -153,6 +172,11 @@ impl Candidates {
             let last_turn = self.turns.get(address).copied().unwrap_or(0);
             let class = if members.is_empty() || members.contains(address) {
                 Class::Member
+            } else if self.may_home_be_balancer()
+                && self.configured.contains(address)
+                && !self.book.is_advertised(address)
+            {
+                Class::Alias
             } else if may_have_moved {
                 Class::Directory
             } else {
@@ -160,7 +184,7 @@ impl Candidates {
             };
             Rank { has_had_turn: last_turn > self.round_start, class, last_turn }
         };
-        let is_free = |address: &String| !busy.contains(&&**address) && !connected.contains(&&**address);
+        let is_free = |address: &String| !busy.contains(&&**address) && !self.is_home(address);
         self.all().into_iter().filter(is_free).map(|it| (rank(&it), it)).min_by_key(|(rank, _)| *rank)
     }
 
@@ -202,22 +226,22 @@ mod tests {
     fn order(it: &mut Candidates, count: usize, busy: &[&str], visit: fn(&mut Candidates, &str)) -> String {
         let mut order = String::new();
         for _ in 0..count {
-            order += if it.needs_backoff(busy, &[]) { "." } else { "" };
-            let address = it.select(busy, &[]).unwrap();
+            order += if it.needs_backoff(busy) { "." } else { "" };
+            let address = it.select(busy).unwrap();
             visit(it, &address);
-            it.on_failure(&address);
+            it.on_tried(&address);
             order += &address;
         }
         order
     }
 
     #[test]
-    fn leader_precedes_members_which_precede_other_nodes() {
+    fn hint_precedes_members_which_precede_other_nodes() {
         let mut candidates = candidates("x y", "a b c");
-        candidates.preferred = Some("b".to_owned());
+        candidates.hint = Some("b".to_owned());
         assert_eq!(order(&mut candidates, 10, &[], |_, _| {}), "bacxy.b.a.cxy");
         candidates.reset();
-        candidates.on_failure("a");
+        candidates.on_tried("a");
         assert_eq!(order(&mut candidates, 2, &[], |_, _| {}), "bc");
     }
 
@@ -237,9 +261,9 @@ mod tests {
     #[test]
     fn addresses_in_use_are_skipped() {
         let mut candidates = candidates("a", "a b");
-        candidates.preferred = Some("a".to_owned());
-        assert_eq!(candidates.select(&[], &["a"]).as_deref(), Some("b"));
-        assert_eq!(candidates.select(&["a"], &["b"]), None);
+        candidates.home = Some("a".to_owned());
+        assert_eq!(candidates.select(&[]).as_deref(), Some("b"));
+        assert_eq!(candidates.select(&["b"]), None);
     }
 
     /// Two removed members each advertise a different list that contains the other.

@@ -3,8 +3,8 @@
 use lockstep_wire::frame::{self, Header};
 use lockstep_wire::hello::{self, Hello, HelloReply, Role};
 use lockstep_wire::policy::BearerToken;
-use lockstep_wire::request::kind;
-use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Status, Term};
+use lockstep_wire::request::{Request, kind};
+use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NamespaceHash, Status};
 
 use super::known_cell::KnownCell;
 use crate::core::config::ClientConfig;
@@ -20,10 +20,9 @@ pub(super) struct Handshake {
     pub(super) cluster: ClusterId,
     /// The cluster's cell count, or 0.
     pub(super) cells: u16,
-    /// The term of the newest leader that the link has learned of, or 0.
-    pub(super) term: Term,
-    /// The history that `term` belongs to. Terms are not comparable across a restore.
-    bootstrap_id: BootstrapId,
+    /// Lets the node choose `cell`.
+    namespace: Option<NamespaceHash>,
+    last_stream: Correlation,
     pub(super) known: KnownCell,
     role: Role,
     token: Option<TokenSource>,
@@ -44,8 +43,8 @@ impl Handshake {
             cell: config.cell,
             cluster: config.cluster,
             cells: 0,
-            term: Term(0),
-            bootstrap_id: BootstrapId::default(),
+            namespace: config.namespace,
+            last_stream: Correlation(0),
             known: known.clone(),
             role: if config.is_proxy { Role::Proxy } else { Role::Client },
             token: config.token.clone(),
@@ -58,20 +57,45 @@ impl Handshake {
     }
 
     /// Encodes a Hello. Only the first one on a connection needs a token.
-    pub(super) fn encode(&self, token: Option<&BearerToken>, awaits_leader: bool) -> Vec<u8> {
+    pub(super) fn encode(&self, token: Option<&BearerToken>) -> Vec<u8> {
         let head = Header { kind: kind::HELLO, cell: self.cell, correlation: HELLO_CORRELATION };
         let hello = Hello {
             protocol_min: hello::PROTOCOL.0,
             protocol_max: hello::PROTOCOL.1,
             cluster: self.cluster,
             role: self.role,
-            awaits_leader: awaits_leader.then_some(self.term),
+            namespace: self.namespace,
             peer_address: "",
             credentials: token.map_or("", BearerToken::expose).as_bytes(),
         };
         let mut bytes = Vec::new();
         frame::encode(&mut bytes, head, |out| hello.put(out));
         bytes
+    }
+
+    /// Appends an `OpenStream` for a new stream, and returns its number.
+    pub(super) fn open_stream(&mut self, out: &mut Vec<u8>) -> Correlation {
+        self.last_stream.0 += 1;
+        Request::OpenStream.encode(self.cell, self.last_stream, out);
+        self.last_stream
+    }
+
+    /// Adopts the cell of a Hello reply, if the Hello left the choice to the node.
+    pub(super) fn on_cell_named(&mut self, cell: CellId) {
+        if self.namespace.is_some() {
+            self.cell = cell;
+        }
+    }
+
+    /// Adopts a lineage if it is the first or newer. Fails if its tokens may be lower.
+    pub(super) fn verify_lineage(&self, lineage: Lineage) -> Result<(), String> {
+        self.known.advance_lineage(lineage).map_err(|known| {
+            format!(
+                "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
+                 with an epoch above {}",
+                known.epoch
+            )
+        })
     }
 
     /// Checks the node's cluster and lineage, and adopts them if they are the first or newer.
@@ -86,17 +110,7 @@ impl Handshake {
                 self.cluster
             )));
         }
-        if let Err(known) = self.known.advance_lineage(lineage) {
-            return Err(Stranger::Foreign(format!(
-                "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
-                 with an epoch above {}",
-                known.epoch
-            )));
-        }
-        if lineage.is_bootstrapped() && lineage.bootstrap_id != self.bootstrap_id {
-            self.bootstrap_id = lineage.bootstrap_id;
-            self.term = Term(0);
-        }
+        self.verify_lineage(lineage).map_err(Stranger::Foreign)?;
         if matches!(status, Status::Ok | Status::NotHosted) {
             self.cluster = cluster;
             self.cells = reply.cells;

@@ -9,8 +9,6 @@ const ERROR_BYTES_MAX: usize = 600;
 
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// The most recent leader hint.
-    pub(super) leader: String,
     /// Each address's latest failure since the last progress, newest first.
     errors: Vec<(String, String)>,
     /// Addresses at which the expected cluster has ever responded.
@@ -29,9 +27,12 @@ impl History {
         self.errors.clear();
     }
 
-    /// Lists the errors, and the states of the `open` connections that have none. The leader comes first, since the
-    /// other members only redirect to it.
-    pub(super) fn describe<'a>(&'a self, open: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    /// Lists the errors, and the states of the `open` connections that have none. The link's `home` comes first.
+    pub(super) fn describe<'a>(
+        &'a self,
+        home: Option<&str>,
+        open: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> String {
         let mut errors: Vec<_> =
             self.errors.iter().map(|(address, reason)| (&**address, &**reason)).collect();
         for (address, state) in open {
@@ -42,7 +43,7 @@ impl History {
         if errors.is_empty() {
             return "no connection attempted yet".to_owned();
         }
-        errors.sort_by_key(|(address, _)| *address != self.leader);
+        errors.sort_by_key(|(address, _)| Some(*address) != home);
         let lines: Vec<_> = errors.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
         let mut text = lines.join("; ");
         truncate_utf8(&mut text, ERROR_BYTES_MAX);
@@ -61,6 +62,11 @@ impl History {
     /// a lineage with lower tokens.
     pub(super) fn on_miss(&mut self, address: &str, foreign: Option<(ClusterId, NodeId)>) {
         self.missed.insert(address.to_owned(), foreign);
+    }
+
+    /// Records a miss at the connected member's address, unless a new connection has found a foreign node there.
+    pub(super) fn on_silent_member(&mut self, address: &str) {
+        self.missed.entry(address.to_owned()).or_default();
     }
 
     /// Returns the cluster that has replaced the expected one, and starts over.
@@ -97,14 +103,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_starts_with_the_failure_of_the_leader() {
-        let mut history = History { leader: "b:1".to_owned(), ..History::default() };
+    fn error_starts_with_the_failure_of_the_home() {
+        let mut history = History::default();
         history.record_error("b:1", "unknown host");
-        history.record_error("a:1", "not the leader");
+        history.record_error("a:1", "refused");
         let open = || [("a:1", "no reply")].into_iter();
-        assert_eq!(history.describe(open()), "b:1: unknown host; a:1: not the leader");
+        assert_eq!(history.describe(Some("b:1"), open()), "b:1: unknown host; a:1: refused");
         history.clear_errors();
-        assert_eq!(history.describe(open()), "a:1: no reply");
+        assert_eq!(history.describe(Some("b:1"), open()), "a:1: no reply");
     }
 
     /// The first letter of an address is its state: own, foreign or down.

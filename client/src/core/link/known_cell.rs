@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lockstep_wire::{Lineage, NodeId, Term};
+use lockstep_wire::{Lineage, NodeId};
+
+use crate::core::time::Time;
 
 /// Shared by all links to one cell. A link may first connect after the cell has been reformatted, and a link that
 /// expects no reply cannot notice that its member has gone silent.
@@ -13,18 +15,8 @@ pub struct KnownCell(Arc<Mutex<Knowledge>>);
 struct Knowledge {
     /// The newest lineage that any link has seen.
     lineage: Lineage,
-    /// The latest one within that lineage.
-    succession: Option<Succession>,
-}
-
-/// A member that stopped responding while the cell elected another leader.
-#[derive(Clone, Debug)]
-pub(super) struct Succession {
-    pub(super) silent: NodeId,
-    /// The new leader's term.
-    pub(super) term: Term,
-    /// The new leader's client address.
-    pub(super) leader_address: String,
+    /// The member that a link last left for its silence, and when.
+    silent: Option<(NodeId, Time)>,
 }
 
 impl KnownCell {
@@ -38,23 +30,16 @@ impl KnownCell {
         if !found.continues(known.lineage) {
             return Err(known.lineage);
         }
-        if found.bootstrap_id != known.lineage.bootstrap_id {
-            // Terms are not comparable across a restore.
-            known.succession = None;
-        }
         known.lineage = Lineage { epoch: found.epoch.max(known.lineage.epoch), ..found };
         Ok(())
     }
 
-    pub(super) fn record_succession(&self, succession: Succession) {
-        self.lock().succession = Some(succession);
+    pub(super) fn record_silence(&self, member: NodeId, now: Time) {
+        self.lock().silent = Some((member, now));
     }
 
-    /// Returns the new leader's address if `member` went silent after it reported `term`.
-    pub(super) fn successor_of(&self, member: NodeId, term: Term) -> Option<String> {
-        let known = self.lock();
-        let succession = known.succession.as_ref()?;
-        (succession.silent == member && succession.term > term).then(|| succession.leader_address.clone())
+    pub(super) fn went_silent_after(&self, member: NodeId, time: Time) -> bool {
+        self.lock().silent.is_some_and(|(silent, at)| silent == member && at > time)
     }
 
     fn lock(&self) -> MutexGuard<'_, Knowledge> {

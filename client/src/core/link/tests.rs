@@ -1,12 +1,12 @@
-//! A link whose members are slow or silent, with scripted Hello replies. Node `n` has the address `n:1`.
+//! A link whose members are slow or silent, with scripted replies. Node `n` has the address `n:1`.
 
 mod groups;
 
 use std::collections::BTreeMap;
 
 use lockstep_wire::frame::{self, Header};
-use lockstep_wire::hello::{Endpoint, Hello, Timing};
-use lockstep_wire::reply::Reply;
+use lockstep_wire::hello::{Endpoint, Timing};
+use lockstep_wire::reply::{LeaderView, Rejection, Reply};
 use lockstep_wire::request::Request;
 use lockstep_wire::{
     BootstrapId, CellId, Correlation, Epoch, Incarnation, Lineage, NodeId, Rows, Status, Term,
@@ -42,11 +42,6 @@ fn reply(node: u16, leader: u16, term: u64) -> HelloReply<'static> {
     }
 }
 
-/// A follower's reply once another node leads.
-fn successor() -> HelloReply<'static> {
-    HelloReply { leader: NodeId(4), leader_address: "4:1", ..reply(2, 0, 6) }
-}
-
 struct Script {
     link: Link<()>,
     now: Time,
@@ -54,23 +49,30 @@ struct Script {
     open: BTreeMap<ConnectionId, String>,
     /// The connections that the link has opened.
     dials: usize,
-    /// Connections that await their Hello reply, and that the test has not seen yet.
+    /// Connections that have sent a Hello or an `OpenStream`, and that the test has not seen yet.
     asked: VecDeque<ConnectionId>,
-    /// The term that the latest Hello doubted.
-    doubted: Option<Term>,
+    /// Those frames, until they are answered.
+    questions: Vec<(ConnectionId, Header)>,
 }
 
 impl Script {
     fn new(config: ClientConfig, known: &KnownCell, target: Target) -> Script {
         let link = Link::new(&ClientConfig { first_endpoint: Some(0), ..config }, known, target, 0);
-        Script { link, now: Time(0), open: BTreeMap::new(), dials: 0, asked: VecDeque::new(), doubted: None }
+        Script {
+            link,
+            now: Time(0),
+            open: BTreeMap::new(),
+            dials: 0,
+            asked: VecDeque::new(),
+            questions: Vec::new(),
+        }
     }
 
     /// A link that has begun to connect to node 1.
     fn connecting(known: &KnownCell, target: Target) -> (Script, ConnectionId) {
         let config = ClientConfig::new(CellId(0), MEMBERS.map(str::to_owned).into(), "", 7);
         let mut script = Script::new(config, known, target);
-        let (connection, _) = script.next_hello(0).unwrap();
+        let (connection, _) = script.next_question(0).unwrap();
         (script, connection)
     }
 
@@ -108,11 +110,61 @@ impl Script {
     }
 
     fn answer(&mut self, connection: ConnectionId, reply: &HelloReply<'_>) {
-        let head =
-            Header { kind: kind::HELLO | kind::REPLY, cell: CellId(0), correlation: HELLO_CORRELATION };
+        self.answer_hello(connection, reply);
+        let HelloReply { leader: node, term, lineage, leader_address: address, .. } = *reply;
+        if node == NodeId(0) {
+            self.answer_stream(connection, &Reply::Rejected(Rejection::new(Status::NoQuorum, "")));
+        } else {
+            self.answer_stream(connection, &Reply::StreamOpened(LeaderView { node, term, lineage, address }));
+        }
+    }
+
+    fn take_question(&mut self, connection: ConnectionId, kind: u16) -> Option<Header> {
+        self.questions
+            .extract_if(.., |(on, head)| *on == connection && head.kind == kind)
+            .last()
+            .map(|(_, head)| head)
+    }
+
+    fn answer_hello(&mut self, connection: ConnectionId, reply: &HelloReply<'_>) {
+        let Some(head) = self.take_question(connection, kind::HELLO) else { return };
         let mut bytes = Vec::new();
-        frame::encode(&mut bytes, head, |out| reply.put(out));
+        frame::encode(&mut bytes, Header { kind: kind::HELLO | kind::REPLY, ..head }, |out| reply.put(out));
         self.receive(connection, &bytes);
+    }
+
+    fn answer_stream(&mut self, connection: ConnectionId, reply: &Reply<'_>) {
+        let Some(head) = self.take_question(connection, kind::OPEN_STREAM) else { return };
+        let mut bytes = Vec::new();
+        reply.encode(head.kind, head.cell, head.correlation, &mut bytes);
+        self.receive(connection, &bytes);
+    }
+
+    fn notify(&mut self, event: &ServerEvent<'_>) {
+        let mut bytes = Vec::new();
+        event.encode(CellId(0), &mut bytes);
+        self.receive(self.current(), &bytes);
+    }
+
+    fn reset(&mut self) {
+        let stream = self.link.dialer.member.as_ref().unwrap().stream.as_ref().unwrap().number;
+        self.notify(&ServerEvent::Reset { stream });
+    }
+
+    /// Like [`Script::next_question`], but ignores the pings.
+    fn next_attempt(&mut self, ms: u64) -> Option<(ConnectionId, String)> {
+        let (until, current) = (self.now.plus_ms(ms), self.current());
+        std::iter::from_fn(|| self.next_question(until.ms_since(self.now))).find(|(id, _)| *id != current)
+    }
+
+    /// A link whose only endpoint leads to node 2, while node 1 leads.
+    fn through(endpoint: &str, prefer_leader: bool) -> Script {
+        let config =
+            ClientConfig { prefer_leader, ..ClientConfig::new(CellId(0), vec![endpoint.to_owned()], "", 7) };
+        let mut script = Script::new(config, &KnownCell::default(), Target::Leader);
+        let (connection, _) = script.next_question(0).unwrap();
+        script.answer(connection, &reply(2, 1, 5));
+        script
     }
 
     fn lose_connection(&mut self) {
@@ -129,16 +181,18 @@ impl Script {
                 Action::Connect { connection, endpoint } => {
                     self.dials += 1;
                     self.open.insert(connection, endpoint);
-                    assert!(self.open.len() <= 3 + usize::from(self.link.is_ready()), "{:?}", self.open);
-                    self.link.on_connected(connection, self.now);
+                    assert!(self.open.len() <= 5 + usize::from(self.link.is_ready()), "{:?}", self.open);
+                    self.link.on_connected(connection);
                 }
                 Action::Send { connection, bytes } => {
-                    let mut assembler = Assembler::default();
-                    let frame = assembler.next(&mut &bytes[..], bytes.len()).unwrap().unwrap();
-                    if frame.header.kind == kind::HELLO {
-                        self.doubted = Hello::decode(frame.body).unwrap().awaits_leader;
-                        self.asked.push_back(connection);
+                    let (mut assembler, mut rest, before) =
+                        (Assembler::default(), &bytes[..], self.questions.len());
+                    while let Some(frame) = assembler.next(&mut rest, bytes.len()).unwrap() {
+                        if matches!(frame.header.kind, kind::HELLO | kind::OPEN_STREAM) {
+                            self.questions.push((connection, frame.header));
+                        }
                     }
+                    self.asked.extend((self.questions.len() > before).then_some(connection));
                 }
                 Action::Disconnect { connection } => {
                     self.open.remove(&connection);
@@ -148,8 +202,8 @@ impl Script {
         }
     }
 
-    /// Runs the link until it sends a Hello, for at most `ms`.
-    fn next_hello(&mut self, ms: u64) -> Option<(ConnectionId, String)> {
+    /// Runs the link until it sends a Hello or an `OpenStream`, for at most `ms`.
+    fn next_question(&mut self, ms: u64) -> Option<(ConnectionId, String)> {
         let until = self.now.plus_ms(ms);
         for _ in 0..100 {
             self.flush();
@@ -166,10 +220,10 @@ impl Script {
         panic!("the deadline does not advance");
     }
 
-    /// Runs for `ms`. Node 1 still leads, and `is_answered` selects the Hellos that get a reply.
+    /// Runs for `ms`. Node 1 still leads, and `is_answered` selects the connections that get a reply.
     fn run(&mut self, ms: u64, is_answered: impl Fn(ConnectionId, &str) -> bool) {
         let until = self.now.plus_ms(ms);
-        while let Some((connection, address)) = self.next_hello(until.ms_since(self.now)) {
+        while let Some((connection, address)) = self.next_question(until.ms_since(self.now)) {
             if is_answered(connection, &address) {
                 self.answer(connection, &reply(address[..1].parse().unwrap(), 1, 5));
             }
@@ -178,116 +232,198 @@ impl Script {
 }
 
 #[test]
-fn silent_leader_is_left_for_a_later_term_at_once() {
-    let mut script = Script::awaiting_reply();
-    assert_eq!(script.next_hello(159), None);
-    let (probe, address) = script.next_hello(41).expect("a probe before the election");
-    assert!(address != "1:1" && script.link.is_ready());
-    assert_eq!(script.doubted, Some(Term(5)));
-    script.answer(probe, &successor());
-    assert_eq!(script.next_hello(0).unwrap().1, "4:1");
-}
-
-#[test]
-fn probe_that_reaches_the_new_leader_becomes_the_connection() {
-    let mut script = Script::awaiting_reply();
-    let (probe, _) = script.next_hello(200).unwrap();
-    script.answer(probe, &reply(2, 2, 6));
-    assert_eq!((script.current(), script.dials, script.open.len()), (probe, 2, 1));
+fn leader_change_needs_no_handshake() {
+    let mut script = Script::through("2:1", false);
+    let connection = script.current();
+    script.send();
+    // The leader is frozen, so only the member answers the pings.
+    while let Some((asked, _)) = script.next_question(200) {
+        script.answer_hello(asked, &reply(2, 0, 5));
+    }
+    script.reset();
+    assert_eq!(script.next_question(0).unwrap().0, connection);
+    script.answer_stream(connection, &Reply::Rejected(Rejection::new(Status::NotLeader, "")));
+    assert_eq!(script.next_question(10).unwrap().0, connection);
+    script.answer(connection, &reply(2, 3, 6));
+    assert_eq!((script.dials, script.link.leader_endpoint()), (1, Some("3:1")));
     let events: Vec<_> = std::iter::from_fn(|| script.link.poll_event()).collect();
     assert_eq!(format!("{events:?}"), "[Ready, Lost([()]), Ready]");
 }
 
 #[test]
+fn member_that_ignores_its_ping_is_left_once_another_stream_opens() {
+    let mut script = Script::awaiting_reply();
+    let silent = script.current();
+    assert_eq!(script.next_question(79), None);
+    assert_eq!(script.next_question(1).unwrap().0, silent);
+    assert_eq!(script.next_question(79), None);
+    let (other, address) = script.next_question(41).expect("an attempt before the election");
+    script.answer_hello(other, &reply(2, 1, 5));
+    assert!(address != "1:1" && script.current() == silent);
+    script.answer(other, &reply(2, 1, 5));
+    assert_eq!((script.current(), script.open.len()), (other, 1));
+}
+
+#[test]
+fn member_that_cannot_reach_the_leader_is_left_after_the_silence_timeout() {
+    let mut script = Script::through("2:1", false);
+    script.send();
+    while script.dials == 1 {
+        let (asked, _) = script.next_question(2_500).unwrap();
+        script.answer_hello(asked, &reply(2, 1, 5));
+    }
+    assert_eq!(script.now, Time(0).plus_ms(2_500));
+}
+
+#[test]
+fn cut_off_member_or_leader_causes_another_attempt_but_keeps_its_connection() {
+    for is_reset in [false, true] {
+        let mut script = Script::awaiting_reply();
+        if is_reset {
+            script.reset();
+        }
+        let (first, _) = script.next_question(80).unwrap();
+        script.answer(first, &reply(1, 0, 5));
+        assert_ne!(script.next_question(40).unwrap().0, first);
+        script.run(200, |connection, _| connection == first);
+        assert_eq!((script.current(), script.open.len()), (first, 1));
+    }
+}
+
+#[test]
 fn no_other_answer_costs_the_connection() {
-    let later = successor();
-    for answer in [
-        reply(2, 1, 5),
-        reply(2, 3, 4),
-        reply(2, 2, 4),
-        reply(2, 0, 6),
-        reply(2, 1, 6),
-        HelloReply { status: Status::Denied, ..later },
-        HelloReply { cluster: ClusterId([2; 16]), ..later },
-        HelloReply { lineage: Lineage { epoch: Epoch(1), bootstrap_id: BootstrapId([2; 16]) }, ..later },
+    let later = reply(2, 2, 6);
+    let other_lineage =
+        HelloReply { lineage: Lineage { epoch: Epoch(1), bootstrap_id: BootstrapId([2; 16]) }, ..later };
+    for (member, leader) in [
+        (later, reply(2, 0, 6)),
+        (HelloReply { status: Status::Denied, ..later }, later),
+        (HelloReply { cluster: ClusterId([2; 16]), ..later }, later),
+        (other_lineage, later),
+        (HelloReply { lineage: Lineage::default(), ..later }, other_lineage),
     ] {
         let mut script = Script::awaiting_reply();
         let connection = script.current();
-        let (probe, _) = script.next_hello(200).unwrap();
-        script.answer(probe, &answer);
-        assert_eq!(script.current(), connection, "{answer:?}");
+        let (other, _) = script.next_attempt(200).unwrap();
+        script.answer_hello(other, &member);
+        script.answer(other, &leader);
+        assert_eq!(script.current(), connection, "{member:?} {leader:?}");
     }
 }
 
 #[test]
 fn only_a_missing_first_reply_is_silence() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-    assert_eq!(script.next_hello(60_000), None);
+    assert_eq!(script.next_question(60_000), None);
     let requests: Vec<_> = (0..10).map(|_| script.send()).collect();
     for correlation in requests {
-        assert_eq!(script.next_hello(150), None);
+        assert_eq!(script.next_question(75), None);
         script.reply_to(correlation);
     }
-    assert_eq!(script.next_hello(60_000), None, "the requests are still in flight, like queued acquires");
+    assert_eq!(script.next_question(60_000), None, "the requests are still in flight, like queued acquires");
 }
 
 #[test]
-fn leader_that_is_always_slow_causes_few_probes() {
+fn member_that_is_always_slow_causes_few_attempts() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-    let mut probes = 0;
     while script.now < Time(0).plus_ms(60_000) {
         let correlation = script.send();
-        probes += usize::from(script.next_hello(300).is_some());
+        script.next_attempt(300);
         script.reply_to(correlation);
     }
-    assert!((10..=27).contains(&probes), "{probes} probes");
-    script.next_hello(11_000);
+    assert!((10..=28).contains(&script.dials), "{} dials", script.dials);
+    script.next_question(11_000);
     script.send();
-    let (probe, _) = script.next_hello(200).unwrap();
-    script.answer(probe, &reply(2, 1, 5));
-    assert!(script.next_hello(500).is_some(), "the pause is short again");
+    assert!(script.next_attempt(200).is_some(), "the pause has passed");
 }
 
 #[test]
-fn election_is_awaited_on_one_connection() {
-    let mut script = Script::awaiting_reply();
-    let (probe, _) = script.next_hello(200).unwrap();
-    for _ in 0..5 {
-        assert_eq!(script.next_hello(100), None);
-        script.answer(probe, &reply(2, 0, 6));
-        assert_eq!(script.next_hello(80).unwrap().0, probe);
+fn stopping_member_serves_until_another_does() {
+    let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+    let stopping = script.current();
+    script.notify(&ServerEvent::ShuttingDown);
+    let (other, _) = script.next_question(0).unwrap();
+    // Neither a new stream nor a reply ends the move.
+    script.reset();
+    script.run(15_000, |connection, _| connection == stopping);
+    let correlation = script.send();
+    script.reply_to(correlation);
+    assert_eq!(script.current(), stopping);
+    script.answer(other, &reply(2, 2, 6));
+    assert_eq!((script.current(), script.open.len()), (other, 1));
+}
+
+#[test]
+fn preferred_leader_is_used_only_if_it_is_reachable() {
+    for (prefer_leader, is_reachable, expected) in
+        [(false, true, "2:1"), (true, false, "2:1"), (true, true, "1:1")]
+    {
+        let mut script = Script::through("2:1", prefer_leader);
+        script.run(70_000, |_, _| is_reachable);
+        assert_eq!(script.link.endpoint(), Some(expected));
+        assert!(script.dials <= 8, "{} dials", script.dials);
     }
-    // Without the delay, the member expects no leader.
-    script.answer(probe, &reply(2, 0, 6));
-    assert_ne!(script.next_hello(0).unwrap().0, probe);
+}
+
+#[test]
+fn unreachable_members_do_not_delay_the_only_reachable_address() {
+    for endpoint in ["balancer:1", "2:1"] {
+        let mut script = Script::through(endpoint, false);
+        script.lose_connection();
+        while !script.link.is_ready() {
+            let (connection, address) = script.next_question(1_000).unwrap();
+            if address == endpoint && script.now < Time(0).plus_ms(4_000) {
+                script.link.on_disconnected(connection, "refused", script.now);
+            } else if address == endpoint {
+                script.answer(connection, &reply(2, 1, 5));
+            }
+        }
+        assert!(script.now <= Time(0).plus_ms(5_000), "{endpoint}: {:?}", script.now);
+    }
+}
+
+#[test]
+fn balancer_is_dialed_again_while_it_leads_to_a_frozen_node() {
+    let mut script = Script::through("balancer:1", false);
+    script.send();
+    let attempts = std::iter::from_fn(|| script.next_attempt(2_000));
+    let (third, _) = attempts.filter(|(_, address)| address == "balancer:1").nth(2).unwrap();
+    script.answer(third, &reply(3, 1, 5));
+    assert!(script.current() == third && script.now <= Time(0).plus_ms(2_200), "{:?}", script.now);
+}
+
+#[test]
+fn member_that_may_not_forward_names_the_leader() {
+    let (mut script, first) = Script::connecting(&KnownCell::default(), Target::Leader);
+    script.answer_hello(first, &reply(1, 3, 5));
+    let rejection = Rejection { leader_address: "3:1", ..Rejection::new(Status::Denied, "") };
+    script.answer_stream(first, &Reply::Rejected(rejection));
+    assert_eq!(script.next_question(0).unwrap().1, "3:1");
 }
 
 #[test]
 fn first_connection_waits_a_second_for_a_silent_endpoint() {
     let (mut script, first) = Script::connecting(&KnownCell::default(), Target::Leader);
-    assert_eq!(script.next_hello(999), None);
-    let (second, _) = script.next_hello(1).unwrap();
-    script.answer(second, &successor());
-    assert_eq!(script.next_hello(0).unwrap().1, "4:1");
-    assert!(!script.open.contains_key(&first));
+    assert_eq!(script.next_question(999), None);
+    let (second, _) = script.next_question(1).unwrap();
+    script.answer(second, &reply(2, 3, 6));
+    assert!(script.current() == second && !script.open.contains_key(&first));
 }
 
 #[test]
-fn reconnect_keeps_its_place_in_the_queue_of_a_slow_leader() {
+fn reconnect_keeps_its_place_in_the_queue_of_a_slow_member() {
     for (wait_ms, dials_max) in [(1_100, 1), (2_400, 1), (4_900, 2), (30_000, 8)] {
-        for are_followers_slow in [false, true] {
-            let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-            script.lose_connection();
-            script.dials = 0;
-            let (first, address) = script.next_hello(0).unwrap();
-            assert_eq!(address, "1:1");
-            script.run(wait_ms, |_, address| address != "1:1" && !are_followers_slow);
-            script.answer(first, &reply(1, 1, 5));
-            assert_eq!((script.current(), script.open.len()), (first, 1));
-            assert!(script.dials <= dials_max, "{} connections in {wait_ms} ms", script.dials);
-            script.send();
-            assert_eq!(script.next_hello(1_000), None, "the attach may be slow too");
-        }
+        let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+        script.lose_connection();
+        script.dials = 0;
+        let (first, address) = script.next_question(0).unwrap();
+        assert_eq!(address, "1:1");
+        script.run(wait_ms, |_, _| false);
+        script.answer(first, &reply(1, 1, 5));
+        assert_eq!((script.current(), script.open.len()), (first, 1));
+        assert!(script.dials <= dials_max, "{} connections in {wait_ms} ms", script.dials);
+        script.send();
+        assert_eq!(script.next_attempt(1_000), None, "the attach may be slow too");
     }
 }
 
@@ -311,20 +447,18 @@ fn attempt_outlasts_the_call_that_needed_it() {
 }
 
 #[test]
-fn dead_path_is_replaced_after_the_silence_timeout() {
+fn dead_path_to_the_only_reachable_member_is_replaced() {
     let mut script = Script::awaiting_reply();
     let dead = script.current();
-    script.run(2_499, |connection, _| connection != dead);
-    assert_eq!(script.current(), dead);
-    script.run(2, |connection, _| connection != dead);
-    assert!(script.current() != dead && script.link.endpoint() == Some("1:1"));
+    script.run(2_700, |connection, address| connection != dead && address == "1:1");
+    assert_ne!(script.current(), dead);
 }
 
 #[test]
 fn connection_that_answers_before_its_replacement_is_kept() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
     let (connection, request) = (script.current(), script.send());
-    script.run(20_000, |_, address| address != "1:1");
+    script.run(20_000, |_, _| false);
     assert!(script.link.is_ready() && !script.link.is_responsive());
     script.reply_to(request);
     assert!(script.link.is_responsive());
@@ -336,27 +470,18 @@ fn slow_request_never_costs_a_connection_that_answers_pings() {
     let mut script = Script::awaiting_reply();
     let connection = script.current();
     script.run(120_000, |_, _| true);
-    assert_eq!(script.current(), connection);
+    assert_eq!((script.current(), script.dials), (connection, 1));
 }
 
 #[test]
-fn ping_reveals_that_an_idle_member_no_longer_leads() {
+fn outage_causes_few_handshakes() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-    script.link.ping(script.now);
-    let (connection, _) = script.next_hello(0).unwrap();
-    script.answer(connection, &reply(1, 3, 6));
-    assert_eq!(script.next_hello(0).unwrap().1, "3:1");
-}
-
-#[test]
-fn members_that_name_each_other_cause_backoff() {
-    let (mut script, mut connection) = Script::connecting(&KnownCell::default(), Target::Leader);
-    for _ in 0..40 {
-        let node = script.open[&connection][..1].parse().unwrap();
-        script.answer(connection, &reply(node, node % 3 + 1, 5));
-        connection = script.next_hello(1_000).unwrap().0;
+    script.reset();
+    while script.now < Time(0).plus_ms(120_000) {
+        let (connection, address) = script.next_question(1_000).unwrap();
+        script.answer(connection, &reply(address[..1].parse().unwrap(), 0, 5));
     }
-    assert!(script.now > Time(0).plus_ms(5_000));
+    assert_eq!(script.dials, MEMBERS.len());
 }
 
 #[test]
@@ -366,10 +491,10 @@ fn idle_links_to_the_silent_member_follow_unless_pinned() {
         [Target::Leader, Target::Leader, Target::AnyMember, Target::Pinned]
             .map(|it| Script::ready(&known, it));
     busy.send();
-    let (probe, _) = busy.next_hello(200).unwrap();
-    busy.answer(probe, &successor());
-    assert_eq!(idle.next_hello(0).unwrap().1, "4:1");
-    assert_ne!(watch.next_hello(0).unwrap().1, "1:1");
+    let (other, _) = busy.next_attempt(200).unwrap();
+    busy.answer(other, &reply(2, 2, 6));
+    assert_ne!(idle.next_question(0).unwrap().1, "1:1");
+    assert_ne!(watch.next_question(0).unwrap().1, "1:1");
     pinned.send();
     pinned.run(60_000, |_, _| true);
     assert_eq!(pinned.dials, 1);

@@ -28,7 +28,6 @@ fn reject(mut attempts: Attempts, status: Status) -> String {
                 now = now.plus_ms(attempts.next_delay_ms(0, now));
                 continue;
             }
-            Decision::FailOver => "other",
             Decision::Reattach => "attach",
             Decision::TimeOut if attempts.may_have_executed(false) => "MAYBE",
             Decision::TimeOut | Decision::NotExecuted => "no",
@@ -42,8 +41,8 @@ fn reject(mut attempts: Attempts, status: Status) -> String {
     "retry".to_owned()
 }
 
-/// Has a column per call, and a row per rejection. `no` and `MAYBE` answer whether the call executed, and `other`
-/// means that it goes to another member. `@n` means that it was first retried for at least `n` seconds.
+/// Has a column per call, and a row per rejection. `no` and `MAYBE` answer whether the call executed.
+/// `@n` means that it was first retried for at least `n` seconds.
 fn table(prepare: fn(&mut Attempts)) -> String {
     let mut text = String::new();
     let mut row = |title: &str, cells: [String; CALLS.len()]| {
@@ -73,16 +72,16 @@ fn rejection_of_a_first_attempt() {
         SESSION_EXPIRED no        no        no        no        no        no        no        no        no        no
         SESSION_UNKNOWN no        no        no        no        no        no        no        no        no        no
         NOT_ATTACHED    attach    attach    attach    attach    no        retry     retry     retry     retry     retry
-        NOT_LEADER      other     other     other     other     no        other     other     other     other     other
+        NOT_LEADER      retry     retry     retry     retry     no        retry     retry     retry     retry     retry
         WRONG_CELL      no        no        no        no        no        no        no        no        no        no
-        NO_QUORUM       other     other     other     other     no        other     other     retry     retry     retry
+        NO_QUORUM       retry     retry     retry     retry     no        retry     retry     retry     retry     retry
         OUTCOME_UNKNOWN retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
         OVERLOADED      retry     retry     retry     retry     no        retry     retry     no@0      no@0      no@0
         LIMIT           no        no        no        no        no        no        no        no        no        no
         INVALID         no        no        no        no        no        no        no        no        no        no
         DENIED          no        no        no        no        no        no        no        no        no        no
         NO_SPACE        no@3      no@3      MAYBE@3   no@3      no        no@3      no@3      no        no        no
-        SHUTTING_DOWN   other     other     other     other     no        other     other     other     other     other
+        SHUTTING_DOWN   retry     retry     retry     retry     no        retry     retry     retry     retry     retry
         UNSUPPORTED     no        no        no        no        no        no        no        no        no        no
         QUOTA_EXCEEDED  no@3      no@3      retry     no@3      no        no@3      retry     no        no        no
         UNAUTHENTICATED no        no        no        no        no        no        no        no        no        no
@@ -102,16 +101,16 @@ fn rejection_after_a_lost_reply() {
         SESSION_EXPIRED no        no        no        no        no        MAYBE     no        no        no        no
         SESSION_UNKNOWN no        no        no        no        no        MAYBE     no        no        no        no
         NOT_ATTACHED    attach    attach    attach    attach    MAYBE     retry     retry     retry     retry     retry
-        NOT_LEADER      other     other     other     other     MAYBE     other     other     other     other     other
+        NOT_LEADER      retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
         WRONG_CELL      no        no        no        no        no        no        no        no        no        no
-        NO_QUORUM       other     other     other     other     MAYBE     other     other     retry     retry     retry
+        NO_QUORUM       retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
         OUTCOME_UNKNOWN retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
         OVERLOADED      retry     retry     retry     retry     MAYBE     retry     retry     no@0      MAYBE@0   MAYBE@0
         LIMIT           no        no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
         INVALID         no        no        no        no        no        MAYBE     no        no        no        no
         DENIED          no        no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
         NO_SPACE        no@3      MAYBE@3   MAYBE@3   MAYBE@3   MAYBE     MAYBE@3   MAYBE@3   no        MAYBE     MAYBE
-        SHUTTING_DOWN   other     other     other     other     MAYBE     other     other     other     other     other
+        SHUTTING_DOWN   retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
         UNSUPPORTED     no        no        no        no        no        MAYBE     no        no        no        no
         QUOTA_EXCEEDED  no@3      retry     retry     retry     MAYBE     retry     retry     no        MAYBE     MAYBE
         UNAUTHENTICATED no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE

@@ -39,7 +39,7 @@ impl ClientCore {
                 }
             }
             // The link handles these.
-            ServerEvent::ShuttingDown { .. } | ServerEvent::MembersChanged { .. } => {}
+            ServerEvent::Reset { .. } | ServerEvent::ShuttingDown | ServerEvent::MembersChanged { .. } => {}
         }
     }
 
@@ -60,7 +60,7 @@ impl ClientCore {
             (Reply::KeptAlive(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at }) => {
                 self.on_kept_alive(rows, &keys, sent_at);
             }
-            (_, InFlight { purpose: Purpose::KeepAlive(_), .. }) => self.fail_over("unexpected reply", ""),
+            (_, InFlight { purpose: Purpose::KeepAlive(_), .. }) => self.fail_over("unexpected reply"),
             (reply, InFlight { purpose: Purpose::Call(call), sent_at }) => {
                 let Some(state) = self.calls.get_mut(&call) else { return };
                 state.in_flight = None;
@@ -161,7 +161,7 @@ impl ClientCore {
                 if let Some(state) = self.calls.get_mut(&call) {
                     state.attempts.mark_in_doubt();
                 }
-                self.fail_over("unexpected reply", "");
+                self.fail_over("unexpected reply");
                 self.requeue(call);
             }
         }
@@ -277,26 +277,27 @@ impl ClientCore {
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, DENIED_RETRY_MS);
             }
-            Status::Overloaded | Status::NoSpace | Status::OutcomeUnknown | Status::NotAttached => {
+            Status::Overloaded
+            | Status::NoSpace
+            | Status::OutcomeUnknown
+            | Status::NotAttached
+            | Status::NotLeader
+            | Status::NoQuorum
+            | Status::ShuttingDown => {
                 let ms = retry::requested_delay_ms(rejection.retry_after_ms);
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, ms);
             }
-            _ => self
-                .fail_over(&describe_rejection(rejection.status, rejection.detail), rejection.leader_address),
+            _ => self.fail_over(&describe_rejection(rejection.status, rejection.detail)),
         }
     }
 
     fn on_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let Some(state) = self.calls.get_mut(&call) else { return };
-        let Rejection { status, detail, retry_after_ms, leader_address, .. } = *rejection;
+        let Rejection { status, detail, retry_after_ms, .. } = *rejection;
         self.refusals += u64::from(retry::is_refusal(status));
         match state.attempts.on_rejected(rejection, self.now) {
             Decision::BackOff => self.back_off(call, retry_after_ms),
-            Decision::FailOver => {
-                self.fail_over(&describe_rejection(status, detail), leader_address);
-                self.requeue(call);
-            }
             Decision::Reattach => {
                 if let Some(key) = state.session {
                     self.detach(key);

@@ -60,7 +60,7 @@ impl Harness {
     fn drain_outputs(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
-                // Probes get no answer here. `link::tests` covers them.
+                // Further attempts get no answer here. `link::tests` covers them.
                 Action::Connect { .. } if self.core.is_connected() => {}
                 Action::Connect { connection, endpoint } => {
                     self.tried.push(endpoint.clone());
@@ -110,6 +110,8 @@ impl Harness {
                 // The cell plays one member at a time.
                 if let Some(follower) = self.connection.replace(connection) {
                     self.cell.disconnect(follower.0);
+                    self.to_cell.clear();
+                    self.core.on_disconnected(follower, "replaced", self.now);
                 }
                 self.core.on_connected(connection, self.now);
             }

@@ -43,7 +43,7 @@ impl Script {
             match self.watches.poll_action() {
                 Some(Action::Connect { connection, .. }) => {
                     log.push("connect".to_owned());
-                    self.watches.on_connected(connection, self.now);
+                    self.watches.on_connected(connection);
                     let Some(Action::Send { bytes, .. }) = self.watches.poll_action() else {
                         panic!("no Hello")
                     };

@@ -7,17 +7,18 @@ pub(super) mod authentication;
 pub(super) mod authorization;
 pub(super) mod state;
 
+use lockstep_wire::Status;
 use lockstep_wire::entry::Command;
 use lockstep_wire::policy::{Principal, PrincipalId};
 use lockstep_wire::request::{Kind, Need, Request};
-use lockstep_wire::transport::Transport;
+use lockstep_wire::transport::{KeyPrefix, Transport};
 
 use super::Cell;
 use super::calls::Call;
 use crate::effect::{AuditEvent, AuditOutcome, ConnectionId, Effect, Effects, Report};
 use crate::hello::HelloRejection;
 
-use authentication::Credentials;
+use authentication::{Credentials, ON_DENY_LIST};
 use authorization::{Decision, Denial, OUT_OF_DATE};
 use state::Authorizer;
 
@@ -46,6 +47,30 @@ impl Cell {
     /// connect.
     pub fn authenticate_proxy(&self, transport: &Transport) -> Result<Credentials, HelloRejection> {
         self.authorizer().authenticate_proxy(transport)
+    }
+
+    /// Checks a Hello with either role.
+    ///
+    /// # Errors
+    /// See [`Cell::authenticate`] and [`Cell::authenticate_proxy`].
+    pub fn authenticate_as(
+        &self,
+        is_proxy: bool,
+        transport: &Transport,
+        token: &[u8],
+    ) -> Result<Credentials, HelloRejection> {
+        if is_proxy { self.authenticate_proxy(transport) } else { self.authenticate(transport, token) }
+    }
+
+    /// Checks the certificate of a forwarded client, which this node's TLS layer has not seen.
+    ///
+    /// # Errors
+    /// Fails with `UNAUTHENTICATED` if the key is on the deny-list.
+    pub fn check_deny_list(&self, key: KeyPrefix) -> Result<(), HelloRejection> {
+        if self.access.is_denied(key) {
+            return Err(HelloRejection { status: Status::Unauthenticated, detail: ON_DENY_LIST.to_owned() });
+        }
+        Ok(())
     }
 
     /// A connection's entry in the policy, if its permissions come from there.

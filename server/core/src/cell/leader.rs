@@ -2,7 +2,7 @@
 
 use lockstep_wire::entry::{Command, TimeCommand};
 use lockstep_wire::mutant;
-use lockstep_wire::reply::{Event, Rejection, Reply};
+use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, Status};
 
 use super::Cell;
@@ -191,18 +191,12 @@ impl Cell {
         self.leader_state.backoff_until = now + self.config.heartbeat.min(STEP_INTERVAL_MAX);
     }
 
-    /// Begins a graceful shutdown: notifies clients and transfers leadership.
+    /// Begins a graceful shutdown: rejects new writes and transfers leadership.
     pub(crate) fn on_stop(&mut self, now: Time, fx: &mut Effects) {
         if self.is_stopping {
             return;
         }
         self.is_stopping = true;
         self.raft.on_stop(now, fx);
-        let (leader, leader_address) = self.redirect();
-        let connections: Vec<_> = self.attachments.connections().collect();
-        for connection in connections {
-            let event = Event::ShuttingDown { leader, leader_address };
-            fx.notify(connection, self.config.cell, &event);
-        }
     }
 }

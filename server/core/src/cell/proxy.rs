@@ -31,7 +31,13 @@ impl Cell {
     /// Returns whether the connection's role permits this kind of request, and rejects the call if not.
     pub(crate) fn check_role(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
         let detail = match (request, call.subject.via == Via::Proxy) {
-            (Request::Proxied(_) | Request::ProxiedKeepAlive(_) | Request::Unwatch { .. }, true) => {
+            (
+                Request::Proxied(_)
+                | Request::ProxiedKeepAlive(_)
+                | Request::Unwatch { .. }
+                | Request::OpenStream,
+                true,
+            ) => {
                 return true;
             }
             (_, true) => "a proxy can only relay requests",

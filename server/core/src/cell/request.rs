@@ -8,7 +8,7 @@ use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::Header;
 use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
-use lockstep_wire::reply::{EndReason, Rejection, Reply};
+use lockstep_wire::reply::{EndReason, LeaderView, Rejection, Reply};
 use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status};
 
@@ -92,6 +92,7 @@ impl Cell {
     ) {
         let connection = call.connection;
         match request {
+            Request::OpenStream => self.on_open_stream(call, now, fx),
             Request::Policy(request) => self.on_policy_request(call, *request, backlog, now, fx),
             Request::Namespace(request) => self.on_namespace_request(call, *request, backlog, now, fx),
             Request::Status => self.reply_status(call, now, fx),
@@ -200,6 +201,16 @@ impl Cell {
                 self.on_save(call, *snapshot, *chunk, now, fx)
             }
         }
+    }
+
+    /// Confirms a stream, unless this leader may be cut off. Its clients then look for a successor.
+    fn on_open_stream(&self, call: Call, now: Time, fx: &mut Effects) {
+        if self.raft.may_be_deposed(now) {
+            return self.reject(call, Status::NoQuorum, "the leader has lost contact with a majority", fx);
+        }
+        let (node, address) = self.leader();
+        let leader = LeaderView { node, term: self.raft.term(), lineage: self.lineage(), address };
+        self.reply(call, &Reply::StreamOpened(leader), fx);
     }
 
     fn new_call(

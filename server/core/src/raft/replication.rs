@@ -181,7 +181,7 @@ impl Raft {
                 committed: LogIndex(0),
                 leader_commit: LogIndex(0),
                 is_low_on_space,
-                declines_leadership: self.declines_leadership,
+                declines_leadership: self.declines_leadership || self.stop.is_some(),
                 ..heartbeat
             };
             fx.push(Effect::Heartbeat { to: from, heartbeat: response });

@@ -1,6 +1,7 @@
 //! Tracks which members are low on disk space and moves leadership away from them (`docs/design/wal.md`).
 //!
-//! A member that declines leadership, because its certificate has expired, is avoided in the same way.
+//! A member that declines leadership, because it is stopping or its certificate has expired, is
+//! avoided in the same way.
 //!
 //! Raft itself never blocks an append for lack of space. The cell decides which requests to reject.
 

@@ -10,15 +10,14 @@ use crate::Time;
 const HEARTBEATS_MISSED_MAX: u64 = 3;
 
 impl Raft {
-    /// Whether this node expects to learn of a new leader soon, or has not heard from its leader at or after
-    /// `since`. Not if it is cut off or about to exit, since a client is then better served by another member.
-    pub fn awaits_leader(&self, since: Time, now: Time) -> bool {
+    /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since a client
+    /// is then better served by another member.
+    pub fn awaits_leader(&self, now: Time) -> bool {
         if self.role == Role::Leader {
             return self.is_transferring();
         }
         let is_leader_lost = self.leader.is_none()
             || self.is_leader_link_broken
-            || self.last_leader_contact < since
             || now.since(self.last_leader_contact).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
         let is_running = self.is_bootstrapped() && !self.is_removed && self.stop.is_none();
         let is_connected = |node: &NodeId| {
@@ -27,6 +26,19 @@ impl Raft {
         is_leader_lost
             && is_running
             && self.membership().voters().filter(is_connected).count() >= self.majority()
+    }
+
+    /// Whether this leader has not heard from a majority for so long that an election is about to start.
+    pub fn may_be_deposed(&self, now: Time) -> bool {
+        let silence_max = self.config.election_min.0 / 4 * 3;
+        let in_contact = self.voters().filter(|peer| now.since(peer.progress.last_contact).0 <= silence_max);
+        in_contact.count() + 1 < self.majority()
+    }
+
+    /// Whether this node leads, and has not heard from `node` for the maximum election timeout.
+    pub fn is_follower_silent(&self, node: NodeId, now: Time) -> bool {
+        self.role == Role::Leader
+            && self.find_peer(node).is_none_or(|index| self.is_unresponsive(&self.peers[index], now))
     }
 
     /// Whether this node has been without a leader for longer than an election should take. Its cell may then have

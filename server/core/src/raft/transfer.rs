@@ -95,7 +95,7 @@ impl Raft {
         (0..self.peers.len()).filter(is_eligible).map(|peer_index| &self.peers[peer_index])
     }
 
-    /// Picks the transfer target with the highest match index.
+    /// Picks the transfer target with the highest match index, preferring one that does not decline leadership.
     ///
     /// It must be caught up, since a lagging disk may be hung, and have disk space. These conditions become
     /// preferences if this leader is stopping or low on space.
@@ -106,9 +106,10 @@ impl Raft {
         let must_transfer = self.stop.is_some() || self.is_low_on_space;
         let ranked = self.transfer_candidates(now).map(|peer| {
             let progress = &peer.progress;
-            ((is_caught_up(progress), !progress.is_low_on_space), progress.matched, peer.node)
+            let fitness = (is_caught_up(progress), !progress.is_low_on_space);
+            (fitness, (!progress.declines_leadership, progress.matched), peer.node)
         });
-        let best = ranked.max_by_key(|(fitness, matched, _)| (*fitness, *matched));
+        let best = ranked.max_by_key(|(fitness, preference, _)| (*fitness, *preference));
         best.filter(|(fitness, ..)| must_transfer || *fitness == (true, true)).map(|(.., node)| node)
     }
 

@@ -140,6 +140,8 @@ mod tests {
             cells: Vec::new(),
             connections: (0, 0),
             throttled_connections: 0,
+            forwarded_clients: 0,
+            is_stopping: false,
             peer_bytes: 0,
             is_low_on_space: false,
             free_bytes: 0,

@@ -128,7 +128,7 @@ impl<'d> SystemHost<'d> {
             }
         }
         for id in moved {
-            // Failing one lane of a link closes the other.
+            // Failing one lane of a link closes the others.
             if let Some(Connect { name, .. }) = self.connects.remove(&id) {
                 let error = format!("{name} no longer has this address");
                 shard.on_event(Event::DialFailed { id, error, is_refused: false }, self)?;
@@ -248,8 +248,8 @@ impl Network for SystemHost<'_> {
         self.acceptors.iter().filter(|acceptor| acceptor.port == port).for_each(Acceptor::start);
     }
 
-    fn stop_accepting(&mut self) {
-        self.acceptors.iter().for_each(Acceptor::stop);
+    fn stop_accepting(&mut self, port: Port) {
+        self.acceptors.iter().filter(|acceptor| acceptor.port == port).for_each(Acceptor::stop);
     }
 
     fn set_receive_barrier(&mut self) -> bool {

@@ -272,7 +272,7 @@ impl SystemHost<'_> {
         }
         if !DenyList::ptr_eq(&self.streams.denied, &state.denied) && !shard.is_stopping() {
             let keys: Vec<_> = state.denied.iter().map(Fingerprint::prefix).collect();
-            shard.step_all(|_| Input::DenyList(&keys), self)?;
+            shard.set_deny_list(&keys, self)?;
         }
         let Streams { by_id, denied, earliest_expiry, .. } = &mut self.streams;
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {

@@ -268,7 +268,7 @@ impl Driver {
 
 fn on_socket_event(core: &mut Relay, connection: ConnectionId, event: SocketEvent, buffer: &[u8], now: Time) {
     match event {
-        SocketEvent::Connected => core.on_connected(connection, now),
+        SocketEvent::Connected => core.on_connected(connection),
         SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
         SocketEvent::TlsFailed(reason) | SocketEvent::Closed(reason) => {
             core.on_disconnected(connection, &reason, now);

@@ -7,21 +7,28 @@ use std::fmt::Debug;
 use lockstep_core::limits::INPUT_QUANTUM;
 use lockstep_core::{ConnectionId, Input, Lane};
 use lockstep_wire::frame::Frame;
-use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX};
+use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, STREAM_FRAME_BYTES_MAX};
 use lockstep_wire::peer::{PeerMessage, decode_heartbeats, kind as peer_kind};
 use lockstep_wire::request::{Request, kind};
+use lockstep_wire::stream::StreamMessage;
 use lockstep_wire::{CellId, NodeId};
 
 use super::Shard;
 use crate::budget::frame_cost;
 use crate::connections::{Connection, Stage};
+use crate::forwarding::Dispatch;
 use crate::host::{Event, Host, LogEvent, ShardExit};
 use crate::link::LinkId;
+use crate::trunks;
 
 /// The remote side of a connection, which determines the frames that it may send.
 #[derive(Clone, Copy)]
 enum Sender {
     Client(CellId),
+    /// A client of another member.
+    Forwarded(CellId),
+    /// Either side of a streams lane.
+    Trunk,
     Peer(NodeId),
     Exchange,
     /// An outgoing link. Only a Hello reply is expected.
@@ -35,7 +42,8 @@ enum Sender {
 impl Sender {
     fn frame_bytes_max(self) -> usize {
         match self {
-            Sender::Client(_) => CLIENT_FRAME_BYTES_MAX,
+            Sender::Client(_) | Sender::Forwarded(_) => CLIENT_FRAME_BYTES_MAX,
+            Sender::Trunk => STREAM_FRAME_BYTES_MAX,
             Sender::Peer(_) | Sender::Exchange | Sender::Link { .. } => PEER_FRAME_BYTES_MAX,
         }
     }
@@ -83,6 +91,8 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Event::Sent { id, buffer, is_complete } => {
+                let unsent = self.connections.get(id).map_or(0, |connection| connection.buffered_bytes());
+                trunks::return_credit(id, unsent, &mut self.connections);
                 let should_close = self.connections.on_sent(host, id, buffer);
                 if should_close || !is_complete {
                     return self.close_connection(id, false, host);
@@ -92,12 +102,13 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Event::Disconnected { id } => {
-                if !self.deferred.defer_disconnect(id) {
+                if !self.deferred.defer_disconnect(id) && !self.connections.close_after_forwarding(id) {
                     return self.close_connection(id, false, host);
                 }
             }
             Event::Closed { id } => {
                 self.connections.remove(id);
+                self.trunks.remove(id);
             }
         }
         Ok(())
@@ -113,9 +124,6 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(flow) = self.connections.client_flow(id) else {
             return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
         };
-        if !bytes.is_empty() {
-            self.hello_responder().release(id, host);
-        }
         if !self.deferred.is_queued(id) {
             if let Some(budget) = self.deferred.admit(id, bytes, self.input_budget()) {
                 let work = self.decode(id, &mut bytes, budget, host)?;
@@ -145,8 +153,10 @@ impl<S: Copy + Debug> Shard<S> {
             let decoded = turn.input().len() - rest.len();
             let should_close = self.deferred.end_turn(turn, decoded, work, &mut self.connections, host);
             if should_close {
-                self.close_connection(id, false, host)?;
+                self.deferred.discard(id);
+                self.on_event(Event::Disconnected { id }, host)?;
             }
+            self.on_input_decoded(id);
         }
         self.deferred.end_iteration(budget);
         Ok(())
@@ -172,7 +182,10 @@ impl<S: Copy + Debug> Shard<S> {
             activity.last_contact = self.now;
         }
         let sender = match connection.stage {
+            Stage::Client { cell, .. } if connection.forwarded.is_some() => Sender::Forwarded(cell),
             Stage::Client { cell, .. } => Sender::Client(cell),
+            Stage::Peer { .. } if self.trunks.dialer(id).is_some() => Sender::Trunk,
+            Stage::Link { lane: Lane::Streams, incarnation: Some(_), .. } => Sender::Trunk,
             Stage::Peer { node, .. } => Sender::Peer(node),
             Stage::Exchange => Sender::Exchange,
             Stage::Link { link, lane, incarnation } => {
@@ -187,8 +200,8 @@ impl<S: Copy + Debug> Shard<S> {
         while work < budget {
             let outcome = match assembler.next(bytes, sender.frame_bytes_max()) {
                 Ok(Some(frame)) => {
-                    let outcome = self.on_frame((id, socket), sender, &frame, host)?;
-                    work += frame_cost(&frame, self.cells.output_bytes());
+                    let outcome = self.on_frame(id, sender, &frame, host)?;
+                    work += frame_cost(&frame, self.cells.take_output_bytes());
                     outcome
                 }
                 Ok(None) => break,
@@ -214,7 +227,7 @@ impl<S: Copy + Debug> Shard<S> {
 
     fn on_frame(
         &mut self,
-        (id, socket): (ConnectionId, S),
+        id: ConnectionId,
         sender: Sender,
         frame: &Frame<'_>,
         host: &mut impl Host<Socket = S>,
@@ -223,21 +236,17 @@ impl<S: Copy + Debug> Shard<S> {
             Sender::Client(cell) if frame.header.kind == kind::HELLO => {
                 Ok(self.hello_responder().on_repeated_hello(id, cell, frame, host))
             }
-            Sender::Client(cell) => {
-                let input = match Request::decode(frame) {
-                    _ if frame.header.cell != cell => {
-                        Input::Malformed { connection: id, head: frame.header, error: None }
-                    }
-                    Ok(request) => {
-                        if let Some(replica) = self.cells.get(cell) {
-                            host.on_request(replica, cell, socket, &request);
-                        }
-                        Input::Request { connection: id, correlation: frame.header.correlation, request }
-                    }
-                    Err(error) => Input::Malformed { connection: id, head: frame.header, error: Some(error) },
-                };
-                self.step(cell, input, host).map(Ok)
-            }
+            Sender::Client(cell) => match self.forwarder().on_frame(id, frame, host) {
+                Ok(Dispatch::Local) => self.on_request_frame(id, cell, frame, host).map(Ok),
+                Ok(Dispatch::NewStream) => {
+                    self.update_path(cell, host)?;
+                    self.advance_client(id, host).map(Ok)
+                }
+                Ok(Dispatch::Done) => Ok(Ok(())),
+                Err(reason) => Ok(Err(reason.to_owned())),
+            },
+            Sender::Forwarded(cell) => self.on_request_frame(id, cell, frame, host).map(Ok),
+            Sender::Trunk => self.on_trunk_frame(id, frame, host),
             Sender::Peer(from) => self.on_peer_frame(from, frame, host),
             Sender::Exchange => self.on_exchange_frame(id, frame, host),
             Sender::Link { is_established: true, .. } => {
@@ -245,6 +254,28 @@ impl<S: Copy + Debug> Shard<S> {
             }
             Sender::Link { link, lane, .. } => self.on_hello_reply(id, (link, lane), frame, host).map(Ok),
         }
+    }
+
+    fn on_request_frame(
+        &mut self,
+        id: ConnectionId,
+        cell: CellId,
+        frame: &Frame<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let input = match Request::decode(frame) {
+            _ if frame.header.cell != cell => {
+                Input::Malformed { connection: id, head: frame.header, error: None }
+            }
+            Ok(request) => {
+                if let Some(replica) = self.cells.get(cell) {
+                    host.on_request(replica, cell, id, &request);
+                }
+                Input::Request { connection: id, correlation: frame.header.correlation, request }
+            }
+            Err(error) => Input::Malformed { connection: id, head: frame.header, error: Some(error) },
+        };
+        self.step(cell, input, host)
     }
 
     fn on_peer_frame(
@@ -283,14 +314,19 @@ impl<S: Copy + Debug> Shard<S> {
             Stage::Peer { node, .. } => (None, None, Some(node)),
             Stage::Handshake { .. } | Stage::Exchange | Stage::Closing => (None, None, None),
         };
+        self.trunks.unbind(id, Some(StreamMessage::Close), &mut self.connections);
         self.connections.close(host, id, after_send);
         self.deferred.discard(id);
         self.exchanges.on_closed(id);
         if let Some(node) = peer {
             self.peers.on_incoming_closed(node);
+            for client in self.trunks.forwarded(|trunk, _| trunk == id) {
+                self.reset_forwarded(client, host)?;
+            }
         }
         if let Some(cell) = client {
             self.tenants.on_closed(id);
+            self.forwarding.on_closed(id);
             self.step(cell, Input::Disconnected { connection: id }, host)?;
         }
         if let Some(link) = link {
@@ -299,9 +335,9 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Closes the connections that exceeded their send backlog limit.
-    pub(super) fn close_overflowed(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        while let Some(id) = self.connections.poll_overflowed() {
+    /// Closes the connections that exceeded their send backlog limit, or have forwarded their last request.
+    pub(super) fn close_marked(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        while let Some(id) = self.connections.poll_to_close() {
             self.close_connection(id, false, host)?;
         }
         Ok(())

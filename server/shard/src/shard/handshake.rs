@@ -6,19 +6,24 @@
 use std::fmt::Debug;
 
 use lockstep_core::hello::{Accepted, HelloRejection, Port, accept};
-use lockstep_core::{ConnectionId, Input};
+use lockstep_core::{ConnectionId, Credentials, Input};
 use lockstep_flow::Flow;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::hello::{Hello, Role};
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
 use lockstep_wire::transport::Transport;
+use lockstep_wire::{CellId, Status};
 
 use super::Shard;
 use crate::connections::{PeerActivity, Stage};
+use crate::forwarding::Presented;
 use crate::hello::HelloResponder;
-use crate::host::{Host, LogEvent, ReadMode, ShardExit};
+use crate::host::{Host, LogEvent, ReadMode, Remote, ShardExit};
+use crate::lifecycle::Phase;
 use crate::listener::free_slots;
+use crate::tenants::Slot;
+use crate::trunks::Dialer;
 
 impl<S: Copy + Debug> Shard<S> {
     /// Starts the handshake, or closes the connection if the node is full.
@@ -93,6 +98,7 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let identity = &self.config.identity;
+        let head = Header { cell: hello.cell(head.cell, identity.cells), ..head };
         let accepted = match accept(identity, self.cells().values(), port, head.cell, hello) {
             Ok(accepted) => accepted,
             Err(HelloRejection { status, detail }) => {
@@ -106,29 +112,18 @@ impl<S: Copy + Debug> Shard<S> {
         }
         let mut flow = Flow::Unknown;
         if let Accepted::Client(cell) = accepted {
-            let replica = &self.cells.replicas()[&cell];
-            let caller = if hello.role == Role::Proxy {
-                replica.authenticate_proxy(&transport)
-            } else {
-                replica.authenticate(&transport, hello.credentials)
-            };
-            let free_slots = free_slots(port, &self.config, &self.connections, host);
-            match caller.and_then(|caller| {
-                self.tenants.admit(id, cell, replica, &caller, free_slots).map(|()| caller)
-            }) {
+            match self.admit_client((id, socket), cell, &transport, hello, host) {
                 Ok(caller) => {
                     flow = caller.flow();
                     self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?;
                 }
                 Err(rejection) => {
-                    self.metrics.authentication_failures += 1;
-                    host.log(LogEvent::Unauthenticated { from: socket, detail: &rejection.detail });
                     self.hello_responder().reply(id, head, (rejection.status, &rejection.detail), host);
                     return self.close_connection(id, true, host);
                 }
             }
         }
-        self.hello_responder().answer(id, head, hello.awaits_leader, host);
+        self.hello_responder().reply(id, head, (Status::Ok, ""), host);
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         connection.stage = match accepted {
             Accepted::Client(cell) => {
@@ -153,8 +148,39 @@ impl<S: Copy + Debug> Shard<S> {
         if let Accepted::Peer { node, .. } = accepted {
             self.peers.on_incoming(node, hello.peer_address, self.cells.ids(), self.now);
         }
+        if let Role::PeerStreams(peer) = hello.role {
+            self.on_trunk_accepted(id, Dialer { node: peer.node, shard: peer.shard, transport }, host)?;
+        }
         self.connections.resume_reading(id, host);
         self.on_bytes(id, rest, host)
+    }
+
+    /// Authenticates and registers a client.
+    fn admit_client(
+        &mut self,
+        (id, socket): (ConnectionId, S),
+        cell: CellId,
+        transport: &Transport,
+        hello: &Hello<'_>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<Credentials, HelloRejection> {
+        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. }) {
+            let detail = "this node is shutting down; try another member".to_owned();
+            return Err(HelloRejection { status: Status::ShuttingDown, detail });
+        }
+        let (replica, is_proxy) = (&self.cells.replicas()[&cell], hello.role == Role::Proxy);
+        let slot = Slot::Socket { free: free_slots(Port::Client, &self.config, &self.connections, host) };
+        let admitted = replica
+            .authenticate_as(is_proxy, transport, hello.credentials)
+            .and_then(|caller| self.tenants.admit(id, cell, replica, &caller, slot).map(|()| caller));
+        let caller = admitted.inspect_err(|rejection| {
+            self.metrics.authentication_failures += 1;
+            host.log(LogEvent::Unauthenticated { from: Remote::Socket(socket), detail: &rejection.detail });
+        })?;
+        let presented =
+            Presented { transport: transport.clone(), is_proxy, credentials: hello.credentials.into() };
+        self.forwarding.on_connected(id, cell, presented);
+        Ok(caller)
     }
 
     fn on_hello_for_other_cell(
@@ -174,9 +200,7 @@ impl<S: Copy + Debug> Shard<S> {
 
     pub(super) fn hello_responder(&mut self) -> HelloResponder<'_, S> {
         HelloResponder {
-            delayed: &mut self.delayed_hellos,
             connections: &mut self.connections,
-            metrics: &mut self.metrics,
             identity: &self.config.identity,
             cells: self.cells.replicas(),
             now: self.now,

@@ -92,6 +92,7 @@ impl<S: Copy + Debug> Shard<S> {
         let role = match lane {
             Lane::Control => Role::PeerControl(identity),
             Lane::Bulk => Role::PeerBulk(identity),
+            Lane::Streams => Role::PeerStreams(identity),
         };
         self.connections.write_with(id, HANDSHAKE_BACKLOG_BYTES_MAX, |out| {
             hello::encode_peer_hello(&config.identity, &config.peer_address, role, link.cell, out);
@@ -116,7 +117,7 @@ impl<S: Copy + Debug> Shard<S> {
         self.break_link(link_id, is_refused, host)
     }
 
-    /// Handles the Hello reply, the only frame received on an outgoing link.
+    /// Handles the Hello reply, the first frame received on an outgoing link.
     pub(super) fn on_hello_reply(
         &mut self,
         id: ConnectionId,
@@ -161,6 +162,9 @@ impl<S: Copy + Debug> Shard<S> {
         }
         if let Some(connection) = self.connections.get(id) {
             connection.stage = Stage::Link { link: link_id, lane, incarnation: Some(incarnation) };
+        }
+        if lane == Lane::Streams {
+            self.trunks.insert(id, None);
         }
         let Some(link) = self.peers.link(link_id) else { return Ok(()) };
         if !link.on_lane_up(lane, id) {

@@ -10,10 +10,10 @@ use lockstep_client::core::{
     LeaseOptions, Outcome, Query, Time,
 };
 use lockstep_wire::frame::{self, Assembler, HEADER_BYTES, Header};
-use lockstep_wire::hello::HelloReply;
 use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::reply::Event as ServerEvent;
 use lockstep_wire::request::{self, Mode};
-use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId};
+use lockstep_wire::{CellId, Correlation, FencingToken, Field, Nonce, SessionId};
 
 use super::mutate::mutate;
 use super::wire::examples;
@@ -34,6 +34,8 @@ struct Harness {
     connection: Option<ConnectionId>,
     /// Unanswered requests on the current connection.
     requests: Vec<Header>,
+    /// The number of the latest stream.
+    stream: Correlation,
     assembler: Assembler,
     /// Calls that have no outcome yet.
     open: BTreeSet<CallId>,
@@ -54,6 +56,7 @@ fn run_case(rng: &mut RngStream) -> Result<usize, String> {
         now,
         connection: None,
         requests: Vec::new(),
+        stream: Correlation(0),
         assembler: Assembler::default(),
         open: BTreeSet::new(),
         granted: 0,
@@ -190,6 +193,9 @@ impl Harness {
     /// Replies to most pending requests, with occasional mutations and unsolicited frames.
     fn reply(&mut self, rng: &mut RngStream) {
         for head in std::mem::take(&mut self.requests) {
+            if head.kind == request::kind::OPEN_STREAM {
+                self.stream = head.correlation;
+            }
             let matching: Vec<&Vec<u8>> = examples()
                 .iter()
                 .filter(|example| kind_of(example) == head.kind | request::kind::REPLY)
@@ -199,13 +205,17 @@ impl Harness {
             }
             // The first example of each kind is the success reply.
             let index = if rng.percent(80) { 0 } else { rng.index(matching.len()) };
-            let body = match (head.kind, index) {
-                (request::kind::HELLO, 0) => leader_hello_reply(matching[0]),
-                _ => matching[index][HEADER_BYTES..].to_vec(),
-            };
+            let body = matching[index][HEADER_BYTES..].to_vec();
             // Most handshakes must succeed, or nothing else gets exercised.
-            let is_mutated = rng.percent(if head.kind == request::kind::HELLO { 3 } else { 20 });
+            let is_handshake = matches!(head.kind, request::kind::HELLO | request::kind::OPEN_STREAM);
+            let is_mutated = rng.percent(if is_handshake { 3 } else { 20 });
             self.send(head.kind | request::kind::REPLY, head.correlation, body, is_mutated, rng);
+        }
+        if rng.percent(5) {
+            let mut body = Vec::new();
+            rng.one_of(&[ServerEvent::Reset { stream: self.stream }, ServerEvent::ShuttingDown])
+                .put(&mut body);
+            self.send(request::kind::EVENT, Correlation(0), body, false, rng);
         }
         if rng.percent(10) {
             let example = &examples()[rng.index(examples().len())];
@@ -232,14 +242,6 @@ impl Harness {
         });
         self.core.on_bytes(connection, &bytes, self.now);
     }
-}
-
-/// Rewrites an example Hello reply so that the sender is the leader.
-fn leader_hello_reply(example: &[u8]) -> Vec<u8> {
-    let reply = HelloReply::decode(&example[HEADER_BYTES..]).expect("an example is valid");
-    let mut body = Vec::new();
-    HelloReply { leader: reply.node, ..reply }.put(&mut body);
-    body
 }
 
 fn kind_of(example: &[u8]) -> u16 {

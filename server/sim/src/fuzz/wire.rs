@@ -13,6 +13,7 @@ use lockstep_wire::peer::{self, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::{self, Request};
 use lockstep_wire::rng::Rng;
+use lockstep_wire::stream::{StreamId, StreamMessage};
 use lockstep_wire::{CellId, Correlation};
 
 use super::mutate::mutate;
@@ -126,6 +127,10 @@ fn round_trip(frame: &Frame<'_>) -> Option<Vec<u8>> {
     }
     if let Ok(message) = PeerMessage::decode(frame) {
         message.encode(head.cell, &mut out);
+        return body(out);
+    }
+    if let Ok(message) = StreamMessage::decode(frame) {
+        message.encode(head.cell, StreamId(head.correlation.0), &mut out);
         return body(out);
     }
     let heartbeats: Vec<_> = peer::decode_heartbeats(frame).ok()?.iter().collect();

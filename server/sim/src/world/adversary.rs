@@ -197,7 +197,7 @@ impl Adversary {
             protocol_max: PROTOCOL.1,
             cluster: self.cluster,
             role: Role::Client,
-            awaits_leader: None,
+            namespace: None,
             peer_address: "",
             credentials: b"",
         };

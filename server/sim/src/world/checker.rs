@@ -53,9 +53,9 @@ use crate::world::renewal::{acknowledged_in, attached_in, kept_alive_by};
 use crate::world::schedule::{MS, SimTime};
 
 use super::groups::Notice;
-use super::network::WireId;
 use super::operator::Change;
 use super::plan::Plan;
+use super::shard_io::Channel;
 use super::tap::Tap;
 use super::trace::hash_bytes;
 
@@ -90,8 +90,8 @@ pub(super) struct CellCheckers {
     cell_time: CellTime,
     /// The true time at which the leader appended each uncommitted entry.
     appended: BTreeMap<(LogIndex, Term), SimTime>,
-    /// Every wire to which a leader has attached each session.
-    attached: BTreeSet<(SessionId, WireId)>,
+    /// Every channel to which a leader has attached each session.
+    attached: BTreeSet<(SessionId, Channel)>,
     pub(super) nonces: Nonces,
     pub(super) once: ExactlyOnce,
     pub(super) rejections: Rejections,
@@ -529,12 +529,14 @@ impl Checkers {
     }
 
     /// Records the renewals in a request that a leader received.
-    pub(super) fn on_leader_request(&mut self, cell: CellId, wire: WireId, request: &Request<'_>) {
+    pub(super) fn on_leader_request(&mut self, cell: CellId, channel: Channel, request: &Request<'_>) {
         let now = self.now;
         let checkers = self.cell(cell);
         let by_nonce = |nonce: &Nonce| checkers.tables.model().session_by_nonce(nonce);
-        checkers.attached.extend(attached_in(request, by_nonce).into_iter().map(|session| (session, wire)));
-        let is_attached = |session| checkers.attached.contains(&(session, wire));
+        checkers
+            .attached
+            .extend(attached_in(request, by_nonce).into_iter().map(|session| (session, channel)));
+        let is_attached = |session| checkers.attached.contains(&(session, channel));
         for session in kept_alive_by(request, by_nonce, is_attached) {
             checkers.lateness.on_contact(session, now);
             checkers.renewals.on_received(session, now);
@@ -547,12 +549,12 @@ impl Checkers {
     }
 
     /// Records the renewals that a reply acknowledges.
-    pub(super) fn on_reply_sent(&mut self, cell: CellId, wire: WireId, frame: &[u8]) {
+    pub(super) fn on_reply_sent(&mut self, cell: CellId, channel: Channel, frame: &[u8]) {
         let now = self.now;
         for session in acknowledged_in(frame) {
             let checkers = self.cell(cell);
             let verdict = checkers.acknowledgements.on_kept_alive(session);
-            checkers.attached.insert((session, wire));
+            checkers.attached.insert((session, channel));
             checkers.lateness.on_contact(session, now);
             checkers.renewals.on_acknowledged(session, now);
             self.record(verdict);

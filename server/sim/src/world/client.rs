@@ -67,6 +67,7 @@ impl Client {
         let mut config = ClientConfig::new(cell, endpoints, &format!("client-{index}"), identity.next_u64());
         config.silence_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
         config.grace_ms = 15_000;
+        config.prefer_leader = plan.preferring_clients > index;
         let local = Time(clock.read(now));
         Client {
             index,

@@ -177,7 +177,8 @@ impl World {
             return self.fabric.schedule.after(CONNECT_INTERVAL, Event::Dial { wire });
         }
         let process = self.nodes[node].process.as_ref();
-        let is_listening = process.is_some_and(|process| process.host_state.is_accepting);
+        let is_listening =
+            process.is_some_and(|process| !process.host_state.closed_ports.contains(&listener.port()));
         if is_listening && !(self.nodes[node].is_outdated && listener == Listener::Client) {
             if needs_handshake && listener == Listener::Client {
                 return self.queue_handshake(node, wire);

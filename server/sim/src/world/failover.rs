@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, Term};
 
 use super::World;
 use super::fault::{Cuts, Fault, cut_both};
@@ -20,6 +20,8 @@ use crate::random::{Purpose, RngStream};
 const GAP: &str = "clients leave a silent leader soon after the minimum election timeout";
 /// Checked by [`slow_leader`].
 const SLOW_LEADER: &str = "a slow leader keeps its term and its connections";
+/// Checked by [`cut_path`].
+const CUT_PATH: &str = "one cut path costs no session";
 
 const CELL: CellId = CellId(0);
 const ROUNDS: usize = 3;
@@ -27,13 +29,15 @@ const ROUNDS: usize = 3;
 const TIMINGS_MS: [(u64, u64, u64); 2] = [(50, 250, 1_000), (20, 100, 1_000)];
 /// Makes the silence timeout 2.5 s, so that it cannot explain a failover.
 const TTL_MS: u32 = 10_000;
+/// The mean delay of a slow disk, which is far below the time after which a leader considers it hung.
+const SLOW_WRITE: SimTime = 100 * MS;
 /// Time for a node to rejoin, and for the clients to connect.
 const SETTLE: SimTime = 1_000 * MS;
 /// The silence after which a watch expects input, because members report progress every 5 s.
 const WATCH_SILENCE: SimTime = 6_000 * MS;
 /// The part of the margin that is spent in timers: the followers' ranks, and repeated pre-votes.
 const MARGIN_FIXED: SimTime = 40 * MS;
-/// An election, a probe, a reconnect and a write take about 20 messages and 4 disk writes in sequence. The
+/// An election, a reconnect, a new stream and a write take about 20 messages and 4 disk writes in sequence. The
 /// margin allows twice their mean.
 const MARGIN_MESSAGES: u64 = 40;
 const MARGIN_DISK_WRITES: u64 = 8;
@@ -64,8 +68,9 @@ pub fn silent_leader(plan: Plan) -> Verdict {
         };
         let watches: Vec<WireId> = world.watchers.iter().filter_map(|watcher| watcher.batch_wire).collect();
         let watch_deadline = world.now() + WATCH_SILENCE + world.gap_limit();
+        let term = world.term(node, CELL).map(Term);
         world.inject(&fault);
-        world.check_gaps(node)?;
+        world.check_gaps(node, term)?;
         // This takes long, so one round has to suffice.
         if round == ROUNDS && watches.iter().any(|wire| world.leads_to(*wire, node)) {
             world.run_for(watch_deadline - world.now())?;
@@ -78,7 +83,7 @@ pub fn silent_leader(plan: Plan) -> Verdict {
     Ok(())
 }
 
-/// Pauses the leader for less than the election timeout, or delays its clients' traffic for longer than that.
+/// Pauses the leader for less than the election timeout, or slows all disks for longer than that.
 /// Neither may cause an election, or close a connection that the leader serves.
 ///
 /// # Errors
@@ -90,26 +95,63 @@ pub fn slow_leader(plan: Plan) -> Verdict {
     for _ in 0..ROUNDS {
         let node = world.await_leader(&mut rng)?;
         let (term, served) = (world.term(node, CELL), world.served_wires());
-        let cuts = world.links_of(node, world.client_sites());
-        let (fault, recovery, span) = if rng.percent(50) {
+        let (fault, span) = if rng.percent(50) {
             // The followers may have waited for a heartbeat interval already.
             let span = (election_ms_min - heartbeat_ms) * MS - MARGIN_MESSAGES / 2 * world.plan.latency_mean;
-            (Fault::Pause { node, stops_clock: false }, Fault::Resume(node), span - MS)
+            world.inject(&Fault::Pause { node, stops_clock: false });
+            ("a pause", span - MS)
         } else {
-            (Fault::Cut(cuts.clone()), Fault::Heal(cuts), 3 * election_ms_min * MS)
+            let span = 3 * election_ms_min * MS;
+            (0..world.plan.nodes).for_each(|node| {
+                world.inject(&Fault::SlowDisk(node, span, SLOW_WRITE));
+            });
+            ("slow disks", span)
         };
-        world.inject(&fault);
         world.run_for(span)?;
-        world.inject(&recovery);
+        world.inject(&Fault::Resume(node));
         world.run_for(election_ms_min * MS)?;
         if (world.leader(CELL), world.term(node, CELL)) != (Some(node), term) {
-            return violated(SLOW_LEADER, format!("node {node} was replaced after {span} ns of {fault:?}"));
+            return violated(SLOW_LEADER, format!("node {node} was replaced after {span} ns of {fault}"));
         }
         if let Some((sender, wire)) = served.difference(&world.served_wires()).next() {
-            return violated(SLOW_LEADER, format!("{sender:?} closed {wire:?} after {span} ns of {fault:?}"));
+            return violated(SLOW_LEADER, format!("{sender:?} closed {wire:?} after {span} ns of {fault}"));
         }
     }
     Ok(())
+}
+
+/// For longer than a TTL, cuts the clients and proxies off from the leader or from all but one follower, or cuts that
+/// follower off from the leader. No client may pass its deadline.
+///
+/// # Errors
+/// Returns the first violation of any rule.
+pub fn cut_path(plan: Plan) -> Verdict {
+    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 53);
+    let mut world = busy_world(plan, &mut rng);
+    let (leader, nodes) = (world.await_leader(&mut rng)?, world.plan.nodes);
+    let follower = (leader + 1 + rng.index(nodes - 1)) % nodes;
+    let others = (0..nodes).filter(|node| *node != follower);
+    let cuts = match world.plan.seed % 3 {
+        0 => world.links_of(leader, world.client_sites()),
+        1 => others.flat_map(|node| world.links_of(node, world.client_sites())).collect(),
+        _ => world.links_of(leader, [Site::Node(follower)].into_iter()),
+    };
+    world.inject(&Fault::Cut(cuts));
+    let ttl = SimTime::from(TTL_MS) * MS;
+    let end = world.now() + ttl + SETTLE;
+    while world.now() < end {
+        world.run_for(50 * MS)?;
+        let mut leases = world.clients.iter().flat_map(|client| client.leases(world.now()));
+        if let Some((_, lease)) = leases.find(|(_, lease)| lease.now >= lease.safe_until) {
+            return violated(CUT_PATH, format!("client {} is in jeopardy", lease.client));
+        }
+    }
+    let is_stuck =
+        |wire| world.checkers.tap.oldest_unanswered_write(wire).is_some_and(|at| at + ttl / 2 < end);
+    match world.wires().find(|(_, wire)| is_stuck(*wire)) {
+        Some((sender, _)) => violated(CUT_PATH, format!("{sender:?} still waits for a reply")),
+        None => Ok(()),
+    }
 }
 
 /// A healthy cluster whose clients and proxies write several times per election timeout.
@@ -120,6 +162,7 @@ fn busy_world(mut plan: Plan, rng: &mut RngStream) -> World {
     plan.timing_ms = rng.one_of(&TIMINGS_MS);
     plan.callers = 3;
     plan.watchers = 2;
+    plan.preferring_clients = 1;
     let workload = &mut plan.workload;
     workload.clients = 3;
     workload.names = 20;
@@ -162,7 +205,7 @@ impl World {
 
     /// The open connections on which a write has had a reply.
     fn served_wires(&self) -> BTreeSet<(Sender, WireId)> {
-        self.wires().filter(|(_, wire)| self.checkers.tap.has_served_write(*wire)).collect()
+        self.wires().filter(|(_, wire)| self.checkers.tap.served_term(*wire).is_some()).collect()
     }
 
     fn leads_to(&self, wire: WireId, node: usize) -> bool {
@@ -178,8 +221,8 @@ impl World {
             + MARGIN_DISK_WRITES * self.plan.disk_latency_mean
     }
 
-    /// Runs for two gap limits after `silent` stopped responding.
-    fn check_gaps(&mut self, silent: usize) -> Verdict {
+    /// Runs for two gap limits after `silent`, the leader of `term`, stopped responding.
+    fn check_gaps(&mut self, silent: usize, term: Option<Term>) -> Verdict {
         let (start, limit) = (self.now(), self.gap_limit());
         let mut stale: Vec<_> = self.wires().collect();
         // Since when each sender has waited for the silent node.
@@ -187,12 +230,16 @@ impl World {
         while self.now() < start + 2 * limit {
             self.run_for(MS)?;
             stale.retain(|(_, wire)| self.leads_to(*wire, silent));
-            for (sender, wire) in &stale {
-                if let Some(sent_at) = self.checkers.tap.oldest_unanswered_write(*wire) {
-                    waiting.entry(*sender).or_insert(sent_at.max(start));
+            let tap = &self.checkers.tap;
+            for (sender, wire) in self.wires().filter(|(_, wire)| tap.stream_term(*wire) == term) {
+                // A reply that was on its way at the time of the fault has arrived by then.
+                if let Some(sent_at) = tap.oldest_unanswered_write(wire)
+                    && self.now() > start + MARGIN_FIXED
+                {
+                    waiting.entry(sender).or_insert(sent_at.max(start));
                 }
             }
-            for (sender, _) in self.served_wires() {
+            for (sender, _) in self.wires().filter(|(_, wire)| tap.served_term(*wire) > term) {
                 if stale.iter().all(|(owner, _)| *owner != sender) {
                     waiting.remove(&sender);
                 }

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, ConnectionId, Directory, Effect, RecordHead, Report, Time};
+use lockstep_core::{Cell, ConnectionId, Credentials, Directory, Effect, RecordHead, Report, Time};
+use lockstep_flow::Flow;
 use lockstep_shard::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode};
 use lockstep_wal::disk::{Action, DiskOp, FileName, Storage as _};
 use lockstep_wal::{Log, Lsn, Record};
@@ -14,6 +15,7 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
+use lockstep_wire::stream::{Origin, StreamId};
 use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
 
 use super::checker::{Checkers, Mirror};
@@ -24,13 +26,13 @@ use super::operator::{MEMBERSHIP_CONNECTION, PendingChanges};
 use super::plan::Plan;
 use super::process::{NodeEnv, TRANSFER_CONNECTION};
 use super::schedule::Event as Scheduled;
-use super::shard_io::{PendingRecord, ShardIo};
+use super::shard_io::{Channel, PendingRecord, ShardIo};
 use super::tenants::POLICY_CONNECTION;
 use super::trace::hash_debug;
 use super::upgrades::UPGRADE_CONNECTION;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
-use crate::oracle::{hosting, violated};
+use crate::oracle::{hosting, stream, violated};
 
 /// The state of a process outside its shards.
 #[derive(Debug)]
@@ -71,7 +73,7 @@ pub(super) struct HostState {
     pub(super) is_stopping: bool,
     /// The node led a cell when shutdown began.
     pub(super) led_when_stopped: bool,
-    pub(super) is_accepting: bool,
+    pub(super) closed_ports: Vec<Port>,
 }
 
 impl HostState {
@@ -100,7 +102,7 @@ impl HostState {
             transferring: BTreeSet::new(),
             is_stopping: false,
             led_when_stopped: false,
-            is_accepting: true,
+            closed_ports: Vec::new(),
         }
     }
 
@@ -179,9 +181,9 @@ impl Network for SimulatedHost<'_, '_> {
 
     fn accept(&mut self, _: Port) {}
 
-    fn stop_accepting(&mut self) {
+    fn stop_accepting(&mut self, port: Port) {
         // Shard 0 owns the listeners.
-        self.host_state.is_accepting &= self.io.number != 0;
+        self.host_state.closed_ports.extend((self.io.number == 0).then_some(port));
     }
 
     fn set_receive_barrier(&mut self) -> bool {
@@ -312,9 +314,25 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         self.io.client_cells.insert(wire, cell);
     }
 
-    fn on_request(&mut self, cell: &Cell, id: CellId, wire: WireId, request: &Request<'_>) {
-        if cell.raft().is_leader() && !self.host_state.is_outdated {
-            self.env.checkers.on_leader_request(id, wire, request);
+    /// Simulated clients present no credentials, so each has the flow of its host.
+    fn on_forwarded(
+        &mut self,
+        connection: ConnectionId,
+        (wire, stream): (WireId, StreamId),
+        origin: &Origin<'_>,
+        caller: &Credentials,
+    ) {
+        self.io.forwarded.insert(connection, Channel { wire, stream: Some(stream) });
+        self.env.checkers.hit(Mark::ClientForwarded);
+        self.env.checkers.record(stream::on_admitted(caller.flow(), Flow::host(origin.ip.into())));
+    }
+
+    fn on_request(&mut self, cell: &Cell, id: CellId, connection: ConnectionId, request: &Request<'_>) {
+        if cell.raft().is_leader()
+            && !self.host_state.is_outdated
+            && let Some(channel) = self.io.channel(connection)
+        {
+            self.env.checkers.on_leader_request(id, channel, request);
         }
     }
 
@@ -334,10 +352,10 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 self.host_state.tenant_replies.push((*connection, bytes[frame.clone()].to_vec()));
             }
             Effect::Reply { connection, frame, .. } => {
-                if let Some((wire, _)) = self.io.wires.get(connection).copied() {
+                if let Some(channel) = self.io.channel(*connection) {
                     let frame = &bytes[frame.clone()];
-                    self.env.checkers.on_reply_sent(id, wire, frame);
-                    self.record_renewals(cell, id, wire, frame);
+                    self.env.checkers.on_reply_sent(id, channel, frame);
+                    self.record_renewals(cell, id, *connection, frame);
                     self.observe_watch_reply(cell, id, frame);
                 }
             }

@@ -2,7 +2,7 @@
 //!
 //! A renewal counts from when its reply is emitted, on the server's clock.
 
-use lockstep_core::Cell;
+use lockstep_core::{Cell, ConnectionId};
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
@@ -11,14 +11,18 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, Nonce, SessionId, Status};
 
 use super::host::SimulatedHost;
-use super::network::WireId;
-use super::process::Arrival;
 use super::renewal::kept_alive_by;
 use crate::oracle::keep_alive::{LeaderId, Unread};
 
 impl SimulatedHost<'_, '_> {
     /// Records the renewals in an outgoing reply.
-    pub(super) fn record_renewals(&mut self, cell: &Cell, id: CellId, wire: WireId, frame: &[u8]) {
+    pub(super) fn record_renewals(
+        &mut self,
+        cell: &Cell,
+        id: CellId,
+        connection: ConnectionId,
+        frame: &[u8],
+    ) {
         // Peek at the kind in the header to avoid decoding unrelated replies.
         let reply_kind = frame.get(8..10).map(|kind| u16::from_le_bytes([kind[0], kind[1]]));
         let is_about_sessions =
@@ -35,7 +39,7 @@ impl SimulatedHost<'_, '_> {
         let (leader, now) = (self.leader_id(cell), self.now.0);
         let keep_alives = &mut self.env.checkers.cell(id).keep_alives;
         let mut renew = |session: SessionId, ttl_ms: u32| {
-            keep_alives.on_acknowledged(leader, session, now, ttl_ms, wire.0)
+            keep_alives.on_acknowledged(leader, session, now, ttl_ms, connection.0)
         };
         match reply {
             Reply::Opened { session, ttl_ms, .. } => renew(session, ttl_ms),
@@ -72,25 +76,16 @@ impl SimulatedHost<'_, '_> {
         let leader = self.leader_id(cell);
         let ended: Vec<SessionId> = sessions.iter().collect();
         let (io, checkers) = (&*self.io, &mut *self.env.checkers);
-        let unread: Vec<SessionId> = io
-            .unread(id)
-            .filter_map(|arrival| match arrival {
-                Arrival::Bytes { wire, bytes } if io.serves_client(*wire, id) => Some(keep_alives_in(bytes)),
-                _ => None,
-            })
-            .flatten()
-            .collect();
-        let all: Vec<Unread> = io
-            .inbox
-            .iter()
-            .filter_map(|(arrival, clock)| match arrival {
-                Arrival::Bytes { wire, bytes } if io.serves_client(*wire, id) => {
-                    let by_nonce = |nonce: &Nonce| checkers.session_by_nonce(id, nonce);
-                    Some(unread_in(wire.0, clock.0, bytes, by_nonce))
-                }
-                _ => None,
-            })
-            .collect();
+        let undrained = io.unread(id).flat_map(|arrival| io.client_input(arrival, id));
+        let unread: Vec<SessionId> = undrained.flat_map(|(_, bytes)| keep_alives_in(&bytes)).collect();
+        let mut all = Vec::new();
+        for (arrival, clock) in &io.inbox {
+            for (connection, bytes) in io.client_input(arrival, id) {
+                all.push(unread_in(connection.0, clock.0, &bytes, |nonce| {
+                    checkers.session_by_nonce(id, nonce)
+                }));
+            }
+        }
         let verdict = checkers.cell(id).keep_alives.check_unread(leader, &ended, &all);
         checkers.record(verdict);
         let verdict = checkers.cell(id).keep_alives.on_expired(leader, self.now.0, &ended, unread);

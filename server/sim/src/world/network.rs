@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Port;
+use lockstep_wire::transport::Transport;
 
 use super::schedule::{Event, MS, Schedule, SimTime};
 use super::trace::{Trace, hash_bytes};
@@ -53,6 +54,18 @@ pub enum Site {
     Node(usize),
     /// A client, by index.
     Client(usize),
+}
+
+impl Site {
+    /// What a node knows about a connection from this machine.
+    pub fn transport(self) -> Transport {
+        let (network, index) = match self {
+            Site::Node(index) => (0, index),
+            Site::Client(index) => (1, index),
+        };
+        let [low, high, ..] = index.to_le_bytes();
+        Transport { remote: Some(([10, network, high, low], 1).into()), ..Transport::default() }
+    }
 }
 
 /// One of a node's listening sockets.

@@ -50,7 +50,8 @@ impl Checkers {
                 let verdict = self.cell(cell).leases.on_release_requested((hold.session, hold.acquire_id));
                 self.record(verdict);
             }
-            Event::ShuttingDown { .. } => {}
+            Event::ShuttingDown => self.hit(Mark::ClientDismissed),
+            Event::Reset { .. } => {}
             Event::MembersChanged { .. } => self.hit(Mark::MembersNotified),
         }
     }
@@ -339,7 +340,8 @@ fn index_of(revision: Revision) -> LogIndex {
 
 fn implies_bootstrapped(reply: &Reply<'_>) -> bool {
     match reply {
-        Reply::Opened { .. }
+        Reply::StreamOpened(_)
+        | Reply::Opened { .. }
         | Reply::Closed { .. }
         | Reply::Granted(_)
         | Reply::Queued { .. }
@@ -390,6 +392,7 @@ fn to_response(reply: &Reply<'_>) -> Result<Response, Status> {
         | Reply::Lock(_)
         | Reply::Session(_)
         | Reply::Page(_)
+        | Reply::StreamOpened(_)
         | Reply::Status(_)
         | Reply::Members(_)
         | Reply::Policy(_)

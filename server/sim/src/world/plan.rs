@@ -169,6 +169,8 @@ pub struct Plan {
     pub adversaries: usize,
     /// Number of clients that watch locks.
     pub watchers: usize,
+    /// Number of clients that set `prefer_leader`. The others stay with any member.
+    pub preferring_clients: usize,
     /// Number of callers that use proxies.
     pub callers: usize,
     /// Number of clients that use and move shared namespaces. They need at least two cells.
@@ -227,6 +229,7 @@ impl Plan {
             RngStream::new(seed, Purpose::Plan, 6).one_of(&[APPLY_PER_ITERATION, APPLY_PER_ITERATION, 32, 2]);
         plan.snapshot_slice_bytes =
             RngStream::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
+        plan.preferring_clients = RngStream::new(seed, Purpose::Plan, 63).one_of(&[0, 0, 1, 2]);
         plan.watchers = RngStream::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
         let (mut watching, limits) = (RngStream::new(seed, Purpose::Watching, u64::MAX), plan.watch_limits);
         plan.watch_limits = WatchLimits {
@@ -357,6 +360,7 @@ impl Plan {
             workload: Workload::small(),
             adversaries: 0,
             watchers: 0,
+            preferring_clients: 0,
             callers: 0,
             movers: 0,
             partitions: 0,

@@ -18,14 +18,13 @@ use lockstep_wal::{Failure, Inspection, RecoveryError, Superblock, lock_director
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::{AdminRequest, Request};
-use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, CellSet, Correlation, Levels, NodeId, Placement};
 
 use super::checker::Checkers;
 use super::defect::Defect;
 use super::host::{HostState, SimulatedHost};
 use super::machine::Machine;
-use super::network::{Fabric, Listener, WireId};
+use super::network::{End, Fabric, Listener, WireId};
 use super::node::IterationStart;
 use super::plan::{Plan, SHARDS_MAX};
 use super::shard_io::ShardIo;
@@ -73,6 +72,7 @@ pub(super) struct Process {
     /// Recorded snapshots that failed to load.
     pub(super) snapshot_errors: Vec<UnusableSnapshot>,
     placement: Placement,
+    cells_total: u16,
     threads: Vec<ShardThread>,
     /// Accepted connections whose first frame is incomplete, with their input so far.
     unrouted: BTreeMap<WireId, (Listener, Vec<u8>)>,
@@ -115,6 +115,7 @@ impl Process {
             snapshot_errors: Vec::new(),
             placement,
             threads: Vec::new(),
+            cells_total: plan.cells,
             unrouted: BTreeMap::new(),
             routes: BTreeMap::new(),
             defect: plan.defect,
@@ -210,7 +211,7 @@ impl Process {
             self.unrouted.insert(wire, (listener, bytes));
             return;
         }
-        let shard = route(self.placement, &bytes);
+        let shard = route(self.placement, self.cells_total, &bytes);
         self.routes.insert(wire, shard);
         let arrivals = [Arrival::Accepted { wire, listener }, Arrival::Bytes { wire, bytes }];
         self.threads[usize::from(shard)].io.inbox.extend(arrivals.map(|arrival| (arrival, clock)));
@@ -387,7 +388,9 @@ fn drive_shard(
                 None
             }
             Arrival::Accepted { wire, listener } => {
-                let (port, transport) = (listener.port(), Transport::default());
+                let dialer = host.env.fabric.network.site(*wire, End::Dialer);
+                let (port, transport) =
+                    (listener.port(), dialer.map(|(site, _)| site.transport()).unwrap_or_default());
                 Some(Event::Accepted { port, socket: *wire, transport, bytes: &[] })
             }
             Arrival::Connected { wire } => host.io.connection(*wire).map(|id| Event::Connected { id }),

@@ -341,7 +341,7 @@ impl Proxy {
         while let Some(arrival) = self.inbox.pop_front() {
             let Some(connection) = self.connection(&arrival) else { continue };
             match arrival {
-                ClientArrival::Connected(_) => self.core.on_connected(connection, now),
+                ClientArrival::Connected(_) => self.core.on_connected(connection),
                 ClientArrival::Bytes(_, bytes) => self.core.on_bytes(connection, &bytes, now),
                 ClientArrival::Refused(_) | ClientArrival::Closed(_) => {
                     self.wires.remove(&connection);

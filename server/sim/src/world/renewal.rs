@@ -39,6 +39,7 @@ pub(super) fn kept_alive_by(
         | Request::GetSession { .. }
         | Request::Watch(_)
         | Request::Unwatch { .. }
+        | Request::OpenStream
         | Request::Status
         | Request::Members
         | Request::Namespace(_)

@@ -6,6 +6,9 @@ use lockstep_core::{ConnectionId, Time};
 use lockstep_shard::Event;
 use lockstep_wal::disk::OpId;
 use lockstep_wal::{Log, Lsn};
+use lockstep_wire::frame::Assembler;
+use lockstep_wire::limit::STREAM_FRAME_BYTES_MAX;
+use lockstep_wire::stream::{StreamId, StreamMessage};
 use lockstep_wire::{CellId, CellSet, LogIndex, Term};
 
 use super::network::{End, WireId};
@@ -21,6 +24,13 @@ pub(super) struct PendingRecord {
     pub(super) term: Term,
     /// A snapshot record covers all entries through `index`.
     pub(super) is_snapshot: bool,
+}
+
+/// How a client's requests reach a node: on a wire of its own, or in a stream on another member's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Channel {
+    pub(super) wire: WireId,
+    pub(super) stream: Option<StreamId>,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +62,8 @@ pub(super) struct ShardIo {
     pub(super) connections: BTreeMap<WireId, ConnectionId>,
     /// The cell of each client connection.
     pub(super) client_cells: BTreeMap<WireId, CellId>,
+    /// The forwarded clients that the shard has ever admitted.
+    pub(super) forwarded: BTreeMap<ConnectionId, Channel>,
 }
 
 impl ShardIo {
@@ -94,8 +106,28 @@ impl ShardIo {
         self.connections.get(&wire).copied()
     }
 
-    pub(super) fn serves_client(&self, wire: WireId, cell: CellId) -> bool {
-        self.client_cells.get(&wire) == Some(&cell)
+    pub(super) fn channel(&self, id: ConnectionId) -> Option<Channel> {
+        let direct = self.wires.get(&id).map(|(wire, _)| Channel { wire: *wire, stream: None });
+        direct.or_else(|| self.forwarded.get(&id).copied())
+    }
+
+    /// The frames that the clients of `cell` have sent in an arrival, directly or through another member.
+    pub(super) fn client_input(&self, arrival: &Arrival, cell: CellId) -> Vec<(ConnectionId, Vec<u8>)> {
+        let &Arrival::Bytes { wire, ref bytes } = arrival else { return Vec::new() };
+        if self.client_cells.get(&wire) == Some(&cell) {
+            return self.connection(wire).map(|id| (id, bytes.clone())).into_iter().collect();
+        }
+        let (mut assembler, mut rest, mut input) = (Assembler::default(), &bytes[..], Vec::new());
+        while let Ok(Some(frame)) = assembler.next(&mut rest, STREAM_FRAME_BYTES_MAX) {
+            let channel = Channel { wire, stream: Some(StreamId(frame.header.correlation.0)) };
+            if frame.header.cell == cell
+                && let Ok(StreamMessage::Frames(frames)) = StreamMessage::decode(&frame)
+                && let Some((id, _)) = self.forwarded.iter().find(|(_, other)| **other == channel)
+            {
+                input.push((*id, frames.to_vec()));
+            }
+        }
+        input
     }
 
     pub(super) fn connect(&mut self, id: ConnectionId, wire: WireId, end: End) {

@@ -11,7 +11,7 @@ use super::trace::Trace;
 use crate::oracle::{Verdict, violated};
 use crate::random::{Purpose, RngStream};
 
-const DRAINS: &str = "a backlog of handshakes drains at the leader's handshake rate";
+const DRAINS: &str = "a backlog of handshakes drains at the members' handshake rate";
 const NO_AMPLIFICATION: &str = "waiting for a handshake causes few further connections";
 const KEEPS_SESSION: &str = "a client that is admitted before its local deadline keeps its session";
 
@@ -21,56 +21,62 @@ const CLIENTS: u64 = 200;
 const TTL_MS: u32 = 10_000;
 const TTL: SimTime = TTL_MS as SimTime * MS;
 const STEP: SimTime = 50 * MS;
-/// The leader must admit clients at this percentage of its handshake rate.
+/// The members must admit clients at this percentage of their handshake rate.
 const EFFICIENCY_PERCENT: u64 = 90;
 
 /// What starts a storm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trigger {
-    /// All connections are reset, and more clients return than the leader can admit within their TTL.
+    /// All connections are reset, and more clients return than the members can admit within their TTL.
     Overload,
     Reset,
     LeaderKilled,
     LeaderFrozen,
+    /// Its clients need longer than their TTL to move.
+    LeaderStopped,
+    Transfer,
 }
 
 impl Trigger {
-    /// The time that one node needs for a handshake with every client.
+    /// The time that the busiest node needs for a handshake with each of its clients.
     fn backlog(self) -> SimTime {
-        if self == Trigger::Overload { 2 * TTL } else { TTL / 3 }
+        if matches!(self, Trigger::Overload | Trigger::LeaderStopped) { 2 * TTL } else { TTL / 3 }
     }
 
     /// How long the clients may take to notice the fault, and the cell to elect a leader.
     fn detection(self) -> SimTime {
         match self {
             Trigger::Overload | Trigger::Reset => 0,
-            Trigger::LeaderKilled => 500 * MS,
+            Trigger::LeaderKilled | Trigger::LeaderStopped | Trigger::Transfer => 500 * MS,
             // The clients notice at their next keep-alive.
             Trigger::LeaderFrozen => TTL / 3 + 500 * MS,
         }
     }
 
-    /// The limit on connections per 10 clients.
+    /// The limit on connections per 10 clients that lose their member or their connection.
     fn connections_max(self) -> u64 {
         match self {
+            Trigger::Transfer => 0,
             Trigger::Reset => 15,
             Trigger::LeaderKilled | Trigger::LeaderFrozen => 25,
             // The mean wait is a TTL, and a client adds an attempt after a quarter and then every half of one.
-            Trigger::Overload => 35,
+            Trigger::Overload | Trigger::LeaderStopped => 35,
         }
     }
 }
 
-/// Resets all client connections, or kills or freezes the leader, while handshakes are slow.
+/// Resets all client connections, or replaces the leader, while handshakes are slow.
 ///
 /// # Errors
 /// Returns the first violation of any rule.
 pub fn reconnect_storm(mut plan: Plan) -> Verdict {
-    let trigger = match plan.seed % 4 {
+    let trigger = match plan.seed % 6 {
         0 => Trigger::Reset,
         1 => Trigger::Overload,
         2 => Trigger::LeaderKilled,
-        _ => Trigger::LeaderFrozen,
+        3 => Trigger::LeaderFrozen,
+        4 => Trigger::LeaderStopped,
+        _ => Trigger::Transfer,
     };
     let mut rng = RngStream::new(plan.seed, Purpose::Fault, 52);
     plan.nodes = rng.one_of(&[3, 5]);
@@ -90,19 +96,27 @@ pub fn reconnect_storm(mut plan: Plan) -> Verdict {
     let Some(leader) = world.leader(CELL) else {
         return violated(DRAINS, "a healthy cell has no leader".to_owned());
     };
-    world.plan.handshake_cost = trigger.backlog() / CLIENTS;
-    if trigger == Trigger::LeaderKilled {
-        world.inject(&Fault::Kill(leader));
-    } else if trigger == Trigger::LeaderFrozen {
-        world.inject(&Fault::Pause { node: leader, stops_clock: false });
-    } else {
-        world.fabric.reset_clients(leader);
-    }
-    world.check_storm(trigger)
+    let clients_of =
+        |node| world.clients.iter().filter(|client| client.member() == Some(node)).count() as u64;
+    let displaced =
+        if matches!(trigger, Trigger::Overload | Trigger::Reset) { CLIENTS } else { clients_of(leader) };
+    world.plan.handshake_cost = trigger.backlog() / (0..world.plan.nodes).map(clients_of).fold(1, u64::max);
+    let fault = match trigger {
+        Trigger::LeaderKilled => Fault::Kill(leader),
+        Trigger::LeaderFrozen => Fault::Pause { node: leader, stops_clock: false },
+        Trigger::LeaderStopped => Fault::Stop(leader),
+        Trigger::Transfer => Fault::Transfer(leader, None),
+        Trigger::Overload | Trigger::Reset => {
+            (0..world.plan.nodes).for_each(|node| world.fabric.reset_clients(node));
+            return world.check_storm(trigger, displaced);
+        }
+    };
+    world.inject(&fault);
+    world.check_storm(trigger, displaced)
 }
 
 impl World {
-    fn check_storm(&mut self, trigger: Trigger) -> Verdict {
+    fn check_storm(&mut self, trigger: Trigger, displaced: u64) -> Verdict {
         let limit = trigger.detection() + trigger.backlog() * 100 / EFFICIENCY_PERCENT;
         let deadline = self.now() + limit;
         let mut waiting: Vec<usize> = (0..self.plan.workload.clients).collect();
@@ -126,9 +140,10 @@ impl World {
             }
         }
         let (queued, computed) = (self.handshakes.queued, self.handshakes.computed);
-        if queued * 10 > trigger.connections_max() * CLIENTS {
-            let detail =
-                format!("{trigger:?}: {queued} connections and {computed} handshakes for {CLIENTS} clients");
+        if queued * 10 > trigger.connections_max() * displaced {
+            let detail = format!(
+                "{trigger:?}: {queued} connections and {computed} handshakes for {displaced} clients"
+            );
             return violated(NO_AMPLIFICATION, detail);
         }
         Ok(())
@@ -136,6 +151,10 @@ impl World {
 }
 
 impl Client {
+    fn member(&self) -> Option<usize> {
+        self.core.member_endpoint().and_then(Plan::node_index)
+    }
+
     fn is_connected_to(&self, node: Option<usize>) -> bool {
         node.is_some() && self.core.leader_endpoint().and_then(Plan::node_index) == node
     }

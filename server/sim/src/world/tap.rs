@@ -17,7 +17,7 @@ use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{
-    CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Retry, Rows, SessionId, Status,
+    CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Retry, Rows, SessionId, Status, Term,
 };
 
 use super::checker::Checkers;
@@ -28,6 +28,7 @@ use crate::mark::Mark;
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
 use crate::oracle::rejection::{Operation, on_live_acquire_rejected};
+use crate::oracle::stream::StreamOracle;
 
 /// An in-flight request, with the state that clients had observed at send time.
 #[derive(Clone, Debug)]
@@ -168,8 +169,10 @@ struct Connection {
     repeats: BTreeSet<Correlation>,
     /// The send time of each write that has had no reply.
     unanswered_writes: BTreeMap<Correlation, SimTime>,
-    /// A write has had a reply that needs no retry, or the leader has accepted it and owes the reply to a duplicate.
-    has_served_write: bool,
+    /// The latest term in which a write had a reply that needs no retry, or the leader accepted it and owes the reply to
+    /// a duplicate.
+    served_term: Option<Term>,
+    streams: StreamOracle,
 }
 
 #[derive(Debug, Default)]
@@ -189,8 +192,13 @@ impl Tap {
         self.connections.get(&wire)?.unanswered_writes.values().copied().min()
     }
 
-    pub(super) fn has_served_write(&self, wire: WireId) -> bool {
-        self.connections.get(&wire).is_some_and(|connection| connection.has_served_write)
+    pub(super) fn served_term(&self, wire: WireId) -> Option<Term> {
+        self.connections.get(&wire)?.served_term
+    }
+
+    /// The term of the leader to which the connection has a stream.
+    pub(super) fn stream_term(&self, wire: WireId) -> Option<Term> {
+        self.connections.get(&wire)?.streams.term()
     }
 }
 
@@ -200,7 +208,8 @@ impl Checkers {
         let mut connection = self.tap.connections.remove(&wire).unwrap_or_default();
         let mut rest = bytes;
         while let Ok(Some(frame)) = connection.sent.next(&mut rest, CLIENT_FRAME_BYTES_MAX) {
-            if frame.header.kind != kind::HELLO {
+            if !matches!(frame.header.kind, kind::HELLO | kind::OPEN_STREAM) {
+                connection.streams.on_request(frame.header.correlation);
                 let pending = self.track_request(&frame);
                 if let Some(operation) = pending.operation() {
                     self.cell(frame.header.cell).rejections.on_sent(operation);
@@ -224,6 +233,12 @@ impl Checkers {
             match frame.header.kind {
                 kind::EVENT => {
                     if let Ok(event) = Event::decode(&frame) {
+                        if matches!(event, Event::Reset { .. }) {
+                            connection.streams.on_reset();
+                            if !std::mem::take(&mut connection.unanswered_writes).is_empty() {
+                                self.hit(Mark::WriteReset);
+                            }
+                        }
                         self.observe_event(cell, &event);
                     }
                 }
@@ -232,14 +247,22 @@ impl Checkers {
                         self.hit(Mark::NotHostedReturned);
                     }
                 }
+                kind if kind == kind::OPEN_STREAM | kind::REPLY => {
+                    if let Ok(Reply::StreamOpened(leader)) = Reply::decode(&frame) {
+                        self.record(connection.streams.on_opened(frame.header.correlation, leader.term));
+                    }
+                }
                 _ => {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
                     let correlation = frame.header.correlation;
+                    self.record(connection.streams.on_reply(correlation));
                     if connection.unanswered_writes.remove(&correlation).is_some() {
                         let is_final = matches!(reply.status().retry(), Retry::Done | Retry::Never);
                         let is_superseded =
                             matches!(reply, Reply::Rejected(it) if it.detail.starts_with("superseded"));
-                        connection.has_served_write |= is_final || is_superseded;
+                        if is_final || is_superseded {
+                            connection.served_term = connection.streams.term();
+                        }
                     }
                     let is_last = !matches!(reply, Reply::Queued { .. });
                     let pending = if is_last {
@@ -383,6 +406,7 @@ impl Checkers {
             | Request::Proxied(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
+            | Request::OpenStream
             | Request::Status
             | Request::Members
             | Request::Namespace(_)

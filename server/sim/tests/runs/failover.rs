@@ -1,7 +1,7 @@
 //! The failover gap after a leader goes silent, the stability of a slow leader, and reconnect storms.
 
 use lockstep_sim::oracle::Verdict;
-use lockstep_sim::world::failover::{silent_leader, slow_leader};
+use lockstep_sim::world::failover::{cut_path, silent_leader, slow_leader};
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::storm::reconnect_storm;
 
@@ -23,6 +23,11 @@ fn slow_leader_keeps_its_term_and_its_clients() {
 }
 
 #[test]
+fn one_cut_path_costs_no_session() {
+    search(cut_path, 12);
+}
+
+#[test]
 fn reconnect_storm_drains_at_the_handshake_rate() {
-    search(reconnect_storm, 4);
+    search(reconnect_storm, 6);
 }

@@ -6,7 +6,7 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
     let timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
     let identity =
         PeerIdentity { node: NodeId(1), to: NodeId(2), shard: 1, incarnation: INCARNATION, cells: 8, timing };
-    let hello = |role, awaits_leader| {
+    let hello = |role, namespace| {
         let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
         let (protocol_min, protocol_max) = (1, 1);
         Message::Hello(Hello {
@@ -14,7 +14,7 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
             protocol_max,
             cluster: CLUSTER,
             role,
-            awaits_leader,
+            namespace,
             peer_address,
             credentials: b"",
         })
@@ -40,9 +40,9 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
     };
     vec![
         ("hello.client", hello(Role::Client, None)),
-        ("hello.client-awaiting-leader", hello(Role::Client, Some(Term(7)))),
+        ("hello.client-by-namespace", hello(Role::Client, Some(crate::NamespaceHash::of("demo")))),
         ("hello.proxy", hello(Role::Proxy, None)),
-        ("hello.proxy-awaiting-leader", hello(Role::Proxy, Some(Term(7)))),
+        ("hello.peer-streams", hello(Role::PeerStreams(identity), None)),
         ("hello.peer-control", hello(Role::PeerControl(identity), None)),
         ("hello.peer-bulk", hello(Role::PeerBulk(identity), None)),
         ("hello.peer-exchange", hello(Role::PeerExchange(identity), None)),

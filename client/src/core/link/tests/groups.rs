@@ -33,7 +33,7 @@ impl Script {
     fn find_leader(&mut self, network: impl Fn(&str, u64) -> Node) -> u64 {
         let started = self.now;
         for _ in 0..200 {
-            let (connection, address) = self.next_hello(60_000).expect("the link keeps trying");
+            let (connection, address) = self.next_question(60_000).expect("the link keeps trying");
             let elapsed_ms = self.now.ms_since(started);
             let (status, members, leader) = match network(&address, elapsed_ms) {
                 Node::PoweredOff => continue,
@@ -68,7 +68,7 @@ fn redirects_are_followed_without_delay() {
         "b" => Node::Redirects(&C),
         _ => leading(C),
     });
-    assert_eq!((elapsed_ms, script.link.endpoint()), (0, Some("c1")));
+    assert_eq!((elapsed_ms, script.link.leader_endpoint()), (0, Some("c1")));
 }
 
 #[test]

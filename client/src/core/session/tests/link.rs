@@ -18,9 +18,9 @@ fn sessions_survive_a_three_second_election() {
     harness.disconnect();
     harness.advance_ms(1_500);
     harness.is_refusing = false;
-    harness.cell.faults.leader_hint = Some(String::new());
+    harness.cell.faults.is_leaderless = true;
     harness.advance_ms(1_500);
-    harness.cell.faults.leader_hint = None;
+    harness.cell.faults.is_leaderless = false;
     harness.advance_ms(30_000);
     assert!(calls.iter().all(|call| harness.is_held(*call)));
     assert_eq!(harness.losses(), []);
@@ -91,26 +91,13 @@ fn silence_timeout_is_a_quarter_of_the_ttl() {
 }
 
 #[test]
-fn not_leader_triggers_immediate_failover() {
+fn not_leader_keeps_the_connection() {
     let mut harness = Harness::new();
     let key = harness.open(10_000);
     harness.cell.faults.rejections.push_back((kind::KEEP_ALIVE, Status::NotLeader));
     harness.advance_ms(3_400);
-    assert_eq!(harness.tried.len(), 2);
+    assert_eq!(harness.tried.len(), 1);
     assert_eq!(harness.conditions(key), [Condition::Safe]);
-}
-
-#[test]
-fn leader_hints_are_followed_up_to_a_limit() {
-    let mut harness = Harness::new();
-    harness.cell.faults.leader_hint = Some("leader:1".to_owned());
-    harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
-    let steps = (0..40).take_while(|_| harness.step()).count();
-    assert!(steps < 40, "a redirect loop ends in backoff");
-    assert_eq!(harness.tried[1], "leader:1");
-    harness.cell.faults.leader_hint = None;
-    harness.advance_ms(100);
-    assert_eq!(harness.cell.count("Open"), 1);
 }
 
 #[test]
@@ -167,23 +154,10 @@ fn failed_connects_back_off() {
 #[test]
 fn leaderless_members_do_not_reset_backoff() {
     let mut harness = Harness::new();
-    harness.cell.faults.leader_hint = Some(String::new());
+    harness.cell.faults.is_leaderless = true;
     harness.core.open_session(60_000, Nonce([1; 16]), harness.now);
     harness.advance_ms(9_000);
     assert!(harness.tried.len() < 60, "{} attempts", harness.tried.len());
-}
-
-#[test]
-fn shutdown_event_triggers_immediate_failover() {
-    let mut harness = Harness::new();
-    let key = harness.open(10_000);
-    let call = harness.hold(key, NAME);
-    let connection = harness.connection.unwrap();
-    let event = ServerEvent::ShuttingDown { leader: lockstep_wire::NodeId(2), leader_address: "next:1" };
-    harness.cell.send_event(connection.0, &event);
-    harness.settle();
-    assert_eq!(harness.tried.last().map(String::as_str), Some("next:1"));
-    assert!(harness.is_held(call));
 }
 
 #[test]
@@ -242,10 +216,12 @@ fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
         let mut link = Link::<()>::new(&config, &known, Target::Leader, 0);
         link.connect_if(true, Time(0));
         let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
-        link.on_connected(connection, Time(0));
+        link.on_connected(connection);
         let Some(Action::Send { bytes, .. }) = link.poll_action() else { panic!("no Hello") };
         cell.receive(connection.0, &bytes);
-        link.read(connection, &mut ReadBuffer::default(), &mut &cell.sent[0].1[..], Time(0));
+        for (_, reply) in &cell.sent {
+            link.read(connection, &mut ReadBuffer::default(), &mut &reply[..], Time(0));
+        }
         link
     };
     let (mut old, mut new) = (connect(1), connect(2));

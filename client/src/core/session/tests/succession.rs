@@ -1,37 +1,21 @@
 //! Finding the next leader without polling.
 
-use lockstep_wire::Status;
-use lockstep_wire::frame::Assembler;
-use lockstep_wire::hello::Hello;
-use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::reply::{Event as ServerEvent, Rejection, Reply};
 use lockstep_wire::request::kind;
+use lockstep_wire::{Correlation, Status};
 
 use super::*;
 
 #[test]
-fn only_a_leader_link_awaits_the_leader() {
-    for (target, expected) in [(Target::Leader, true), (Target::AnyMember, false), (Target::Pinned, false)] {
-        let config = Harness::new().core.config;
-        let mut link = Link::<()>::new(&config, &KnownCell::default(), target, 0);
-        link.connect_if(true, Time(0));
-        let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
-        link.on_connected(connection, Time(0));
-        let Some(Action::Send { bytes, .. }) = link.poll_action() else { panic!("no Hello") };
-        let mut assembler = Assembler::default();
-        let frame = assembler.next(&mut &bytes[..], bytes.len()).unwrap().unwrap();
-        assert_eq!(Hello::decode(frame.body).unwrap().awaits_leader.is_some(), expected, "{target:?}");
-    }
-}
-
-#[test]
-fn successor_hint_is_followed_without_delay() {
-    for status in [Status::NoQuorum, Status::ShuttingDown, Status::OutcomeUnknown] {
+fn rejected_call_is_resent_at_the_reset_on_the_same_connection() {
+    for status in [Status::NotLeader, Status::NoQuorum, Status::ShuttingDown, Status::OutcomeUnknown] {
         let mut harness = Harness::new();
         let key = harness.open(10_000);
         let call = harness.acquire(key, NAME, 0);
         harness.drain_outputs();
+        harness.to_cell.clear();
         let correlation = harness.core.calls.get(&call).unwrap().in_flight.unwrap();
-        let rejection = Rejection { leader_address: "next:1", ..Rejection::new(status, "") };
+        let rejection = Rejection::new(status, "");
         let mut bytes = Vec::new();
         Reply::Rejected(rejection).encode(kind::ACQUIRE, CELL, correlation, &mut bytes);
         harness.core.on_bytes(harness.connection.unwrap(), &bytes, harness.now);
@@ -39,8 +23,11 @@ fn successor_hint_is_followed_without_delay() {
             harness.core.calls.get(&call).unwrap().attempts.is_in_doubt(),
             status == Status::OutcomeUnknown
         );
+        harness
+            .cell
+            .send_event(harness.connection.unwrap().0, &ServerEvent::Reset { stream: Correlation(1) });
         harness.settle();
-        assert_eq!(harness.tried[1..], ["next:1"]);
+        assert_eq!((harness.tried.len(), harness.cell.count("Attach")), (1, 1));
         assert!(harness.is_held(call));
     }
 }

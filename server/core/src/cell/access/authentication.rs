@@ -140,7 +140,7 @@ impl NodeAdmin {
         match &transport.certificate {
             Some(CertificateIdentity { role: CertificateRole::Proxy, .. }) => false,
             _ if !token.is_empty() => {
-                (transport.is_encrypted || !is_remote(transport))
+                (transport.is_encrypted || !transport.is_remote())
                     && self.0.proof == Proof::Token(TokenHash::of(token))
             }
             Some(CertificateIdentity { name, .. }) => self.0.name.strip_prefix("cert:") == Some(name),
@@ -182,10 +182,6 @@ impl Subject {
     }
 }
 
-fn is_remote(transport: &Transport) -> bool {
-    transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
-}
-
 impl Access {
     /// The message that asks the leader for a transfer on behalf of a call's connection.
     pub(crate) fn transfer_request(&self, call: Call, term: Term, to: NodeId) -> TransferRequest<'_> {
@@ -220,7 +216,7 @@ impl<'a> Authorizer<'a> {
             |detail: &str| Err(HelloRejection { status: Status::Unauthenticated, detail: detail.to_owned() });
         let mut caller = match transport.certificate.as_ref().map(|it| (it.role, &it.name)) {
             Some((CertificateRole::Proxy, _)) => return reject("a proxy certificate cannot act as a client"),
-            _ if !token.is_empty() && is_remote(transport) && !transport.is_encrypted => {
+            _ if !token.is_empty() && transport.is_remote() && !transport.is_encrypted => {
                 return reject("a token was sent without TLS; replace the token and enable TLS");
             }
             _ if !token.is_empty() => {
@@ -273,7 +269,7 @@ impl<'a> Authorizer<'a> {
             _ => {
                 let explain = |it| HelloRejection { detail: PLAINTEXT_PROXY.to_owned(), ..it };
                 self.authenticate(transport, b"").map_err(explain)?;
-                (if is_remote(transport) { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
+                (if transport.is_remote() { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
             }
         };
         Ok(Credentials::new(Proof::Proxy(trust), format!("proxy:{name}")).with_transport(transport))

@@ -33,7 +33,7 @@ fn inbound(harness: &Harness, node: u16, incarnation: [u8; 16]) -> Result<Accept
         protocol_max: 1,
         cluster: CLUSTER,
         role: Role::PeerControl(identity),
-        awaits_leader: None,
+        namespace: None,
         peer_address: "",
         credentials: b"",
     };

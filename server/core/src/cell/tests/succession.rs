@@ -4,10 +4,10 @@ use lockstep_wire::NodeId;
 use lockstep_wire::request::{AdminRequest, Request};
 
 use super::harness::Harness;
-use crate::{Input, Span, Time};
+use crate::Input;
 
 fn expects_leader(harness: &Harness, node: u16) -> bool {
-    harness.cell(node).raft().awaits_leader(Time(0), harness.now)
+    harness.cell(node).raft().awaits_leader(harness.now)
 }
 
 #[test]
@@ -33,13 +33,14 @@ fn follower_of_a_silent_leader_expects_another() {
 }
 
 #[test]
-fn follower_awaits_a_doubted_leader_until_its_next_heartbeat() {
+fn isolated_leader_doubts_itself_before_it_can_be_replaced() {
     let mut harness = Harness::serving(3);
-    let since = harness.now + Span(1);
-    let awaits = |harness: &Harness, node| harness.cell(node).raft().awaits_leader(since, harness.now);
-    assert!(awaits(&harness, harness.follower()) && !awaits(&harness, harness.leader()));
-    harness.advance(60);
-    assert!(!awaits(&harness, harness.follower()));
+    let leader = harness.leader();
+    let may_be_deposed = |harness: &Harness| harness.cell(leader).raft().may_be_deposed(harness.now);
+    harness.isolate(leader);
+    assert!(!may_be_deposed(&harness));
+    harness.advance_until(1_000, may_be_deposed);
+    assert!((1..=3).all(|node| harness.cell(node).raft().leader() == Some(NodeId(leader))));
 }
 
 #[test]

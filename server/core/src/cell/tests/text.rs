@@ -55,8 +55,7 @@ pub(super) fn event(event: &Event<'_>) -> String {
         }
         Event::SessionEnded { session, reason } => format!("event: session {session} {}", reason.name()),
         Event::ReleaseRequested(hold) => format!("event: release {}/{}", hold.session, hold.acquire_id),
-        Event::ShuttingDown { leader_address: "", .. } => "event: shutting down".to_owned(),
-        Event::ShuttingDown { leader_address, .. } => format!("event: shutting down, try {leader_address}"),
+        Event::ShuttingDown | Event::Reset { .. } => unreachable!("only the shard sends these"),
         Event::MembersChanged { members } => {
             let members: Vec<&str> = members.iter().map(|endpoint| endpoint.0).collect();
             format!("event: members at {}", members.join(", "))
@@ -75,6 +74,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         }
         Reply::Rejected(rejection) if rejection.detail.is_empty() => status.to_owned(),
         Reply::Rejected(rejection) => format!("{status} ({})", rejection.detail),
+        Reply::StreamOpened(leader) => format!("stream to node {}", leader.node),
         Reply::Opened { session, ttl_ms, next_request_id } => {
             format!("{status} session {session} ttl {ttl_ms} next {next_request_id}")
         }

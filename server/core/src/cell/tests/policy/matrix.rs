@@ -74,6 +74,7 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         (ANYONE, release(own, 2, 1, name, 1)),
         (ANYONE, cancel(own, 2, 1)),
         (ANYONE, Request::CloseSession { session: own }),
+        (ANYONE, Request::OpenStream),
         (ANYONE, Request::Unwatch { watch: Correlation(1) }),
         (KNOWN, Request::KeepAlive(Rows::Slice(&sessions))),
         (KNOWN, Request::AttachSessions(Rows::Slice(&proofs))),
