@@ -105,6 +105,8 @@ pub struct Link<T> {
     unanswered: usize,
     /// Set while input is due.
     silence: Option<Silence>,
+    /// The alarms of the [`KnownCell`] that the link has seen.
+    alarms: u64,
     events: VecDeque<LinkEvent<T>>,
 }
 
@@ -124,6 +126,7 @@ impl<T> Link<T> {
             in_flight: IdMap::default(),
             unanswered: 0,
             silence: None,
+            alarms: 0,
             events: VecDeque::new(),
         }
     }
@@ -136,6 +139,11 @@ impl<T> Link<T> {
             self.dialer.on_tick(is_needed, now);
         }
         self.handle_dialer_events();
+        let alarms = self.dialer.handshake.known.alarms();
+        // A link with requests in flight measures its own silence.
+        if std::mem::replace(&mut self.alarms, alarms) != alarms && self.unanswered == 0 {
+            self.ping(now);
+        }
     }
 
     /// Handles an established connection. Like all inputs, it is ignored for other links' connections.
@@ -195,13 +203,16 @@ impl<T> Link<T> {
             return;
         }
         if self.silence.as_ref().is_some_and(|silence| silence.next_ping <= now) {
+            if self.unanswered > 0 {
+                self.raise_alarm();
+            }
             self.ping(now);
         }
         let is_doubted = !self.dialer.is_searching() && self.is_doubted(now);
         if let Some(silence) = &mut self.silence {
             silence.is_overdue = silence.overdue_time(&self.dialer.pacing).is_some_and(|at| at <= now);
             if is_doubted {
-                self.dialer.doubt(silence.is_member_silent(), now);
+                self.dialer.doubt(silence.doubt(), now);
             }
         }
         self.dialer.on_tick(self.is_needed, now);
@@ -392,6 +403,10 @@ impl<T> Link<T> {
         }
     }
 
+    fn raise_alarm(&mut self) {
+        self.alarms = self.dialer.handshake.known.raise_alarm();
+    }
+
     fn end_silence(&mut self, now: Time) {
         self.silence = None;
         self.dialer.trust(now);
@@ -417,7 +432,12 @@ impl<T> Link<T> {
         let Header { kind, cell, correlation } = frame.header;
         if kind == kind::HELLO | kind::REPLY {
             let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
-            if self.dialer.target == Target::AnyMember && reply.leader == NodeId(0) {
+            // An election would have ended by then.
+            let is_late = |it: &Silence| now.ms_since(it.since) >= self.dialer.pacing.silence_ms / 2;
+            if self.dialer.target == Target::AnyMember
+                && reply.leader == NodeId(0)
+                && self.silence.as_ref().is_some_and(is_late)
+            {
                 self.fail_over("no known leader", now);
             }
             self.on_ping_reply(Silence::on_member_reply, now);
@@ -449,7 +469,10 @@ impl<T> Link<T> {
 
     fn on_event<'f>(&mut self, event: ServerEvent<'f>, now: Time) -> Incoming<'f> {
         match event {
-            ServerEvent::Reset { stream } if self.is_current_stream(stream) => self.dialer.on_reset(now),
+            ServerEvent::Reset { stream } if self.is_current_stream(stream) => {
+                self.raise_alarm();
+                self.dialer.on_reset(now);
+            }
             ServerEvent::Reset { .. } => {}
             ServerEvent::ShuttingDown => self.dialer.on_shutting_down(now),
             ServerEvent::MembersChanged { members } => self.dialer.on_members(&members),

@@ -4,6 +4,7 @@ mod budget;
 mod cells;
 mod groups;
 mod peers;
+mod streams;
 mod tenants;
 
 use lockstep_core::hello::{Identity, Port};

@@ -373,8 +373,8 @@ fn one_shard_can_use_all_client_descriptors_but_no_reserved_ones() {
     drop(leader(&cluster.endpoints(), other, WAIT_TIMEOUT));
     let try_connect = |_| Connection::open(cluster.nodes[0].client, other).ok();
     let clients: Vec<Connection> = (0..800).map_while(try_connect).collect();
-    // The limit leaves 698 descriptors for clients, of which one host gets 8/9.
-    assert!((600..640).contains(&clients.len()), "{} clients were let in", clients.len());
+    // The limit leaves 638 descriptors for clients, of which one host gets 8/9.
+    assert!((550..590).contains(&clients.len()), "{} clients were let in", clients.len());
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod edge_cases;
 mod examples;
 mod failover;
 mod flood;
+mod forwarding;
 mod golden;
 mod groups;
 mod health;

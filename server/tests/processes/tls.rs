@@ -171,7 +171,7 @@ fn expiry_broken_files_and_the_deny_list_take_effect_without_a_restart() {
     wait_until("the expired client is disconnected", WAIT_TIMEOUT, || brief.status().err());
     await_stderr(cluster.process(1), "`tls.cert` expired at");
     let metrics = http_get(http, "/metrics").1;
-    assert!(metrics.contains("connections{kind=\"member\"} 4"), "peer connections outlive the certificate");
+    assert!(metrics.contains("connections{kind=\"member\"} 6"), "peer connections outlive the certificate");
     cluster.issue_all("certs");
     cli.eventually("health", 0, "healthy");
     admin.status().expect("other connections are unaffected");

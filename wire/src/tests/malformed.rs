@@ -96,7 +96,7 @@ fn error_names_the_invalid_field() {
         ("get-lock", 2, 0xff, "name"),
         ("acquire-reply.lost", 9, 6, "reason"),
         ("check-token-reply", 1, 2, "is_current"),
-        ("event.hold-ended", 0, 6, "event"),
+        ("event.hold-ended", 0, 7, "event"),
         ("peer.cell-hello.not-bootstrapped", 24, 2, "has_bootstrap_id"),
         ("peer.cell-hello.not-bootstrapped", 25, 1, "bootstrap_id"),
         ("peer.rejected", 0, 0, "reason"),
@@ -170,7 +170,7 @@ fn oversized_field_is_rejected_by_length() {
         ("value", kind::ACQUIRE, &[0; 38], VALUE_BYTES_MAX, "value"),
         ("address", reply(kind::ACQUIRE), &[11, 0, 0, 0, 0, 0, 0], ADDRESS_BYTES_MAX, "leader_address"),
         ("detail", reply(kind::ACQUIRE), &[11, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], DETAIL_BYTES_MAX, "detail"),
-        ("event", kind::EVENT, &[3, 0, 0], ADDRESS_BYTES_MAX, "leader_address"),
+        ("stream", reply(kind::OPEN_STREAM), &[0; 29], ADDRESS_BYTES_MAX, "address"),
     ] {
         let decode = |count| Message::decode(&frame_of(kind, &with_length(prefix, count))).expect_err(name);
         assert_eq!(decode(limit + 1), DecodeError::TooLarge(field), "{name}");

@@ -1,6 +1,6 @@
 //! The addresses that the links of one client or proxy have learned, for all cells (`docs/design/client.md`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockstep_wire::CellId;
@@ -19,6 +19,8 @@ struct Book {
     members: BTreeMap<CellId, Vec<String>>,
     /// The node that answered last comes first, and those that timed out come last.
     addresses: Vec<String>,
+    /// Those of `addresses` that a member has ever advertised.
+    advertised: BTreeSet<String>,
 }
 
 impl AddressBook {
@@ -27,9 +29,9 @@ impl AddressBook {
         self.lock().members.get(&cell).cloned().unwrap_or_default()
     }
 
-    /// Whether a member of any cell advertises `address`.
+    /// Whether a member of any cell has advertised `address`.
     pub(super) fn is_advertised(&self, address: &str) -> bool {
-        self.lock().members.values().flatten().any(|member| member == address)
+        self.lock().advertised.contains(address)
     }
 
     /// Returns all addresses, starting with the one that is most likely to answer.
@@ -54,13 +56,14 @@ impl AddressBook {
         }
         list.sort_unstable();
         list.dedup();
-        let Book { members, addresses } = &mut *self.lock();
+        let Book { members, addresses, advertised } = &mut *self.lock();
         for member in &list {
             if !addresses.contains(member) {
                 // The first address belongs to a node that is known to be up.
                 addresses.insert(addresses.len().min(1), member.clone());
             }
         }
+        advertised.extend(list.iter().cloned());
         members.insert(cell, list);
         let mut others = 0;
         addresses.retain(|address| {
@@ -68,6 +71,7 @@ impl AddressBook {
             others += usize::from(!is_member);
             is_member || others <= OTHERS_MAX
         });
+        advertised.retain(|address| addresses.contains(address));
     }
 
     /// Records that a node of the expected cluster has answered at `address`.
@@ -79,7 +83,7 @@ impl AddressBook {
 
     /// Records a timeout at `address`. Its whole group moves to the end, because a group tends to fail as one.
     pub(super) fn on_silence(&self, address: &str) {
-        let Book { members, addresses } = &mut *self.lock();
+        let Book { members, addresses, .. } = &mut *self.lock();
         let group = members.values().find(|list| list.iter().any(|member| member == address));
         addresses.sort_by_key(|other| (other == address, group.is_some_and(|group| group.contains(other))));
     }

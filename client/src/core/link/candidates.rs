@@ -259,6 +259,13 @@ mod tests {
     }
 
     #[test]
+    fn other_endpoints_precede_members_if_the_home_is_not_advertised() {
+        let mut candidates = candidates("x y", "a b");
+        candidates.choose_home();
+        assert_eq!(order(&mut candidates, 3, &[], |_, _| {}), "yab");
+    }
+
+    #[test]
     fn addresses_in_use_are_skipped() {
         let mut candidates = candidates("a", "a b");
         candidates.home = Some("a".to_owned());

@@ -20,6 +20,7 @@ use super::handshake::Handshake;
 use super::history::History;
 use super::known_cell::KnownCell;
 use super::pacing::Pacing;
+use super::silence::Doubt;
 use crate::core::config::ClientConfig;
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::Time;
@@ -51,7 +52,6 @@ pub(super) struct Member {
     pub(super) token: Option<BearerToken>,
     /// Set for [`Target::Leader`].
     pub(super) stream: Option<Stream>,
-    adopted_at: Time,
 }
 
 /// An open stream to the leader.
@@ -89,8 +89,8 @@ enum State {
     /// The member forwards, and the link prefers the leader. It dials there at this time.
     Approaching { at: Time },
     /// The member has failed a ping. The search ends if it recovers.
-    Doubting { is_member_silent: bool },
-    /// The member is stopping, or has failed another link. The search ends only with another connection.
+    Doubting(Doubt),
+    /// The member is stopping. The search ends only with another connection.
     Leaving,
 }
 
@@ -153,7 +153,7 @@ impl Dialer {
         while let Some(attempt) = self.attempts.list.iter().find(|it| time_limit(it) <= now) {
             self.on_attempt_failed(attempt.connection, "handshake timed out", now);
         }
-        if !is_needed {
+        if !is_needed && !self.improves_connection() {
             if self.state == State::Leaving
                 || (self.state == State::Searching && self.attempts.list.is_empty())
             {
@@ -170,11 +170,11 @@ impl Dialer {
             State::Approaching { at } if at <= now => self.dial_leader(now),
             _ => {}
         }
-        if self.is_searching() && self.search.others_at <= now {
-            self.dial_other(now);
-        }
         if self.is_searching() && self.search.home_at <= now {
             self.dial_home(now);
+        }
+        if self.is_searching() && self.search.others_at <= now {
+            self.dial_other(now);
         }
     }
 
@@ -182,12 +182,16 @@ impl Dialer {
         let dial = match self.state {
             State::Settled => return None,
             State::Idle { not_before: at } | State::Approaching { at } => at,
-            State::Searching | State::Doubting { .. } | State::Leaving => {
+            State::Searching | State::Doubting(_) | State::Leaving => {
                 self.search.home_at.min(self.search.others_at)
             }
         };
         let retries = self.attempts.list.iter().filter_map(Attempt::retry_time);
-        retries.chain([dial]).filter(|_| is_needed).chain(self.attempts.list.iter().map(time_limit)).min()
+        retries
+            .chain([dial])
+            .filter(|_| is_needed || self.improves_connection())
+            .chain(self.attempts.list.iter().map(time_limit))
+            .min()
     }
 
     pub(super) fn poll_action(&mut self) -> Option<Action> {
@@ -195,18 +199,18 @@ impl Dialer {
     }
 
     pub(super) fn is_searching(&self) -> bool {
-        matches!(self.state, State::Searching | State::Doubting { .. } | State::Leaving)
+        matches!(self.state, State::Searching | State::Doubting(_) | State::Leaving)
     }
 
     /// Looks for a better connection, because the member or its leader has failed a ping.
-    pub(super) fn doubt(&mut self, is_member_silent: bool, now: Time) {
+    pub(super) fn doubt(&mut self, doubt: Doubt, now: Time) {
         self.pacing.pause(now);
-        self.search_elsewhere(State::Doubting { is_member_silent }, now);
+        self.search_elsewhere(State::Doubting(doubt), now);
     }
 
     /// Ends the doubt, because the member has responded.
     pub(super) fn trust(&mut self, now: Time) {
-        if matches!(self.state, State::Doubting { .. }) {
+        if matches!(self.state, State::Doubting(_)) {
             self.settle(now);
         }
     }
@@ -242,16 +246,11 @@ impl Dialer {
         self.ask_again(connection, now);
     }
 
-    /// Leaves the connected member if another link has found it to be outdated or silent.
+    /// Leaves the connected member if another link has found it to be outdated.
     pub(super) fn follow_other_links(&mut self, now: Time) {
         let Some(member) = &self.member else { return };
         if self.handshake.known.advance_lineage(member.lineage).is_err() {
             self.fail_over("another connection has reached the cell in a higher epoch", now);
-        } else if self.target != Target::Pinned
-            && !self.is_searching()
-            && self.handshake.known.went_silent_after(member.node, member.adopted_at)
-        {
-            self.search_elsewhere(State::Leaving, now);
         }
     }
 
@@ -335,6 +334,11 @@ impl Dialer {
         self.on_disconnected(connection, reason, now);
     }
 
+    /// Whether the link dials even while it is idle, so that its next call finds a good connection.
+    fn improves_connection(&self) -> bool {
+        matches!(self.state, State::Doubting(_) | State::Approaching { .. })
+    }
+
     fn wake(&mut self, now: Time) {
         if self.candidates.choose_home() {
             self.search_at_home(self.pacing.stagger_ms(0), now);
@@ -393,6 +397,10 @@ impl Dialer {
             .any(|it| it.address == home && it.refusals > 0 && !self.is_stale(it, now));
         let is_repeated = self.attempts.count_to(&home) > 1;
         if may_be_balancer || !(is_responsive || is_repeated) {
+            if !may_be_balancer && self.search.is_waiting && self.attempts.count_to(&home) > 0 {
+                // The second attempt takes another address's turn, so that a long queue causes few connections.
+                self.search.others_at = self.search.home_at;
+            }
             self.candidates.on_tried(&home);
             self.attempts.open(home.clone(), Some(&home), now);
         }
@@ -414,7 +422,7 @@ impl Dialer {
         let is_stale = |it: &&Attempt| {
             self.is_stale(it, now)
                 && !self.candidates.is_home(&it.address)
-                && self.attempts.count_to(&it.address) == 1
+                && self.attempts.has_room(&it.address)
         };
         let repeated = || self.attempts.list.iter().find(is_stale).map(|it| it.address.clone());
         if let Some(address) = address.or_else(repeated) {
@@ -429,7 +437,7 @@ impl Dialer {
 
     fn on_overdue(&mut self, now: Time) {
         mutant!(SlowMemberAvoided, { self.attempts.close_if(|_| true) });
-        for attempt in self.attempts.list.iter().filter(|it| !it.is_greeted()) {
+        for attempt in self.attempts.list.iter().filter(|it| !it.is_greeted() && it.started_at < now) {
             self.candidates.on_silence(&attempt.address);
             self.history.record_error(&attempt.address, attempt.state());
             self.history.on_miss(&attempt.address, None);
@@ -490,7 +498,7 @@ impl Dialer {
     }
 
     fn detect_replacement(&mut self) {
-        if let (Some(member), State::Doubting { is_member_silent: true }) = (&self.member, self.state) {
+        if let (Some(member), State::Doubting(Doubt::MemberSilent)) = (&self.member, self.state) {
             self.history.on_silent_member(&member.address);
         }
         if let Some(found) = self.history.take_replacement(&self.candidates.members(), &self.candidates.all())

@@ -2,9 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lockstep_wire::{Lineage, NodeId};
-
-use crate::core::time::Time;
+use lockstep_wire::Lineage;
 
 /// Shared by all links to one cell. A link may first connect after the cell has been reformatted, and a link that
 /// expects no reply cannot notice that its member has gone silent.
@@ -15,8 +13,8 @@ pub struct KnownCell(Arc<Mutex<Knowledge>>);
 struct Knowledge {
     /// The newest lineage that any link has seen.
     lineage: Lineage,
-    /// The member that a link last left for its silence, and when.
-    silent: Option<(NodeId, Time)>,
+    /// Counts the late replies and resets. After each, the other links test their connections too.
+    alarms: u64,
 }
 
 impl KnownCell {
@@ -34,12 +32,15 @@ impl KnownCell {
         Ok(())
     }
 
-    pub(super) fn record_silence(&self, member: NodeId, now: Time) {
-        self.lock().silent = Some((member, now));
+    /// Returns the new number of alarms.
+    pub(super) fn raise_alarm(&self) -> u64 {
+        let mut known = self.lock();
+        known.alarms += 1;
+        known.alarms
     }
 
-    pub(super) fn went_silent_after(&self, member: NodeId, time: Time) -> bool {
-        self.lock().silent.is_some_and(|(silent, at)| silent == member && at > time)
+    pub(super) fn alarms(&self) -> u64 {
+        self.lock().alarms
     }
 
     fn lock(&self) -> MutexGuard<'_, Knowledge> {

@@ -13,6 +13,15 @@ pub(super) struct Ping {
     pub(super) to_leader: bool,
 }
 
+/// Why a link looks for another connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    MemberSilent,
+    LeaderSilent,
+    /// Only a leader of a later term is better.
+    LeaderCutOff,
+}
+
 #[derive(Debug)]
 pub(super) struct Silence {
     /// Since when input is due. The replies to pings do not count.
@@ -72,8 +81,14 @@ impl Silence {
         self.is_overdue || self.is_leader_cut_off
     }
 
-    pub(super) fn is_member_silent(&self) -> bool {
-        self.member_pinged_at.is_some()
+    pub(super) fn doubt(&self) -> Doubt {
+        if self.is_leader_cut_off && !self.is_overdue {
+            Doubt::LeaderCutOff
+        } else if self.member_pinged_at.is_some() {
+            Doubt::MemberSilent
+        } else {
+            Doubt::LeaderSilent
+        }
     }
 
     /// When the oldest unanswered ping becomes overdue.

@@ -485,17 +485,14 @@ fn outage_causes_few_handshakes() {
 }
 
 #[test]
-fn idle_links_to_the_silent_member_follow_unless_pinned() {
+fn idle_links_test_their_own_members_when_another_link_waits() {
     let known = KnownCell::default();
-    let [mut busy, mut idle, mut watch, mut pinned] =
-        [Target::Leader, Target::Leader, Target::AnyMember, Target::Pinned]
-            .map(|it| Script::ready(&known, it));
+    let [mut busy, mut idle, mut watch] =
+        [Target::Leader, Target::Leader, Target::AnyMember].map(|it| Script::ready(&known, it));
     busy.send();
-    let (other, _) = busy.next_attempt(200).unwrap();
-    busy.answer(other, &reply(2, 2, 6));
-    assert_ne!(idle.next_question(0).unwrap().1, "1:1");
-    assert_ne!(watch.next_question(0).unwrap().1, "1:1");
-    pinned.send();
-    pinned.run(60_000, |_, _| true);
-    assert_eq!(pinned.dials, 1);
+    busy.next_question(80).unwrap();
+    assert_ne!(idle.next_attempt(120).unwrap().1, "1:1");
+    let (pinged, _) = watch.next_question(0).unwrap();
+    watch.answer(pinged, &reply(1, 0, 5));
+    assert_eq!(watch.next_question(60_000), None, "an election costs no watch its connection");
 }

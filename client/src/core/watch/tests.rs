@@ -137,6 +137,7 @@ fn compaction_or_overload_restarts_only_that_watch() {
     let overloaded = Rejection { retry_after_ms: 500, ..Rejection::new(Status::Overloaded, "") };
     for (reply, delay_ms) in [(Reply::Compacted, 20), (Reply::Rejected(overloaded), 500)] {
         let mut script = Script::new();
+        script.reply(B, &state(6, true, &[]));
         script.reply(A, &state(6, false, &[held(1, b"")]));
         script.reply(A, &reply);
         assert!(script.advance_ms(delay_ms - 1).is_empty());

@@ -71,7 +71,7 @@ fn only_a_notice_for_this_replica_retires_it_for_good() {
     let client = harness.client();
     harness.shard.config.connections_max = 100;
     let peer = connect(&mut harness, 0);
-    answer(&mut harness, 2..4, 1);
+    answer(&mut harness, 2..5, 1);
     notify(&mut harness, peer, 0, 9, 2);
     notify(&mut harness, peer, 0, 3, 9);
     assert_eq!(harness.shard.cells().len(), 2);
@@ -107,7 +107,7 @@ fn replica_without_state_dials_no_member_of_a_restored_cell() {
         let mut harness = Harness::hosting(2, CellSet::of(CellId(0)));
         harness.shard.config.connections_max = 100;
         let (peer, mut bytes) = (connect(&mut harness, 0), Vec::new());
-        answer(&mut harness, 1..3, 1);
+        answer(&mut harness, 1..4, 1);
         let (bootstrap_id, incarnation) = (BootstrapId([9; 16]), harness.shard.config.identity.incarnation);
         let levels = lockstep_wire::Levels::RELEASED;
         let hello = CellHello {

@@ -58,17 +58,17 @@ fn links_follow_the_placement_of_the_peer() {
     let mut harness = Harness::with_cells(4);
     harness.shard.config.connections_max = 100;
     connect(&mut harness, 0);
-    assert_eq!(answer(&mut harness, 1..3, 2), [0, 0]);
-    assert_eq!(answer(&mut harness, 3..7, 2), [0, 0, 1, 1]);
+    assert_eq!(answer(&mut harness, 1..4, 2), [0; 3]);
+    assert_eq!(answer(&mut harness, 4..10, 2), [0, 0, 0, 1, 1, 1]);
     assert_eq!(links_up(&harness), ["0,2", "1,3"]);
 
-    harness.iterate(vec![Event::Disconnected { id: harness.host.ids[5] }]);
+    harness.iterate(vec![Event::Disconnected { id: harness.host.ids[7] }]);
     assert_eq!(links_up(&harness), ["0,2"], "links fail separately");
     // The peer was reformatted with one shard.
-    assert_eq!(answer(&mut harness, 7..9, 1), [1, 1]);
-    assert_eq!(answer(&mut harness, 9..11, 1), [0, 0]);
+    assert_eq!(answer(&mut harness, 10..13, 1), [1; 3]);
+    assert_eq!(answer(&mut harness, 13..16, 1), [0; 3]);
     assert_eq!(links_up(&harness), ["0-3"]);
-    assert_eq!(harness.host.closed.len(), 8, "no earlier connection is left open");
+    assert_eq!(harness.host.closed.len(), 12, "no earlier connection is left open");
 }
 
 #[test]

@@ -55,7 +55,8 @@ enum Sender {
 ///
 /// # Errors
 /// Returns the first violation of any rule.
-pub fn silent_leader(plan: Plan) -> Verdict {
+pub fn silent_leader(mut plan: Plan) -> Verdict {
+    plan.preferring_clients = 1;
     let mut rng = RngStream::new(plan.seed, Purpose::Fault, 50);
     let mut world = busy_world(plan, &mut rng);
     for round in 1..=ROUNDS {
@@ -162,7 +163,6 @@ fn busy_world(mut plan: Plan, rng: &mut RngStream) -> World {
     plan.timing_ms = rng.one_of(&TIMINGS_MS);
     plan.callers = 3;
     plan.watchers = 2;
-    plan.preferring_clients = 1;
     let workload = &mut plan.workload;
     workload.clients = 3;
     workload.names = 20;

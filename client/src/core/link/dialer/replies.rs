@@ -10,6 +10,7 @@ use lockstep_wire::{DecodeResult, Lineage, NodeId, Status};
 use super::{Dialer, DialerEvent, Member, State, Stream, Target};
 use crate::core::link::attempts::{Attempt, Stage};
 use crate::core::link::handshake::{Stranger, describe_rejection};
+use crate::core::link::silence::Doubt;
 use crate::core::outcome::{Action, ConnectionId, Failure};
 use crate::core::time::Time;
 use crate::core::view::NodeInfo;
@@ -156,6 +157,9 @@ impl Dialer {
         if matches!(self.state, State::Approaching { .. }) && node != leader.node {
             return self.abandon(connection, "not the leader", now);
         }
+        if self.state == State::Doubting(Doubt::LeaderCutOff) && leader.term == self.term {
+            return self.settle(now);
+        }
         if std::mem::replace(&mut self.term, leader.term) != leader.term {
             self.pacing.reset_pause();
         }
@@ -201,17 +205,11 @@ impl Dialer {
     fn adopt(&mut self, connection: ConnectionId, lineage: Lineage, stream: Option<Stream>, now: Time) {
         let Some(attempt) = self.attempts.take(connection) else { return };
         let Attempt { address, node, hosted, token, started_at, is_stopping, .. } = attempt;
-        if let (Some(member), State::Doubting { is_member_silent: true }) = (&self.member, self.state)
-            && member.node != node
-        {
-            self.handshake.known.record_silence(member.node, now);
-        }
         self.disconnect();
         // A member that was slow to admit the link is still busy with other clients.
         self.pacing.extend_pause(now.ms_since(started_at), now);
         self.candidates.home = Some(address.clone());
-        self.member =
-            Some(Member { connection, address, node, lineage, hosted, token, stream, adopted_at: now });
+        self.member = Some(Member { connection, address, node, lineage, hosted, token, stream });
         self.events.push_back(DialerEvent::Connected);
         if is_stopping && !self.attempts.list.is_empty() {
             self.state = State::Leaving;

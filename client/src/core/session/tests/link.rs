@@ -103,7 +103,7 @@ fn not_leader_keeps_the_connection() {
 #[test]
 fn discovered_members_are_tried_first() {
     let mut harness = Harness::with(|config| config.first_endpoint = Some(0));
-    harness.cell.faults.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
+    harness.cell.faults.members = ["a:1", "d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
     harness.open(60_000);
     harness.is_refusing = true;
     // The member that was connected is tried again first.
@@ -118,6 +118,7 @@ fn discovered_members_are_tried_first() {
 #[test]
 fn membership_updates_keep_configured_endpoints() {
     let mut harness = Harness::new();
+    harness.cell.faults.members.clone_from(&harness.core.config.endpoints);
     harness.open(60_000);
     let connection = harness.connection.unwrap();
     for change in 0..100 {

@@ -244,7 +244,7 @@ fn new_leader_finishes_reaping() {
 }
 
 #[test]
-fn graceful_stop_notifies_clients_and_transfers_leadership() {
+fn graceful_stop_rejects_writes_and_transfers_leadership() {
     let mut harness = Harness::serving(3);
     let old = harness.leader();
     let a = harness.connect(old);
@@ -259,11 +259,8 @@ fn graceful_stop_notifies_clients_and_transfers_leadership() {
     let new = harness.leader();
     let replies = harness.take_replies(a);
     assert_eq!(
-        replies[..2],
-        [
-            format!("event: shutting down, try node{new}:4600"),
-            format!("SHUTTING_DOWN (this node is shutting down; try another member) try node{new}:4600")
-        ]
+        replies,
+        [format!("SHUTTING_DOWN (this node is shutting down; try another member) try node{new}:4600")]
     );
     let hint = format!("SHUTTING_DOWN ask node {new} at node{new}:4600");
     assert_eq!(harness.call(a, Request::GetLock { name: NAME }), [hint]);

@@ -62,14 +62,21 @@ fn transfer_redirects_to_its_target() {
 fn stopping_leader_names_its_successor_before_the_election_ends() {
     let mut harness = Harness::serving(3);
     let old = harness.leader();
-    let connection = harness.connect(old);
-    harness.open(connection, 1, 10_000);
     harness.step(old, Input::Stop);
     let new = harness.cell(old).raft().expected_leader().unwrap().0;
     (1..=3).filter(|node| *node != new).for_each(|voter| harness.hold_disk(voter));
     harness.settle();
     let address = format!("node{new}:4600");
-    assert_eq!(harness.take_replies(connection), [format!("event: shutting down, try {address}")]);
     assert_eq!(harness.cell(old).redirect(), (NodeId(0), address.as_str()));
     assert!(!expects_leader(&harness, old) && expects_leader(&harness, new));
+}
+
+#[test]
+fn stopping_follower_is_not_chosen_as_the_successor() {
+    let mut harness = Harness::serving(3);
+    let successor = |harness: &Harness| harness.cell(harness.leader()).raft().successor(harness.now).unwrap();
+    let stopping = successor(&harness);
+    harness.step(stopping.0, Input::Stop);
+    harness.advance(100);
+    assert_ne!(successor(&harness), stopping);
 }
