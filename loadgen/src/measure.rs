@@ -17,7 +17,7 @@ pub(crate) use self::latency::{LATENCY_US_MAX, Latency, format_ms, format_us, hi
 pub(crate) use self::monitor::{Gap, Monitor};
 pub(crate) use self::number::{format_count, grouped, rate, rounded};
 pub(crate) use self::phase::{Phase, PhaseReport, ScheduledPhase};
-pub(crate) use self::recovery::{Admission, LeaderFault, Recovery};
+pub(crate) use self::recovery::{Admission, Recovery};
 pub(crate) use self::tally::{Recorder, Tally};
 #[cfg(test)]
 pub(crate) use self::timeline::LeaderChange;

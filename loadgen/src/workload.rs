@@ -26,6 +26,11 @@ pub(crate) trait Sessions {
     fn release(&mut self, acquire: CallId, now: Time) -> CallId;
     fn close_session(&mut self, session: SessionKey, now: Time);
     fn safe_until(&self, acquire: CallId) -> Option<Time>;
+
+    /// The endpoint of the node that the client is connected to, or `None` for a proxy.
+    fn node(&self) -> Option<&str> {
+        None
+    }
 }
 
 impl Sessions for ClientCore {
@@ -47,6 +52,10 @@ impl Sessions for ClientCore {
 
     fn safe_until(&self, acquire: CallId) -> Option<Time> {
         ClientCore::safe_until(self, acquire)
+    }
+
+    fn node(&self) -> Option<&str> {
+        self.leader_endpoint()
     }
 }
 

@@ -230,13 +230,22 @@ fn clients_of_a_killed_leader_return_and_the_nodes_confirm_their_handshakes() {
     let cluster = "--tls --cells 2 --group-size 3 --election-ms-min 1000 --disk .";
     let run =
         Loadgen::run(format!("storm --fault kill --clients 20 --ttl-ms 4000 --svg storm.svg {cluster}"));
-    assert_eq!(["/results/affected/clients", "/results/returned"].map(|it| run.number(it)), [10.0; 2]);
+    assert_eq!(["/results/affected/clients", "/results/returned"].map(|it| run.number(it)), [20.0; 2]);
     assert!(
-        (10.0..=run.number("/handshakes/started")).contains(&run.number("/handshakes/completed_by_servers"))
+        (1.0..=run.number("/handshakes/started")).contains(&run.number("/handshakes/completed_by_servers"))
     );
-    assert_eq!(run.number("/handshakes/per_connection"), run.number("/handshakes/started") / 10.0);
+    assert_eq!(run.number("/handshakes/per_connection"), run.number("/handshakes/started") / 20.0);
     assert!(run.number("/results/locks_lost") == 0.0 || !checks_latency());
     assert!(run.read("storm.svg").contains("clients back"));
+}
+
+#[test]
+fn every_client_is_served_after_a_rolling_restart() {
+    let cluster = "--cells 1 --group-size 3 --disk .";
+    let run = Loadgen::run(format!("storm --fault rolling-restart --clients 20 --ttl-ms 4000 {cluster}"));
+    assert_eq!(run.number("/results/returned"), 20.0);
+    assert!(run.number("/handshakes/started") >= 20.0, "every connection was replaced");
+    assert!(run.number("/results/locks_lost") == 0.0 || !checks_latency());
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub(super) enum Profile {
         mut_arg("seconds", |arg| arg.default_value("20")),
     )]
     Heartbeats(FleetOptions),
-    /// Reconnect storm: 2,000 lock holders with a connection each lose their connections, or their leader.
+    /// Reconnect storm: 2,000 lock holders with a connection each lose their connections, or a node.
     #[command(
         mut_arg("clients", |arg| arg.default_value("2000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("1")),

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use lockstep_client::core::Time;
 
 use super::recent::RecentLatencies;
-use super::recovery::{LeaderFault, Recovery};
+use super::recovery::Recovery;
 use super::timeline::{LeaderChange, Operation, interval_ms};
 
 #[derive(Debug)]
@@ -38,7 +38,8 @@ pub(crate) struct Monitor {
     /// Within the window: all connection attempts, and those in which TCP reported an error.
     pub(crate) dials: AtomicU64,
     dials_failed: AtomicU64,
-    pub(crate) leader_fault: OnceLock<LeaderFault>,
+    /// In a storm with a fault, every client must be served again after this time.
+    pub(crate) fault_completed_at: OnceLock<Time>,
     recovery: Mutex<Recovery>,
     is_stopped: AtomicBool,
     /// The last known leader endpoint of each cell, and the changes within the window.
@@ -72,7 +73,7 @@ impl Monitor {
             probes: AtomicU64::new(0),
             dials: AtomicU64::new(0),
             dials_failed: AtomicU64::new(0),
-            leader_fault: OnceLock::new(),
+            fault_completed_at: OnceLock::new(),
             recovery: Mutex::default(),
             is_stopped: AtomicBool::new(false),
             leaders: Mutex::default(),
@@ -138,11 +139,6 @@ impl Monitor {
 
     pub(crate) fn recovery(&self) -> MutexGuard<'_, Recovery> {
         self.recovery.lock().expect("mutex poisoned")
-    }
-
-    /// Returns the endpoint that last served each cell over the native protocol.
-    pub(crate) fn leaders(&self) -> BTreeMap<u16, String> {
-        self.leaders.lock().expect("mutex poisoned").known.clone()
     }
 
     /// Records that a connection to `cell` has finished closing.

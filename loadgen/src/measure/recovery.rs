@@ -2,14 +2,6 @@
 
 use lockstep_client::core::Time;
 
-/// The failure of a node, from which the clients of its cells must recover.
-#[derive(Debug)]
-pub(crate) struct LeaderFault {
-    pub(crate) at: Time,
-    /// The cells that the node led.
-    pub(crate) cells: Vec<u16>,
-}
-
 /// When clients came back, and what they lost.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovery {
@@ -18,13 +10,16 @@ pub(crate) struct Recovery {
     pub(crate) returns: Vec<Time>,
     /// When each client first lost a lock, or could not use it because its local deadline had passed.
     pub(crate) losses: Vec<Time>,
-    /// How many of those clients had already returned, or were not affected by the fault.
+    /// How many of those clients had already returned, or lost it before the fault was complete.
     pub(crate) losses_while_connected: usize,
+    /// How many clients passed their local deadline, whether or not their session ended.
+    pub(crate) clients_past_deadline: usize,
 }
 
-/// A leader's first reply on a new connection, even if it reports an expired session.
-#[derive(Clone, Copy, Debug)]
+/// A leader's first reply on a connection after the outage or fault, even if it reports an expired session.
+#[derive(Clone, Debug)]
 pub(crate) struct Admission {
     pub(crate) at: Time,
-    pub(crate) cell: u16,
+    /// The endpoint that the client is connected to, or `None` for a proxy.
+    pub(crate) node: Option<String>,
 }

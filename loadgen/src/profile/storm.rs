@@ -1,9 +1,10 @@
-//! The `storm` profile: all connections drop at once and reconnect within a window, or a leader fails.
+//! The `storm` profile: all connections drop at once and reconnect within a window, or a node has a fault.
 //!
 //! The storm starts once every client holds a lock. A client keeps its lock if it returns before its local
 //! deadline. Otherwise it opens a new session, if necessary, and acquires the lock again. With `--restart`,
 //! all clients open new sessions, and get their locks once the old sessions expire.
 
+mod fault;
 pub(super) mod handshake_rate;
 mod results;
 
@@ -11,19 +12,19 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use lockstep_client::core::Time;
+use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
-use lockstep_local::process::Signal;
 
+use self::fault::{Fault, Injector};
 use self::handshake_rate::HandshakeRate;
 use self::results::Results;
 use crate::clock;
 use crate::cluster::caps::{self, Throttling};
-use crate::cluster::local;
 use crate::console::status;
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::measure::{LeaderFault, Phase, Recovery, format_us};
+use crate::measure::{Phase, Recovery, format_us};
 use crate::report::Report;
 use crate::workload::Storm;
 use crate::workload::load::Load;
@@ -44,23 +45,13 @@ pub(crate) struct Options {
     /// Simulate client restarts: reconnect without the old sessions.
     #[arg(long)]
     pub(crate) restart: bool,
-    /// Fail the first cell's leader instead of dropping the connections (local cluster only).
+    /// Inject a fault instead of dropping the connections (local cluster only). Roles are those in the first cell.
     #[arg(long, conflicts_with_all = ["endpoints", "window_ms", "restart"])]
     pub(crate) fault: Option<Fault>,
     /// Expect more clients than can return in time. Late ones may lose their locks, but clients must be admitted at
     /// 80% of the handshake rate, which is measured first.
     #[arg(long, conflicts_with_all = ["fault", "restart"])]
     pub(crate) overload: bool,
-}
-
-/// The failure of a leader's node. It lasts until the end of the run.
-#[derive(Clone, Copy, Debug, serde::Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Fault {
-    /// SIGKILL: the node's connections break.
-    Kill,
-    /// SIGSTOP: the node's connections stay open and silent.
-    Freeze,
 }
 
 pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
@@ -71,7 +62,7 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     let linger_ms = options.fleet.ttl_ms.into();
     let (mut report, observed) = match options.fault {
         Some(fault) => {
-            fail_leader(fleet, fault, cluster.context("--fault needs a local cluster")?, linger_ms)?
+            inject_fault(fleet, fault, cluster.context("--fault needs a local cluster")?, linger_ms)?
         }
         None => drop_connections(fleet, options.window_ms, options.restart, linger_ms)?,
     };
@@ -85,38 +76,36 @@ fn drop_connections(
     is_restart: bool,
     linger_ms: u64,
 ) -> anyhow::Result<(Report, Observed)> {
-    let affected = Affected::new(&fleet, |_| true);
+    let affected = Affected::new(&fleet);
     let run = start(fleet.with_storm(Storm { after_ms: STORM_DELAY_MS, window_ms, is_restart }))?;
-    let observed = observe(&run, affected, linger_ms);
+    let observed = observe(&run, affected, linger_ms, || ());
     Ok((run.finish()?, observed?))
 }
 
-fn fail_leader(
+fn inject_fault(
     fleet: Fleet,
     fault: Fault,
     cluster: &mut Cluster,
     linger_ms: u64,
 ) -> anyhow::Result<(Report, Observed)> {
-    // During the run, these queries would count as handshakes, and spend the nodes' quotas.
-    let leaders = local::leaders(cluster)?;
-    let victim = leaders[0];
-    let cells = Vec::from_iter((0..fleet.cells).filter(|cell| leaders[usize::from(*cell)] == victim));
-    let affected = Affected::new(&fleet, |cell| cells.contains(&cell));
+    let mut injector = Injector::new(cluster, fault)?;
+    let affected = Affected::new(&fleet);
     let run = start(fleet)?;
-    let endpoint = cluster.nodes[victim].client.to_string();
-    let has_moved =
-        run.monitor.leaders().iter().any(|(cell, leader)| cells.contains(cell) != (*leader == endpoint));
-    cluster.process(victim).signal(match fault {
-        Fault::Kill => Signal::KILL,
-        Fault::Freeze => Signal::STOP,
+    let is_on_target = injector.is_on_target();
+    let mut injected = Ok(());
+    let observed = observe(&run, affected, linger_ms, || {
+        injected = injector.inject(&run);
+        run.monitor.fault_completed_at.get_or_init(clock::now);
     });
-    run.monitor.leader_fault.get_or_init(|| LeaderFault { at: clock::now(), cells });
-    let observed = observe(&run, affected, linger_ms);
-    // The final queries would wait for a frozen node.
-    cluster.kill(victim);
+    injector.finish();
     let mut report = run.finish()?;
-    if has_moved {
+    if !is_on_target {
         report.flaws.push("a leader changed before the fault; raise --election-ms-min".to_owned());
+    }
+    report.flaws.extend(injected.err().filter(|_| !is_interrupted()).map(|error| format!("{error:#}")));
+    // The nodes also count the injector's connections, and a restart resets their counters.
+    if matches!(fault, Fault::Transfer | Fault::RollingRestart) {
+        report.handshakes.completed_by_servers = None;
     }
     Ok((report, observed?))
 }
@@ -129,7 +118,7 @@ fn start(fleet: Fleet) -> anyhow::Result<Run> {
     Ok(run)
 }
 
-/// The part of the fleet that must reconnect.
+/// The clients that must be served again. These are all of them, because a client may be connected to any member.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 struct Affected {
     clients: usize,
@@ -137,9 +126,8 @@ struct Affected {
 }
 
 impl Affected {
-    fn new(fleet: &Fleet, has_cell: impl Fn(u16) -> bool) -> Affected {
-        let mut placements = fleet.options.placements(fleet.cells);
-        placements.retain(|placement| has_cell(placement.cell));
+    fn new(fleet: &Fleet) -> Affected {
+        let placements = fleet.options.placements(fleet.cells);
         Affected {
             clients: placements.iter().map(|it| it.clients.len()).sum(),
             connections: placements.len(),
@@ -154,18 +142,24 @@ struct Observed {
     until: Time,
     affected: Affected,
     recovery: Recovery,
-    /// The last leader of each cell. Empty if the clients connect to proxies.
-    leaders: BTreeMap<u16, String>,
     /// These two cover the time until the last admission.
     caps: Option<Throttling>,
     was_generator_busy: bool,
 }
 
-/// Follows a storm until `linger_ms` after the last client has returned, or until the run's time is up.
-fn observe(run: &Run, affected: Affected, linger_ms: u64) -> anyhow::Result<Observed> {
+/// Calls `trigger`, and follows the storm until `linger_ms` after the last client has returned, or until the run's
+/// time is up.
+fn observe(
+    run: &Run,
+    affected: Affected,
+    linger_ms: u64,
+    trigger: impl FnOnce(),
+) -> anyhow::Result<Observed> {
     let monitor = &run.monitor;
     let from = monitor.started_at().plus_ms(STORM_DELAY_MS);
-    let mut second = 1;
+    let before = caps::Sample::take()?;
+    trigger();
+    let mut second = clock::now().ms_since(from) / 1_000 + 1;
     let mut wait_until = |is_done: &dyn Fn() -> bool| {
         while !is_done()
             && clock::now() < monitor.end()
@@ -183,7 +177,6 @@ fn observe(run: &Run, affected: Affected, linger_ms: u64) -> anyhow::Result<Obse
             }
         }
     };
-    let before = caps::Sample::take()?;
     wait_until(&|| monitor.recovery().admissions.len() >= affected.connections);
     let drained = caps::Sample::take()?;
     wait_until(&|| monitor.recovery().returns.len() >= affected.clients);
@@ -195,7 +188,6 @@ fn observe(run: &Run, affected: Affected, linger_ms: u64) -> anyhow::Result<Obse
         until: clock::now(),
         affected,
         recovery,
-        leaders: monitor.leaders(),
         caps: drained.since(&before, run.executors()),
         was_generator_busy: drained.was_generator_busy(&before, run.executors()),
     })
@@ -205,14 +197,19 @@ impl Observed {
     /// Returns the connections per second that the node with the most admissions accepted, or all proxies together.
     /// If nodes tie, the slowest counts.
     fn admission_rate(&self) -> f64 {
-        let mut by_server = BTreeMap::<_, Vec<Time>>::new();
-        for admission in &self.recovery.admissions {
-            by_server.entry(self.leaders.get(&admission.cell)).or_default().push(admission.at);
-        }
+        let by_server = self.admissions_by_server();
         let servers = by_server.values().filter_map(|times| Some((times.len(), *times.iter().max()?)));
         let Some((count, last)) = servers.max() else { return 0.0 };
         let end = if self.is_drained() { last } else { self.until };
         count as f64 * 1e3 / end.ms_since(self.from).max(1) as f64
+    }
+
+    fn admissions_by_server(&self) -> BTreeMap<Option<&str>, Vec<Time>> {
+        let mut by_server = BTreeMap::<_, Vec<Time>>::new();
+        for admission in &self.recovery.admissions {
+            by_server.entry(admission.node.as_deref()).or_default().push(admission.at);
+        }
+        by_server
     }
 
     fn is_drained(&self) -> bool {

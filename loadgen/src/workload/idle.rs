@@ -31,7 +31,7 @@ pub(super) struct IdleClients {
     /// Lock `n` belongs to client `n % clients`.
     locks: u32,
     acquires: HashMap<CallId, Starting>,
-    /// When the outage ended, or the leader failed.
+    /// When the outage ended, or the fault was complete.
     returned_at: Option<Time>,
     /// Clients that have yet to recover from the outage.
     missing: u32,
@@ -39,6 +39,8 @@ pub(super) struct IdleClients {
     is_admitted: bool,
     /// The clients that have lost a lock.
     losers: HashSet<u32>,
+    /// The clients that have passed their local deadline.
+    late: HashSet<u32>,
 }
 
 impl IdleClients {
@@ -52,6 +54,7 @@ impl IdleClients {
             missing: 0,
             is_admitted: false,
             losers: HashSet::new(),
+            late: HashSet::new(),
         }
     }
 
@@ -91,31 +94,35 @@ impl IdleClients {
     }
 
     /// Records what an event says about the recovery from a storm.
-    fn track_recovery(&mut self, event: &Event, now: Time) {
-        if let Some(fault) = self.connection.recorder.monitor.leader_fault.get()
+    fn track_recovery(&mut self, event: &Event, node: Option<&str>, now: Time) {
+        if let Some(&at) = self.connection.recorder.monitor.fault_completed_at.get()
             && self.returned_at.is_none()
-            && fault.cells.contains(&self.connection.cell())
         {
-            self.start_recovery(fault.at);
+            self.start_recovery(at);
         }
         match *event {
             // An earlier keep-alive may have been answered by the leader that failed.
             Event::Confirmed { sessions, sent_at } if self.returned_at.is_some_and(|at| at <= sent_at) => {
-                self.on_leader_reply(now);
+                self.on_leader_reply(node, now);
                 if !self.is_restart() {
                     self.on_recovered(sessions.min(self.ready_clients()), now);
                 }
             }
-            Event::Finished { outcome: Outcome::Opened { .. }, .. } => self.on_leader_reply(now),
+            Event::Finished { outcome: Outcome::Opened { .. }, .. } => self.on_leader_reply(node, now),
             Event::SessionChanged { session, condition: Condition::Ended(reason) } => {
                 self.on_lock_lost(session, now);
                 if reason != LossReason::Unconfirmed {
-                    self.on_leader_reply(now);
+                    self.on_leader_reply(node, now);
                 }
             }
             // An application must stop at its local deadline, even if the session turns out to be alive.
-            Event::SessionChanged { session, condition: Condition::Jeopardy }
-            | Event::HoldLost { session, .. } => self.on_lock_lost(session, now),
+            Event::SessionChanged { session, condition: Condition::Jeopardy } => {
+                self.on_lock_lost(session, now);
+                if self.connection.client_of(session).is_some_and(|client| self.late.insert(client)) {
+                    self.connection.recorder.monitor.recovery().clients_past_deadline += 1;
+                }
+            }
+            Event::HoldLost { session, .. } => self.on_lock_lost(session, now),
             _ => {}
         }
     }
@@ -124,10 +131,10 @@ impl IdleClients {
         u32::try_from(self.connection.ready_clients()).expect("a connection has few clients")
     }
 
-    fn on_leader_reply(&mut self, now: Time) {
+    fn on_leader_reply(&mut self, node: Option<&str>, now: Time) {
         if self.returned_at.is_some() && !self.is_admitted {
             self.is_admitted = true;
-            let admission = Admission { at: now, cell: self.connection.cell() };
+            let admission = Admission { at: now, node: node.map(str::to_owned) };
             self.connection.recorder.monitor.recovery().admissions.push(admission);
         }
     }
@@ -162,7 +169,7 @@ impl<C: Sessions> Workload<C> for IdleClients {
         if self.connection.is_closing {
             return;
         }
-        self.track_recovery(&event, now);
+        self.track_recovery(&event, core.node(), now);
         if let Some(SessionChange::Opened { client, session }) = self.connection.on_event(&event, core, now) {
             return self.advance(Starting { client, session, lock: client }, core, now);
         }
@@ -238,6 +245,7 @@ mod tests {
     fn passed_deadline_loses_the_lock_even_if_the_session_survives() {
         let late = after_outage(|session| vec![jeopardy(session), CONFIRMED]);
         assert_eq!([late.returns.len(), late.losses.len(), late.losses_while_connected], [1, 1, 0]);
+        assert_eq!(late.clients_past_deadline, 1);
         let starved = after_outage(|session| vec![CONFIRMED, jeopardy(session)]);
         assert_eq!(starved.losses_while_connected, 1);
     }

@@ -1,6 +1,7 @@
 //! Measures how fast one node admits clients, with a storm on one cell that is too short to cause timeouts.
 //!
-//! An admission is a handshake and the attach that follows it, because only the attach renews the session.
+//! An admission is a handshake and the attach that follows it, because only the attach renews the session. The
+//! clients spread over the cell's members, and the one that admits the most counts.
 
 use anyhow::ensure;
 use lockstep_local::cleanup::is_interrupted;
@@ -50,7 +51,8 @@ impl HandshakeRate {
             );
             let per_second = observed.admission_rate();
             progress(&format!("{connections} connections: {} handshakes/s", format_count(per_second)));
-            let wanted = rounded(per_second * DRAIN_S * time_scale.min(1.0)).min(CONNECTIONS_MAX);
+            let servers = observed.admissions_by_server().len() as f64;
+            let wanted = rounded(servers * per_second * DRAIN_S * time_scale.min(1.0)).min(CONNECTIONS_MAX);
             if wanted < 2 * clients {
                 let is_lower_bound = observed.was_generator_busy;
                 return Ok(HandshakeRate { per_second, is_lower_bound, connections, caps: observed.caps });

@@ -9,10 +9,8 @@ use crate::measure::{Recovery, format_count};
 use crate::report::Report;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 
-/// Handshakes per affected connection, if its client knows the leader.
+/// Handshakes per dropped connection.
 const HANDSHAKES_MAX: f64 = 1.5;
-/// The same, if the client must first ask another member.
-const REDIRECTED_HANDSHAKES_MAX: f64 = 2.5;
 /// The same, for a new process, which may also have to find the group.
 const RESTARTED_HANDSHAKES_MAX: f64 = 3.0;
 /// The fraction of the handshake rate that an overloaded server must sustain.
@@ -30,6 +28,9 @@ pub(super) struct Results<'r> {
     #[serde(flatten)]
     totals: Point,
     locks_lost_while_connected: usize,
+    clients_past_deadline: usize,
+    /// Per connection.
+    handshakes_max: f64,
     admissions_per_second: f64,
     /// Set with `--overload`.
     handshake_rate: Option<HandshakeRate>,
@@ -76,6 +77,13 @@ impl<'r> Results<'r> {
             affected: observed.affected,
             totals: Point::new(observed, duration_ms),
             locks_lost_while_connected: observed.recovery.losses_while_connected,
+            clients_past_deadline: observed.recovery.clients_past_deadline,
+            handshakes_max: match options.fault {
+                // The endpoints of a local cluster are its nodes.
+                Some(fault) => fault.handshakes_max(options.fleet.endpoints.len()),
+                None if options.restart => RESTARTED_HANDSHAKES_MAX,
+                None => HANDSHAKES_MAX,
+            },
             admissions_per_second: observed.admission_rate(),
             handshake_rate,
             timeline: times.map(|at_ms| Point::new(observed, at_ms)).collect(),
@@ -100,8 +108,11 @@ impl<'r> Results<'r> {
         let handshakes = report.handshakes.per_connection;
         highlight_recovery(report);
         report.highlight(locks_lost.to_string(), "locks lost");
-        report.highlight(format!("{handshakes:.2}"), "handshakes per affected connection");
-        report.highlight(format_count(self.admissions_per_second), "admissions/s on the busiest server");
+        report.highlight(format!("{handshakes:.2}"), "handshakes per connection");
+        // After a fault, most clients need no handshake, and are only seen at their next keep-alive.
+        if self.fault.is_none() {
+            report.highlight(format_count(self.admissions_per_second), "admissions/s on the busiest server");
+        }
         let detail = format!(
             "{admitted} of {connections} connections were admitted, and {returned} of {clients} clients have their locks"
         );
@@ -109,13 +120,16 @@ impl<'r> Results<'r> {
         if let Some(rate) = &self.handshake_rate {
             return self.check_overload(rate, report);
         }
-        report.check("locks", locks_lost == 0, format!("{locks_lost} ended or passed their local deadline"));
-        let max = match self.fault {
-            Some(_) => REDIRECTED_HANDSHAKES_MAX,
-            None if self.is_restart => RESTARTED_HANDSHAKES_MAX,
-            None => HANDSHAKES_MAX,
-        };
-        let detail = format!("{handshakes:.2} per affected connection; the limit is {max}");
+        let detail = format!(
+            "{locks_lost} lost; {} clients passed their local deadline, and {} sessions ended",
+            self.clients_past_deadline, report.sessions_lost
+        );
+        report.check("locks", locks_lost == 0, detail);
+        let max = self.handshakes_max;
+        let detail = format!(
+            "{}, or {handshakes:.2} per connection; the limit is {max:.2}",
+            report.handshakes.started
+        );
         report.check("handshakes", handshakes <= max, detail);
     }
 
@@ -158,8 +172,10 @@ mod tests {
 
     /// One node admits 100 clients in 10 s, of which the last 20 are late. Another admits 10 in 1 s.
     fn observed() -> Observed {
-        let admit = |cell, count| (1..=count).map(move |n| Admission { at: Time(0).plus_ms(n * 100), cell });
-        let admissions = Vec::from_iter(admit(0, 100).chain(admit(1, 10)));
+        let admit = |node: &'static str, count| {
+            (1..=count).map(move |n| Admission { at: Time(0).plus_ms(n * 100), node: Some(node.to_owned()) })
+        };
+        let admissions = Vec::from_iter(admit("a", 100).chain(admit("b", 10)));
         let returns = admissions.iter().map(|admission| admission.at).collect();
         Observed {
             from: Time(0),
@@ -169,9 +185,8 @@ mod tests {
                 admissions,
                 returns,
                 losses: vec![Time(0).plus_ms(8_000); 20],
-                losses_while_connected: 0,
+                ..Recovery::default()
             },
-            leaders: [(0, "a".to_owned()), (1, "b".to_owned())].into(),
             caps: None,
             was_generator_busy: false,
         }
@@ -209,5 +224,11 @@ mod tests {
         observed.recovery.losses_while_connected = 1;
         observed.recovery.returns.pop();
         assert_eq!(failed_checks(&observed, 110, Some(12.0)), ["recovery", "locks"]);
+    }
+
+    #[test]
+    fn fault_allows_handshakes_only_for_the_clients_of_lost_nodes() {
+        let faults = [Fault::Transfer, Fault::Kill, Fault::RollingRestart];
+        assert_eq!(faults.map(|fault| fault.handshakes_max(5)), [0.0, 0.5, 2.5]);
     }
 }
