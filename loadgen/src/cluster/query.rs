@@ -35,6 +35,8 @@ pub(crate) struct Topology {
     pub(crate) cells: u16,
     /// The number of distinct member lists.
     pub(crate) groups: u32,
+    /// The length of the shortest one.
+    pub(crate) group_size_min: u32,
     /// Whether each member of any cell is reachable by its peers, by client address.
     pub(crate) members: BTreeMap<String, bool>,
 }
@@ -51,7 +53,8 @@ pub(crate) fn topology(endpoints: &[String]) -> anyhow::Result<Topology> {
         groups.insert(Vec::from_iter(group.keys().cloned()));
         members.extend(group);
     }
-    Ok(Topology { cells, groups: u32::try_from(groups.len())?, members })
+    let group_size_min = u32::try_from(groups.iter().map(Vec::len).min().unwrap_or(0))?;
+    Ok(Topology { cells, groups: u32::try_from(groups.len())?, group_size_min, members })
 }
 
 /// Returns `None` if the node does not respond, or has not joined the cell yet.

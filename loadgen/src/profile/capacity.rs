@@ -1,7 +1,6 @@
 //! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
-mod connections;
 mod results;
 mod scenario;
 mod search;
@@ -14,11 +13,11 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
 
-use self::connections::Connections;
 use self::results::Results;
 use self::scenario::{Pass, Scenario};
 use self::search::Search;
 use super::population;
+use super::storm::connections::Connections;
 use super::storm::handshake_rate::HandshakeRate;
 use super::usage::{Sample, Usage};
 use crate::clock;
@@ -113,12 +112,8 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
         progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
     }
     let handshake_rate = HandshakeRate::measure(&population.fleet, options.time_scale)?;
-    let connections = Connections::new(
-        handshake_rate,
-        credentials().tls.is_some(),
-        population.fleet.ttl_ms,
-        topology.groups,
-    );
+    let connections =
+        Connections::new(handshake_rate, credentials().tls.is_some(), population.fleet.ttl_ms, &topology);
     let results = Results::new(options.writes, slo_us, population, &topology, connections);
     let pacing = Pacing { backlog_timeout_ms: 1_000.max(2 * slo_us / 1_000), ..Pacing::default() };
     let fleet = population.populate(

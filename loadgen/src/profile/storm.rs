@@ -4,6 +4,7 @@
 //! deadline. Otherwise it opens a new session, if necessary, and acquires the lock again. With `--restart`,
 //! all clients open new sessions, and get their locks once the old sessions expire.
 
+pub(super) mod connections;
 mod fault;
 pub(super) mod handshake_rate;
 mod results;
@@ -15,16 +16,19 @@ use lockstep_client::core::Time;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 
+use self::connections::{Connections, admitted_in_time};
 use self::fault::{Fault, Injector};
 use self::handshake_rate::HandshakeRate;
 use self::results::Results;
 use crate::clock;
 use crate::cluster::caps::{self, Throttling};
+use crate::cluster::credentials::credentials;
+use crate::cluster::{proxy, query};
 use crate::console::status;
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
-use crate::measure::{Phase, Recovery, format_us};
+use crate::measure::{Phase, Recovery, format_us, grouped};
 use crate::report::Report;
 use crate::workload::Storm;
 use crate::workload::load::Load;
@@ -57,6 +61,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
     ensure!(options.fleet.seconds > 1, "the storm starts after 1 s, so --seconds must be at least 2");
     let handshake_rate = options.overload.then(|| HandshakeRate::measure(&options.fleet, 1.0)).transpose()?;
+    let plan = handshake_rate.as_ref().map(|rate| describe_plan(rate, &options.fleet)).transpose()?;
     let fleet = Fleet::new(&options.fleet)?;
     // A client that is not served after its return loses its lock within one TTL.
     let linger_ms = options.fleet.ttl_ms.into();
@@ -67,7 +72,19 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
         None => drop_connections(fleet, options.window_ms, options.restart, linger_ms)?,
     };
     Results::new(options, &observed, handshake_rate).add_to(&mut report);
+    report.notes.extend(plan);
     Ok(report)
+}
+
+/// Applies the planning rule to the measured rate.
+fn describe_plan(rate: &HandshakeRate, fleet: &FleetOptions) -> anyhow::Result<String> {
+    if proxy::selected().is_some() {
+        // The rate is that of all proxies together.
+        let connections = grouped(admitted_in_time(1, rate, fleet.ttl_ms));
+        return Ok(format!("The planning rule allows {connections} connections while every proxy is up."));
+    }
+    let topology = query::topology(&fleet.endpoints)?;
+    Ok(Connections::new(rate.clone(), credentials().tls.is_some(), fleet.ttl_ms, &topology).to_string())
 }
 
 fn drop_connections(

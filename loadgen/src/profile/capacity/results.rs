@@ -8,13 +8,13 @@ use lockstep_wire::limit::CELLS_MAX;
 use serde::Serialize;
 
 use super::SAMPLES_MIN;
-use super::connections::Connections;
 use super::scenario::{Contradiction, Pass, Scenario};
 use super::search::Limit;
 use super::sizing::{Measured, Sizing};
 use crate::cluster::query::Topology;
 use crate::measure::{format_us, grouped, ms};
 use crate::profile::population;
+use crate::profile::storm::connections::Connections;
 use crate::profile::usage::WriteCost;
 use crate::report::Report;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};

@@ -1,0 +1,78 @@
+//! The planning rule for direct clients: `connections <= (members - 1) * handshake rate * TTL / 2`.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::handshake_rate::HandshakeRate;
+use crate::cluster::query::Topology;
+use crate::measure::{grouped, rounded};
+
+/// A client's deadline is at least two thirds of its TTL away. The rest is for detecting the fault and the election.
+const TTL_FRACTION: f64 = 0.5;
+
+/// How many connections can return from a storm without losing a lock.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Connections {
+    handshake_rate: HandshakeRate,
+    is_tls: bool,
+    ttl_ms: u32,
+    /// The members of the smallest group that share the clients of a failed one. A lone node readmits its own.
+    admitting_members: u32,
+    per_group: u32,
+    pub(crate) per_cluster: u32,
+}
+
+impl Connections {
+    pub(crate) fn new(
+        handshake_rate: HandshakeRate,
+        is_tls: bool,
+        ttl_ms: u32,
+        topology: &Topology,
+    ) -> Connections {
+        let admitting_members = topology.group_size_min.saturating_sub(1).max(1);
+        let per_group = admitted_in_time(admitting_members, &handshake_rate, ttl_ms);
+        let per_cluster = per_group.saturating_mul(topology.groups);
+        Connections { handshake_rate, is_tls, ttl_ms, admitting_members, per_group, per_cluster }
+    }
+}
+
+/// The connections that `servers` servers admit before any client's deadline.
+pub(super) fn admitted_in_time(servers: u32, rate: &HandshakeRate, ttl_ms: u32) -> u32 {
+    rounded((f64::from(servers) * rate.per_second.round() * f64::from(ttl_ms) / 1e3 * TTL_FRACTION).floor())
+}
+
+impl fmt::Display for Connections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [rate, per_group, per_cluster] =
+            [rounded(self.handshake_rate.per_second), self.per_group, self.per_cluster].map(grouped);
+        let security = if self.is_tls { "with TLS" } else { "without TLS, which would lower it" };
+        let caveat = if self.handshake_rate.is_lower_bound { " (a lower bound; raise --cores)" } else { "" };
+        let members = self.admitting_members;
+        let ttl_s = f64::from(self.ttl_ms) / 1e3;
+        writeln!(f, "Handshake rate: {rate}/s on one node, {security}{caveat}")?;
+        write!(
+            f,
+            "Direct clients at a TTL of {ttl_s} s: {members} x {rate} x {ttl_s} x {TTL_FRACTION} = \
+             {per_group} per group, {per_cluster} in the cluster"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_members_but_one_admit_clients_for_half_a_ttl() {
+        for (group_size_min, expected) in [
+            (5, "4 x 1,500 x 12 x 0.5 = 36,000 per group, 72,000 in the cluster"),
+            (1, "1 x 1,500 x 12 x 0.5 = 9,000 per group, 18,000 in the cluster"),
+        ] {
+            let rate = HandshakeRate { per_second: 1_500.0, ..HandshakeRate::default() };
+            let topology = Topology { cells: 2, groups: 2, group_size_min, members: [].into() };
+            let text = Connections::new(rate, true, 12_000, &topology).to_string();
+            assert!(text.ends_with(expected), "{text}");
+        }
+    }
+}
