@@ -183,7 +183,7 @@ fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<Ha
         let given = match system {
             System::Etcd => &arguments.etcd,
             System::Redis => &arguments.redis,
-            System::Lockstep | System::Grpc => &arguments.lockstep,
+            System::Lockstep | System::Direct | System::Grpc => &arguments.lockstep,
         };
         Ok((*system, program::find(*system, given.as_deref())?))
     };
@@ -228,8 +228,8 @@ impl Bench {
                 System::Redis => {
                     drive(&Redis::start(program, data).await?, workload, measured, &mut update).await
                 }
-                System::Lockstep => {
-                    drive(&Lockstep::start(program, data)?, workload, measured, &mut update).await
+                System::Lockstep | System::Direct => {
+                    drive(&Lockstep::start(system, program, data)?, workload, measured, &mut update).await
                 }
                 System::Grpc => drive(&Grpc::start(program, data)?, workload, measured, &mut update).await,
             });
@@ -246,7 +246,9 @@ impl Bench {
             let outcome = self.run(system, async |program, data| match system {
                 System::Etcd => failover::measure(&Etcd::start(program, data).await?, fault).await,
                 System::Redis => unreachable!("Redis is not replicated"),
-                System::Lockstep => failover::measure(&Lockstep::start(program, data)?, fault).await,
+                System::Lockstep | System::Direct => {
+                    failover::measure(&Lockstep::start(system, program, data)?, fault).await
+                }
                 System::Grpc => failover::measure(&Grpc::start(program, data)?, fault).await,
             });
             let message = match &outcome {

@@ -31,7 +31,7 @@ pub(crate) fn find(system: System, given: Option<&Path>) -> anyhow::Result<Progr
             "`redis-server` not found on the PATH: install it (Debian: apt-get install redis-server), \
              pass --redis PATH, or skip it with --without redis",
         )?,
-        (System::Lockstep | System::Grpc, None) => build()?,
+        (System::Lockstep | System::Direct | System::Grpc, None) => build()?,
     };
     // Do not resolve symlinks: Debian's Redis is a multi-call binary that depends on `argv[0]`.
     let path = std::path::absolute(&path).with_context(|| format!("cannot run {}", path.display()))?;
@@ -61,7 +61,7 @@ fn version_in(system: System, stdout: &str) -> Option<String> {
         System::Etcd => stdout.strip_prefix("etcd Version: ")?,
         // Also matches Valkey.
         System::Redis => stdout.split_once(" server v=")?.1,
-        System::Lockstep | System::Grpc => stdout.strip_prefix("lockstep ")?,
+        System::Lockstep | System::Direct | System::Grpc => stdout.strip_prefix("lockstep ")?,
     };
     rest.split_whitespace().next().map(str::to_owned)
 }

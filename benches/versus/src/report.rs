@@ -17,8 +17,8 @@ const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
 /// The ratios to report, with their column headings.
 const RATIOS: [(System, System, &str); 3] = [
-    (System::Lockstep, System::Etcd, "vs. etcd"),
-    (System::Lockstep, System::Redis, "vs. Redis"),
+    (System::Lockstep, System::Etcd, "Default vs. etcd"),
+    (System::Lockstep, System::Redis, "Default vs. Redis"),
     (System::Grpc, System::Etcd, "gRPC vs. etcd"),
 ];
 const LINE_WIDTH: usize = 118;
@@ -57,8 +57,9 @@ impl SystemInfo {
         match self.system {
             System::Etcd => format!("etcd {}, 5 nodes", self.version),
             System::Redis => format!("Redis {}, 1 node", self.version),
-            System::Lockstep => "Lockstep, 5 nodes".to_owned(),
-            System::Grpc => "The same, over gRPC".to_owned(),
+            System::Lockstep => "Lockstep, 5 nodes, default".to_owned(),
+            System::Direct => "With `prefer_leader`".to_owned(),
+            System::Grpc => "Over gRPC".to_owned(),
         }
     }
 }

@@ -29,6 +29,8 @@ pub(crate) enum System {
     Etcd,
     Redis,
     Lockstep,
+    /// Lockstep with `prefer_leader`
+    Direct,
     /// Lockstep through its proxy
     Grpc,
 }
@@ -39,6 +41,7 @@ impl System {
             System::Etcd => "etcd",
             System::Redis => "Redis",
             System::Lockstep => "Lockstep",
+            System::Direct => "Lockstep direct",
             System::Grpc => "Lockstep gRPC",
         }
     }
@@ -65,7 +68,10 @@ impl System {
             System::Lockstep => {
                 "five nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks are \
                  in one cell, so one leader serves them, as in etcd. Each client has a session and default \
-                 settings"
+                 settings. The connections go to the members in turn, starting with a follower"
+            }
+            System::Direct => {
+                "the same nodes, and clients with `prefer_leader`, which connect to the leader as etcd's do"
             }
             System::Grpc => {
                 "the same nodes behind one proxy, which counts as a server and can be the busiest process. \

@@ -54,7 +54,7 @@ fn cells(table: &Value) -> Vec<&Value> {
 fn measures_throughput_and_cpu_of_all_systems() {
     let report = report("--seconds 1 --rounds 1 --failovers 0 --only shared,handoffs,keep-alives");
     // Redis has no wait queue.
-    let expected = [[true; 4], [true, false, true, true], [true; 4]].concat();
+    let expected = [[true; 5], [true, false, true, true, true], [true; 5]].concat();
     for field in ["median", "busiest_cpu_us"] {
         let is_measured = |cell: &Value| cell[field].as_f64().is_some_and(|value| value > 0.0);
         let measured: Vec<bool> = cells(&report["workloads"]).into_iter().map(is_measured).collect();
@@ -67,9 +67,9 @@ fn measures_failover_of_replicated_systems() {
     let report = report("--rounds 0 --failovers 1");
     let cells = cells(&report["failovers"]);
     let systems: Vec<_> = cells.iter().map(|cell| cell["system"].as_str().expect("a name")).collect();
-    assert_eq!(systems, ["etcd", "lockstep", "grpc"].repeat(2), "{report:#}");
+    assert_eq!(systems, ["etcd", "lockstep", "direct", "grpc"].repeat(2), "{report:#}");
     // A fault that missed the leader would cause no wait for an election timeout.
-    for silence in &cells[3..] {
+    for silence in &cells[4..] {
         assert!(silence["gaps_ms"][0].as_f64().expect("a gap") > 50.0, "{report:#}");
     }
 }
@@ -92,7 +92,7 @@ fn small_storm_costs_neither_system_a_lock() {
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
     let mut process =
-        versus(data.path(), &["--without", "etcd,redis,grpc", "--only", "one", "--seconds", "60"]);
+        versus(data.path(), &["--without", "etcd,redis,direct,grpc", "--only", "one", "--seconds", "60"]);
     wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
     let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");

@@ -32,12 +32,12 @@ const LEAVE_MS_MAX: u64 = 100;
 const READ_FIRST_MS_MAX: u64 = 100;
 
 /// Drives an executor's connections until the run ends.
-pub(crate) async fn run(endpoints: &[String], connections: Vec<(&Load, Connection)>) {
+pub(crate) async fn run(endpoints: &[String], prefer_leader: bool, connections: Vec<(&Load, Connection)>) {
     let mut tasks = Vec::new();
     for (load, mut connection) in connections {
         let seed = connection.rng.next_u64();
         let config = ClientConfig::new(CellId(connection.cell()), endpoints.to_vec(), CLIENT_ID, seed);
-        let config = ClientConfig { token: credentials().token, ..config };
+        let config = ClientConfig { token: credentials().token, prefer_leader, ..config };
         let monitor = Arc::clone(&connection.recorder.monitor);
         let driver =
             Driver::new(connection.number, config, load.over_core(connection, clock::now()), monitor);

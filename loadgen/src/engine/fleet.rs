@@ -112,7 +112,9 @@ impl Fleet {
         });
         match proxy::selected() {
             Some(proxies) => grpc::run(proxies, connections.collect()),
-            None => native::run(&self.options.endpoints, connections.collect()).await,
+            None => {
+                native::run(&self.options.endpoints, self.options.prefer_leader, connections.collect()).await
+            }
         }
         tally.replace(Tally::new())
     }

@@ -35,6 +35,9 @@ pub(crate) struct FleetOptions {
     /// Session TTL in milliseconds.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(TTL_MS_MIN)..=i64::from(TTL_MS_MAX)))]
     pub(crate) ttl_ms: u32,
+    /// Move each connection to its cell's leader, as proxies do. By default, it stays with a random member.
+    #[arg(long)]
+    pub(crate) prefer_leader: bool,
 }
 
 impl FleetOptions {
@@ -129,6 +132,7 @@ mod tests {
 
     fn options(clients: u32, sessions_per_connection: u32) -> FleetOptions {
         FleetOptions {
+            prefer_leader: false,
             endpoints: vec!["127.0.0.1:1".to_owned()],
             clients,
             sessions_per_connection,

@@ -120,6 +120,7 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
     // One connection per cell: a second one that recovers sooner would hide the gap of the first.
     let sessions_per_connection = options.clients.div_ceil(cells);
     let clients = FleetOptions {
+        prefer_leader: false,
         endpoints: local::endpoints(cluster),
         clients: sessions_per_connection * cells,
         sessions_per_connection,

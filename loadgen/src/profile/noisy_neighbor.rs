@@ -66,6 +66,7 @@ impl Round {
 pub(crate) fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report> {
     let Options { rate, quota, seconds, rounds } = *options;
     let noisy_clients = FleetOptions {
+        prefer_leader: false,
         endpoints: local::endpoints(cluster),
         // A refused client backs off for less than a second on average.
         clients: (quota * OVERUSE).next_multiple_of(WRITES_MAX),

@@ -206,6 +206,8 @@ impl Bench<'_> {
     /// Returns a fleet with one connection to each cell.
     fn fleet(&self, cluster: &Cluster, clients_per_cell: u32, load: Load) -> anyhow::Result<Fleet> {
         let options = FleetOptions {
+            // With few connections, random members would load the nodes unevenly.
+            prefer_leader: true,
             endpoints: local::endpoints(cluster),
             clients: clients_per_cell * u32::from(cluster.layout.cells),
             sessions_per_connection: clients_per_cell,

@@ -36,8 +36,8 @@ pub(crate) struct Grpc {
 
 impl Grpc {
     pub(crate) fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Grpc> {
-        let nodes = Lockstep::start(program, parent_dir)?;
-        let (proxy, address) = nodes.0.start_proxy(&[]).context("starting the proxy")?;
+        let nodes = Lockstep::start(super::System::Grpc, program, parent_dir)?;
+        let (proxy, address) = nodes.cluster.start_proxy(&[]).context("starting the proxy")?;
         Ok(Grpc { proxy, address, nodes })
     }
 }

@@ -1,6 +1,7 @@
 //! Lockstep: five `lockstep serve` processes, used through the public client API.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -30,11 +31,16 @@ const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration
 /// Short enough that two keep-alives are never counted as one.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) struct Lockstep(pub(super) Cluster);
+pub(crate) struct Lockstep {
+    pub(super) cluster: Cluster,
+    prefer_leader: bool,
+    /// The member of the next connection. A random one would make a lone client's result depend on luck.
+    next_member: AtomicUsize,
+}
 
 impl Lockstep {
     /// Starts the nodes and waits until every cell has a leader.
-    pub(crate) fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Lockstep> {
+    pub(crate) fn start(system: System, program: &Path, parent_dir: &Path) -> anyhow::Result<Lockstep> {
         lockstep_local::use_program(program.to_owned());
         let addresses: Vec<_> = (0..NODES).map(|_| (free_port(), free_port())).collect();
         let directory = directory(parent_dir, System::Lockstep)?;
@@ -44,7 +50,8 @@ impl Lockstep {
         for cell in 0..CELLS {
             cluster.leader(CellId(cell));
         }
-        Ok(Lockstep(cluster))
+        let next_member = AtomicUsize::new(cluster.leader(cell_of(NAMESPACE, CELLS)) + 1);
+        Ok(Lockstep { cluster, prefer_leader: system == System::Direct, next_member })
     }
 }
 
@@ -52,19 +59,22 @@ impl load::Servers for Lockstep {
     type Connection = Connection;
 
     fn processes(&self) -> Vec<u32> {
-        self.0.processes.iter().flatten().map(Process::id).collect()
+        self.cluster.processes.iter().flatten().map(Process::id).collect()
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
-        let endpoints = self.0.endpoints();
-        Ok(Connection(Api::connect(Config::new(endpoints.iter().map(ToString::to_string))).await?))
+        let member = self.cluster.endpoints()[self.next_member.fetch_add(1, Ordering::Relaxed) % NODES];
+        Ok(Connection(
+            Api::connect(Config { prefer_leader: self.prefer_leader, ..Config::new([member.to_string()]) })
+                .await?,
+        ))
     }
 }
 
 impl Replicated for Lockstep {
     async fn leader(&self) -> anyhow::Result<&Process> {
-        let leader = self.0.leader(cell_of(NAMESPACE, CELLS));
-        Ok(self.0.processes[leader].as_ref().expect("the leader is running"))
+        let leader = self.cluster.leader(cell_of(NAMESPACE, CELLS));
+        Ok(self.cluster.processes[leader].as_ref().expect("the leader is running"))
     }
 
     async fn open_client(&self) -> anyhow::Result<impl AsyncFnMut() -> anyhow::Result<()>> {

@@ -194,6 +194,7 @@ mod tests {
 
     fn failed_checks(observed: &Observed, handshakes: u64, handshake_rate: Option<f64>) -> Vec<String> {
         let fleet = FleetOptions {
+            prefer_leader: false,
             endpoints: Vec::new(),
             clients: 110,
             sessions_per_connection: 1,
