@@ -9,7 +9,7 @@ use lockstep_tls::ClientOptions;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Need, Request};
-use lockstep_wire::{CellId, Correlation, NodeId, Status, namespace_in_cell};
+use lockstep_wire::{CellId, Correlation, NodeId, Revision, Status, namespace_in_cell};
 
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, free_port};
@@ -110,7 +110,12 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
         let mut connection = open(node, name).unwrap();
         let denial = |bytes: Vec<u8>| {
             let mut assembler = Assembler::default();
-            let request = Request::decode(&assembler.next(&mut &bytes[..], bytes.len()).ok()??).ok()?;
+            let mut request = Request::decode(&assembler.next(&mut &bytes[..], bytes.len()).ok()??).ok()?;
+            if let Request::Watch(watch) = &mut request {
+                // A watch waits for its revision.
+                watch.since = Revision(0);
+                watch.at_least = Revision(0);
+            }
             let is_harmless = request == Request::Admin(AdminRequest::EndGracePeriod);
             if name == "admin" && request.need() == Need::ClusterAdmin && !is_harmless {
                 return None;
