@@ -10,7 +10,9 @@ use lockstep_flow::Flow;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
+use crate::Pulse;
 use crate::eviction::{Candidates, Key, STALL_TIME, State};
+use crate::pacer::Pacer;
 use crate::turns::{HostTurns, PortTurns, Step};
 
 /// A connection is safe from eviction for this long per pending connection. A full port accepts nothing
@@ -36,6 +38,7 @@ struct Port {
     /// The holders of the places.
     started: Mutex<Candidates>,
     turns: PortTurns,
+    pacer: Pacer,
 }
 
 /// A connection's share of the port's limits.
@@ -76,7 +79,14 @@ impl Admission {
             places: Semaphore::new(PLACES),
             started: Mutex::default(),
             turns: PortTurns::new(threads),
+            pacer: Pacer::default(),
         }))
+    }
+
+    /// Gives an event loop priority over the port's handshakes. The loop must beat the returned pulse whenever it has
+    /// caught up with its work, and every [`IDLE_BEAT_INTERVAL`](crate::IDLE_BEAT_INTERVAL) while it has none.
+    pub fn prioritize(&self) -> Arc<Pulse> {
+        self.0.pacer.register()
     }
 
     /// Whether the next connection will evict another.
@@ -131,9 +141,11 @@ impl Admission {
 }
 
 impl Entry {
-    /// Makes the connection the newest of `flow`, unless it has been evicted.
-    pub fn assign(&self, flow: Flow) {
-        self.reinsert(flow, State::Verified);
+    /// Makes the connection the newest of a verified `flow`, unless it has been evicted. `activity` must beat
+    /// whenever the caller shows that it is alive.
+    pub fn assign(&self, flow: Flow, activity: Arc<Pulse>) {
+        let mut key = lock(&self.key);
+        *key = lock(&self.port.pending).verify(*key, flow, activity);
     }
 
     /// Waits for the turn of a handshake's first step, and for a place.
@@ -142,6 +154,7 @@ impl Entry {
         let flow = lock(&self.key).flow;
         self.reinsert(flow, State::Queued);
         let turn = port.turns.wait(&self.turns, Step::First).await;
+        port.pacer.wait().await;
         let permit = loop {
             if port.places.available_permits() == 0 {
                 lock(&port.started).evict(STALL_TIME);
@@ -234,5 +247,24 @@ mod tests {
         drop(timeout(2 * STALL_TIME, async { tokio::join!(newcomer.start(), evicted) }).await.unwrap());
         assert!(start.elapsed() >= STALL_TIME);
         assert!(places.iter_mut().all(|place| place.eviction.try_recv().is_err()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handshakes_slow_down_but_continue_while_any_event_loop_lags() {
+        let admission = Admission::new(8, 8, 1);
+        let [idle, busy] = [(); 2].map(|()| admission.prioritize());
+        let (entry, _) = admission.register(host(1));
+        let time_of_100_starts = async || {
+            let start = Instant::now();
+            for _ in 0..100 {
+                idle.beat();
+                drop(entry.start().await);
+            }
+            start.elapsed()
+        };
+        advance(Duration::from_secs(1)).await;
+        assert!((1..30_000).contains(&time_of_100_starts().await.as_millis()));
+        busy.beat();
+        assert_eq!(time_of_100_starts().await, Duration::ZERO);
     }
 }

@@ -3,6 +3,9 @@
 //! The flow with the most connections loses one: its oldest silent one, or else its newest. One host can therefore
 //! use spare capacity, as a NAT gateway must, but cannot displace another. Flows with equally many connections
 //! are treated as one.
+//!
+//! A proxy also has verified connections. Abandoned ones go first. Live ones are safe, unless they occupy the room
+//! that is reserved for new connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +15,22 @@ use lockstep_flow::Flow;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::Pulse;
 use crate::turns::HostTurns;
 
 /// A client that takes longer than this to answer may lose its handshake to one that has not started.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(1);
 /// A verified caller's connection is passed over for this long, so that it gets its first response.
 const VERIFIED_GRACE: Duration = Duration::from_millis(500);
+/// A verified connection that is inactive for this long has missed a keep-alive of any TTL, and an HTTP/2 ping.
+const ABANDONED_TIME: Duration = Duration::from_secs(35);
+/// One that is inactive for this long has missed a keep-alive of the default TTL. It may still be alive.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+/// The pause after a search that found no abandoned connection.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// One in this many connections is reserved for unverified ones. Otherwise a caller could fill the port, and no other
+/// could present its credentials.
+const RESERVE_DIVISOR: usize = 16;
 
 /// What a connection is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +61,9 @@ pub(crate) struct Candidates {
     ranking: BTreeMap<(usize, State), BTreeSet<Key>>,
     counts: [usize; 3],
     next_id: u64,
+    /// Has an entry for each verified connection.
+    activity: BTreeMap<Key, Arc<Pulse>>,
+    next_search: Option<Instant>,
 }
 
 /// The connections of one flow.
@@ -85,22 +101,45 @@ impl Candidates {
         key
     }
 
+    /// Moves a connection to a verified flow, unless it has been evicted. Returns its new key.
+    pub(crate) fn verify(&mut self, key: Key, flow: Flow, activity: Arc<Pulse>) -> Key {
+        let Some(evict) = self.remove(key) else { return key };
+        let key = self.insert(flow, State::Verified, evict);
+        self.activity.insert(key, activity);
+        key
+    }
+
     pub(crate) fn remove(&mut self, key: Key) -> Option<oneshot::Sender<()>> {
         let candidate = self.update(key, |candidates| candidates.remove(&key))?;
         self.counts[key.state as usize] -= 1;
+        self.activity.remove(&key);
         Some(candidate.evict)
     }
 
     /// Evicts one connection. Returns `false` if the busiest flows have none that is older than `grace`.
     pub(crate) fn evict(&mut self, grace: Duration) -> bool {
-        let Some(evict) = self.choose(grace).and_then(|victim| self.remove(victim)) else { return false };
+        let victim = self.find_abandoned().or_else(|| self.choose(grace));
+        let Some(evict) = victim.and_then(|victim| self.remove(victim)) else { return false };
         // Fails only if the connection has ended.
         let _ = evict.send(());
         true
     }
 
+    fn find_abandoned(&mut self) -> Option<Key> {
+        let now = Instant::now();
+        if self.next_search.is_some_and(|at| now < at) {
+            return None;
+        }
+        let found = self.activity.iter().find(|(_, activity)| activity.last() + ABANDONED_TIME <= now);
+        self.next_search = found.is_none().then(|| now + SEARCH_INTERVAL);
+        found.map(|(key, _)| *key)
+    }
+
     fn choose(&self, grace: Duration) -> Option<Key> {
-        let &(most, _) = self.ranking.keys().next_back()?;
+        let unverified = self.len() - self.count(State::Verified);
+        let spares_verified = unverified * RESERVE_DIVISOR >= self.len();
+        let &(most, _) =
+            self.ranking.keys().rfind(|(_, state)| !spares_verified || *state != State::Verified)?;
         let now = Instant::now();
         let busiest = |state| {
             let keys = self.ranking.get(&(most, state)).into_iter().flatten();
@@ -117,7 +156,16 @@ impl Candidates {
             // Behind a backlog, the short grace time would abort every handshake with a distant client.
             return oldest(State::Silent, STALL_TIME).or_else(|| newest(State::Queued, Duration::ZERO));
         }
+        if spares_verified {
+            return oldest(State::Silent, grace);
+        }
+        // After a silent network fault, the newest connections are those of the clients that have returned.
+        let newest_quiet = || {
+            let mut keys = busiest(State::Verified).flat_map(BTreeMap::keys);
+            keys.rfind(|key| self.activity[key].last() + QUIET_TIME <= now).copied()
+        };
         oldest(State::Silent, grace)
+            .or_else(newest_quiet)
             .or_else(|| newest(State::Verified, VERIFIED_GRACE))
             .or_else(|| oldest(State::Verified, grace))
     }
@@ -163,14 +211,29 @@ mod tests {
 
     /// Returns the indexes of the connections, given by flow and state, in the order of their eviction at `age`.
     async fn victims(connections: &[(u64, State)], age: Duration) -> Vec<usize> {
+        victims_with_inactive(connections, age, &[]).await
+    }
+
+    /// The connections at the indexes `inactive` have had no activity.
+    async fn victims_with_inactive(
+        connections: &[(u64, State)],
+        age: Duration,
+        inactive: &[usize],
+    ) -> Vec<usize> {
+        let live = Arc::<Pulse>::default();
         let mut candidates = Candidates::default();
         let mut evictions = Vec::new();
-        for &(flow, state) in connections {
+        for (index, &(flow, state)) in connections.iter().enumerate() {
             let (evict, eviction) = oneshot::channel();
-            candidates.insert(Flow::Credential(flow), state, evict);
+            let key = candidates.insert(Flow::Credential(flow), state, evict);
+            if state == Verified {
+                let activity = if inactive.contains(&index) { Arc::default() } else { Arc::clone(&live) };
+                candidates.verify(key, key.flow, activity);
+            }
             evictions.push(eviction);
         }
         tokio::time::advance(age).await;
+        live.beat();
         let mut order = Vec::new();
         while candidates.evict(GRACE) {
             order.extend(evictions.iter_mut().position(|eviction| eviction.try_recv().is_ok()));
@@ -202,5 +265,20 @@ mod tests {
             assert_eq!(victims(&callers.map(|it| (it, Verified)), VERIFIED_GRACE).await[0], victim);
         }
         assert_eq!(victims(&[(1, Queued), (2, Verified)], VERIFIED_GRACE).await, [0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fleet_loses_an_inactive_connection_before_those_that_have_returned() {
+        let connections = [(1, Verified), (1, Verified), (1, Verified), (2, Queued)];
+        assert_eq!(victims_with_inactive(&connections, ABANDONED_TIME, &[1]).await, [1, 3, 2, 0]);
+        assert_eq!(victims_with_inactive(&connections, QUIET_TIME, &[1]).await, [3, 1, 2, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unverified_hosts_displace_each_other_once_they_have_their_reserve() {
+        let mut connections = vec![(1, Verified); 2 * RESERVE_DIVISOR - 2];
+        let fleet = connections.len();
+        connections.extend([(2, Silent), (3, Silent), (4, Silent)]);
+        assert_eq!(victims(&connections, VERIFIED_GRACE).await[..3], [fleet, fleet + 1, fleet - 1]);
     }
 }

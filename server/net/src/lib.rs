@@ -8,11 +8,15 @@ mod eviction;
 pub mod guard;
 pub mod handshake;
 mod listener;
+mod pacer;
+mod pulse;
 mod throttle;
 mod turns;
 pub mod workers;
 
 pub use admission::{Admission, Entry, Permits};
 pub use listener::{Connection, Event, Failure, Service, accept};
+pub use pacer::IDLE_BEAT_INTERVAL;
+pub use pulse::Pulse;
 pub use throttle::Throttle;
 pub use turns::Turns;

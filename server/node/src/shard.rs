@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use host::SystemHost;
 use lockstep_core::Time;
-use lockstep_core::hello::Identity;
+use lockstep_core::hello::{Identity, Port};
 use lockstep_ring::{Backend, RingConfig};
 use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
@@ -38,6 +38,7 @@ pub(crate) const RING: RingConfig =
 
 /// Maximum time that an iteration waits for completions.
 const WAIT_MAX: Duration = Duration::from_millis(50);
+const _: () = assert!(WAIT_MAX.as_millis() <= lockstep_net::IDLE_BEAT_INTERVAL.as_millis());
 
 /// Startup parameters passed to a shard's thread.
 pub(crate) struct ShardPlan {
@@ -125,6 +126,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     let mut is_first_iteration = true;
     ready();
     let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];
+    let caught_up = plan.ingress.admission(Port::Client).prioritize();
     loop {
         let before = time_since(plan.origin, Instant::now());
         // Recovery is not an iteration.
@@ -134,6 +136,9 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         mailbox.publish_status(|| shard.status());
         mailbox.connections.store(shard.connections_len(), Ordering::Relaxed);
         let mut timeout = wait_timeout(shard.deadline(&host), before);
+        if !timeout.is_zero() {
+            caught_up.beat();
+        }
         if shard.is_slice_due(before) {
             // Submit the previous iteration's sends and writes first, so that the slice does not delay them.
             driver.submit().map_err(kernel("I/O submission failed"))?;

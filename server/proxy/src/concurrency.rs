@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use lockstep_net::Pulse;
 use lockstep_relay::Credentials;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
@@ -35,6 +36,8 @@ pub(crate) struct Concurrency {
     is_waiting: AtomicBool,
     permits: Mutex<Vec<Permit>>,
     grown: Notify,
+    /// When the caller was last known to be alive.
+    pub(crate) activity: Arc<Pulse>,
 }
 
 /// Counts one request until dropped.
@@ -75,6 +78,11 @@ impl Concurrency {
             Poll::Pending
         })
         .await
+    }
+
+    /// Returns `Ready` during a turn. [`Concurrency::turns`] has registered the waker.
+    pub(crate) fn poll_turn(&self) -> Poll<()> {
+        if self.is_waiting.load(Relaxed) { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Moves the charges of a caller that a cell has accepted to that caller's flow.
@@ -121,15 +129,16 @@ impl<S: Unpin> Observed<S> {
         }
     }
 
-    /// Returns the socket during a turn. [`Concurrency::turns`] has registered the waker.
+    /// Returns the socket during a turn.
     fn poll_socket(&mut self) -> Poll<Pin<&mut S>> {
-        if self.concurrency.is_waiting.load(Relaxed) {
-            return Poll::Pending;
-        }
-        Poll::Ready(Pin::new(&mut self.socket))
+        self.concurrency.poll_turn().map(|()| Pin::new(&mut self.socket))
     }
 
     fn on_written(&self, len: usize) -> usize {
+        // HTTP/1 has no pings, so the reader of a long response sends nothing.
+        if self.account.is_http1() {
+            self.concurrency.activity.beat();
+        }
         self.meter.charge(len / OUTPUT_BYTES_PER_WORK);
         len
     }
@@ -156,6 +165,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         let len = part.filled().len();
         buffer.advance(len);
         self.concurrency.read.fetch_add(len, Relaxed);
+        self.concurrency.activity.beat();
         self.meter.charge(len);
         Poll::Ready(Ok(()))
     }
@@ -202,7 +212,7 @@ mod tests {
     use crate::scheduler::Scheduler;
 
     fn meter() -> Arc<Meter> {
-        Scheduler::new(NonZeroUsize::MIN).open(Flow::Unknown)
+        Scheduler::new(NonZeroUsize::MIN, Arc::default()).open(Flow::Unknown)
     }
 
     #[test]

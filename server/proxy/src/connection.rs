@@ -1,10 +1,12 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
+use std::task::ready;
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, Method, Version, header};
@@ -64,7 +66,7 @@ impl Connection {
         permit.verify();
         self.owned.call_once(|| {
             self.meter.assign(permit.digest.flow());
-            self.entry.assign(permit.digest.flow());
+            self.entry.assign(permit.digest.flow(), Arc::clone(&self.concurrency.activity));
         });
     }
 }
@@ -213,12 +215,17 @@ async fn serve_http(
             .map_ok(move |response| if omits_body { response.map(router::Reply::emptied) } else { response })
     });
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    // Between turns it can do no I/O, so polling it would only waste CPU time.
+    let http_in_turns = poll_fn(|context| {
+        ready!(concurrency.poll_turn());
+        http.as_mut().poll(context)
+    });
     // A protocol error concerns only this caller.
     let result = tokio::select! {
         biased;
         never = concurrency.turns(meter) => match never {},
         () = &mut reading => return Ok(()),
-        _ = &mut http => return Ok(()),
+        _ = http_in_turns => return Ok(()),
         () = drained(&mut draining, &is_http2) => Ok(()),
         closure = watchdog(account) => Err(closure),
         () = concurrency.crowded() => Err(Closure::Memory),

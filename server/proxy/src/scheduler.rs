@@ -11,9 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 
 use lockstep_flow::{FairQueue, Flow};
+use lockstep_net::Pulse;
 use tokio::sync::Notify;
 
 use crate::limits::{PASS_TURNS, PASS_WORK, QUANTUM_WORK, TURN_WORK};
+
+/// The share of all unverified connections. A fleet has one credential but many addresses, so with a share for each
+/// host, its new connections would starve its established ones.
+const UNVERIFIED: Flow = Flow::Unknown;
 
 #[derive(Debug)]
 pub(crate) struct Scheduler {
@@ -21,10 +26,21 @@ pub(crate) struct Scheduler {
     /// The work done since the last pass started.
     spent: AtomicUsize,
     /// A closed connection stays here until its turn, and must not keep its task allocated.
-    waiting: Mutex<FairQueue<Weak<Meter>>>,
+    waiting: Mutex<Waiting>,
     /// Changes only while `waiting` is locked. Reading it spares that lock when the proxy is not saturated.
     has_waiting: AtomicBool,
     first_waiting: Notify,
+    /// Beats when a pass leaves no verified connection waiting.
+    caught_up: Arc<Pulse>,
+}
+
+/// The connections that wait for a turn.
+#[derive(Debug)]
+struct Waiting {
+    /// `None` stands for the next connection in `hosts`.
+    shares: FairQueue<Option<Weak<Meter>>>,
+    /// Divides the [`UNVERIFIED`] share, so that one host's flood does not delay health checks or new callers.
+    hosts: FairQueue<Weak<Meter>>,
 }
 
 /// One connection's access to the scheduler.
@@ -55,13 +71,14 @@ enum Position {
 }
 
 impl Scheduler {
-    pub(crate) fn new(threads: NonZeroUsize) -> Arc<Scheduler> {
+    pub(crate) fn new(threads: NonZeroUsize, caught_up: Arc<Pulse>) -> Arc<Scheduler> {
         Arc::new(Scheduler {
             threads: threads.get(),
             spent: AtomicUsize::new(0),
-            waiting: Mutex::new(FairQueue::new(QUANTUM_WORK)),
+            waiting: Mutex::new(Waiting::new()),
             has_waiting: AtomicBool::new(false),
             first_waiting: Notify::new(),
+            caught_up,
         })
     }
 
@@ -91,11 +108,14 @@ impl Scheduler {
         {
             if let Some(meter) = meter.upgrade() {
                 waiting.charge(flow, TURN_WORK);
-                called.push((flow, meter));
+                called.push((share_of(flow), meter));
             }
         }
         self.has_waiting.store(!waiting.is_empty(), Relaxed);
         self.spent.store(0, Relaxed);
+        if !waiting.has_verified() {
+            self.caught_up.beat();
+        }
         drop(waiting);
 
         let mut flows = Vec::new();
@@ -122,6 +142,45 @@ impl Scheduler {
             self.first_waiting.notify_one();
         }
     }
+}
+
+impl Waiting {
+    fn new() -> Waiting {
+        Waiting { shares: FairQueue::new(QUANTUM_WORK), hosts: FairQueue::new(QUANTUM_WORK) }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.shares.is_empty()
+    }
+
+    fn has_verified(&self) -> bool {
+        self.shares.len() > self.hosts.len()
+    }
+
+    fn push(&mut self, flow: Flow, meter: Weak<Meter>) {
+        if share_of(flow) == UNVERIFIED {
+            self.shares.push(UNVERIFIED, None);
+            self.hosts.push(flow, meter);
+        } else {
+            self.shares.push(flow, Some(meter));
+        }
+    }
+
+    fn pop(&mut self) -> Option<(Flow, Weak<Meter>)> {
+        match self.shares.pop()? {
+            (flow, Some(meter)) => Some((flow, meter)),
+            (_, None) => self.hosts.pop(),
+        }
+    }
+
+    fn charge(&mut self, flow: Flow, work: usize) {
+        self.shares.charge(share_of(flow), work);
+        self.hosts.charge(flow, work);
+    }
+}
+
+fn share_of(flow: Flow) -> Flow {
+    if matches!(flow, Flow::Host(_)) { UNVERIFIED } else { flow }
 }
 
 impl Meter {
@@ -206,16 +265,34 @@ mod tests {
         }
     }
 
+    fn host(number: u32) -> Flow {
+        Flow::host(number.to_be_bytes().into())
+    }
+
     #[tokio::test]
     async fn many_connections_do_not_delay_another_flow() {
-        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        check_flood(|_| FLOOD, VICTIM).await;
+    }
+
+    #[tokio::test]
+    async fn many_unverified_hosts_do_not_delay_a_verified_flow() {
+        check_flood(host, VICTIM).await;
+    }
+
+    #[tokio::test]
+    async fn unverified_host_does_not_delay_another() {
+        check_flood(|_| host(1), host(2)).await;
+    }
+
+    async fn check_flood(flow_of: fn(u32) -> Flow, victim: Flow) {
+        let scheduler = Scheduler::new(NonZeroUsize::MIN, Arc::default());
         tokio::spawn(Arc::clone(&scheduler).run());
         let turns = Arc::<AtomicUsize>::default();
         let mut flood = JoinSet::new();
-        for _ in 0..1_000 {
-            flood.spawn(take_turns(scheduler.open(FLOOD), 2, PASS_WORK, Arc::clone(&turns)));
+        for number in 0..1_000 {
+            flood.spawn(take_turns(scheduler.open(flow_of(number)), 2, PASS_WORK, Arc::clone(&turns)));
         }
-        tokio::spawn(take_turns(scheduler.open(VICTIM), 10, 1, Arc::default())).await.unwrap();
+        tokio::spawn(take_turns(scheduler.open(victim), 10, 1, Arc::default())).await.unwrap();
         // In FIFO order, each of the victim's turns would wait for 1,000.
         assert!(turns.load(Relaxed) <= 40, "{turns:?} turns");
         flood.join_all().await;
@@ -224,7 +301,7 @@ mod tests {
 
     #[test]
     fn neither_a_pause_nor_past_work_stalls_a_flow() {
-        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let scheduler = Scheduler::new(NonZeroUsize::MIN, Arc::default());
         let victim = scheduler.open(VICTIM);
         assert!(try_turn(&victim));
         std::thread::sleep(Duration::from_millis(100));
@@ -239,7 +316,7 @@ mod tests {
 
     #[test]
     fn flows_get_equal_work_even_if_one_closes_each_connection_after_an_expensive_turn() {
-        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let scheduler = Scheduler::new(NonZeroUsize::MIN, Arc::default());
         let [mut flood, victims] =
             [FLOOD, VICTIM].map(|flow| Vec::from_iter((0..200).map(|_| scheduler.open(flow))));
         let mut victim_work = 0;
@@ -261,7 +338,7 @@ mod tests {
 
     #[test]
     fn closed_connections_take_no_turns() {
-        let scheduler = Scheduler::new(NonZeroUsize::MIN);
+        let scheduler = Scheduler::new(NonZeroUsize::MIN, Arc::default());
         let open = scheduler.open(FLOOD);
         open.charge(PASS_WORK);
         assert!(!(0..1_000).any(|_| try_turn(&scheduler.open(FLOOD))) && !try_turn(&open));

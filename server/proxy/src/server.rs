@@ -9,13 +9,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
 use lockstep_net::guard::Guard;
-use lockstep_net::{Admission, Event, Failure, Service, Throttle, Turns, workers};
+use lockstep_net::{Admission, Event, Failure, IDLE_BEAT_INTERVAL, Pulse, Service, Throttle, Turns, workers};
 use lockstep_relay::{Caller, WATCH_BYTES};
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic_health::ServingStatus;
@@ -100,10 +100,10 @@ impl Proxy {
         upstream.watches_bytes_max = memory.watch_buffer_bytes();
         guard.is_tls = tls.is_some();
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
-        // The single-threaded scheduler runs tasks in order, which batches more writes.
-        let mut builder =
-            if threads.get() == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-        let runtime = builder.worker_threads(threads.get()).thread_name("proxy").enable_all().build()?;
+        // Any connection can be evicted, because none holds state.
+        let admission = Admission::new(connections_max, connections_max, workers::count());
+        let caught_up = admission.prioritize();
+        let runtime = serving_runtime(threads, Arc::clone(&caught_up))?;
         listener.set_nonblocking(true)?;
         let (listener, upstream) = {
             let _entered = runtime.enter();
@@ -111,8 +111,6 @@ impl Proxy {
         };
         let (budget, health) = (Budget::new(memory), HealthReporter::new());
         let workers = tls.is_some().then(workers::start).transpose()?;
-        // Any connection can be evicted, because none holds state.
-        let admission = Admission::new(connections_max, connections_max, workers::count());
         let state = State {
             admission: admission.clone(),
             upstream: upstream.clone(),
@@ -128,7 +126,7 @@ impl Proxy {
             budget,
             admission,
             workers: workers.as_ref().unwrap_or(&runtime).handle().clone(),
-            scheduler: Scheduler::new(threads),
+            scheduler: Scheduler::new(threads, caught_up),
             scrapes: Turns::default(),
             metrics,
             draining: watch::Sender::new(false),
@@ -249,6 +247,22 @@ impl Service for Shared {
             );
         }
     }
+}
+
+/// Beats `caught_up` whenever a thread runs out of tasks.
+fn serving_runtime(threads: NonZeroUsize, caught_up: Arc<Pulse>) -> io::Result<Runtime> {
+    // The single-threaded scheduler runs tasks in order, which batches more writes.
+    let mut builder =
+        if threads.get() == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.on_thread_park(move || caught_up.beat());
+    let runtime = builder.worker_threads(threads.get()).thread_name("proxy").enable_all().build()?;
+    // Makes an idle thread park again.
+    runtime.spawn(async {
+        loop {
+            sleep(IDLE_BEAT_INTERVAL).await;
+        }
+    });
+    Ok(runtime)
 }
 
 /// Takes back the memory that connections have borrowed, when the pools need it.
