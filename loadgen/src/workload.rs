@@ -55,7 +55,7 @@ impl Sessions for ClientCore {
     }
 
     fn node(&self) -> Option<&str> {
-        self.leader_endpoint()
+        self.member_endpoint()
     }
 }
 
