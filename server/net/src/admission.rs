@@ -10,7 +10,7 @@ use lockstep_flow::Flow;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
-use crate::Pulse;
+use crate::Timestamp;
 use crate::eviction::{Candidates, Key, STALL_TIME, State};
 use crate::pacer::Pacer;
 use crate::turns::{HostTurns, PortTurns, Step};
@@ -83,9 +83,9 @@ impl Admission {
         }))
     }
 
-    /// Gives an event loop priority over the port's handshakes. The loop must beat the returned pulse whenever it has
-    /// caught up with its work, and every [`IDLE_BEAT_INTERVAL`](crate::IDLE_BEAT_INTERVAL) while it has none.
-    pub fn prioritize(&self) -> Arc<Pulse> {
+    /// Gives an event loop priority over the port's handshakes. The loop must touch the returned timestamp whenever it has
+    /// caught up with its work, and every [`IDLE_TOUCH_INTERVAL`](crate::IDLE_TOUCH_INTERVAL) while it has none.
+    pub fn prioritize(&self) -> Arc<Timestamp> {
         self.0.pacer.register()
     }
 
@@ -141,9 +141,9 @@ impl Admission {
 }
 
 impl Entry {
-    /// Makes the connection the newest of a verified `flow`, unless it has been evicted. `activity` must beat
+    /// Makes the connection the newest of a verified `flow`, unless it has been evicted. `activity` must be touched
     /// whenever the caller shows that it is alive.
-    pub fn assign(&self, flow: Flow, activity: Arc<Pulse>) {
+    pub fn assign(&self, flow: Flow, activity: Arc<Timestamp>) {
         let mut key = lock(&self.key);
         *key = lock(&self.port.pending).verify(*key, flow, activity);
     }
@@ -257,14 +257,14 @@ mod tests {
         let time_of_100_starts = async || {
             let start = Instant::now();
             for _ in 0..100 {
-                idle.beat();
+                idle.touch();
                 drop(entry.start().await);
             }
             start.elapsed()
         };
         advance(Duration::from_secs(1)).await;
         assert!((1..30_000).contains(&time_of_100_starts().await.as_millis()));
-        busy.beat();
+        busy.touch();
         assert_eq!(time_of_100_starts().await, Duration::ZERO);
     }
 }

@@ -15,7 +15,7 @@ use lockstep_flow::Flow;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::Pulse;
+use crate::Timestamp;
 use crate::turns::HostTurns;
 
 /// A client that takes longer than this to answer may lose its handshake to one that has not started.
@@ -62,7 +62,7 @@ pub(crate) struct Candidates {
     counts: [usize; 3],
     next_id: u64,
     /// Has an entry for each verified connection.
-    activity: BTreeMap<Key, Arc<Pulse>>,
+    activity: BTreeMap<Key, Arc<Timestamp>>,
     next_search: Option<Instant>,
 }
 
@@ -102,7 +102,7 @@ impl Candidates {
     }
 
     /// Moves a connection to a verified flow, unless it has been evicted. Returns its new key.
-    pub(crate) fn verify(&mut self, key: Key, flow: Flow, activity: Arc<Pulse>) -> Key {
+    pub(crate) fn verify(&mut self, key: Key, flow: Flow, activity: Arc<Timestamp>) -> Key {
         let Some(evict) = self.remove(key) else { return key };
         let key = self.insert(flow, State::Verified, evict);
         self.activity.insert(key, activity);
@@ -220,7 +220,7 @@ mod tests {
         age: Duration,
         inactive: &[usize],
     ) -> Vec<usize> {
-        let live = Arc::<Pulse>::default();
+        let live = Arc::<Timestamp>::default();
         let mut candidates = Candidates::default();
         let mut evictions = Vec::new();
         for (index, &(flow, state)) in connections.iter().enumerate() {
@@ -233,7 +233,7 @@ mod tests {
             evictions.push(eviction);
         }
         tokio::time::advance(age).await;
-        live.beat();
+        live.touch();
         let mut order = Vec::new();
         while candidates.evict(GRACE) {
             order.extend(evictions.iter_mut().position(|eviction| eviction.try_recv().is_ok()));

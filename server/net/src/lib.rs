@@ -9,14 +9,14 @@ pub mod guard;
 pub mod handshake;
 mod listener;
 mod pacer;
-mod pulse;
 mod throttle;
+mod timestamp;
 mod turns;
 pub mod workers;
 
 pub use admission::{Admission, Entry, Permits};
 pub use listener::{Connection, Event, Failure, Service, accept};
-pub use pacer::IDLE_BEAT_INTERVAL;
-pub use pulse::Pulse;
+pub use pacer::IDLE_TOUCH_INTERVAL;
 pub use throttle::Throttle;
+pub use timestamp::Timestamp;
 pub use turns::Turns;

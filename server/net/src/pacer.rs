@@ -10,10 +10,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::Pulse;
+use crate::Timestamp;
 
-/// An idle serving thread must beat its pulse at least this often.
-pub const IDLE_BEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// An idle serving thread must touch its timestamp at least this often.
+pub const IDLE_TOUCH_INTERVAL: Duration = Duration::from_millis(100);
 /// A thread lags if it has not caught up with its work for this long. Throttling alone stalls it for a few periods.
 const LAG_MIN: Duration = Duration::from_millis(500);
 /// Despite lag, a handshake starts whenever the process has used this much CPU time. That leaves handshakes about a
@@ -28,16 +28,16 @@ const CREDIT_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
-    serving: RwLock<Vec<Arc<Pulse>>>,
+    serving: RwLock<Vec<Arc<Timestamp>>>,
     /// The process's CPU time at which the latest pause ends. It is locked during a pause.
     cpu_deadline: Mutex<Duration>,
 }
 
 impl Pacer {
-    pub(crate) fn register(&self) -> Arc<Pulse> {
-        let pulse = Arc::default();
-        self.serving.write().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&pulse));
-        pulse
+    pub(crate) fn register(&self) -> Arc<Timestamp> {
+        let timestamp = Arc::default();
+        self.serving.write().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&timestamp));
+        timestamp
     }
 
     /// Waits until another handshake may start.
@@ -56,7 +56,7 @@ impl Pacer {
 
     fn is_lagging(&self) -> bool {
         let serving = self.serving.read().unwrap_or_else(PoisonError::into_inner);
-        serving.iter().any(|pulse| pulse.last().elapsed() >= LAG_MIN)
+        serving.iter().any(|timestamp| timestamp.last().elapsed() >= LAG_MIN)
     }
 }
 

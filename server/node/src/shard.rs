@@ -38,7 +38,7 @@ pub(crate) const RING: RingConfig =
 
 /// Maximum time that an iteration waits for completions.
 const WAIT_MAX: Duration = Duration::from_millis(50);
-const _: () = assert!(WAIT_MAX.as_millis() <= lockstep_net::IDLE_BEAT_INTERVAL.as_millis());
+const _: () = assert!(WAIT_MAX.as_millis() <= lockstep_net::IDLE_TOUCH_INTERVAL.as_millis());
 
 /// See [`crate::StopHandle`].
 #[derive(Debug, Default)]
@@ -144,7 +144,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         mailbox.connections.store(shard.connections_len(), Ordering::Relaxed);
         let mut timeout = wait_timeout(shard.deadline(&host), before);
         if !timeout.is_zero() {
-            caught_up.beat();
+            caught_up.touch();
         }
         if shard.is_slice_due(before) {
             // Submit the previous iteration's sends and writes first, so that the slice does not delay them.

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use lockstep_net::Pulse;
+use lockstep_net::Timestamp;
 use lockstep_relay::Credentials;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
@@ -37,7 +37,7 @@ pub(crate) struct Concurrency {
     permits: Mutex<Vec<Permit>>,
     grown: Notify,
     /// When the caller was last known to be alive.
-    pub(crate) activity: Arc<Pulse>,
+    pub(crate) activity: Arc<Timestamp>,
 }
 
 /// Counts one request until dropped.
@@ -137,7 +137,7 @@ impl<S: Unpin> Observed<S> {
     fn on_written(&self, len: usize) -> usize {
         // HTTP/1 has no pings, so the reader of a long response sends nothing.
         if self.account.is_http1() {
-            self.concurrency.activity.beat();
+            self.concurrency.activity.touch();
         }
         self.meter.charge(len / OUTPUT_BYTES_PER_WORK);
         len
@@ -165,7 +165,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         let len = part.filled().len();
         buffer.advance(len);
         self.concurrency.read.fetch_add(len, Relaxed);
-        self.concurrency.activity.beat();
+        self.concurrency.activity.touch();
         self.meter.charge(len);
         Poll::Ready(Ok(()))
     }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 
 use lockstep_flow::{FairQueue, Flow};
-use lockstep_net::Pulse;
+use lockstep_net::Timestamp;
 use tokio::sync::Notify;
 
 use crate::limits::{PASS_TURNS, PASS_WORK, QUANTUM_WORK, TURN_WORK};
@@ -30,8 +30,8 @@ pub(crate) struct Scheduler {
     /// Changes only while `waiting` is locked. Reading it spares that lock when the proxy is not saturated.
     has_waiting: AtomicBool,
     first_waiting: Notify,
-    /// Beats when a pass leaves no verified connection waiting.
-    caught_up: Arc<Pulse>,
+    /// Touched when a pass leaves no verified connection waiting.
+    caught_up: Arc<Timestamp>,
 }
 
 /// The connections that wait for a turn.
@@ -71,7 +71,7 @@ enum Position {
 }
 
 impl Scheduler {
-    pub(crate) fn new(threads: NonZeroUsize, caught_up: Arc<Pulse>) -> Arc<Scheduler> {
+    pub(crate) fn new(threads: NonZeroUsize, caught_up: Arc<Timestamp>) -> Arc<Scheduler> {
         Arc::new(Scheduler {
             threads: threads.get(),
             spent: AtomicUsize::new(0),
@@ -114,7 +114,7 @@ impl Scheduler {
         self.has_waiting.store(!waiting.is_empty(), Relaxed);
         self.spent.store(0, Relaxed);
         if !waiting.has_verified() {
-            self.caught_up.beat();
+            self.caught_up.touch();
         }
         drop(waiting);
 

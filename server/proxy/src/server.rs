@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lockstep_client::{FencingToken, Status};
 use lockstep_net::guard::Guard;
-use lockstep_net::{Admission, Event, Failure, IDLE_BEAT_INTERVAL, Pulse, Service, Throttle, Turns, workers};
+use lockstep_net::{
+    Admission, Event, Failure, IDLE_TOUCH_INTERVAL, Service, Throttle, Timestamp, Turns, workers,
+};
 use lockstep_relay::{Caller, WATCH_BYTES};
 use lockstep_tls::ServerState;
 use lockstep_wire::cell_of;
@@ -249,17 +251,17 @@ impl Service for Shared {
     }
 }
 
-/// Beats `caught_up` whenever a thread runs out of tasks.
-fn serving_runtime(threads: NonZeroUsize, caught_up: Arc<Pulse>) -> io::Result<Runtime> {
+/// Touches `caught_up` whenever a thread runs out of tasks.
+fn serving_runtime(threads: NonZeroUsize, caught_up: Arc<Timestamp>) -> io::Result<Runtime> {
     // The single-threaded scheduler runs tasks in order, which batches more writes.
     let mut builder =
         if threads.get() == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    builder.on_thread_park(move || caught_up.beat());
+    builder.on_thread_park(move || caught_up.touch());
     let runtime = builder.worker_threads(threads.get()).thread_name("proxy").enable_all().build()?;
     // Makes an idle thread park again.
     runtime.spawn(async {
         loop {
-            sleep(IDLE_BEAT_INTERVAL).await;
+            sleep(IDLE_TOUCH_INTERVAL).await;
         }
     });
     Ok(runtime)

@@ -82,7 +82,7 @@ struct Client {
     /// The correlation id of the latest `OpenStream`.
     number: Correlation,
     state: State,
-    /// The client has yet to be told that this node is stopping.
+    /// The client has yet to be notified that this node is stopping.
     needs_dismissal: bool,
 }
 

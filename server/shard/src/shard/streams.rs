@@ -21,7 +21,7 @@ use crate::host::{Host, LogEvent, Remote, ShardExit};
 use crate::tenants::Slot;
 use crate::trunks::{self, Dialer};
 
-/// The clients that are told of a change per iteration: as many as the input budgets serve. A new leader would
+/// The clients that are notified of a change per iteration: as many as the input budgets serve. A new leader would
 /// otherwise miss its first heartbeats.
 const NOTICES_PER_ITERATION: usize = 2 * INPUT_PER_ITERATION / INPUT_QUANTUM;
 

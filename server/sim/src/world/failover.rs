@@ -232,7 +232,7 @@ impl World {
             stale.retain(|(_, wire)| self.leads_to(*wire, silent));
             let tap = &self.checkers.tap;
             for (sender, wire) in self.wires().filter(|(_, wire)| tap.stream_term(*wire) == term) {
-                // A reply that was on its way at the time of the fault has arrived by then.
+                // A reply that was in flight at the time of the fault has arrived by then.
                 if let Some(sent_at) = tap.oldest_unanswered_write(wire)
                     && self.now() > start + MARGIN_FIXED
                 {

@@ -51,8 +51,8 @@ fn corrupt_member_fails_to_start_and_others_continue() {
 
 #[test]
 fn leader_halts_on_reading_corrupt_log() {
-    let mut halted = 0;
-    for seed in 1..=6 {
+    // The flipped bit lies in an entry that the follower needs in about one run of seven.
+    let has_halted = (1..=50).any(|seed| {
         let mut world = running_world_with(seed, Trace::kept(), |plan| {
             busy(plan);
             plan.nodes = 5;
@@ -67,14 +67,15 @@ fn leader_halts_on_reading_corrupt_log() {
         world.inject(&Fault::CorruptLog(old));
         world.inject(&Fault::Start(late));
         advance(&mut world, 3_000);
-        if lines_with(&world, &format!("node {old} exits: the log is damaged: ")) > 0 {
-            halted += 1;
+        let has_halted = lines_with(&world, &format!("node {old} exits: the log is damaged: ")) > 0;
+        if has_halted {
             assert!(!world.is_running(old), "seed {seed}: the node cannot restart either");
             assert_ne!(leader(&mut world), old, "seed {seed}");
         }
         finish(world);
-    }
-    assert!(halted >= 1, "none of 6");
+        has_halted
+    });
+    assert!(has_halted, "none of 50");
 }
 
 #[test]
@@ -107,11 +108,13 @@ fn wipe_that_blocks_bootstrap_loses_no_acknowledged_write() {
 #[test]
 fn disk_error_halts_process_and_restart_recovers() {
     for seed in 1..=3 {
-        let mut world = running_world_with(seed, Trace::kept(), |plan| {
-            busy(plan);
-            plan.disk_error_ppm = 300;
-        });
-        advance(&mut world, 15_000);
+        let mut plan = Plan::fault_free(seed);
+        plan.workload.close_percent = 0;
+        busy(&mut plan);
+        plan.disk_error_ppm = 300;
+        // The errors begin at once, so there is no instant at which a leader must exist.
+        let mut world = World::new(plan, Trace::kept());
+        advance(&mut world, 19_000);
         assert!(
             lines_with(&world, "Input/output error (os error 5); the log has stopped") > 0,
             "seed {seed}"

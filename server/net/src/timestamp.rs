@@ -8,20 +8,20 @@ use tokio::time::Instant;
 
 /// When an event last happened. Its creation counts as the first.
 #[derive(Debug)]
-pub struct Pulse {
+pub struct Timestamp {
     origin: Instant,
     last_ms: AtomicU64,
 }
 
-impl Default for Pulse {
-    fn default() -> Pulse {
-        Pulse { origin: Instant::now(), last_ms: AtomicU64::new(0) }
+impl Default for Timestamp {
+    fn default() -> Timestamp {
+        Timestamp { origin: Instant::now(), last_ms: AtomicU64::new(0) }
     }
 }
 
-impl Pulse {
+impl Timestamp {
     /// Records that the event has just happened.
-    pub fn beat(&self) {
+    pub fn touch(&self) {
         self.last_ms.store(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX), Relaxed);
     }
 
