@@ -34,6 +34,7 @@ struct Settings {
     client_id: Option<String>,
     ttl: Duration,
     call_timeout: Duration,
+    prefer_leader: bool,
     tls: Option<Tls>,
     token: Option<String>,
     token_file: Option<PathBuf>,
@@ -56,7 +57,14 @@ impl Settings {
         }
         let defaults = Config::new(self.endpoints);
         let client_id = self.client_id.unwrap_or(defaults.client_id);
-        Ok(Config { client_id, ttl: self.ttl, call_timeout: self.call_timeout, credentials, ..defaults })
+        Ok(Config {
+            client_id,
+            ttl: self.ttl,
+            call_timeout: self.call_timeout,
+            prefer_leader: self.prefer_leader,
+            credentials,
+            ..defaults
+        })
     }
 }
 

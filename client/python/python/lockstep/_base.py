@@ -108,6 +108,7 @@ class Settings:
     client_id: str | None
     ttl: timedelta
     call_timeout: timedelta
+    prefer_leader: bool
     tls: Tls | None
     token: str | None = field(repr=False)
     token_file: StrPath | None
@@ -136,6 +137,7 @@ class BaseClient:
         client_id: str | None = None,
         ttl: Duration = 10,
         call_timeout: Duration = 10,
+        prefer_leader: bool = False,
         tls: Tls | None = None,
         token: str | None = None,
         token_file: StrPath | None = None,
@@ -150,6 +152,8 @@ class BaseClient:
             client_id: The name shown on this client's holds. The default is `<hostname>/<pid>`.
             ttl: How long locks survive without a keep-alive, from 1 to 60 s.
             call_timeout: Limits each call, apart from the time in a wait queue.
+            prefer_leader: Move to the leader when it is reachable. This saves a network hop per call, but
+                costs a handshake after each leader change. By default, any member forwards the calls.
             tls: The default comes from the `LOCKSTEP_TLS_*` variables.
             token: A bearer token. The default comes from `token_file`, `LOCKSTEP_TOKEN_FILE` or
                 `LOCKSTEP_AUTH_TOKEN`.
@@ -169,6 +173,7 @@ class BaseClient:
             client_id=client_id,
             ttl=duration(ttl, "ttl"),
             call_timeout=duration(call_timeout, "call_timeout"),
+            prefer_leader=prefer_leader,
             tls=tls,
             token=token,
             token_file=token_file,
