@@ -336,7 +336,12 @@ impl Dialer {
 
     /// Whether the link dials even while it is idle, so that its next call finds a good connection.
     fn improves_connection(&self) -> bool {
-        matches!(self.state, State::Doubting(_) | State::Approaching { .. })
+        match self.state {
+            State::Doubting(_) | State::Approaching { .. } => true,
+            // The stopping member may be the only reachable one, and it accepts no new connection.
+            State::Leaving => self.has_other_members,
+            State::Idle { .. } | State::Searching | State::Settled => false,
+        }
     }
 
     fn wake(&mut self, now: Time) {
