@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -16,8 +17,11 @@ BINARY = os.environ["LOCKSTEP_BINARY"]
 # Neither outgoing connections nor a parallel test's cluster can take the port of a server that is restarting.
 HOST = f"127.0.0.{2 + os.getpid() % 250}"
 NODES = ("node1", "node2", "node3")
+# The roles in both cells at the start of each case.
+LEADER, FOLLOWERS = NODES[0], NODES[1:]
 PROXIES = ("proxy1", "proxy2")
 PROXY_NAME = "locks.test"
+BALANCER_NAME = "localhost"
 # The epoch is a fence's top 16 bits. This one puts fences above 2^62, where a double loses the low 10 bits.
 EPOCH = 20_000
 OWNER = "blocker-812"
@@ -53,14 +57,19 @@ def tls_flags(name):
 
 
 class Cluster:
-    def __init__(self, directory):
+    def __init__(self, directory, addresses=(), client_gid=None):
+        """`addresses` replace free ports. Workers and proxies run under `client_gid`, which a firewall can match."""
         self.directory = directory
+        self.client_gid = client_gid
         self.processes = {}
+        self.proxy_endpoints = NODES
+        ports = [f"{node}{port}" for node in NODES for port in ("", "-peer", "-http")]
         with contextlib.ExitStack() as stack:
             self.addresses = {
                 name: f"{HOST}:{stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1]}"
-                for name in (*NODES, *PROXIES, *(f"{node}-peer" for node in NODES), "dev", "dev-proxy", "dev-http")
+                for name in (*ports, *PROXIES, "dev", "dev-proxy", "dev-http")
             }
+        self.addresses.update(addresses)
         self._operator = f"--endpoints {self.join(NODES)} {tls_flags('ops')} --timeout 30s"
 
     def join(self, servers):
@@ -78,11 +87,13 @@ class Cluster:
             for node in NODES
         )
         for node in NODES:
-            self._run(f"cert node {node} --host {HOST}")
+            self._run(f"cert node {node} --host {self.addresses[node].split(':')[0]},{BALANCER_NAME}")
             (self.directory / f"{node}.toml").write_text(f"""
                 data = "{node}"
                 name = "{node}"
                 admins = ["cert:ops"]
+                timing.rebalance_delay_ms = 0
+                listen.http = "{self.addresses[f"{node}-http"]}"
                 tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
                 cluster = {{ members = [{members}], shards = 1, segment_mib = 4 }}
             """)
@@ -114,25 +125,29 @@ class Cluster:
             raise RuntimeError(f"lockstep {arguments} exited with {process.returncode}: {errors}")
         return None
 
-    def _spawn(self, name, arguments):
+    def _spawn(self, name, arguments, **options):
         with open(self.directory / f"{name}.log", "a") as log:
-            self.processes[name] = self._command(arguments, stdout=log, stderr=log)
+            self.processes[name] = self._command(arguments, stdout=log, stderr=log, **options)
 
     def _start(self, servers):
         for server in servers:
             if server in NODES:
                 self._spawn(server, f"serve --config {server}.toml")
             else:
-                options = f"--listen {self.addresses[server]} --endpoints {self.join(NODES)} {tls_flags('edge')}"
-                self._spawn(server, f"proxy {options}")
+                options = f"--listen {self.addresses[server]} --endpoints {self.join(self.proxy_endpoints)}"
+                self._spawn(server, f"proxy {options} {tls_flags('edge')}", group=self.client_gid)
         for proxy in set(servers) & set(PROXIES):
             self._await_proxy(f"https://{self.addresses[proxy]}")
 
-    def _await_proxy(self, url):
+    def _get(self, url):
         context = ssl.create_default_context(cafile=self.directory / "certs/ca.crt")
+        with urllib.request.urlopen(url, timeout=5, context=context) as response:
+            return response.read().decode()
 
+    def _await_proxy(self, url):
         def is_ready():
-            with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/readyz", timeout=5, context=context):
+            with contextlib.suppress(OSError):
+                self._get(f"{url}/readyz")
                 return True
 
         wait_until(is_ready, f"{url} is not ready", 60)
@@ -165,6 +180,13 @@ class Cluster:
         finally:
             self._start(servers)
 
+    def restart(self, node):
+        """Does one step of the rolling restart in docs/ops/upgrade.md."""
+        self.processes[node].terminate()
+        assert self.processes[node].wait(30) == 0, f"{node} has not stopped cleanly"
+        self._start([node])
+        self.operate(f"members wait {self.addresses[node]}")
+
     def frozen(self, *servers):
         """Stops servers for a block. Their connections stay open."""
         return paused(*(self.processes[server] for server in servers))
@@ -191,6 +213,21 @@ class Cluster:
 
     def await_health(self):
         wait_until(lambda: self.operate("health", check=False) is not None, "the cluster is unhealthy", 60)
+
+    def transfer_leadership(self, node):
+        command = f"transfer-leader --to {self.addresses[node]}"
+        wait_until(lambda: self.operate(command, check=False) is not None, f"{node} does not lead", 60)
+
+    def forwarded_clients(self, node):
+        """Counts the streams that reach a leader through other nodes."""
+        metrics = self._get(f"https://{self.addresses[f'{node}-http']}/metrics")
+        return int(re.search(r"(?m)^lockstep_forwarded_clients\S* (\d+)", metrics)[1])
+
+    def connected_nodes(self, process):
+        """Returns the nodes to which a process has a connection."""
+        sockets = subprocess.check_output(["ss", "-Htnp", "state", "established"], text=True).splitlines()
+        peers = {line.split()[3] for line in sockets if f"pid={process.pid}," in line}
+        return [node for node in NODES if self.addresses[node] in peers]
 
     def holders(self, name):
         return json.loads(self.operate(f"get {name} --all --json"))["holders"]

@@ -5,7 +5,7 @@ import secrets
 
 import pytest
 
-from cluster import Cluster
+from cluster import LEADER, Cluster
 from driver import LANGUAGES, Workers
 
 
@@ -20,6 +20,7 @@ def shared_cluster(tmp_path_factory):
 @pytest.fixture
 def cluster(shared_cluster):
     shared_cluster.await_health()
+    shared_cluster.transfer_leadership(LEADER)
     return shared_cluster
 
 

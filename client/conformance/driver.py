@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import NODES, PROXIES, clean_environment
+from cluster import FOLLOWERS, NODES, PROXIES, clean_environment
 
 LANGUAGES = ("go", "node", "java", "python", "rust")
 # These connect to the nodes. The others connect to proxies.
@@ -31,15 +31,19 @@ def only(*languages):
 
 
 class Worker:
-    def __init__(self, language, cluster, *, ttl=6, servers=None, proxies=PROXIES, hosts=None, **settings):
+    def __init__(
+        self, language, cluster, *, ttl=6, servers=None, nodes=FOLLOWERS, proxies=PROXIES, hosts=None, **settings
+    ):
         """`ttl` is in seconds, and `hosts` replaces /etc/hosts for this worker.
 
+        A native client starts at one of `nodes`. It discovers the rest, so its `servers` are all nodes.
         `settings` override `LOCKSTEP_*` variables, and None removes one.
         """
         self.language = language
+        self.endpoints = servers or (nodes if language in NATIVE else proxies)
         self.servers = servers or (NODES if language in NATIVE else proxies)
         settings = {
-            "ENDPOINTS" if language in NATIVE else "PROXY": cluster.join(self.servers),
+            "ENDPOINTS" if language in NATIVE else "PROXY": cluster.join(self.endpoints),
             "TTL_MS": ttl * 1000,
             "TLS_CA": "certs/ca.crt",
             "TOKEN_FILE": "app.token",
@@ -57,6 +61,7 @@ class Worker:
             self.process = subprocess.Popen(
                 command,
                 cwd=cluster.directory,
+                group=cluster.client_gid,
                 env=clean_environment() | variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

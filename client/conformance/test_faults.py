@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from cluster import NODES, PROXIES, paused, wait_until
-from driver import NATIVE, Workers
+from cluster import FOLLOWERS, LEADER, NODES, PROXIES, paused, wait_until
+from driver import NATIVE, Workers, only
 from test_locks import LONG_TTL, expect_leader
 
 
@@ -45,13 +45,38 @@ def test_holder_survives_a_short_outage_of_its_only_proxy(cluster, start, name):
 
 def test_holder_fails_over_from_a_dead_or_frozen_server(cluster, start, name):
     worker = start()
-    with cluster.killed(worker.servers[0]):
+    with cluster.killed(worker.endpoints[0]):
         fence = worker.acquire("a", name, wait=10_000)
     # The worker now uses the last proxy, and after the first freeze the other one.
     for proxy in reversed(PROXIES):
         with cluster.frozen(cluster.leader(name) if worker.language in NATIVE else proxy):
             time.sleep(7)
             worker.expect_held("a", fence)
+
+
+@only(*NATIVE)
+@pytest.mark.parametrize("node", [LEADER, FOLLOWERS[0]], ids=["leader", "follower"])
+def test_holder_leaves_its_frozen_member(cluster, start, name, node):
+    worker = start(nodes=[node])
+    fence = worker.acquire("a", name)
+    with cluster.frozen(node):
+        time.sleep(7)
+        worker.expect_held("a", fence)
+
+
+@only(*NATIVE)
+def test_native_client_is_forwarded_and_stays_with_its_member(cluster, start, name):
+    """Checks the premise of the other cases."""
+    wait_until(lambda: cluster.forwarded_clients(LEADER) == 0, "the proxies have not moved to the leader")
+    worker = start()
+    fence = worker.acquire("a", name)
+    time.sleep(3)
+    [member] = cluster.connected_nodes(worker.process)
+    assert member in FOLLOWERS and cluster.forwarded_clients(LEADER) == 1
+    cluster.transfer_leadership(next(node for node in FOLLOWERS if node != member))
+    time.sleep(7)
+    worker.expect_held("a", fence)
+    assert cluster.connected_nodes(worker.process) == [member]
 
 
 def test_paused_holder_has_no_fence(cluster, start, name):

@@ -231,7 +231,10 @@ def test_failed_server_moves_nothing(cluster, start, group, fault, ttl, seconds)
     a, b = (group.join(worker, 4) for _ in range(2))
     before = group.settle({a: 2, b: 2})
     runs = group.runs()
-    for server in ["leader"] if worker.language in NATIVE else ["leader", *PROXIES]:
+    servers = ["leader", *PROXIES]
+    if worker.language in NATIVE:
+        servers = [*wait_until(lambda: cluster.connected_nodes(worker.process), "no node is connected"), "leader"]
+    for server in servers:
         with getattr(cluster, fault)(cluster.leader(group.name) if server == "leader" else server):
             time.sleep(seconds)
         assert group.settle({a: 2, b: 2}) == before and group.runs() == runs, f"a {fault} {server} has moved work"

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from cluster import NODES, wait_until
+from cluster import LEADER, NODES, wait_until
 from driver import HTTP, only
 from test_locks import LONG_TTL
 
@@ -74,8 +74,10 @@ def test_release_reports_a_loss_between_keep_alives(cluster, start, name, comman
 
 
 def test_leader_change_during_a_release_is_no_loss(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+    # A frozen follower would not forward the release.
+    worker = start(ttl=LONG_TTL, nodes=[LEADER])
     worker.ask(f"run a {name}", "acquired")
+    wait_until(lambda: cluster.forwarded_clients(LEADER) == 0, "a client or proxy is still forwarded")
     leader = cluster.leader(name)
     # The release waits in the followers' sockets, so the next leader commits it, and then gets it again.
     with cluster.frozen(*(node for node in NODES if node != leader)):
