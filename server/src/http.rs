@@ -3,6 +3,7 @@
 //! - `/metrics`: Prometheus metrics.
 //! - `/livez`: every shard's event loop is responsive.
 //! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working disk.
+//!   With `?require-cells`, the node must also host a cell.
 //! - `/version`: the version and node id.
 //! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!
@@ -187,10 +188,13 @@ async fn metrics(handle: StatusHandle, scrapes: Arc<Turns>) -> impl IntoResponse
 /// The description of a check that passed or failed.
 type Check = Result<String, String>;
 
+fn has_parameter(query: Option<&str>, name: &str) -> bool {
+    query.unwrap_or_default().split('&').any(|parameter| parameter.split('=').next() == Some(name))
+}
+
 /// Builds a probe response: a summary line, then one line per failure, or per check with `?verbose`.
 fn probe_response(checks: &[Check], query: Option<&str>) -> (StatusCode, String) {
-    let mut parameters = query.unwrap_or_default().split('&');
-    let is_verbose = parameters.any(|parameter| parameter.split('=').next() == Some("verbose"));
+    let is_verbose = has_parameter(query, "verbose");
     let (code, summary) = if checks.iter().all(Result::is_ok) {
         (StatusCode::OK, "ok")
     } else {
@@ -232,6 +236,10 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
     let statuses = handle.statuses().await;
     let mut checks = check_shards(&statuses);
     checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
+    let requires_cells = has_parameter(query.as_deref(), "require-cells");
+    if requires_cells && statuses.iter().flatten().all(|status| status.shard.cells.is_empty()) {
+        checks.push(Err("the node hosts no cells".to_owned()));
+    }
     let is_stopping = statuses.iter().flatten().any(|status| status.shard.is_stopping);
     checks.extend(is_stopping.then(|| Err("the node is shutting down".to_owned())));
     let is_expired = handle.ingress.tls_state().is_some_and(|state| state.is_expired);

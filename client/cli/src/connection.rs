@@ -13,7 +13,7 @@ use lockstep_inspect::cluster::{Cluster, TIMEOUT_MIN};
 /// Cluster connection options.
 #[derive(Args)]
 struct ClusterFlags {
-    /// Comma-separated cluster endpoints; one reachable member is enough.
+    /// Comma-separated cluster endpoints; the other members are discovered.
     #[arg(
         long,
         global = true,

@@ -31,6 +31,9 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// How long a node has to answer before the next is asked too. It is the connection attempt delay of RFC 8305.
 const STAGGER: Duration = Duration::from_millis(250);
 
+/// How often an endpoint that led to a node without cells is asked again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Sends the queries of a discovery.
 pub(crate) struct Finder<'a> {
     pub(crate) host: &'a Arc<dyn Host>,
@@ -135,10 +138,25 @@ impl Search<'_> {
         };
         let cells =
             (0..node.cells).map(|cell| Box::pin(self.ask_members(endpoint, (node.cluster, CellId(cell)))));
-        match first_success(cells.collect()).await {
+        let named = tokio::select! {
+            biased;
+            named = first_success(cells.collect()) => named,
+            member = Box::pin(self.ask_until_hosted(endpoint, node.cluster)) => return Ok(member),
+        };
+        match named {
             Ok((_, verdict)) => Ok(NodeInfo { members: verdict?.members, ..node }),
             Err(_) => Err(self
                 .unavailable(format!("{endpoint}: hosts no cells, and no member that it names responded"))),
+        }
+    }
+
+    /// If `endpoint` is a load balancer, the members may be reachable only through it.
+    async fn ask_until_hosted(&self, endpoint: &str, cluster: ClusterId) -> NodeInfo {
+        loop {
+            self.finder.host.sleep(REPEAT_INTERVAL).await;
+            if let Ok(member) = self.ask(endpoint, (cluster, FIRST_CELL)).await {
+                return member;
+            }
         }
     }
 

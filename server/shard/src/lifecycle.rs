@@ -7,6 +7,8 @@ use lockstep_wire::{CellId, CellSet};
 const STOP_TIMEOUT: Span = Span::from_ms(3_000);
 /// How long it then waits for its clients to move to other members.
 const DISMISSAL_TIMEOUT: Span = Span::from_ms(20_000);
+/// If none has moved for this long, the rest can probably reach only this node, and need it to restart soon.
+const DEPARTURE_TIMEOUT: Span = Span::from_ms(3_000);
 /// Time allowed for flushing final replies at shutdown.
 const LINGER: Span = Span::from_ms(100);
 
@@ -18,7 +20,7 @@ pub(crate) enum Phase {
     /// The cells transfer their leadership.
     Transferring { until: Time },
     /// The clients move to other members. The shard still votes and forwards.
-    Dismissing { until: Time },
+    Dismissing { since: Time, until: Time },
     /// Final replies are flushed.
     Lingering { until: Time },
 }
@@ -67,9 +69,16 @@ impl Lifecycle {
         let Phase::Transferring { until } = self.phase else { return false };
         let is_due = cells.without(self.stopped).is_empty() || now >= until;
         if is_due {
-            self.phase = Phase::Dismissing { until: now + DISMISSAL_TIMEOUT };
+            self.phase = Phase::Dismissing { since: now, until: now + DEPARTURE_TIMEOUT };
         }
         is_due
+    }
+
+    /// Prolongs a dismissal, because it is making progress.
+    pub(crate) fn on_client_left(&mut self, now: Time) {
+        if let Phase::Dismissing { since, until } = &mut self.phase {
+            *until = (now + DEPARTURE_TIMEOUT).min(*since + DISMISSAL_TIMEOUT);
+        }
     }
 
     pub(crate) fn begin_linger(&mut self, now: Time) {

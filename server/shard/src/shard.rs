@@ -320,7 +320,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             Phase::Running => Time::NEVER,
             Phase::Transferring { until } | Phase::Lingering { until } => until,
             Phase::Dismissing { .. } if self.lifecycle.is_hurried() => self.now,
-            Phase::Dismissing { until } => {
+            Phase::Dismissing { until, .. } => {
                 let election_max = Span::from_ms(self.config.identity.timing.election_ms_max.into());
                 let own = self.config.identity.node;
                 let has_other_voter = |cell: &Cell| cell.raft().membership().voters().any(|node| node != own);

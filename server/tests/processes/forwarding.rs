@@ -224,11 +224,20 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
     assert!(started.elapsed() < Duration::from_secs(10), "the library moves at once");
     cluster.start_node(old);
 
+    let _stuck = stream(&cluster, old);
+    cluster.process(old).signal(Signal::TERM);
+    assert!(cluster.wait(old, Duration::from_secs(10)).0.success(), "the node waits only while clients move");
+    cluster.start_node(old);
+
     let mut stubborn = stream(&cluster, old);
+    let slow: Vec<_> = (0..40).map(|_| stream(&cluster, old)).collect();
+    std::thread::spawn(|| {
+        slow.into_iter().for_each(|_stream| std::thread::sleep(Duration::from_millis(500)))
+    });
     cluster.process(old).signal(Signal::TERM);
     wait_until("the port closes", WAIT_TIMEOUT, || Connection::open(cluster.nodes[old].client, CELL).err());
     assert!(http_get(http[old], "/readyz").1.contains("shutting down"));
-    std::thread::sleep(Duration::from_millis(500));
+    std::thread::sleep(Duration::from_secs(4));
     assert_eq!(holders(&mut stubborn, NAME).len(), 1);
     cluster.process(old).signal(Signal::TERM);
     assert!(cluster.wait(old, Duration::from_secs(10)).0.success());

@@ -86,7 +86,7 @@ fn http_probes_and_metrics_are_served() {
     let initial_metrics = http_get(http, "/metrics").1;
     cluster.start_all();
     wait_until("the node is ready", WAIT_TIMEOUT, || {
-        (http_get(http, "/readyz?verbose").0 == 200).then_some(())
+        (http_get(http, "/readyz?verbose&require-cells").0 == 200).then_some(())
     });
     Cli::of(&cluster).ok("lock /ls/a/b -- true");
     let (code, metrics) = http_get(http, "/metrics");

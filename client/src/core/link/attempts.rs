@@ -1,7 +1,7 @@
 //! The connections of a link that do not carry its requests yet.
 //!
 //! An attempt may be waiting in a node's handshake queue, and closing it would forfeit its place. A further attempt
-//! therefore replaces only the newest.
+//! therefore never replaces the oldest.
 
 use std::collections::VecDeque;
 
@@ -15,6 +15,8 @@ use crate::core::time::Time;
 /// Those to the link's home do not count.
 const ATTEMPTS_MAX: usize = 3;
 const ATTEMPTS_PER_ADDRESS_MAX: usize = 2;
+/// Behind a balancer, the oldest may have reached a frozen node, so the others need time to pass a queue too.
+const HOME_ATTEMPTS_MAX: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -107,10 +109,12 @@ impl OpenAttempts {
 
     pub(super) fn open(&mut self, address: String, home: Option<&str>, now: Time) {
         let mut others = self.list.iter().filter(|it| Some(&*it.address) != home);
-        let replaced = if self.count_to(&address) >= ATTEMPTS_PER_ADDRESS_MAX {
-            self.list.iter().rfind(|it| it.address == address)
+        let is_home = Some(&*address) == home;
+        let count_max = if is_home { HOME_ATTEMPTS_MAX } else { ATTEMPTS_PER_ADDRESS_MAX };
+        let replaced = if self.count_to(&address) >= count_max {
+            self.list.iter().filter(|it| it.address == address).nth(1)
         } else {
-            others.nth(ATTEMPTS_MAX - 1).filter(|_| Some(&*address) != home)
+            others.nth(ATTEMPTS_MAX - 1).filter(|_| !is_home)
         };
         let replaced = replaced.map(|it| it.connection);
         self.close_if(|it| Some(it.connection) == replaced);

@@ -336,7 +336,12 @@ impl Dialer {
 
     /// Whether the link dials even while it is idle, so that its next call finds a good connection.
     fn improves_connection(&self) -> bool {
-        matches!(self.state, State::Doubting(_) | State::Approaching { .. })
+        match self.state {
+            State::Doubting(_) | State::Approaching { .. } => true,
+            // The stopping member may be the only reachable one, and it accepts no new connection.
+            State::Leaving => self.has_other_members,
+            State::Idle { .. } | State::Searching | State::Settled => false,
+        }
     }
 
     fn wake(&mut self, now: Time) {
@@ -389,7 +394,9 @@ impl Dialer {
         let Some(home) = self.candidates.home.clone() else { return self.search.home_at = Time::NEVER };
         let may_be_balancer = self.candidates.may_home_be_balancer();
         let waited_ms = if may_be_balancer { now.ms_since(self.search.since) } else { u64::MAX };
-        self.search.home_at = now.plus_ms(self.pacing.stagger_ms(waited_ms));
+        // Each attempt on a balancer may reach the failed member again, so many must fit into a TTL.
+        let rate = if may_be_balancer && self.has_other_members { 2 } else { 1 };
+        self.search.home_at = now.plus_ms(self.pacing.stagger_ms(waited_ms).div_ceil(rate));
         let is_responsive = self
             .attempts
             .list
@@ -483,6 +490,19 @@ impl Dialer {
                 return;
             }
         }
+        self.hasten_others(now);
+    }
+
+    /// The members that the home has named come first. If it is a balancer, though, they may be unreachable.
+    fn on_home_redirected(&mut self, now: Time) {
+        let retries = self.search.home_retries.saturating_add(MEMBER_RETRIES_SKIPPED);
+        self.search.home_at = self.pacing.retry_time(retries, now);
+        if self.search.is_waiting && self.attempts.list.is_empty() {
+            self.hasten_others(now);
+        }
+    }
+
+    fn hasten_others(&mut self, now: Time) {
         let needs_backoff =
             self.candidates.needs_backoff(&busy_addresses(&self.attempts, self.member.as_ref()));
         self.search.others_at = if needs_backoff { self.back_off(now) } else { now };

@@ -181,7 +181,7 @@ impl Script {
                 Action::Connect { connection, endpoint } => {
                     self.dials += 1;
                     self.open.insert(connection, endpoint);
-                    assert!(self.open.len() <= 5 + usize::from(self.link.is_ready()), "{:?}", self.open);
+                    assert!(self.open.len() <= 6 + usize::from(self.link.is_ready()), "{:?}", self.open);
                     self.link.on_connected(connection);
                 }
                 Action::Send { connection, bytes } => {
@@ -387,9 +387,23 @@ fn balancer_is_dialed_again_while_it_leads_to_a_frozen_node() {
     let mut script = Script::through("balancer:1", false);
     script.send();
     let attempts = std::iter::from_fn(|| script.next_attempt(2_000));
-    let (third, _) = attempts.filter(|(_, address)| address == "balancer:1").nth(2).unwrap();
-    script.answer(third, &reply(3, 1, 5));
-    assert!(script.current() == third && script.now <= Time(0).plus_ms(2_200), "{:?}", script.now);
+    let dials: Vec<_> = attempts.filter(|(_, address)| address == "balancer:1").take(6).collect();
+    // The fifth has had to wait in a queue.
+    let (fifth, _) = dials[4];
+    script.answer(fifth, &reply(3, 1, 5));
+    assert!(script.current() == fifth && script.now <= Time(0).plus_ms(3_700), "{:?}", script.now);
+}
+
+#[test]
+fn balancer_is_dialed_again_while_it_leads_to_a_removed_node() {
+    let mut script = Script::through("balancer:1", false);
+    script.lose_connection();
+    for second in 0..8 {
+        let mut questions = std::iter::from_fn(|| script.next_question(1_000));
+        let (connection, _) = questions.find(|(_, address)| address == "balancer:1").unwrap();
+        assert!(script.now <= Time(0).plus_ms(second * 1_000), "{:?}", script.now);
+        script.answer_hello(connection, &HelloReply { status: Status::NotHosted, ..reply(2, 0, 5) });
+    }
 }
 
 #[test]

@@ -327,6 +327,7 @@ impl<S: Copy + Debug> Shard<S> {
         if let Some(cell) = client {
             self.tenants.on_closed(id);
             self.forwarding.on_closed(id);
+            self.lifecycle.on_client_left(self.now);
             self.step(cell, Input::Disconnected { connection: id }, host)?;
         }
         if let Some(link) = link {

@@ -140,7 +140,9 @@ impl Dialer {
         match status {
             Status::Ok => Ok(()),
             Status::NotHosted => {
-                self.candidates.home.take_if(|home| home == address);
+                if !self.candidates.may_home_be_balancer() {
+                    self.candidates.home.take_if(|home| home == address);
+                }
                 Err(detail.to_owned())
             }
             _ => Err(describe_rejection(status, detail)),
@@ -182,7 +184,12 @@ impl Dialer {
     }
 
     fn on_rejected(&mut self, connection: ConnectionId, status: Status, reason: &str, now: Time) {
+        let is_home =
+            self.attempts.get_mut(connection).is_some_and(|it| self.candidates.is_home(&it.address));
         self.abandon(connection, reason, now);
+        if status == Status::NotHosted && is_home && self.is_searching() {
+            self.on_home_redirected(now);
+        }
         if status == Status::QuotaExceeded && self.is_searching() {
             // The link's own connection may be the one that fills the quota.
             self.fail_over(reason, now);
