@@ -23,6 +23,8 @@ pub(super) struct Candidates {
     pub(super) home: Option<String>,
     /// The next selection: the leader's address, from a member that may not forward the link.
     pub(super) hint: Option<String>,
+    /// A node has not hosted the cell, so the configured endpoints may be former members or other groups.
+    is_redirected: bool,
     /// The latest turn of each address since the link last made progress.
     turns: BTreeMap<String, u64>,
     last_turn: u64,
@@ -65,6 +67,7 @@ impl Candidates {
             rotation,
             home: None,
             hint: None,
+            is_redirected: false,
             turns: BTreeMap::new(),
             last_turn: 0,
             round_start: 0,
@@ -117,6 +120,14 @@ impl Candidates {
         self.end_round_at(address);
     }
 
+    /// Records that the node at `address` does not host the cell. A balancer remains the home.
+    pub(super) fn on_redirect(&mut self, address: &str) {
+        self.is_redirected = true;
+        if self.is_home(address) && !self.may_home_be_balancer() {
+            self.home = None;
+        }
+    }
+
     /// Records that the answer from `address` is overdue.
     pub(super) fn on_silence(&mut self, address: &str) {
         self.book.on_silence(address);
@@ -133,6 +144,7 @@ impl Candidates {
     /// Forgets all turns, because a member has served a request.
     pub(super) fn reset(&mut self) {
         self.turns.clear();
+        self.is_redirected = false;
     }
 
     /// Updates the cell's members, for all links that share the book.
@@ -172,10 +184,7 @@ impl Candidates {
             let last_turn = self.turns.get(address).copied().unwrap_or(0);
             let class = if members.is_empty() || members.contains(address) {
                 Class::Member
-            } else if self.may_home_be_balancer()
-                && self.configured.contains(address)
-                && !self.book.is_advertised(address)
-            {
+            } else if self.is_alias(address) {
                 Class::Alias
             } else if may_have_moved {
                 Class::Directory
@@ -186,6 +195,13 @@ impl Candidates {
         };
         let is_free = |address: &String| !busy.contains(&&**address) && !self.is_home(address);
         self.all().into_iter().filter(is_free).map(|it| (rank(&it), it)).min_by_key(|(rank, _)| *rank)
+    }
+
+    fn is_alias(&self, address: &str) -> bool {
+        !self.is_redirected
+            && self.may_home_be_balancer()
+            && self.configured.iter().any(|it| it == address)
+            && !self.book.is_advertised(address)
     }
 
     fn had_last_turn(&self, address: &str) -> bool {
@@ -200,7 +216,7 @@ impl Candidates {
     }
 
     fn end_round_at(&mut self, address: &str) {
-        if self.had_last_turn(address) && self.is_other_node(address) {
+        if self.had_last_turn(address) && self.is_other_node(address) && !self.is_alias(address) {
             self.round_start = self.last_turn;
         }
     }

@@ -425,7 +425,9 @@ impl Dialer {
             // It is asked only for directions, so the members must not wait long for their next turn.
             Some(_) | None => 0,
         };
-        self.wait_for_attempts(self.pacing.stagger_ms(waited_ms), now);
+        // A stopping member still serves, so its clients can wait longer in the queues of the others.
+        let patience = if self.state == State::Leaving { 2 } else { 1 };
+        self.wait_for_attempts(patience * self.pacing.stagger_ms(waited_ms), now);
         let is_stale = |it: &&Attempt| {
             self.is_stale(it, now)
                 && !self.candidates.is_home(&it.address)

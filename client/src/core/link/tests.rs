@@ -407,6 +407,17 @@ fn balancer_is_dialed_again_while_it_leads_to_a_removed_node() {
 }
 
 #[test]
+fn redirect_outranks_the_other_configured_endpoints() {
+    let endpoints = ["old-a:1", "old-b:1", "old-c:1"].map(str::to_owned).to_vec();
+    let config = ClientConfig::new(CellId(0), endpoints, "", 7);
+    let mut script = Script::new(config, &KnownCell::default(), Target::Leader);
+    let (first, _) = script.next_question(0).unwrap();
+    script.answer_hello(first, &HelloReply { status: Status::NotHosted, ..reply(9, 0, 5) });
+    let (_, second) = script.next_question(0).unwrap();
+    assert!(!second.starts_with("old"), "{second}");
+}
+
+#[test]
 fn member_that_may_not_forward_names_the_leader() {
     let (mut script, first) = Script::connecting(&KnownCell::default(), Target::Leader);
     script.answer_hello(first, &reply(1, 3, 5));

@@ -220,7 +220,10 @@ impl World {
             .collect();
         let is_new = |index: &usize| {
             let node = Plan::node_id(*index);
-            !members.contains(&node) && !memberships.has_removed(node)
+            // A wiped node needs a new id, because another cell may know its old data directory.
+            !members.contains(&node)
+                && !memberships.has_removed(node)
+                && !self.nodes[*index].machine.is_damaged()
         };
         let candidates: Vec<usize> = (self.plan.nodes..self.nodes.len()).filter(is_new).collect();
         let candidate = candidates.first().copied();

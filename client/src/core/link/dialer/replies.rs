@@ -140,9 +140,7 @@ impl Dialer {
         match status {
             Status::Ok => Ok(()),
             Status::NotHosted => {
-                if !self.candidates.may_home_be_balancer() {
-                    self.candidates.home.take_if(|home| home == address);
-                }
+                self.candidates.on_redirect(address);
                 Err(detail.to_owned())
             }
             _ => Err(describe_rejection(status, detail)),
