@@ -145,7 +145,7 @@ def start_tls(plain, host):
 class Connection:
     """A connection to one member for one cell. The constructor performs the handshake."""
 
-    def __init__(self, address, cell, cluster, timeout, awaits_leader=False, was_accepted=False):
+    def __init__(self, address, cell, cluster, timeout, was_accepted=False):
         host, port = address.rsplit(":", 1)
         self.cell, self.correlation, self.received, self.poll = cell, 0, b"", select.poll()
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
@@ -154,8 +154,7 @@ class Connection:
             if os.environ.get("LOCKSTEP_TLS_CA"):
                 self.socket = start_tls(self.socket, host.strip("[]"))
             self.poll.register(self.socket, select.POLLIN)
-            role = pack("u8 u64", 3, 0) if awaits_leader else pack("u8", 0)  # this client doubts no term
-            hello = pack("u16 u16 id16", PROTOCOL, PROTOCOL, cluster) + role + pack("bytes", bearer_token(self.socket))
+            hello = pack("u16 u16 id16 u8", PROTOCOL, PROTOCOL, cluster, 0) + pack("bytes", bearer_token(self.socket))
             status, reply = self.request(HELLO, hello, timeout)
             detail, _, self.node, self.cluster = reply.read("text u16 u16 id16")
             self.is_hosted = status == OK  # otherwise, the node only names the cell's members
@@ -257,17 +256,16 @@ class Members:
             left = [address for address in candidates if address]
         address, self.last, self.hint = left[0], left[0], ""
         self.tried.add(address)
-        awaits_leader = to_leader and self.cell is not None
         timeout = self.timeouts.get(address, timeout)
         try:
-            connection = Connection(address, self.cell or 0, self.cluster, timeout, awaits_leader, self.was_accepted)
+            connection = Connection(address, self.cell or 0, self.cluster, timeout, self.was_accepted)
         except TimeoutError:  # the member may only have a long queue of handshakes (7.4)
             self.timeouts[address] = min(2 * timeout, 20.0)
             raise
         if self.cell is None:  # routing needs the cell count from the first handshake
             self.cell = zlib.crc32(self.namespace.encode()) % connection.cells
             connection.close()
-            connection = Connection(address, self.cell, connection.cluster, timeout, to_leader)
+            connection = Connection(address, self.cell, connection.cluster, timeout)
         if any(connection.bootstrap):
             if connection.bootstrap != self.bootstrap and connection.epoch <= self.epoch:
                 connection.close()
