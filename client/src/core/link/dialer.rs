@@ -426,8 +426,8 @@ impl Dialer {
             Some(_) | None => 0,
         };
         // A stopping member still serves, so its clients can wait longer in the queues of the others.
-        let patience = if self.state == State::Leaving { 2 } else { 1 };
-        self.wait_for_attempts(patience * self.pacing.stagger_ms(waited_ms), now);
+        let factor = if self.state == State::Leaving { 2 } else { 1 };
+        self.wait_for_attempts(factor * self.pacing.stagger_ms(waited_ms), now);
         let is_stale = |it: &&Attempt| {
             self.is_stale(it, now)
                 && !self.candidates.is_home(&it.address)
