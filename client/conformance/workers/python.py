@@ -48,30 +48,40 @@ class Metrics(lockstep.Listener):
 
 
 class Pool:
-    """The work of one `partitions` command."""
+    """The work of one `partitions` or `lead` command."""
 
     def __init__(self, id, style):
         self.id = id
         self.leave = asyncio.Event()
         self.unblocked = asyncio.Event()
-        if style == "prompt":
+        self.style = style
+        if style != "stubborn":
             self.unblocked.set()
-        # By index, the latest partition, and the event that makes its work fail.
+        # By index, the latest partition, and the future of the exception that its work must raise.
         self.partitions = {}
         self.failures = {}
 
-    async def work(self, partition):
-        self.partitions[partition.index] = partition
-        failure = self.failures[partition.index] = asyncio.Event()
-        emit("started", self.id, partition.index, partition.fence)
+    async def work(self, hold):
+        if self.style == "failing":
+            raise RuntimeError("the work always fails")
+        index = getattr(hold, "index", 0)
+        self.partitions[index] = hold
+        failure = self.failures[index] = asyncio.Future()
+        emit("started", self.id, index, hold.fence)
+        stop = asyncio.create_task(hold.wait_stop_requested())
         try:
-            await failure.wait()
-            raise RuntimeError("the work was told to fail")
-        except asyncio.CancelledError:
-            await self.unblocked.wait()
-            raise
+            await asyncio.wait([failure, stop], return_when=asyncio.FIRST_COMPLETED)
+            if failure.done():
+                raise failure.result()
+            if self.style == "saving":
+                await asyncio.sleep(0.2)
+                emit("checkpoint", self.id, index, self.fence(index))
         finally:
-            emit("stopped", self.id, partition.index)
+            stop.cancel()
+            while not failure.done() and not self.unblocked.is_set():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await self.unblocked.wait()
+            emit("stopped", self.id, index)
 
     def fence(self, index):
         try:
@@ -192,16 +202,23 @@ class Worker:
                 emit("escaped", id, lockstep.escape_segment("".join(text)))
             case ("metrics",):
                 emit("metrics", id, *self.metrics.totals())
-            case "partitions", name, count, address, style:
+            case "partitions", name, count, address, style, *worker_id:
                 pool = self.pools[id] = Pool(id, style)
-                await self.client.partitions(name, int(count), address=address).run_until(pool.leave, pool.work)
+                group = self.client.partitions(name, int(count), address=address, id="".join(worker_id))
+                await group.run_until(pool.leave, pool.work)
+                emit("left", id)
+            case "lead", name, style:
+                pool = self.pools[id] = Pool(id, style)
+                await self.client.lock(name).lead_until(pool.leave, pool.work)
                 emit("left", id)
             case ("leave",):
                 self.pools[id].leave.set()
             case ("unblock",):
                 self.pools[id].unblocked.set()
             case "fail", index:
-                self.pools[id].failures[int(index)].set()
+                self.pools[id].failures[int(index)].set_result(RuntimeError("the work was told to fail"))
+            case "exit", index:
+                self.pools[id].failures[int(index)].set_result(SystemExit(3))
             case "partition-fence", index:
                 emit("partition-fence", id, index, self.pools[id].fence(int(index)))
             case "owners", name, key:
@@ -221,12 +238,15 @@ class Worker:
 
 
 async def main():
+    # A thread that reads stdin would delay the exit.
+    commands = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     metrics = Metrics()
     async with lockstep.AsyncClient(ttl=int(os.environ["LOCKSTEP_TTL_MS"]) / 1000, listener=metrics) as client:
         worker = Worker(client, metrics)
         async with asyncio.TaskGroup() as group:
             emit("ready")
-            while words := (await asyncio.to_thread(sys.stdin.readline)).split():
+            while words := (await commands.readline()).decode().split():
                 worker.tasks.setdefault(words[1], group.create_task(worker.report(*words)))
             for pool in worker.pools.values():
                 pool.unblocked.set()

@@ -69,8 +69,7 @@ def finish(pool: ConnectionPool, job: int, result: str, fence: int) -> bool:
 
 
 def work(pool: ConnectionPool, partition: lockstep.Partition) -> None:
-    while True:
-        # This raises when the work must stop. Reading it once per job lets a handover finish the current job.
+    while not partition.stop_requested:
         fence = partition.fence
         if claimed := claim(pool, partition.index, partition.count, fence):
             job, key = claimed
@@ -79,7 +78,7 @@ def work(pool: ConnectionPool, partition: lockstep.Partition) -> None:
                 return
             logging.info("%s: job %d is done", partition, job)
         else:
-            partition.wait_lost(1)
+            partition.wait_stop_requested(1)
 
 
 def configure(database: psycopg.Connection) -> None:
@@ -88,14 +87,14 @@ def configure(database: psycopg.Connection) -> None:
     database.execute("SET idle_in_transaction_session_timeout = '5s'")
 
 
-def run_worker(count: int) -> None:
+def run_worker(count: int, id: str | None) -> None:
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
     with lockstep.Client() as client, ConnectionPool(configure=configure, open=False) as pool:
         # A worker that cannot reach the database must not take partitions.
         pool.wait()
-        client.partitions(GROUP, count).run_until(stop, functools.partial(work, pool))
+        client.partitions(GROUP, count, id=id).run_until(stop, functools.partial(work, pool))
 
 
 def add_jobs(number: int) -> None:
@@ -112,6 +111,7 @@ def main() -> None:
     commands.add_parser("add", help="add jobs").add_argument("number", type=int)
     worker = commands.add_parser("work", help="process jobs until SIGTERM or Ctrl-C")
     worker.add_argument("--partitions", type=int, default=16)
+    worker.add_argument("--id", help="a name that is unique to this worker, and survives its restarts")
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     logging.getLogger("psycopg").setLevel(logging.WARNING)
@@ -122,7 +122,7 @@ def main() -> None:
         case "add":
             add_jobs(arguments.number)
         case "work":
-            run_worker(arguments.partitions)
+            run_worker(arguments.partitions, arguments.id)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ use crate::local::{Local, Slot};
 use crate::lock::{Lease, Lock, LockOptions};
 use crate::partition::Worker;
 use crate::record::{Record, records};
+use crate::scope::Scope;
 use crate::task::Task;
 use crate::watch::Watch;
 
@@ -127,7 +128,7 @@ impl Client {
     }
 
     fn lock(&self, names: Vec<String>, options: LockOptions) -> Result<Lock> {
-        Ok(Lock::new(self.client()?.locks(names), options))
+        Ok(Lock::new(self.client()?, names, options))
     }
 
     fn get(&self, name: String) -> Result<Task> {
@@ -165,9 +166,11 @@ impl Client {
         }))
     }
 
-    fn renew_lease(&self, name: String, key: &str, ttl: Duration) -> Result<Task> {
+    fn renew_lease(&self, name: String, key: &str, ttl: Duration, scope: Py<Scope>) -> Result<Task> {
         let (client, key) = (self.client()?, key.parse()?);
-        Ok(Task::new(async move { Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?)) }))
+        Ok(Task::new(async move {
+            Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, client, scope.get()))
+        }))
     }
 
     fn release_lease(&self, name: String, key: &str) -> Result<Task> {
@@ -184,8 +187,8 @@ impl Client {
         Ok(Watch::holders(self.client()?.observe(name)))
     }
 
-    fn join(&self, name: String, count: u32, address: Vec<u8>) -> Result<Worker> {
-        Ok(Worker::new(self.client()?.partitions(name, count).address(address).join()?))
+    fn join(&self, name: String, count: u32, address: Vec<u8>, id: String) -> Result<Worker> {
+        Ok(Worker::new(self.client()?.partitions(name, count).address(address).id(id).join()?))
     }
 
     fn observe_partitions(&self, name: &str) -> Result<Watch> {

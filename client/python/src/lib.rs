@@ -13,6 +13,7 @@ mod lock;
 mod log;
 mod partition;
 mod record;
+mod scope;
 mod task;
 mod watch;
 
@@ -26,6 +27,8 @@ mod _native {
     use crate::log::take_logs;
     #[pymodule_export]
     use crate::partition::{Assignment, Worker, partition_of};
+    #[pymodule_export]
+    use crate::scope::{Enter, Exit, Scope};
     #[pymodule_export]
     use crate::task::{Task, Wakeups};
     #[pymodule_export]

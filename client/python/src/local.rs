@@ -40,6 +40,12 @@ impl<T> Drop for Local<T> {
 /// A value that can be moved out of a shared Python object.
 pub(crate) struct Slot<T>(Mutex<Option<T>>);
 
+impl<T> Default for Slot<T> {
+    fn default() -> Slot<T> {
+        Slot(Mutex::new(None))
+    }
+}
+
 impl<T> Slot<T> {
     pub(crate) fn new(value: T) -> Slot<T> {
         Slot(Mutex::new(Some(value)))
@@ -51,6 +57,10 @@ impl<T> Slot<T> {
 
     pub(crate) fn take(&self) -> Option<T> {
         self.replace(None)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
     pub(crate) fn cloned(&self) -> Option<T>

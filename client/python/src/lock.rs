@@ -1,13 +1,15 @@
 //! Lock requests, holds and leases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_client::{LockGuard, LockHandle, PartitionGuard};
+use lockstep_client::{Client, ErrorKind, LockGuard, LockHandle, PartitionGuard, Shutdown};
 use pyo3::prelude::*;
 
 use crate::error::Result;
 use crate::local::{Local, Slot};
-use crate::task::Task;
+use crate::scope::Scope;
+use crate::task::{Task, run_in_background};
 
 #[derive(FromPyObject)]
 pub(crate) struct LockOptions {
@@ -22,10 +24,14 @@ pub(crate) struct LockOptions {
 }
 
 #[pyclass(frozen, module = "lockstep._native")]
-pub(crate) struct Lock(Local<lockstep_client::Lock>);
+pub(crate) struct Lock {
+    client: Local<Client>,
+    lock: Local<lockstep_client::Lock>,
+}
 
 impl Lock {
-    pub(crate) fn new(lock: lockstep_client::Lock, options: LockOptions) -> Lock {
+    pub(crate) fn new(client: Client, names: Vec<String>, options: LockOptions) -> Lock {
+        let lock = client.locks(names);
         let lock = match options.permits {
             Some(permits) => lock.permits(permits),
             None => lock.shared(),
@@ -35,33 +41,41 @@ impl Lock {
             None => lock,
         };
         let lock = lock.wait(options.wait.unwrap_or(Duration::MAX)).value(options.value);
-        Lock(Local::new(
-            lock.lock_delay(options.lock_delay).max_hold(options.max_hold).min_hold(options.min_hold),
-        ))
+        let lock = lock.lock_delay(options.lock_delay).max_hold(options.max_hold).min_hold(options.min_hold);
+        Lock { client: Local::new(client), lock: Local::new(lock) }
     }
 }
 
 #[pymethods]
 impl Lock {
-    fn acquire(&self) -> Result<Task> {
-        let lock = self.0.get()?.clone();
-        Ok(Task::new(async move { Ok(Hold::new(lock.acquire().await?)) }))
+    fn acquire(&self, scope: Py<Scope>) -> Result<Task> {
+        let lock = self.lock.get()?.clone();
+        Ok(Task::new(async move { Ok(Hold::of_lock(lock.acquire().await?, scope.get())) }))
     }
 
-    fn try_acquire(&self) -> Result<Task> {
-        let lock = self.0.get()?.clone();
-        Ok(Task::new(async move { Ok(lock.try_acquire().await?.map(Hold::new)) }))
+    fn try_acquire(&self, scope: Py<Scope>) -> Result<Task> {
+        let lock = self.lock.get()?.clone();
+        Ok(Task::new(
+            async move { Ok(lock.try_acquire().await?.map(|guard| Hold::of_lock(guard, scope.get()))) },
+        ))
     }
 
-    fn lease(&self, ttl: Duration, owner: Option<String>, key: Option<&str>) -> Result<Task> {
-        let mut builder = self.0.get()?.clone().lease(ttl);
+    fn lease(
+        &self,
+        ttl: Duration,
+        owner: Option<String>,
+        key: Option<&str>,
+        scope: Py<Scope>,
+    ) -> Result<Task> {
+        let client = self.client.get()?.clone();
+        let mut builder = self.lock.get()?.clone().lease(ttl);
         if let Some(owner) = owner {
             builder = builder.owner(owner);
         }
         if let Some(key) = key {
             builder = builder.key(key.parse()?);
         }
-        Ok(Task::new(async move { Ok(Lease::new(builder.acquire().await?)) }))
+        Ok(Task::new(async move { Ok(Lease::new(builder.acquire().await?, client, scope.get())) }))
     }
 }
 
@@ -71,19 +85,35 @@ enum Guard {
 }
 
 #[pyclass(frozen, module = "lockstep._native")]
-pub(crate) struct Hold(Local<(LockHandle, Slot<Guard>)>);
+pub(crate) struct Hold(Local<HoldState>);
+
+struct HoldState {
+    handle: LockHandle,
+    /// Empty once the release has started.
+    guard: Arc<Slot<Guard>>,
+    /// A stop request from Python's election loop.
+    stop: Shutdown,
+}
 
 impl Hold {
-    fn new(guard: LockGuard) -> Hold {
-        Hold(Local::new((guard.handle(), Slot::new(Guard::Lock(guard)))))
+    fn new(handle: LockHandle, guard: Arc<Slot<Guard>>) -> Hold {
+        Hold(Local::new(HoldState { handle, guard, stop: Shutdown::new() }))
+    }
+
+    fn of_lock(guard: LockGuard, scope: &Scope) -> Hold {
+        let handle = guard.handle();
+        let guard = Arc::new(Slot::new(Guard::Lock(guard)));
+        let owned = Arc::downgrade(&guard);
+        scope.own(move || drop(owned.upgrade().and_then(|guard| guard.take())));
+        Hold::new(handle, guard)
     }
 
     pub(crate) fn of_partition(guard: PartitionGuard) -> Hold {
-        Hold(Local::new((LockHandle::clone(&guard), Slot::new(Guard::Partition(guard)))))
+        Hold::new(LockHandle::clone(&guard), Arc::new(Slot::new(Guard::Partition(guard))))
     }
 
     fn handle(&self) -> Result<&LockHandle> {
-        Ok(&self.0.get()?.0)
+        Ok(&self.0.get()?.handle)
     }
 }
 
@@ -108,6 +138,32 @@ impl Hold {
         self.handle().is_ok_and(LockHandle::is_release_requested)
     }
 
+    fn is_released(&self) -> bool {
+        self.0.get().is_ok_and(|state| state.guard.is_empty())
+    }
+
+    fn request_stop(&self) -> Result<()> {
+        self.0.get()?.stop.trigger();
+        Ok(())
+    }
+
+    fn is_stop_requested(&self) -> bool {
+        self.0.get().map_or(true, |state| state.stop.is_triggered() || state.handle.is_stop_requested())
+    }
+
+    /// Finishes when the work must stop.
+    fn stopping(&self) -> Result<Task> {
+        let handle = self.handle()?.clone();
+        let requested = self.0.get()?.stop.triggered();
+        Ok(Task::new(async move {
+            tokio::select! {
+                () = handle.stop_requested() => {}
+                () = requested => {}
+            }
+            Ok(())
+        }))
+    }
+
     /// Finishes when at most `margin` remains or, with `on_request`, when a release is requested.
     fn ending(&self, margin: Duration, on_request: bool) -> Result<Task> {
         let handle = self.handle()?.clone();
@@ -125,11 +181,15 @@ impl Hold {
         Ok(Task::new(async move { Ok(handle.set_value(value).await?) }))
     }
 
-    /// The release continues in the background if the task is cancelled.
+    fn release_in_background(&self) {
+        drop(self.0.get().map(|state| state.guard.take()));
+    }
+
+    /// The release starts with the first poll, and continues in the background if the task is cancelled.
     fn release(&self) -> Result<Task> {
-        let guard = self.0.get()?.1.take();
+        let guard = Arc::clone(&self.0.get()?.guard);
         Ok(Task::new(async move {
-            match guard {
+            match guard.take() {
                 Some(Guard::Lock(guard)) => guard.release().await?,
                 Some(Guard::Partition(guard)) => drop(guard),
                 None => {}
@@ -144,7 +204,18 @@ impl Hold {
 pub(crate) struct Lease(Local<lockstep_client::Lease>);
 
 impl Lease {
-    pub(crate) fn new(lease: lockstep_client::Lease) -> Lease {
+    pub(crate) fn new(lease: lockstep_client::Lease, client: Client, scope: &Scope) -> Lease {
+        let name = lease.name().to_owned();
+        let key = lease.key().clone();
+        scope.own(move || {
+            run_in_background(async move {
+                if let Err(error) = client.release_lease(&name, &key).await
+                    && error.kind() != ErrorKind::Lost
+                {
+                    tracing::warn!(lock = name, %error, "cannot release a lease; it expires with its TTL");
+                }
+            })
+        });
         Lease(Local::new(lease))
     }
 }

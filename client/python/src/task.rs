@@ -1,15 +1,18 @@
 //! Futures that Python polls, and the socket that tells it when to poll again.
 
+use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use std::{panic, thread};
 
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
+use tokio::runtime::{Builder, Handle};
 
 use crate::error::Result;
 use crate::local::{Local, Slot};
@@ -23,12 +26,38 @@ pub(crate) struct Task(Local<Slot<Running>>);
 impl Task {
     pub(crate) fn new<T>(future: impl Future<Output = Result<T>> + Send + 'static) -> Task
     where
-        T: for<'py> IntoPyObject<'py>,
+        T: for<'py> IntoPyObject<'py> + Send,
     {
         Task(Local::new(Slot::new(Box::pin(async {
-            let output = future.await?;
+            let mut future = pin!(future);
+            let output = poll_fn(|context| poll_with_thread_locals(future.as_mut(), context)).await?;
             Python::attach(|py| output.into_py_any(py))
         }))))
+    }
+}
+
+/// Polls on a temporary thread if this one has lost its thread-locals, without which tokio panics.
+///
+/// uWSGI runs Python's exit handlers from C's `exit`, which destroys the thread-locals first.
+fn poll_with_thread_locals<T: Send>(
+    future: Pin<&mut (impl Future<Output = T> + Send)>,
+    context: &mut Context<'_>,
+) -> Poll<T> {
+    if !Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+        return future.poll(context);
+    }
+    let waker = context.waker();
+    thread::scope(|scope| scope.spawn(|| future.poll(&mut Context::from_waker(waker))).join())
+        .unwrap_or_else(|payload| panic::resume_unwind(payload))
+}
+
+/// Runs a rare cleanup that no Python code will poll.
+pub(crate) fn run_in_background(future: impl Future<Output = ()> + Send + 'static) {
+    let started = Builder::new_current_thread()
+        .build()
+        .and_then(|runtime| thread::Builder::new().spawn(move || runtime.block_on(future)));
+    if let Err(error) = started {
+        tracing::warn!(%error, "cannot start a thread to clean up after an interruption");
     }
 }
 

@@ -158,7 +158,7 @@ def test_leader_campaigns_again_after_a_loss_or_a_release_request(server: Server
         fences.append(hold.fence)
         if len(fences) < 4:
             server.revoke(NAME, force=len(fences) == 1)
-            assert hold.wait_lost(10)
+            assert hold.wait_stop_requested(10)
         # The second term returns normally, although it was asked to release.
         return 0 if len(fences) == 2 else hold.fence
 

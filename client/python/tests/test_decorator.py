@@ -77,7 +77,7 @@ def test_mistakes_are_refused_at_decoration(lockstep_client: Client) -> None:
 @pytest.mark.anyio
 async def test_async_function_is_cancelled_at_a_loss(server: Server) -> None:
     @AsyncClient().lock("/ls/test/{job}")
-    async def work(job: str, hold: AsyncHold) -> int:
+    async def work(hold: AsyncHold, job: str) -> int:
         if job == "job":
             server.revoke(NAME)
             await asyncio.sleep(10)
@@ -88,3 +88,40 @@ async def test_async_function_is_cancelled_at_a_loss(server: Server) -> None:
     assert len(set(await asyncio.gather(work("other"), work(job="other")))) == 2
     with pytest.raises(LockLostError):
         await work("job")
+
+
+def check_types(client: Client, async_client: AsyncClient) -> None:
+    """Only mypy checks this function. It reports an `ignore` comment that suppresses no error."""
+
+    @client.lock(NAME)
+    def plain(order: int, note: str = "") -> int:
+        return order
+
+    @client.lock(NAME)
+    def first(hold: Hold, order: int) -> None: ...
+
+    @client.lock(NAME)
+    def second(order: int, hold: Hold) -> None: ...
+
+    @client.lock(NAME)
+    def third(order: int, note: str, hold: Hold) -> None: ...
+
+    @client.lock(NAME)
+    def variadic(order: int, **options: int) -> None: ...
+
+    class Shop:
+        @async_client.lock(NAME)
+        async def ship(self, hold: AsyncHold, order: int) -> int:
+            return order
+
+    typing.assert_type(plain(order=1), int)
+    typing.assert_type(asyncio.run(Shop().ship(order=1)), int)
+    first(order=1)
+    second(1)
+    third(1, "")
+    variadic(order=1, size=2)
+    plain("1")  # type: ignore[arg-type]
+    first(order="1")  # type: ignore[arg-type]
+    second("1")  # type: ignore[arg-type]
+    variadic("1")  # type: ignore[arg-type]
+    asyncio.run(Shop().ship())  # type: ignore[call-arg]

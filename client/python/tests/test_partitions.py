@@ -5,7 +5,6 @@ import contextlib
 import itertools
 import queue
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -39,14 +38,16 @@ def running(client: Client, count: int, work: Callable[[Partition], object]) -> 
     "kind, text", [("def", "lockstep.Partition"), ("async def", "lockstep.AsyncPartition")]
 )
 def test_documented_pool_routes_and_leaves_on_sigterm(
-    spawn: Spawn, lockstep_client: Client, kind: str, text: str
+    spawn: Spawn, lockstep_client: Client, monkeypatch: pytest.MonkeyPatch, kind: str, text: str
 ) -> None:
+    monkeypatch.setenv("POD_NAME", "pod-3")
     pool = example(text)
     assert len([line for line in pool.splitlines() if line]) <= 10
     worker = spawn(f"{kind} process(index, fence):\n    if index == 255: print('working')\n{pool}")
     follower = spawn(example("observe_partitions"))
     read_until(worker.stdout, "working")
     read_until(follower.stdout, "10.0.0.5:80")
+    assert lockstep_client.get("/ls/shop/orders/members").holders[0].value == b"count=256 id=pod-3"
     worker.terminate()
     assert worker.communicate(timeout=30)[1] == "" and worker.returncode == 0
     assert lockstep_client.list_locks("/ls/shop") == []
@@ -64,7 +65,7 @@ def test_thousand_threads_share_file_descriptors_and_do_not_poll(
         def work(partition):
             partition.set_value("ready")
             started.release()
-            partition.wait_lost()
+            partition.wait_stop_requested()
 
         group = lockstep.Client().partitions(NAME, 1000)
         threading.Thread(target=group.run, args=[work], daemon=True).start()
@@ -81,7 +82,7 @@ def test_thousand_threads_share_file_descriptors_and_do_not_poll(
 
     def work(partition: Partition) -> None:
         indexes.add(partition.index)
-        partition.wait_lost()
+        partition.wait_stop_requested()
 
     with running(lockstep_client, 1000, work):
         wait_until(lambda: len(indexes) == 500)
@@ -91,7 +92,7 @@ def test_thousand_threads_share_file_descriptors_and_do_not_poll(
 
 
 def test_ended_work_restarts_with_backoff(lockstep_client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    endings: list[Callable[[], object]] = [lambda: None, lambda: 1 / 0, sys.exit]
+    endings: list[Callable[[], object]] = [lambda: None, lambda: None, lambda: 1 / 0]
     starts = []
     fences = set()
 
@@ -101,7 +102,7 @@ def test_ended_work_restarts_with_backoff(lockstep_client: Client, caplog: pytes
         if endings:
             endings.pop()()
         else:
-            partition.wait_lost()
+            partition.wait_stop_requested()
             fences.add(partition.fence)
 
     with running(lockstep_client, 1, work):
@@ -109,7 +110,8 @@ def test_ended_work_restarts_with_backoff(lockstep_client: Client, caplog: pytes
     for (earlier, later), delay in zip(itertools.pairwise(starts), (0.05, 0.1, 0.2), strict=True):
         assert later - earlier >= delay
     assert len(fences) == 1
-    assert caplog.text.count("restarting") == 3 and "ZeroDivisionError" in caplog.text
+    assert caplog.text.count("restarting") == 2 and "2 more failures" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
     assert "while stopping" not in caplog.text
 
 
@@ -147,7 +149,7 @@ def test_revoke_restarts_the_work_and_close_ends_the_run(server: Server, lockste
 
     def work(partition: Partition) -> None:
         partitions.put(partition)
-        partition.wait_lost()
+        partition.wait_stop_requested()
         time.sleep(0.2)
         returned.append(partition)
 
@@ -167,7 +169,7 @@ def test_worker_without_threads_leaves(lockstep_client: Client) -> None:
         # No address space has room for this stack.
         threading.stack_size(1 << 60)
         lockstep_client.revoke(SLOTS, partition.token, partition.session)
-        partition.wait_lost()
+        partition.wait_stop_requested()
 
     try:
         with pytest.raises(RuntimeError, match="thread"):

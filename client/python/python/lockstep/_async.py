@@ -3,10 +3,9 @@
 import asyncio
 import contextlib
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from datetime import timedelta
-from types import TracebackType
-from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, Unpack, cast, overload
 
 from . import _native
 from ._base import (
@@ -22,12 +21,16 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._decorator import Decorated
+from ._cancellation import Canceller
+from ._decorator import Decorated, HoldElsewhere, HoldFirst, HoldSecond
 from ._errors import ClosedError, LockLostError, LockstepError
-from ._partition import BasePartition, BasePartitions, Restarts
+from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
-from ._wait import wait
+from ._scope import enters, exits_async
+from ._wait import POLL_SECONDS_MAX, WaitTimeoutError, wait
 
+P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
 
 # An event loop keeps only weak references to its tasks.
@@ -83,7 +86,9 @@ class AsyncClient(BaseClient):
 
     async def renew_lease(self, name: str, key: str, ttl: Duration) -> "AsyncLease":
         """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
-        return AsyncLease(self, name, await wait(self._client().renew_lease(name, key, duration(ttl, "ttl"))))
+        scope = _native.Scope()
+        lease = await wait(self._client().renew_lease(name, key, duration(ttl, "ttl"), scope))
+        return AsyncLease(self, name, lease, scope)
 
     async def release_lease(self, name: str, key: str) -> None:
         """Release the lease of `key`. Raises `LockLostError` if it had already ended."""
@@ -97,17 +102,37 @@ class AsyncClient(BaseClient):
         """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
         return AsyncWatch(self._client().observe(name), self)
 
-    def partitions(self, name: str, /, count: int, *, address: bytes | str = b"") -> "AsyncPartitions":
+    def partitions(
+        self, name: str, /, count: int, *, address: bytes | str = b"", id: str | None = None
+    ) -> "AsyncPartitions":
         """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
 
         Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
         If the count can ever change, the resource must keep the fence with each key's data.
+
+        `id` names this worker across restarts, as a pod's name does. A worker waits while an earlier one has
+        its id, so a crash loop takes only one share.
         """
-        return AsyncPartitions(self, name, count, address)
+        return AsyncPartitions(self, name, count, address, id)
 
     def observe_partitions(self, name: str) -> "AsyncWatch[Assignment]":
         """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
         return AsyncWatch(self._client().observe_partitions(name), self)
+
+
+@contextlib.contextmanager
+def _when_set(event: asyncio.Event, callback: Callable[[], None]) -> Iterator[None]:
+    """Call `callback` if `event` is set during the block."""
+
+    async def monitor() -> None:
+        await event.wait()
+        callback()
+
+    task = asyncio.create_task(monitor())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 class AsyncLock(BaseLock):
@@ -119,11 +144,20 @@ class AsyncLock(BaseLock):
     `async with client.lock(name) as hold:` is a short form. It works once per `AsyncLock` object.
     """
 
-    _REUSABLE_FORM = "async with await lock.acquire() as hold:"
+    _REUSE_ADVICE = "to reuse a lock object, write `async with await lock.acquire() as hold:`"
 
     async def acquire(self) -> "AsyncHold":
         """Wait for the lock, which stays held until it is released. Raises `LockBusyError` on timeout."""
-        return AsyncHold(self._client, self._names, await wait(self._lock().acquire()))
+        scope = _native.Scope()
+        try:
+            return await self._acquire(scope)
+        except BaseException:
+            scope.release()
+            raise
+
+    async def _acquire(self, scope: _native.Scope) -> "AsyncHold":
+        """The caller must release `scope` if this raises, because an interruption can follow the grant."""
+        return AsyncHold(self._client, self._names, await wait(self._lock().acquire(scope)), scope)
 
     async def try_acquire(self) -> "AsyncHold | None":
         """Acquire the lock without waiting, or return `None` if it is taken.
@@ -132,8 +166,13 @@ class AsyncLock(BaseLock):
         `UnavailableError`, or `OutcomeUnknownError` if the request may have executed. The client then cancels
         the request in the background. In both cases, the caller does not hold the lock and can try again.
         """
-        hold = await wait(self._lock().try_acquire())
-        return AsyncHold(self._client, self._names, hold) if hold else None
+        scope = _native.Scope()
+        try:
+            hold = await wait(self._lock().try_acquire(scope))
+            return AsyncHold(self._client, self._names, hold, scope) if hold else None
+        except BaseException:
+            scope.release()
+            raise
 
     async def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "AsyncLease":
         """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
@@ -141,53 +180,74 @@ class AsyncLock(BaseLock):
         `owner` is a label for other clients. To survive a crash during the call, store a new random `key`
         first, such as `secrets.token_hex()`: repeating the call with it resumes the same lease.
         """
-        lease = await wait(self._lock().lease(duration(ttl, "ttl"), owner, key))
-        return AsyncLease(self._client, self._names[0], lease)
+        scope = _native.Scope()
+        try:
+            lease = await wait(self._lock().lease(duration(ttl, "ttl"), owner, key, scope))
+            return AsyncLease(self._client, self._names[0], lease, scope)
+        except BaseException:
+            if key is None:
+                scope.release()
+            raise
 
     async def lead(self, work: Callable[["AsyncHold"], Awaitable[T]]) -> T:
         """Run `work` each time this client is elected, until it returns with the lock held.
 
-        A loss or a release request cancels `work`. The lock is released only after `work` has stopped.
+        `work` must return once `hold.stop_requested` is true. It is cancelled at a loss, or 2 s after a
+        release request. Once it has stopped, the client releases the lock and campaigns again.
         """
         return cast(T, await self.lead_until(asyncio.Event(), work))
 
     async def lead_until(self, stop: asyncio.Event, work: Callable[["AsyncHold"], Awaitable[T]]) -> T | None:
         """Like `lead`, but start no new term once `stop` is set, for example by a SIGTERM handler.
 
-        A standby leaves the wait queue and returns `None`. A leader keeps the lock until `work` returns, and
-        then releases it at once, so `work` must check `stop` too.
+        A standby leaves the wait queue and returns `None`. A leader sees `hold.stop_requested`, and keeps
+        the lock until `work` returns.
         """
         backoff = Backoff()
-        while not stop.is_set() and (hold := await self._campaign(stop, backoff.next_delay())):
-            hold._is_leader = True
-            backoff.start_term()
+        while not stop.is_set():
+            scope = _native.Scope()
+            hold = None
             try:
-                async with hold:
-                    result = None if stop.is_set() else await work(hold)
+                if not (hold := await self._campaign(scope, stop, backoff.next_delay())):
+                    break
+                hold._stop = stop
+                backoff.start_term()
+                with _when_set(stop, hold._hold.request_stop):
+                    async with hold:
+                        result = None if stop.is_set() else await work(hold)
+                        has_resigned = hold.release_requested
+                if not hold._was_lost and not has_resigned:
+                    return result
             except LockLostError:
-                if not hold._was_lost:
+                if not hold or not hold._was_lost:
                     raise
-            if not hold._was_lost:
-                return result
+            finally:
+                scope.release()
         return None
 
-    async def _campaign(self, stop: asyncio.Event, delay: float) -> "AsyncHold | None":
+    async def _campaign(self, scope: _native.Scope, stop: asyncio.Event, delay: float) -> "AsyncHold | None":
         """Acquire the lock after `delay` seconds, unless `stop` is set first."""
-
-        async def expire_on_stop(scope: asyncio.Timeout) -> None:
-            await stop.wait()
-            scope.reschedule(0)
-
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None) as scope:
-                monitor = asyncio.create_task(expire_on_stop(scope))
-                try:
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                with _when_set(stop, lambda: limit.reschedule(0)):
                     await asyncio.sleep(delay)
-                    return await self.acquire()
-                finally:
-                    monitor.cancel()
+                    return await self._acquire(scope)
+        except TimeoutError:
+            if not limit.expired():
+                raise
         return None
 
+    @overload
+    def __call__(self, function: HoldFirst[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    @overload
+    def __call__(
+        self, function: HoldSecond[S, P, Awaitable[T]]
+    ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]: ...
+    @overload
+    def __call__(self, function: HoldElsewhere[Awaitable[T]]) -> Callable[..., Coroutine[Any, Any, T]]: ...
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __call__(self, function: Callable[..., Awaitable[T]]) -> Callable[..., Coroutine[Any, Any, T]]:
         """Decorate an async function, so that each call runs in its own `async with` block of this lock.
 
@@ -200,20 +260,25 @@ class AsyncLock(BaseLock):
 
         async def wrapper(*args: Any, **kwargs: Any) -> T:
             arguments = decorated.bind(args, kwargs)
-            async with await self._renamed(decorated.names(arguments)).acquire() as hold:
+            async with self._renamed(decorated.names(arguments)) as hold:
                 return cast(T, await decorated.call(arguments, hold))
 
         return decorated.wrap(wrapper)
 
+    @enters
     async def __aenter__(self) -> "AsyncHold":
-        with self._block.claiming(self):
-            self._hold = await self.acquire()
-        return await self._hold.__aenter__()
+        try:
+            self._hold = await self._acquire(self._scope)
+            return self._hold._start_block()
+        except BaseException:
+            self._scope.release()
+            # The statement can be retried.
+            self._scope = _native.Scope()
+            raise
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self._hold.__aexit__(kind, error, traceback)
+    @exits_async
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._hold._end_block(error)
 
 
 class AsyncHandle(BaseHold):
@@ -227,15 +292,21 @@ class AsyncHandle(BaseHold):
         """Wait until the lock is lost, or at most `margin` remains. Return `False` on timeout."""
         try:
             await wait(self._ending(margin), seconds(timeout))
-        except TimeoutError:
+        except WaitTimeoutError:
             return False
         return True
+
+    async def wait_stop_requested(self, timeout: Duration | None = None) -> bool:
+        """Wait until `stop_requested` is true. Return `False` on timeout. Use this to sleep between steps."""
+        with contextlib.suppress(WaitTimeoutError):
+            await wait(self._stopping(), seconds(timeout))
+        return self.stop_requested
 
     async def wait_release_requested(self, timeout: Duration | None = None) -> bool:
         """Wait until an operator asks for the lock. Return `False` on timeout, or if the hold ends first."""
         try:
             await wait(self._hold.ending(timedelta(), True), seconds(timeout))
-        except TimeoutError:
+        except WaitTimeoutError:
             return False
         return self.release_requested
 
@@ -248,35 +319,34 @@ class AsyncHold(AsyncHandle):
         with self._releasing() as task:
             await wait(task)
 
+    @enters
     async def __aenter__(self) -> Self:
-        self._enter()
-        # A timeout that expires on demand distinguishes our cancellation from any other.
-        self._scope = await asyncio.timeout(None).__aenter__()
-        self._monitor = asyncio.create_task(self._cancel_block_on_loss())
+        return self._start_block()
+
+    @exits_async
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._end_block(error)
+
+    def _start_block(self) -> Self:
+        task = asyncio.current_task()
+        assert task, "a block must run in a task"
+        is_leader = self._stop is not None
+        self._canceller = Canceller(self, task, self._hold.ending(timedelta(), is_leader))
         return self
 
-    async def _cancel_block_on_loss(self) -> None:
-        await self.wait_lost()
-        if not self._is_released:
-            self._scope.reschedule(0)
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def _end_block(self, error: BaseException | None) -> None:
         if self._hold.is_inherited():
             return
-        self._monitor.cancel()
-        try:
-            await self._scope.__aexit__(kind, error, traceback)
-        except TimeoutError:
+        is_cancelled = self._canceller.close() and isinstance(error, asyncio.CancelledError)
+        with ending_block(error), self._releasing() as task:
+            await wait(task, RELEASE_TIMEOUT)
+        if is_cancelled:
+            self._was_lost = True
             raise self._lost_error() from None
-        finally:
-            with ending_block(error), self._releasing() as task:
-                await wait(task, RELEASE_TIMEOUT)
 
 
 class AsyncPartition(BasePartition, AsyncHandle):
-    """A partition that this worker owns. It reports a loss as soon as its work must stop."""
+    """A partition that this worker owns. Its work must return once `stop_requested` is true."""
 
 
 _Work: TypeAlias = Callable[[AsyncPartition], Awaitable[object]]
@@ -288,9 +358,9 @@ class AsyncPartitions(BasePartitions):
     async def run(self, work: _Work) -> None:
         """Join the group, and run `work` in a new task for each partition that this worker owns.
 
-        The task is cancelled when its partition is lost or must move. A partition is handed over only after
-        its work has returned. Work that returns or raises earlier is logged, and restarts after 50 ms,
-        doubling up to 5 s.
+        `work` must return once `partition.stop_requested` is true. It is cancelled 2 s later, or at once at a
+        loss. A partition is handed over only after its work has returned. Work that returns or raises earlier
+        is logged, and restarts after 50 ms, doubling up to 5 s.
 
         Outages are retried. A permanent error, such as `InvalidRequestError`, `PermissionDeniedError` or
         `ClosedError`, is raised once all work has returned. So is the first cancellation of this call.
@@ -298,16 +368,18 @@ class AsyncPartitions(BasePartitions):
         await self.run_until(asyncio.Event(), work)
 
     async def run_until(self, stop: asyncio.Event, work: _Work) -> None:
-        """Like `run`, but cancel all work, leave the group and return once `stop` is set."""
+        """Like `run`, but stop all work, leave the group and return once `stop` is set."""
         if not inspect.iscoroutinefunction(stop.wait):
             raise TypeError("waiting for `stop` would block the event loop; use an asyncio.Event")
+        failures = Failures()
         worker = self._join()
-        monitor = asyncio.create_task(stop.wait())
-        monitor.add_done_callback(lambda _: worker.leave())
+        summaries = asyncio.create_task(_log_summaries(failures))
         try:
-            while grant := await wait(worker.next()):
-                partition = AsyncPartition(self, *grant)
-                _start(partition, _serve(partition, Restarts(partition, worker, stop), work))
+            with _when_set(stop, worker.leave):
+                while grant := await wait(worker.next()):
+                    partition = AsyncPartition(self, *grant)
+                    restarts = Restarts(partition, worker, stop, failures)
+                    _start(partition, worker, _serve(partition, restarts, work))
         except asyncio.CancelledError:
             worker.leave()
             with contextlib.suppress(LockstepError):
@@ -315,24 +387,30 @@ class AsyncPartitions(BasePartitions):
                     AsyncPartition(self, *grant)._hand_over()
             raise
         finally:
-            monitor.cancel()
             worker.close()
+            summaries.cancel()
+            failures.flush(is_final=True)
 
 
-def _start(partition: AsyncPartition, serving: Coroutine[Any, Any, None]) -> None:
-    """Run a task that a loss cancels, and hand the partition over when it ends."""
+async def _log_summaries(failures: Failures) -> None:
+    while True:
+        await asyncio.sleep(POLL_SECONDS_MAX)
+        failures.flush()
 
-    async def cancel_on_loss() -> None:
-        await partition.wait_lost()
-        task.cancel()
+
+def _start(partition: AsyncPartition, worker: _native.Worker, serving: Coroutine[Any, Any, None]) -> None:
+    """Run a partition's task, and hand the partition over when it ends."""
 
     def on_done(_: object) -> None:
         _partition_tasks.remove(task)
-        monitor.cancel()
+        canceller.close()
+        if not task.cancelled() and task.exception():
+            # The work has asked the process to exit, which the event loop has already raised.
+            worker.leave()
         partition._hand_over()
 
     task = asyncio.create_task(serving, name=str(partition))
-    monitor = asyncio.create_task(cancel_on_loss())
+    canceller = Canceller(partition, task, partition._stopping())
     _partition_tasks.add(task)
     # Unlike `finally`, a callback also runs for a task that is cancelled before its first step.
     task.add_done_callback(on_done)
@@ -347,11 +425,13 @@ async def _serve(partition: AsyncPartition, restarts: Restarts, work: _Work) -> 
                 raise
             # The work has awaited something that was cancelled.
             restarts.on_returned(error)
-        except Exception as error:
+        except (SystemExit, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
             restarts.on_returned(error)
         else:
             restarts.on_returned(None)
-        await partition.wait_lost(restarts.delay)
+        await partition.wait_stop_requested(restarts.delay)
 
 
 class AsyncLease(BaseLease):
@@ -367,10 +447,11 @@ class AsyncLease(BaseLease):
         with self._releasing() as task:
             await wait(task)
 
+    @enters
     async def __aenter__(self) -> Self:
-        self._enter()
         return self
 
+    @exits_async
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if not self._is_released and not self._lease.is_inherited():
             with ending_block(error):

@@ -1,5 +1,6 @@
 """The parts of the API that do not wait, shared by the blocking and asyncio versions."""
 
+import asyncio
 import atexit
 import contextlib
 import copy
@@ -25,7 +26,8 @@ from ._errors import (
     UnavailableError,
 )
 from ._listener import Listener, listeners
-from ._wait import begin_exit, block, checkpoint
+from ._scope import Scoped
+from ._wait import WaitTimeoutError, begin_exit, block, checkpoint
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a `timedelta`."""
@@ -33,13 +35,17 @@ StrPath: TypeAlias = str | os.PathLike[str]
 
 # How long the end of a `with` block waits for its release, which then continues in the background.
 RELEASE_TIMEOUT = 2.0
-_UNCONFIRMED = (TimeoutError, UnavailableError, OutcomeUnknownError)
+# How long work may take to return after a stop request, before it counts as stuck.
+STOP_TIMEOUT = 2.0
+_UNCONFIRMED = (WaitTimeoutError, UnavailableError, OutcomeUnknownError)
 _NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
 
 
 class Unreleased(NamedTuple):
     client: "BaseClient"
     names: tuple[str, ...]
+    # Warns about a dropped hold. `__del__` would run after every block, and swallow a signal's exception.
+    watcher: "weakref.ref[BaseHold]"
 
 
 # A hold must last until it is released, even if the caller keeps no reference to it or to its client.
@@ -244,43 +250,14 @@ class BaseClient:
         return self._current.close() if self._current else None
 
     def _holds(self) -> dict[_native.Hold, tuple[str, ...]]:
-        return {hold: names for hold, (client, names) in _holds.copy().items() if client is self}
+        return {hold: names for hold, (client, names, _) in _holds.copy().items() if client is self}
 
     def _forget_holds(self) -> None:
         for hold in self._holds():
             _holds.pop(hold, None)
 
 
-class SingleBlock:
-    """Admits one `with` block in an object's lifetime.
-
-    Python does not tell `__exit__` which block is ending, and neither does the thread or task: generators
-    interleave blocks on one thread, and frameworks move them between threads. Sequential blocks are refused
-    too, so that the mistake shows without concurrency.
-    """
-
-    def __init__(self, advice: str) -> None:
-        self._advice = advice
-        self._claim = threading.Lock()
-
-    def claim(self, subject: object) -> None:
-        if not self._claim.acquire(blocking=False):
-            raise RuntimeError(f"{subject!r} has already been used in a `with` statement; {self._advice}")
-
-    @contextlib.contextmanager
-    def claiming(self, subject: object) -> Iterator[None]:
-        """Claim the block, unless the attempt to enter it fails."""
-        self.claim(subject)
-        try:
-            yield
-        except BaseException:
-            self._claim.release()
-            raise
-
-
-class BaseLock:
-    _REUSABLE_FORM: str
-
+class BaseLock(Scoped):
     def __init__(
         self, client: BaseClient, names: Iterable[str], permits: int | None, **options: Unpack[LockOptions]
     ) -> None:
@@ -301,7 +278,7 @@ class BaseLock:
             min_hold=duration(options.get("min_hold", 0), "min_hold"),
             reentrant=options.get("reentrant"),
         )
-        self._block = SingleBlock(f"to reuse a lock object, write `{self._REUSABLE_FORM}`")
+        self._scope = _native.Scope()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self._names)}>"
@@ -312,6 +289,7 @@ class BaseLock:
     def _renamed(self, names: Iterable[str]) -> Self:
         lock = copy.copy(self)
         lock._names = tuple(sorted(set(names)))
+        lock._scope = _native.Scope()
         return lock
 
 
@@ -330,27 +308,33 @@ class Backoff:
         return self._delay
 
 
-class BaseHold:
-    def __init__(self, client: BaseClient, names: tuple[str, ...], hold: _native.Hold) -> None:
+def _on_dropped(hold: _native.Hold, names: tuple[str, ...]) -> None:
+    if hold.is_released():
+        _holds.pop(hold, None)
+    elif hold.remaining() > 0:
+        # Releasing the lock here would expose work that still relies on it.
+        message = (
+            f"the hold on {', '.join(names)} was dropped without a release, and lasts until its "
+            "client closes; use a `with` statement, or call `release`"
+        )
+        warnings.warn(message, ResourceWarning, stacklevel=3)
+
+
+class BaseHold(Scoped):
+    _REUSE_ADVICE = "acquire the lock again for another block"
+
+    def __init__(
+        self, client: BaseClient, names: tuple[str, ...], hold: _native.Hold, scope: _native.Scope
+    ) -> None:
         self._client = client
         self._names = names
         self._hold = hold
-        self._is_released = False
-        # A leader treats a release request as a loss.
-        self._is_leader = False
+        self._scope = scope
+        # The event of `lead_until`, if this hold is a leader's.
+        self._stop: threading.Event | asyncio.Event | None = None
         # Whether the lock was already lost when it was released.
         self._was_lost = False
-        self._block = SingleBlock("acquire the lock again for another block")
-        _holds[hold] = Unreleased(client, names)
-
-    def __del__(self) -> None:
-        # Releasing the lock here would expose work that still relies on it.
-        if self._hold.remaining() > 0 and self._hold in _holds:
-            message = (
-                f"the hold on {', '.join(self._names)} was dropped without a release, and lasts until its "
-                "client closes; use a `with` statement, or call `release`"
-            )
-            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+        _holds[hold] = Unreleased(client, names, weakref.ref(self, lambda _: _on_dropped(hold, names)))
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -390,12 +374,20 @@ class BaseHold:
     def remaining(self) -> float:
         """The seconds for which the lock is certain to last. Each keep-alive extends this."""
         checkpoint()
-        return 0.0 if self._has_given_up() else self._hold.remaining()
+        return 0.0 if self._is_released else self._hold.remaining()
 
     @property
     def release_requested(self) -> bool:
         """Whether an operator has asked for the lock with `lockstep revoke`."""
         return self._hold.is_release_requested()
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the work must return, because of a loss, a release request, a handover or a shutdown.
+
+        Except after a loss, the fence stays valid until the work returns, so that it can save a checkpoint.
+        """
+        return not self.held or self._hold.is_stop_requested() or bool(self._stop and self._stop.is_set())
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self._names)} {'held' if self.held else 'not held'}>"
@@ -405,17 +397,17 @@ class BaseHold:
             raise InvalidRequestError(f"this hold covers {', '.join(self._names)}; use fence_of(name)")
         return self._names[0]
 
-    def _enter(self) -> None:
+    @property
+    def _is_released(self) -> bool:
+        return self._hold.is_released()
+
+    def _check_usable(self) -> None:
         if self._is_released:
             raise self._lost_error()
-        self._block.claim(self)
-
-    def _has_given_up(self) -> bool:
-        return self._is_released or (self._is_leader and self.release_requested)
 
     def _grant(self, name: str) -> tuple[int, int, int, str]:
         try:
-            if self._has_given_up():
+            if self._is_released:
                 raise self._lost_error()
             return self._hold.grant(name)
         finally:
@@ -430,17 +422,19 @@ class BaseHold:
 
     def _ending(self, margin: Duration) -> "_native.Task[object]":
         margin = timedelta.max if self._is_released else duration(margin, "margin")
-        return self._hold.ending(margin, self._is_leader)
+        return self._hold.ending(margin, False)
 
-    def _mark_released(self) -> None:
-        self._is_released = True
+    def _stopping(self) -> "_native.Task[object]":
+        return self._ending(0) if self._is_released else self._hold.stopping()
+
+    def _release_in_background(self) -> None:
+        self._hold.release_in_background()
         _holds.pop(self._hold, None)
 
     @contextlib.contextmanager
     def _releasing(self) -> Iterator["_native.Task[object]"]:
         task = self._hold.release()
         self._was_lost |= not self._is_released and not self.held
-        self._mark_released()
         try:
             yield task
         except LockLostError:
@@ -450,17 +444,21 @@ class BaseHold:
             if self._was_lost:
                 raise self._lost_error() from None
             raise
+        finally:
+            self._release_in_background()
 
 
-class BaseLease:
-    def __init__(self, client: BaseClient, name: str, lease: _native.Lease) -> None:
+class BaseLease(Scoped):
+    _REUSE_ADVICE = "acquire a new lease for another block"
+
+    def __init__(self, client: BaseClient, name: str, lease: _native.Lease, scope: _native.Scope) -> None:
         self._client = client
         self._name = name
         self._lease = lease
         self._token = lease.grant()[1]
         self._is_lost = False
         self._is_released = False
-        self._block = SingleBlock("acquire a new lease for another block")
+        self._scope = scope
 
     @property
     def name(self) -> str:
@@ -505,10 +503,11 @@ class BaseLease:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name} {'held' if self.held else 'not held'}>"
 
-    def _enter(self) -> None:
-        # Raises if the lease has ended.
-        self._grant()
-        self._block.claim(self)
+    def _check_usable(self) -> None:
+        if not self.held:
+            # Another process may have renewed the lease, so a refused block must not release it.
+            self._scope.disown()
+            self._grant()
 
     def _grant(self) -> tuple[int, int, int]:
         if self._is_lost or self._is_released:
@@ -521,7 +520,7 @@ class BaseLease:
     @contextlib.contextmanager
     def _renewing(self, ttl: Duration) -> Iterator["_native.Task[_native.Lease]"]:
         try:
-            yield self._client._client().renew_lease(self._name, self.key, duration(ttl, "ttl"))
+            yield self._client._client().renew_lease(self._name, self.key, duration(ttl, "ttl"), self._scope)
         except (LockLostError, ClusterChangedError):
             self._is_lost = True
             raise
@@ -539,10 +538,12 @@ class BaseLease:
         self._is_released = True
         try:
             yield task
-        except _UNCONFIRMED:
-            if self._is_lost:
+        except LockstepError as error:
+            self._scope.disown()
+            if self._is_lost and isinstance(error, _UNCONFIRMED):
                 raise self._lost_error() from None
             raise
+        self._scope.disown()
 
 
 def ending_block(error: BaseException | None) -> contextlib.suppress:
@@ -552,7 +553,7 @@ def ending_block(error: BaseException | None) -> contextlib.suppress:
     """
     if error is None:
         return contextlib.suppress(*_UNCONFIRMED)
-    return contextlib.suppress(TimeoutError, LockstepError)
+    return contextlib.suppress(WaitTimeoutError, LockstepError)
 
 
 @atexit.register

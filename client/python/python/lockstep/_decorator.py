@@ -5,14 +5,31 @@ import inspect
 import re
 import string
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 from ._base import BaseHold, escape_segment
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+S_contra = TypeVar("S_contra", contravariant=True)
+P = ParamSpec("P")
 
 # The parameter that receives the hold.
 _HOLD = "hold"
+
+
+class HoldFirst(Protocol[P, T_co]):
+    def __call__(self, hold: Any, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+
+class HoldSecond(Protocol[S_contra, P, T_co]):
+    def __call__(self, first: S_contra, /, hold: Any, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+
+class HoldElsewhere(Protocol[T_co]):
+    """Python's types cannot remove a parameter from any other position."""
+
+    def __call__(self, *args: Any, hold: Any, **kwargs: Any) -> T_co: ...
 
 
 class _NameFormatter(string.Formatter):

@@ -1,6 +1,6 @@
 """The parts of partitions that the blocking and asyncio APIs share.
 
-The Rust client runs the protocol, and reports each stop as a loss. Python only runs and restarts the work.
+The Rust client runs the protocol, and asks the work to stop. Python only runs and restarts the work.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from ._wait import logger
 _COUNT_MAX = 1_000
 _RESTART_SECONDS_MIN = 0.05
 _RESTART_SECONDS_MAX = 5.0
+_SUMMARY_SECONDS = 10.0
 
 
 def _valid_count(count: int) -> int:
@@ -32,22 +33,25 @@ def partition_of(key: bytes | str, count: int) -> int:
 
 
 class BasePartitions:
-    def __init__(self, client: BaseClient, name: str, count: int, address: bytes | str) -> None:
+    def __init__(
+        self, client: BaseClient, name: str, count: int, address: bytes | str, id: str | None
+    ) -> None:
         self._client = client
         self._name = name
         self._count = _valid_count(count)
         self._address = encode(address)
+        self._id = id or ""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name} count={self._count}>"
 
     def _join(self) -> _native.Worker:
-        return self._client._client().join(self._name, self._count, self._address)
+        return self._client._client().join(self._name, self._count, self._address, self._id)
 
 
 class BasePartition(BaseHold):
     def __init__(self, group: BasePartitions, index: int, hold: _native.Hold) -> None:
-        super().__init__(group._client, (f"{group._name}/partitions",), hold)
+        super().__init__(group._client, (f"{group._name}/partitions",), hold, _native.Scope())
         self._group = group
         self._index = index
 
@@ -66,19 +70,67 @@ class BasePartition(BaseHold):
 
     def _hand_over(self) -> None:
         """Report that the work has returned. The worker releases the slot in the background."""
-        self._mark_released()
-        self._hold.release().cancel()
+        self._release_in_background()
+
+
+class _FailureLog:
+    """Logs a failure at once, and those that follow as one summary every 10 s. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._quiet_until = 0.0
+        self._count = 0
+        self._message = ""
+        self._error: BaseException | None = None
+
+    def add(self, message: str, error: BaseException | None) -> None:
+        with self._mutex:
+            self._count += 1
+            self._message = message
+            self._error = error
+            self._log(is_final=False)
+
+    def flush(self, *, is_final: bool) -> None:
+        with self._mutex:
+            self._log(is_final=is_final)
+
+    def _log(self, *, is_final: bool) -> None:
+        now = time.monotonic()
+        if self._count > 0 and (is_final or now >= self._quiet_until):
+            summary = f"{self._count} more failures; the latest: " if self._count > 1 else ""
+            logger.warning("%s%s", summary, self._message, exc_info=self._error)
+            self._quiet_until = now + _SUMMARY_SECONDS
+            self._count = 0
+            self._error = None
+
+
+class Failures:
+    """The failures of one worker. Frequent restarts must not hide a failed checkpoint."""
+
+    def __init__(self) -> None:
+        self.running = _FailureLog()
+        self.stopping = _FailureLog()
+
+    def flush(self, *, is_final: bool = False) -> None:
+        """Log the summaries that are due, or finally all of them."""
+        self.running.flush(is_final=is_final)
+        self.stopping.flush(is_final=is_final)
 
 
 class Restarts:
     """Paces and logs the runs of one partition's work."""
 
     def __init__(
-        self, partition: BasePartition, worker: _native.Worker, stop: threading.Event | asyncio.Event
+        self,
+        partition: BasePartition,
+        worker: _native.Worker,
+        stop: threading.Event | asyncio.Event,
+        failures: Failures,
     ) -> None:
         self._partition = partition
         self._worker = worker
         self._stop = stop
+        self._failures = failures
         self._starts_at = time.monotonic()
         # The seconds to wait before the next run.
         self.delay = 0.0
@@ -88,7 +140,7 @@ class Restarts:
             # The work can see `stop` before `run_until` does. The worker must not take its slot again.
             self._worker.leave()
             return False
-        return self._partition.held
+        return not self._partition.stop_requested
 
     def on_returned(self, error: BaseException | None) -> None:
         if self.should_run():
@@ -97,13 +149,15 @@ class Restarts:
                 self.delay = 0
             self.delay = min(max(self.delay * 2, _RESTART_SECONDS_MIN), _RESTART_SECONDS_MAX)
             self._starts_at = now + self.delay
-            message = "the work for %s ended; restarting it in %g s"
-            logger.warning(message, self._partition, self.delay, exc_info=error)
-        elif error is not None and not _is_loss(error):
-            logger.warning("the work for %s failed while stopping", self._partition, exc_info=error)
+            message = f"the work for {self._partition} ended; restarting it in {self.delay:g} s"
+            self._failures.running.add(message, error)
+        elif error is not None and not self._is_expected(error):
+            self._failures.stopping.add(f"the work for {self._partition} failed while stopping", error)
 
-
-def _is_loss(error: BaseException) -> bool:
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(_is_loss, error.exceptions))
-    return isinstance(error, LockLostError | asyncio.CancelledError)
+    def _is_expected(self, error: BaseException) -> bool:
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self._is_expected, error.exceptions))
+        if isinstance(error, LockLostError):
+            # Otherwise the work has lost another lock.
+            return not self._partition.held
+        return isinstance(error, asyncio.CancelledError)

@@ -1,15 +1,18 @@
 """The blocking API."""
 
+import contextlib
 import inspect
+import math
 import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Generic, Self, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
 from . import _native
 from ._base import (
     RELEASE_TIMEOUT,
+    STOP_TIMEOUT,
     Backoff,
     BaseClient,
     BaseHold,
@@ -21,12 +24,15 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._decorator import Decorated
+from ._decorator import Decorated, HoldElsewhere, HoldFirst, HoldSecond
 from ._errors import ClosedError, LockLostError
-from ._partition import BasePartition, BasePartitions, Restarts
+from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
-from ._wait import POLL_SECONDS_MAX, ThreadDispatcher, block
+from ._scope import enters, exits
+from ._wait import POLL_SECONDS_MAX, ThreadDispatcher, WaitTimeoutError, block
 
+P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
 
 _ASYNC_WORK = "an async function would run without the lock; use AsyncClient"
@@ -79,7 +85,9 @@ class Client(BaseClient):
 
     def renew_lease(self, name: str, key: str, ttl: Duration) -> "Lease":
         """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
-        return Lease(self, name, block(self._client().renew_lease(name, key, duration(ttl, "ttl"))))
+        scope = _native.Scope()
+        lease = block(self._client().renew_lease(name, key, duration(ttl, "ttl"), scope))
+        return Lease(self, name, lease, scope)
 
     def release_lease(self, name: str, key: str) -> None:
         """Release the lease of `key`. Raises `LockLostError` if it had already ended."""
@@ -93,13 +101,18 @@ class Client(BaseClient):
         """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
         return Watch(self._client().observe(name), self)
 
-    def partitions(self, name: str, /, count: int, *, address: bytes | str = b"") -> "Partitions":
+    def partitions(
+        self, name: str, /, count: int, *, address: bytes | str = b"", id: str | None = None
+    ) -> "Partitions":
         """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
 
         Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
         If the count can ever change, the resource must keep the fence with each key's data.
+
+        `id` names this worker across restarts, as a pod's name does. A worker waits while an earlier one has
+        its id, so a crash loop takes only one share.
         """
-        return Partitions(self, name, count, address)
+        return Partitions(self, name, count, address, id)
 
     def observe_partitions(self, name: str) -> "Watch[Assignment]":
         """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
@@ -122,11 +135,20 @@ class Lock(BaseLock):
     `with client.lock(name) as hold:` is a short form. It works once per `Lock` object.
     """
 
-    _REUSABLE_FORM = "with lock.acquire() as hold:"
+    _REUSE_ADVICE = "to reuse a lock object, write `with lock.acquire() as hold:`"
 
     def acquire(self) -> "Hold":
         """Wait for the lock, which stays held until `Hold.release`. Raises `LockBusyError` on timeout."""
-        return Hold(self._client, self._names, block(self._lock().acquire()))
+        scope = _native.Scope()
+        try:
+            return self._acquire(scope)
+        except BaseException:
+            scope.release()
+            raise
+
+    def _acquire(self, scope: _native.Scope, stop: threading.Event | None = None) -> "Hold":
+        """The caller must release `scope` if this raises, because an interruption can follow the grant."""
+        return Hold(self._client, self._names, block(self._lock().acquire(scope), stop=stop), scope)
 
     def try_acquire(self) -> "Hold | None":
         """Acquire the lock without waiting, or return `None` if it is taken.
@@ -135,8 +157,13 @@ class Lock(BaseLock):
         `UnavailableError`, or `OutcomeUnknownError` if the request may have executed. The client then cancels
         the request in the background. In both cases, the caller does not hold the lock and can try again.
         """
-        hold = block(self._lock().try_acquire())
-        return Hold(self._client, self._names, hold) if hold else None
+        scope = _native.Scope()
+        try:
+            hold = block(self._lock().try_acquire(scope))
+            return Hold(self._client, self._names, hold, scope) if hold else None
+        except BaseException:
+            scope.release()
+            raise
 
     def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "Lease":
         """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
@@ -144,43 +171,65 @@ class Lock(BaseLock):
         `owner` is a label for other clients. To survive a crash during the call, store a new random `key`
         first, such as `secrets.token_hex()`: repeating the call with it resumes the same lease.
         """
-        lease = block(self._lock().lease(duration(ttl, "ttl"), owner, key))
-        return Lease(self._client, self._names[0], lease)
+        scope = _native.Scope()
+        try:
+            lease = block(self._lock().lease(duration(ttl, "ttl"), owner, key, scope))
+            return Lease(self._client, self._names[0], lease, scope)
+        except BaseException:
+            if key is None:
+                scope.release()
+            raise
 
     def lead(self, work: Callable[["Hold"], T]) -> T:
         """Call `work` each time this client is elected, until it returns with the lock held.
 
-        `work` must read `hold.fence` or `hold.held` at each step. Both report a release request as a loss.
+        `work` must return once `hold.stop_requested` is true. After a loss or a release request, the client
+        campaigns again.
         """
         return cast(T, self.lead_until(threading.Event(), work))
 
     def lead_until(self, stop: threading.Event, work: Callable[["Hold"], T]) -> T | None:
         """Like `lead`, but start no new term once `stop` is set, for example by a SIGTERM handler.
 
-        A standby leaves the wait queue and returns `None`. A leader keeps the lock until `work` returns, and
-        then releases it at once, so `work` must check `stop` too.
+        A standby leaves the wait queue and returns `None`. A leader sees `hold.stop_requested`, and keeps
+        the lock until `work` returns.
         """
         backoff = Backoff()
         while not stop.is_set():
             time.sleep(backoff.next_delay())
+            scope = _native.Scope()
+            hold = None
             try:
-                hold = Hold(self._client, self._names, block(self._lock().acquire(), stop=stop))
-            except TimeoutError:
-                if stop.is_set():
+                if not (hold := self._campaign(scope, stop)):
                     break
-                raise
-            hold._is_leader = True
-            backoff.start_term()
-            try:
+                hold._stop = stop
+                backoff.start_term()
                 with hold:
                     result = None if stop.is_set() else _finished(work(hold))
+                    has_resigned = hold.release_requested
+                if not hold._was_lost and not has_resigned:
+                    return result
             except LockLostError:
-                if not hold._was_lost:
+                if not hold or not hold._was_lost:
                     raise
-            if not hold._was_lost:
-                return result
+            finally:
+                scope.release()
         return None
 
+    def _campaign(self, scope: _native.Scope, stop: threading.Event) -> "Hold | None":
+        """Acquire the lock, unless `stop` is set first."""
+        with contextlib.suppress(WaitTimeoutError):
+            return self._acquire(scope, stop)
+        return None
+
+    @overload
+    def __call__(self, function: HoldFirst[P, T]) -> Callable[P, T]: ...
+    @overload
+    def __call__(self, function: HoldSecond[S, P, T]) -> Callable[Concatenate[S, P], T]: ...
+    @overload
+    def __call__(self, function: HoldElsewhere[T]) -> Callable[..., T]: ...
+    @overload
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]: ...
     def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
         """Decorate a function, so that each call runs in its own `with` block of this lock.
 
@@ -193,22 +242,31 @@ class Lock(BaseLock):
 
         def wrapper(*args: Any, **kwargs: Any) -> T:
             arguments = decorated.bind(args, kwargs)
-            with self._renamed(decorated.names(arguments)).acquire() as hold:
+            with self._renamed(decorated.names(arguments)) as hold:
                 return cast(T, _finished(decorated.call(arguments, hold)))
 
         return decorated.wrap(wrapper)
 
+    @enters
     def __enter__(self) -> "Hold":
-        with self._block.claiming(self):
-            self._hold = self.acquire()
-        return self._hold.__enter__()
+        try:
+            self._hold = self._acquire(self._scope)
+            return self._hold
+        except BaseException:
+            self._scope.release()
+            # The statement can be retried.
+            self._scope = _native.Scope()
+            raise
 
+    @exits
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._hold.__exit__(kind, error, traceback)
+        self._hold._end_block(error)
 
 
 class Handle(BaseHold):
     """The methods that holds and partitions share."""
+
+    _stop: threading.Event | None
 
     def set_value(self, value: bytes | str) -> None:
         """Replace the value that readers and watchers see, up to 1 KiB."""
@@ -218,15 +276,21 @@ class Handle(BaseHold):
         """Wait until the lock is lost, or at most `margin` remains. Return `False` on timeout."""
         try:
             block(self._ending(margin), seconds(timeout))
-        except TimeoutError:
+        except WaitTimeoutError:
             return False
         return True
+
+    def wait_stop_requested(self, timeout: Duration | None = None) -> bool:
+        """Wait until `stop_requested` is true. Return `False` on timeout. Use this to sleep between steps."""
+        with contextlib.suppress(WaitTimeoutError):
+            block(self._stopping(), seconds(timeout), self._stop)
+        return self.stop_requested
 
     def wait_release_requested(self, timeout: Duration | None = None) -> bool:
         """Wait until an operator asks for the lock. Return `False` on timeout, or if the hold ends first."""
         try:
             block(self._hold.ending(timedelta(), True), seconds(timeout))
-        except TimeoutError:
+        except WaitTimeoutError:
             return False
         return self.release_requested
 
@@ -239,33 +303,35 @@ class Hold(Handle):
         with self._releasing() as task:
             block(task)
 
+    @enters
     def __enter__(self) -> Self:
-        self._enter()
         return self
 
+    @exits
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._end_block(error)
+
+    def _end_block(self, error: BaseException | None) -> None:
         if not self._hold.is_inherited():
             with ending_block(error), self._releasing() as task:
                 block(task, RELEASE_TIMEOUT)
 
 
 class Partition(BasePartition, Handle):
-    """A partition that this worker owns. It reports a loss as soon as its work must stop."""
+    """A partition that this worker owns. Its work must return once `stop_requested` is true."""
 
     def __init__(self, group: BasePartitions, index: int, hold: _native.Hold) -> None:
         super().__init__(group, index, hold)
-        self._lost = threading.Event()
+        self._must_stop = threading.Event()
 
-    def wait_lost(self, timeout: Duration | None = None, *, margin: Duration = 0) -> bool:
-        """Wait until the work must stop, or at most `margin` remains. Return `False` on timeout."""
-        if margin or self._hold.is_inherited():
-            return super().wait_lost(timeout, margin=margin)
+    def wait_stop_requested(self, timeout: Duration | None = None) -> bool:
+        """Wait until `stop_requested` is true. Return `False` on timeout. Use this to sleep between steps."""
         # Up to 1,000 idle threads sleep here, and an event costs them much less than a native task.
-        return not self.held or self._lost.wait(seconds(timeout))
+        return self.stop_requested or self._must_stop.wait(seconds(timeout))
 
     def _hand_over(self) -> None:
         super()._hand_over()
-        self._lost.set()
+        self._must_stop.set()
 
 
 class Partitions(BasePartitions):
@@ -274,9 +340,9 @@ class Partitions(BasePartitions):
     def run(self, work: Callable[[Partition], object]) -> None:
         """Join the group, and call `work` on a new thread for each partition that this worker owns.
 
-        `work` must read `partition.fence` or `partition.held` at each step, and sleep with
-        `partition.wait_lost(seconds)`. A partition is handed over only after its work has returned. Work that
-        returns or raises earlier is logged, and restarts after 50 ms, doubling up to 5 s.
+        `work` must return once `partition.stop_requested` is true. A partition is handed over only after its
+        work has returned. Work that returns or raises earlier is logged, and restarts after 50 ms, doubling
+        up to 5 s. If it calls `sys.exit`, the other work gets 2 s to stop, and this call raises `SystemExit`.
 
         Outages are retried. A permanent error, such as `InvalidRequestError`, `PermissionDeniedError` or
         `ClosedError`, is raised once all work has returned. So is the first `KeyboardInterrupt`.
@@ -297,42 +363,45 @@ class _Supervisor:
         self._group = group
         self._stop = stop
         self._work = work
-        self._worker = group._join()
+        self._failures = Failures()
         self._has_left = threading.Event()
         self._error: BaseException | None = None
+        # When to stop waiting for stuck work, once some work has asked the process to exit.
+        self._exit_at = math.inf
 
     def run(self) -> None:
+        thread = threading.Thread(target=self._supervise, name=f"worker of {self._group._name}", daemon=True)
+        self._worker = self._group._join()
         try:
-            threading.Thread(
-                target=self._supervise, name=f"worker of {self._group._name}", daemon=True
-            ).start()
-        except BaseException:
-            self._worker.leave()
-            raise
-        try:
-            while not self._stop.is_set() and not self._has_left.wait(POLL_SECONDS_MAX):
+            thread.start()
+            while not self._stop.is_set() and not self._wait_done():
                 pass
         finally:
             self._worker.leave()
-            while not self._has_left.wait(POLL_SECONDS_MAX):
+            while thread.is_alive() and not self._wait_done():
                 pass
+            self._failures.flush(is_final=True)
         if self._error:
             raise self._error
+
+    def _wait_done(self) -> bool:
+        self._failures.flush()
+        return self._has_left.wait(POLL_SECONDS_MAX) or time.monotonic() >= self._exit_at
 
     def _supervise(self) -> None:
         try:
             dispatcher = ThreadDispatcher()
-            dispatcher.attach()
-            while grant := block(self._worker.next()):
-                self._start(Partition(self._group, *grant), dispatcher)
+            with dispatcher.attached():
+                while grant := block(self._worker.next()):
+                    self._start(Partition(self._group, *grant), dispatcher)
         except BaseException as error:
-            self._error = error
+            self._error = self._error or error
         finally:
             self._worker.close()
             self._has_left.set()
 
     def _start(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
-        dispatcher.set_when_done(partition._ending(0), partition._lost)
+        dispatcher.set_when_done(partition._stopping(), partition._must_stop)
         thread = threading.Thread(
             target=self._serve, args=(partition, dispatcher), name=str(partition), daemon=True
         )
@@ -340,24 +409,32 @@ class _Supervisor:
             thread.start()
         except RuntimeError as error:
             # The process is out of threads. Staying in the group would strand part of its share.
-            self._error = error
+            self._error = self._error or error
             self._worker.leave()
             partition._hand_over()
 
     def _serve(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
-        dispatcher.attach()
-        restarts = Restarts(partition, self._worker, self._stop)
+        restarts = Restarts(partition, self._worker, self._stop, self._failures)
         try:
-            while restarts.should_run():
-                try:
-                    _finished(self._work(partition))
-                except BaseException as error:
-                    restarts.on_returned(error)
-                else:
-                    restarts.on_returned(None)
-                partition.wait_lost(restarts.delay)
+            with dispatcher.attached():
+                while restarts.should_run():
+                    restarts.on_returned(self._call_work(partition))
+                    partition.wait_stop_requested(restarts.delay)
+        except (SystemExit, KeyboardInterrupt) as error:
+            self._error = self._error or error
+            self._exit_at = min(self._exit_at, time.monotonic() + STOP_TIMEOUT)
+            self._worker.leave()
         finally:
             partition._hand_over()
+
+    def _call_work(self, partition: Partition) -> BaseException | None:
+        try:
+            _finished(self._work(partition))
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:
+            return error
+        return None
 
 
 class Lease(BaseLease):
@@ -373,10 +450,11 @@ class Lease(BaseLease):
         with self._releasing() as task:
             block(task)
 
+    @enters
     def __enter__(self) -> Self:
-        self._enter()
         return self
 
+    @exits
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if not self._is_released and not self._lease.is_inherited():
             with ending_block(error):

@@ -37,6 +37,10 @@ logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
 
 
+class WaitTimeoutError(TimeoutError):
+    """A wait has timed out. In contrast, a `TimeoutError` from a signal handler must reach the caller."""
+
+
 def checkpoint() -> None:
     """Deliver the client's warnings and events, or stop a daemon thread if the interpreter is exiting."""
     if _exiting_thread is None:
@@ -55,16 +59,16 @@ def begin_exit() -> None:
 
 
 def block(task: Task[T], timeout: float | None = None, stop: threading.Event | None = None) -> T:
-    """Return the task's result. Raises `TimeoutError` at the timeout, or soon after `stop` is set."""
+    """Return the task's result. Raises `WaitTimeoutError` at the timeout, or soon after `stop` is set."""
     try:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         key = next(_keys)
-        dispatcher = getattr(_thread, "dispatcher", None) or ThreadDispatcher()
+        dispatcher = _attached.get(threading.get_ident()) or ThreadDispatcher()
         with dispatcher.sleeper(key) as sleep:
             while (ready := task.poll(dispatcher.wakeups, key)) is None:
                 checkpoint()
                 if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
-                    raise TimeoutError
+                    raise WaitTimeoutError
                 sleep(min(left, POLL_SECONDS_MAX if stop else _SLEEP_SECONDS_MAX))
         return cast(T, build(ready[0]))
     finally:
@@ -83,12 +87,15 @@ class ThreadDispatcher:
         self.wakeups = Wakeups()
         self._reader = threading.get_ident()
         self._callbacks: dict[int, Callable[[], None]] = {}
-        self._poller = select.poll()
-        self._poller.register(self.wakeups.fileno(), select.POLLIN)
 
-    def attach(self) -> None:
-        """Use this dispatcher for all calls of the current thread."""
-        _thread.dispatcher = self
+    @contextlib.contextmanager
+    def attached(self) -> Iterator[None]:
+        """Use this dispatcher for the calls of the current thread."""
+        _attached[threading.get_ident()] = self
+        try:
+            yield
+        finally:
+            _attached.pop(threading.get_ident(), None)
 
     def set_when_done(self, task: Task[object], event: threading.Event) -> None:
         """Run a task that cannot fail on the reading thread, which must be the caller."""
@@ -113,7 +120,7 @@ class ThreadDispatcher:
         if threading.get_ident() == self._reader:
             yield self._read
             return
-        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        woken: queue.Queue[None] = queue.Queue()
         self._callbacks[key] = lambda: woken.put(None)
         try:
             yield sleep
@@ -121,7 +128,7 @@ class ThreadDispatcher:
             del self._callbacks[key]
 
     def _read(self, seconds: float) -> None:
-        self._poller.poll(min(seconds, POLL_SECONDS_MAX) * 1000)
+        _wait_readable(self.wakeups.fileno(), min(seconds, POLL_SECONDS_MAX))
         for number, key in enumerate(self.wakeups.take(), 1):
             if callback := self._callbacks.get(key):
                 callback()
@@ -129,16 +136,31 @@ class ThreadDispatcher:
                 time.sleep(_WAKE_PAUSE_SECONDS)
 
 
+def _wait_readable(descriptor: int, seconds: float) -> None:
+    if hasattr(select, "poll"):
+        poller = select.poll()
+        poller.register(descriptor, select.POLLIN)
+        poller.poll(seconds * 1000)
+    else:
+        # eventlet removes `poll`. Unlike the original, its `select` accepts descriptors above 1,023.
+        select.select([descriptor], [], [], seconds)
+
+
 async def wait(task: Task[T], timeout: float | None = None) -> T:
     """The asyncio version of `block`."""
+    limit = asyncio.timeout(timeout)
     try:
         loop, key = asyncio.get_running_loop(), next(_keys)
         dispatcher = _dispatchers.get(id(loop)) or _Dispatcher(loop)
-        async with asyncio.timeout(timeout):
+        async with limit:
             while (ready := task.poll(dispatcher.wakeups, key)) is None:
                 checkpoint()
                 await dispatcher.sleep(key)
         return cast(T, build(ready[0]))
+    except TimeoutError:
+        if limit.expired():
+            raise WaitTimeoutError from None
+        raise
     finally:
         task.cancel()
         checkpoint()
@@ -177,11 +199,12 @@ class _Dispatcher:
 
 def _forget_parent() -> None:
     _dispatchers.clear()
-    _thread.dispatcher = None
+    _attached.clear()
     take_logs()
 
 
-_thread = threading.local()
+# By thread or greenlet id. All greenlets would share a `threading.local` that predates gevent's patches.
+_attached: dict[int, ThreadDispatcher] = {}
 _keys = itertools.count()
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_forget_parent)

@@ -1,0 +1,164 @@
+"""Work that is asked to stop keeps its fence until it returns. Work that has lost its lock does not."""
+
+import asyncio
+import contextlib
+import re
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import lockstep
+from conftest import NAME, Spawn, example
+from lockstep import AsyncClient, Client, LockLostError
+from lockstep.testing import Server
+
+each_kind = pytest.mark.parametrize("kind", ["election", "partition"])
+each_cause = pytest.mark.parametrize("cause", ["shutdown", "request", "loss"])
+
+
+def loop_of(client: Any, kind: str) -> Any:
+    return client.lock(NAME).lead_until if kind == "election" else client.partitions(NAME, 1).run_until
+
+
+def ask_to_stop(server: Server, hold: Any, cause: str, shut_down: Callable[[], None]) -> None:
+    if cause == "shutdown":
+        shut_down()
+    else:
+        server.revoke(hold.names[0], force=cause == "loss")
+
+
+@each_kind
+@each_cause
+def test_checkpoint_is_saved_unless_lost(
+    server: Server, lockstep_client: Client, kind: str, cause: str
+) -> None:
+    stop = threading.Event()
+    holds = []
+    events = []
+
+    def work(hold: Any) -> None:
+        holds.append(hold)
+        events.append(hold.wait_stop_requested(0.05))
+        ask_to_stop(server, hold, cause, stop.set)
+        events.append(hold.wait_stop_requested())
+        stop.set()
+        hold.wait_lost(0.3)
+        events.append(bool(lockstep_client.check(hold.names[0], hold.fence, hold.session)))
+
+    loop_of(lockstep_client, kind)(stop, work)
+    assert events == ([False, True] if cause == "loss" else [False, True, True])
+    assert not holds[0].held
+
+
+@each_kind
+@each_cause
+@pytest.mark.anyio
+async def test_async_checkpoint_is_saved_unless_lost(server: Server, kind: str, cause: str) -> None:
+    client = AsyncClient()
+    stop = asyncio.Event()
+    saved = []
+
+    async def work(hold: Any) -> None:
+        try:
+            ask_to_stop(server, hold, cause, stop.set)
+            await hold.wait_stop_requested()
+            await asyncio.sleep(0.3)
+            saved.append(bool(await client.check(hold.names[0], hold.fence, hold.session)))
+        finally:
+            stop.set()
+
+    await loop_of(client, kind)(stop, work)
+    assert saved == ([] if cause == "loss" else [True])
+
+
+@pytest.mark.anyio
+async def test_block_is_cancelled_until_it_ends(server: Server) -> None:
+    started = time.monotonic()
+    with pytest.raises(LockLostError):
+        async with AsyncClient().lock(NAME):
+            server.revoke(NAME)
+            for _ in range(2):
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.sleep(10)
+            await asyncio.sleep(10)
+    task = asyncio.current_task()
+    assert task and not task.cancelling() and time.monotonic() - started < 10
+    await asyncio.sleep(0.6)
+
+
+@each_kind
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.anyio
+async def test_work_is_cancelled_until_it_ends(server: Server, kind: str, force: bool) -> None:
+    stop = asyncio.Event()
+    held_at_cancellation = []
+
+    async def work(hold: Any) -> None:
+        server.revoke(hold.names[0], force=force)
+        for _ in range(2):
+            try:
+                await asyncio.sleep(10)
+            except asyncio.CancelledError:
+                held_at_cancellation.append(hold.held)
+        stop.set()
+
+    await loop_of(AsyncClient(), kind)(stop, work)
+    assert held_at_cancellation == [not force] * 2
+
+
+@pytest.mark.anyio
+async def test_documented_thread_keeps_its_partition(server: Server) -> None:
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    holders = []
+
+    def process(index: int, fence: int) -> None:
+        loop.call_soon_threadsafe(stop.set)
+        # This outlasts two cancellations.
+        time.sleep(5)
+        holders.append(Client().get(f"{NAME}/partitions").holder_count)
+
+    names: dict[str, Any] = {"lockstep": lockstep, "process": process}
+    exec(example("def in_thread"), names)
+    await AsyncClient().partitions(NAME, 1).run_until(stop, names["work"])
+    assert holders == [1]
+
+
+def test_exit_from_work_is_prompt_despite_stuck_work(spawn: Spawn, lockstep_client: Client) -> None:
+    process = spawn("""
+        started = threading.Barrier(3)
+
+        def work(partition):
+            started.wait()
+            if partition.index == 0:
+                sys.exit(3)
+            if partition.index == 1:
+                time.sleep(600)
+            partition.wait_stop_requested()
+            print("saved", partition.held)
+
+        client.partitions(NAME, 3).run(work)
+    """)
+    output, log = process.communicate(timeout=15)
+    assert (output, process.returncode) == ("saved True\n", 3) and "restarting" not in log
+    assert lockstep_client.list_locks(NAME) == []
+
+
+def test_failures_are_summarized(lockstep_client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    stop = threading.Event()
+    runs = []
+
+    def work(partition: lockstep.Partition) -> None:
+        runs.append(partition.index)
+        if len(runs) > 200:
+            stop.set()
+            raise LockLostError("another lock")
+        raise KeyError
+
+    lockstep_client.partitions(NAME, 64).run_until(stop, work)
+    messages = [record.message for record in caplog.records if record.exc_info]
+    assert len(messages) <= 5 and "KeyError" in caplog.text and "another lock" in caplog.text
+    assert sum(int(number[0]) if (number := re.match(r"\d+", it)) else 1 for it in messages) == len(runs)
