@@ -189,10 +189,9 @@ impl Lock {
         self.block_on(self.0.finish_run(guard, Some(result)))
     }
 
-    /// Runs `work` each time this client acquires the lock. `work` must return when [`LockHandle::fence`]
-    /// fails; the client then waits for the lock again. Returns once `work` finishes with the lock still
-    /// held. A [release request](LockHandle::release_requested) also makes the fence fail, and the lock is
-    /// released when `work` returns.
+    /// Runs `work` each time this client acquires the lock. `work` must return when it is
+    /// [asked to stop](LockHandle::is_stop_requested); the client then releases the lock and waits for it again.
+    /// Returns once `work` finishes by itself with the lock still held.
     ///
     /// # Errors
     /// See [`crate::Lock::lead`].
@@ -201,7 +200,7 @@ impl Lock {
     }
 
     /// Like [`Lock::lead`], but starts no new term once `shutdown` is triggered. A standby returns `None`,
-    /// and a leader keeps the lock until `work` returns.
+    /// and a leader's work is asked to stop.
     ///
     /// # Errors
     /// See [`crate::Lock::lead`].
@@ -211,6 +210,7 @@ impl Lock {
         mut work: impl FnMut(LockHandle) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
         let mut campaign = self.0.clone().campaign();
+        campaign.shutdown = shutdown.clone();
         while let Some(leadership) =
             self.block_on(unless(shutdown.triggered(), campaign.next())).transpose()?
         {

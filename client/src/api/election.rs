@@ -11,7 +11,7 @@ use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock, while_held};
 use crate::core::Time;
 use crate::error::Error;
 
-/// How long work may keep running after it resigns.
+/// How long work may keep running after a resignation or handover.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Lock {
@@ -20,9 +20,9 @@ impl Lock {
     /// If the lock is lost, `work` is cancelled at its current `await` and the client campaigns again.
     /// Returns once `work` finishes with the lock still held.
     ///
-    /// After [resigning](LockHandle::resign), `work` has 2 s to finish before it is cancelled and the lock
-    /// is released. The client then waits for the lock again, unless `work` returned its own error.
-    /// A [release request](LockHandle::release_requested) has the same effect.
+    /// A [resignation](LockHandle::resign) or [release request](LockHandle::release_requested)
+    /// [asks the work to stop](LockHandle::stop_requested). It has 2 s to finish, with a valid fence, before it is
+    /// cancelled. The client then releases the lock and waits for it again, unless `work` returned its own error.
     ///
     /// The closure keeps its state across terms and may borrow mutably. In a spawned task it must own its
     /// captures (`async move`), or the compiler reports that `Send` "is not general enough".
@@ -40,8 +40,8 @@ impl Lock {
 
     /// Like [`Lock::lead`], but starts no new term once `shutdown` resolves.
     ///
-    /// A standby leaves the wait queue and returns `None`. A leader keeps the lock until `work` finishes, so
-    /// endless work should check the signal too: see [`Shutdown`].
+    /// A standby leaves the wait queue and returns `None`. A leader's work is
+    /// [asked to stop](LockHandle::stop_requested), and keeps the lock for as long as it takes to return.
     ///
     /// # Errors
     /// See [`Lock::lead`].
@@ -50,13 +50,18 @@ impl Lock {
         shutdown: impl Future,
         mut work: impl AsyncFnMut(LockHandle) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        let (mut campaign, mut shutdown) = (self.campaign(), pin!(async { drop(shutdown.await) }));
+        let mut campaign = self.campaign();
+        let signal = campaign.shutdown.clone();
+        let mut shutdown = pin!(async {
+            shutdown.await;
+            signal.trigger();
+        });
         while let Some(leadership) = unless(shutdown.as_mut(), campaign.next()).await.transpose()? {
             let mut term = pin!(async {
                 let result = leadership.drive(work(leadership.guard.handle())).await;
                 leadership.finish(result).await
             });
-            // Keep polling `shutdown`, which may have to notify the work.
+            // Keep polling `shutdown`, which notifies the work.
             let Some(result) = unless(shutdown.as_mut(), term.as_mut()).await else { return term.await };
             if let Some(output) = result? {
                 return Ok(Some(output));
@@ -81,7 +86,7 @@ impl Lock {
     /// # }
     /// ```
     pub fn campaign(self) -> Campaign {
-        Campaign { lock: self, stable_at: Time(0), backoff: Duration::ZERO }
+        Campaign { lock: self, shutdown: Shutdown::new(), stable_at: Time(0), backoff: Duration::ZERO }
     }
 }
 
@@ -94,18 +99,18 @@ pub(crate) async fn unless<T>(signal: impl Future, future: impl Future<Output = 
     }
 }
 
-/// Awaits `work`, or returns `None` if `lease` is lost or the cleanup after the resignation of `handle` times out.
+/// Awaits `work`, or returns `None` if the lock is lost or the cleanup after a resignation times out.
 pub(crate) async fn with_cleanup<T>(
     handle: &LockHandle,
-    lease: &LockHandle,
     work: impl Future<Output = T>,
+    on_timeout: impl FnOnce(),
 ) -> Option<T> {
     let timeout = async {
         handle.resigned().await;
         handle.host().sleep(CLEANUP_TIMEOUT).await;
-        tracing::warn!(lock = lease.names().next(), "work still running after resigning; cancelling it");
+        on_timeout();
     };
-    unless(timeout, while_held(lease, work)).await.flatten()
+    unless(timeout, while_held(handle, work)).await.flatten()
 }
 
 /// A candidate in an election. See [`Lock::campaign`].
@@ -113,6 +118,7 @@ pub(crate) async fn with_cleanup<T>(
 #[must_use = "a campaign does nothing until you call `next`"]
 pub struct Campaign {
     lock: Lock,
+    pub(crate) shutdown: Shutdown,
     /// The backoff resets if the latest term lasts until this time.
     stable_at: Time,
     backoff: Duration,
@@ -133,7 +139,7 @@ impl Campaign {
             self.backoff = Duration::ZERO;
         }
         let guard = self.lock.acquire().await?;
-        guard.resign_on_request();
+        guard.supervise(&self.shutdown);
         self.stable_at = host.after(BACKOFF_MAX);
         Ok(Leadership { lock: self.lock.clone(), guard })
     }
@@ -160,18 +166,20 @@ impl Leadership {
 
     /// The lock stays held during the cleanup after a resignation, so that it cannot overlap the next leader's work.
     async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let lease = self.guard.defer_release();
-        let output = with_cleanup(&self.guard, &lease, work).await;
-        if self.guard.has_resigned() {
-            lease.resign();
-        }
-        output
+        let lock = self.guard.names().next();
+        let warn =
+            || tracing::warn!(lock, "work is still running 2 s after it was asked to stop; cancelling it");
+        with_cleanup(&self.guard, work, warn).await
     }
 
     pub(crate) async fn finish<T, E>(self, result: Option<Result<T, E>>) -> Result<Option<T>, E> {
-        let is_own_error = matches!(result, Some(Err(_))) && self.guard.has_resigned_cleanly();
+        if self.guard.has_resigned() {
+            let own_error = result.filter(|result| result.is_err() && !self.guard.has_reported_loss());
+            self.guard.release_in_background();
+            return own_error.transpose();
+        }
         let was_held = self.lock.release(self.guard).await;
-        result.filter(|_| was_held || is_own_error).transpose()
+        result.filter(|_| was_held).transpose()
     }
 }
 
@@ -181,8 +189,8 @@ impl Leadership {
 /// # use lockstep_client::{Error, Lock, Shutdown};
 /// # async fn next_job(_: lockstep_client::FencingToken) {}
 /// # async fn work(lock: Lock, shutdown: Shutdown) -> Result<Option<()>, Error> {
-/// lock.lead_until(shutdown.triggered(), async move |handle| {
-///     while !shutdown.is_triggered() {
+/// lock.lead_until(shutdown.triggered(), async |handle| {
+///     while !handle.is_stop_requested() {
 ///         next_job(handle.fence()?).await;
 ///     }
 ///     Ok(())

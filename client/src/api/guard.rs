@@ -6,8 +6,8 @@
 use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -29,13 +29,17 @@ pub struct LockHandle(Arc<Shared>);
 struct Shared {
     /// Sorted by name; never empty.
     holds: Vec<Arc<Hold>>,
-    resigned: Shutdown,
-    /// Whether `resign` leaves the release to the election, which first lets the work clean up.
-    defers_release: AtomicBool,
-    /// Whether a release request counts as a resignation, as it does in an election.
-    resigns_on_request: AtomicBool,
+    /// Ends the handle's validity, even if the locks are still held.
+    invalidated: Shutdown,
+    supervisor: OnceLock<Supervisor>,
     /// Whether a method has failed because a lock was no longer held.
     has_reported_loss: AtomicBool,
+}
+
+/// The signals of the election or worker that runs the work, and releases the locks when it has returned.
+struct Supervisor {
+    resigned: Shutdown,
+    shutdown: Shutdown,
 }
 
 impl LockHandle {
@@ -130,16 +134,35 @@ impl LockHandle {
         Ok(())
     }
 
-    /// Gives up the locks. The handle reports them as lost immediately.
+    /// Gives up the locks.
     ///
-    /// Under the async [`Lock::lead`](crate::Lock::lead), the work has 2 s to clean up and return before it
-    /// is cancelled, and only then does the next candidate take over. Elsewhere, the release is immediate.
+    /// In an [election](crate::Lock::lead) or a [partition](crate::Partitions::run), this only
+    /// [asks the work to stop](LockHandle::stop_requested), and the locks are released when it has. Elsewhere, the
+    /// release is immediate.
     pub fn resign(&self) {
-        if self.is_held() {
-            self.0.resigned.trigger();
+        match self.0.supervisor.get() {
+            Some(supervisor) if self.is_held() => supervisor.resigned.trigger(),
+            Some(_) => {}
+            None => self.release_in_background(),
         }
-        if !self.0.defers_release.load(Ordering::Acquire) {
-            self.0.holds.iter().for_each(|hold| hold.release_in_background());
+    }
+
+    /// Returns whether the work should stop. See [`LockHandle::stop_requested`].
+    pub fn is_stop_requested(&self) -> bool {
+        !self.is_held()
+            || self.has_resigned()
+            || self.0.supervisor.get().is_some_and(|it| it.shutdown.is_triggered())
+    }
+
+    /// Resolves when the work should stop: on a handover, a resignation, a release request, a shutdown or a loss.
+    ///
+    /// Except after a loss, the fence stays valid until the work returns, so that it can save a checkpoint.
+    /// Cancel-safe.
+    pub async fn stop_requested(&self) {
+        tokio::select! {
+            () = self.lost() => {}
+            () = self.resigned() => {}
+            () = first_of(self.0.supervisor.get().into_iter().map(|it| it.shutdown.triggered())) => {}
         }
     }
 
@@ -154,28 +177,31 @@ impl LockHandle {
         first_of(self.0.holds.iter().map(|hold| hold.release_requested())).await;
     }
 
-    pub(crate) fn resign_on_request(&self) {
-        self.0.resigns_on_request.store(true, Ordering::Release);
+    /// Makes `resign` and `shutdown` signal the work. The caller releases the locks when the work has returned.
+    pub(crate) fn supervise(&self, shutdown: &Shutdown) {
+        self.0
+            .supervisor
+            .get_or_init(|| Supervisor { resigned: Shutdown::new(), shutdown: shutdown.clone() });
     }
 
-    /// Stops `resign` from releasing the locks. Returns an independent handle, which stays valid after that
-    /// resignation and can release them.
-    pub(crate) fn defer_release(&self) -> LockHandle {
-        self.0.defers_release.store(true, Ordering::Release);
-        LockHandle::new(self.0.holds.clone())
+    /// Makes the handle report a loss, without releasing the locks.
+    pub(crate) fn invalidate(&self) {
+        self.0.invalidated.trigger();
     }
 
+    pub(crate) fn release_in_background(&self) {
+        self.invalidate();
+        self.0.holds.iter().for_each(|hold| hold.release_in_background());
+    }
+
+    /// A release request counts as a resignation.
     pub(crate) fn has_resigned(&self) -> bool {
-        self.0.resigned.is_triggered()
-            || (self.0.resigns_on_request.load(Ordering::Acquire) && self.is_release_requested())
+        self.0.supervisor.get().is_some_and(|it| it.resigned.is_triggered()) || self.is_release_requested()
     }
 
     pub(crate) async fn resigned(&self) {
-        if self.0.resigns_on_request.load(Ordering::Acquire) {
-            unless(self.release_requested(), self.0.resigned.triggered()).await;
-        } else {
-            self.0.resigned.triggered().await;
-        }
+        let resigned = first_of(self.0.supervisor.get().into_iter().map(|it| it.resigned.triggered()));
+        unless(self.release_requested(), resigned).await;
     }
 
     /// Returns whether all locks are currently held.
@@ -186,7 +212,7 @@ impl LockHandle {
     /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
     /// it stays zero.
     pub fn remaining(&self) -> Duration {
-        if self.has_resigned() {
+        if self.0.invalidated.is_triggered() {
             return Duration::ZERO;
         }
         self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
@@ -202,7 +228,8 @@ impl LockHandle {
     /// [resign](LockHandle::resign). With a 10 s TTL, a healthy lease has at least 6 s remaining.
     /// Cancel-safe.
     pub async fn expires_within(&self, margin: Duration) {
-        unless(self.resigned(), first_of(self.0.holds.iter().map(|hold| hold.expires_within(margin)))).await;
+        let expires = first_of(self.0.holds.iter().map(|hold| hold.expires_within(margin)));
+        unless(self.0.invalidated.triggered(), expires).await;
     }
 
     /// The blocking version of [`LockHandle::set_value`].
@@ -224,6 +251,15 @@ impl LockHandle {
         self.runtime().block_on(self.lost());
     }
 
+    /// The blocking version of [`LockHandle::stop_requested`]. It waits for at most `timeout`, and returns whether the
+    /// work should stop.
+    ///
+    /// # Panics
+    /// Panics if called from a tokio task.
+    pub fn blocking_stop_requested(&self, timeout: Duration) -> bool {
+        self.runtime().block_on(unless(self.stop_requested(), self.host().sleep(timeout))).is_none()
+    }
+
     pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
         self.host().runtime()
     }
@@ -232,9 +268,8 @@ impl LockHandle {
         self.0.holds[0].host()
     }
 
-    /// Whether the holder resigned, and no method has failed as a result.
-    pub(crate) fn has_resigned_cleanly(&self) -> bool {
-        self.has_resigned() && !self.0.has_reported_loss.load(Ordering::Acquire)
+    pub(crate) fn has_reported_loss(&self) -> bool {
+        self.0.has_reported_loss.load(Ordering::Acquire)
     }
 
     fn ensure_held(&self) -> Result<(), Error> {

@@ -2,13 +2,14 @@
 
 mod membership;
 mod observer;
+mod restart;
+mod work;
 mod worker;
 
 use std::fmt::Display;
 use std::future::pending;
 use std::ops::Deref;
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -16,12 +17,12 @@ use lockstep_wire::limit::VALUE_BYTES_MAX;
 use tokio::sync::oneshot;
 
 pub use self::observer::PartitionObserver;
+pub(crate) use self::restart::{FailureLogs, Restarts};
 pub use self::worker::Worker;
 use crate::api::client::{Client, parse_name};
-use crate::api::election::{unless, with_cleanup};
+use crate::api::election::with_cleanup;
 use crate::api::guard::LockHandle;
-use crate::core::Time;
-use crate::core::partition::{Backoff, Group, PARTITIONS_MAX, index_of};
+use crate::core::partition::{Group, ID_BYTES_MAX, PARTITIONS_MAX, index_of};
 use crate::error::Error;
 
 impl Client {
@@ -33,9 +34,10 @@ impl Client {
     /// # async fn process(_: u32, _: FencingToken) -> Result<(), Error> { Ok(()) }
     /// # async fn serve(client: Client) -> Result<(), Error> {
     /// client.partitions("/ls/shop/orders", 256).run(async |partition| {
-    ///     loop {
+    ///     while !partition.is_stop_requested() {
     ///         process(partition.index(), partition.fence()?).await?;
     ///     }
+    ///     Ok(())
     /// }).await
     /// # }
     /// ```
@@ -44,7 +46,7 @@ impl Client {
     /// **if the count can change, the resource must keep the fence with each key's data**.
     #[doc(alias = "shards")]
     pub fn partitions(&self, name: impl Into<String>, count: u32) -> Partitions {
-        Partitions { client: self.clone(), name: name.into(), count, address: Vec::new() }
+        Partitions { client: self.clone(), name: name.into(), count, address: Vec::new(), id: None }
     }
 }
 
@@ -75,6 +77,7 @@ pub struct Partitions {
     name: String,
     count: u32,
     address: Vec<u8>,
+    id: Option<String>,
 }
 
 impl Partitions {
@@ -84,11 +87,21 @@ impl Partitions {
         self
     }
 
+    /// Sets an id that is unique in the group and that this worker keeps across restarts, such as its pod's name.
+    /// It has at most 255 printable ASCII characters, without spaces. An empty id is no id.
+    ///
+    /// A worker owns nothing while an earlier one has its id. Without an id, each crash of a worker leaves
+    /// another share of the partitions idle for a TTL.
+    pub fn id(mut self, id: impl Into<String>) -> Partitions {
+        self.id = Some(id.into()).filter(|id| !id.is_empty());
+        self
+    }
+
     /// Runs `work` for each partition that this worker owns, concurrently on the calling task. To use several
     /// threads, see [`Partitions::join`].
     ///
-    /// - When a partition must move, its [fence](LockHandle::fence) fails and [`lost`](LockHandle::lost) resolves.
-    ///   The work has 2 s to return before it is cancelled, and only then does the next owner start.
+    /// - When a partition must move, its work is [asked to stop](LockHandle::stop_requested). It has 2 s to save a
+    ///   checkpoint and return before it is cancelled, and only then does the next owner start.
     /// - When a partition is lost, its work is cancelled at its current `await`.
     /// - Work that fails or returns is logged and restarted after 50 ms, doubling up to 5 s.
     ///
@@ -113,6 +126,7 @@ impl Partitions {
         shutdown: impl Future,
         work: impl AsyncFn(Partition) -> Result<(), E>,
     ) -> Result<(), E> {
+        let logs = FailureLogs::new(&self);
         let worker = self.join()?;
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut running = FuturesUnordered::new();
@@ -121,7 +135,7 @@ impl Partitions {
                 biased;
                 () = &mut shutdown => worker.leave(),
                 next = worker.next() => match next? {
-                    Some(guard) => running.push(run_partition(guard, &work)),
+                    Some(guard) => running.push(run_partition(guard, &work, &logs)),
                     None => return Ok(()),
                 },
                 Some(()) = running.next() => {}
@@ -139,7 +153,7 @@ impl Partitions {
     /// let worker = client.partitions("/ls/shop/orders", 256).join()?;
     /// while let Some(partition) = worker.next().await? {
     ///     tokio::spawn(async move {
-    ///         while let Ok(fence) = partition.fence() {
+    ///         while !partition.is_stop_requested() && let Ok(fence) = partition.fence() {
     ///             process(partition.index(), fence).await;
     ///         }
     ///     });
@@ -149,7 +163,7 @@ impl Partitions {
     /// ```
     ///
     /// # Errors
-    /// Fails before any request if the name, count or address is invalid.
+    /// Fails before any request if the name, count, address or id is invalid.
     pub fn join(self) -> Result<Worker, Error> {
         let operation = format!("joining {}", self.name);
         let name = parse_name(&self.name)?;
@@ -160,6 +174,13 @@ impl Partitions {
                 format!("the address must be at most {VALUE_BYTES_MAX} bytes, got {}", self.address.len());
             return Err(Error::Invalid { operation, detail });
         }
+        if let Some(id) = &self.id
+            && (id.len() > ID_BYTES_MAX || !id.bytes().all(|byte| byte.is_ascii_graphic()))
+        {
+            let detail =
+                format!("the id must be at most {ID_BYTES_MAX} printable ASCII characters, without spaces");
+            return Err(Error::Invalid { operation, detail });
+        }
         if self.client.driver_of(name).is_some_and(|driver| driver.is_forked()) {
             return Err(Error::Forked { operation });
         }
@@ -167,20 +188,22 @@ impl Partitions {
     }
 }
 
-async fn run_partition<E: Display>(guard: PartitionGuard, work: &impl AsyncFn(Partition) -> Result<(), E>) {
+async fn run_partition<E: Display>(
+    guard: PartitionGuard,
+    work: &impl AsyncFn(Partition) -> Result<(), E>,
+    logs: &FailureLogs,
+) {
     let attempts = async {
-        let mut restarts = Restarts::new(&guard);
+        let mut restarts = Restarts::new(&guard, logs);
         while restarts.wait().await {
             let result = work(guard.partition()).await;
             restarts.on_returned(result);
         }
     };
-    with_cleanup(&guard, &guard.lease, attempts).await;
+    with_cleanup(&guard, attempts, || logs.cancelled.record(guard.index, None)).await;
 }
 
 /// A partition that this worker owns. It dereferences to the [`LockHandle`] of its slot, which has its fence.
-///
-/// The handle reports a loss as soon as the work must stop, even if the partition is only being handed over.
 #[derive(Clone, Debug)]
 pub struct Partition {
     handle: LockHandle,
@@ -208,13 +231,12 @@ impl Deref for Partition {
     }
 }
 
-/// Keeps a [`Partition`] from moving to another worker. Drop it when its fence fails and the work has stopped.
+/// Keeps a [`Partition`] from moving to another worker. Drop it when the work has
+/// [stopped](LockHandle::stop_requested), which invalidates the fence.
 #[derive(Debug)]
 #[must_use = "the partition is released when the guard is dropped"]
 pub struct PartitionGuard {
     partition: Partition,
-    /// Stays valid during a handover.
-    lease: LockHandle,
     /// Dropping it reports that the work has returned.
     _running: oneshot::Sender<()>,
 }
@@ -236,45 +258,6 @@ impl Deref for PartitionGuard {
 
 impl Drop for PartitionGuard {
     fn drop(&mut self) {
-        self.partition.resign();
-    }
-}
-
-/// Paces and logs the runs of one partition's work.
-pub(crate) struct Restarts<'a> {
-    partition: &'a Partition,
-    backoff: Backoff,
-    /// The start of the current or next run.
-    starts_at: Time,
-}
-
-impl Restarts<'_> {
-    pub(crate) fn new(partition: &Partition) -> Restarts<'_> {
-        Restarts { partition, backoff: Backoff::default(), starts_at: partition.host().now() }
-    }
-
-    /// Waits for the next run. Returns false if the work must stop instead.
-    pub(crate) async fn wait(&self) -> bool {
-        let host = self.partition.host();
-        let delay = host.until(self.starts_at);
-        if !delay.is_zero() {
-            unless(self.partition.lost(), host.sleep(delay)).await;
-        }
-        self.partition.is_held()
-    }
-
-    pub(crate) fn on_returned(&mut self, result: Result<(), impl Display>) {
-        let lock = self.partition.names().next();
-        let partition = self.partition.index;
-        let error = result.err().map(|error| format!("{error:#}"));
-        if self.partition.is_held() {
-            let now = self.partition.host().now();
-            let delay_ms = self.backoff.next_ms(now.ms_since(self.starts_at));
-            self.starts_at = now.plus_ms(delay_ms);
-            let delay = Duration::from_millis(delay_ms);
-            tracing::warn!(lock, partition, error, "the partition's work ended; restarting it in {delay:?}");
-        } else if error.is_some() && self.partition.has_resigned_cleanly() {
-            tracing::warn!(lock, partition, error, "the partition's work failed while stopping");
-        }
+        self.partition.invalidate();
     }
 }

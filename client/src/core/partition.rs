@@ -14,6 +14,9 @@ pub use self::group::{Assignment, Group, MemberValue, WorkerInfo, WorkerState};
 /// The most partitions in a group. One session must be able to hold them all.
 pub const PARTITIONS_MAX: u32 = 1_000;
 
+/// The longest id of a worker.
+pub(crate) const ID_BYTES_MAX: usize = 255;
+
 /// Maps a key to one of `count` partitions. `count` must not be zero.
 pub(crate) fn index_of(key: &[u8], count: u32) -> u32 {
     crc32fast::hash(key) % count

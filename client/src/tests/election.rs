@@ -72,6 +72,7 @@ async fn shutdown_dequeues_the_standby_and_lets_the_leader_finish() {
     let client = cell.client();
     let spawn = || {
         tokio::spawn(client.lock(NAME).lead_until(shutdown.triggered(), async |handle| {
+            handle.stop_requested().await;
             sleep(60 * SECOND).await;
             handle.slot()
         }))
@@ -98,7 +99,13 @@ fn blocking_lead_returns_only_its_own_errors_and_stops_on_shutdown() {
         terms += 1;
         assert!(terms <= 2);
         handle.resign();
-        if terms == 1 { handle.fence().map(drop) } else { failure() }
+        assert!(handle.is_stop_requested() && handle.fence().is_ok());
+        if terms == 2 {
+            return failure();
+        }
+        cell.revoke(NAME);
+        handle.blocking_lost();
+        handle.fence().map(drop)
     });
     assert_eq!(result, failure());
     let _other = cell.occupy(NAME);
@@ -114,9 +121,9 @@ async fn cleanup_after_resigning_runs_under_the_lock_and_returns_its_error() {
     let cell = Cell::new();
     let lead = cell.client().lock(NAME).lead(async |handle| {
         handle.resign();
-        handle.lost().await;
+        handle.stop_requested().await;
         sleep(SECOND).await;
-        assert!(cell.is_held(NAME) && !handle.is_held());
+        assert!(cell.is_held(NAME) && handle.fence().is_ok());
         failure()
     });
     assert_eq!(timeout(2 * SECOND, lead).await, Ok(failure()));
@@ -138,4 +145,17 @@ async fn endless_cleanup_is_cancelled_on_timeout_or_loss() {
         assert_eq!(timeout(limit, term).await, Ok(Ok(None)));
         timeout(SECOND, cell.wait_until_free(NAME)).await.unwrap();
     }
+}
+
+#[test]
+fn shutdown_asks_blocking_work_to_stop() {
+    let shutdown = Shutdown::new();
+    let lock = blocking::Client::from(Cell::new().client()).lock(NAME);
+    let result = lock.lead_until(&shutdown, |handle| {
+        assert!(!handle.blocking_stop_requested(Duration::from_millis(1)));
+        shutdown.trigger();
+        assert!(handle.is_stop_requested());
+        handle.fence().map(|_| handle)
+    });
+    assert!(result.unwrap().unwrap().fence().is_err());
 }

@@ -106,7 +106,7 @@ fn blocking_leader_keeps_the_lock_until_its_work_returns() {
         terms += 1;
         if terms == 1 {
             cell.request_release(NAME);
-            handle.blocking_lost();
+            assert!(handle.blocking_stop_requested(Duration::MAX) && handle.fence().is_ok());
             assert_eq!(client.get(NAME)?.holders_total, 1);
         }
         handle.fence().map(drop)

@@ -33,7 +33,7 @@ impl Process {
         let group = client.partitions(NAME, count).address(client.id());
         let task = tokio::spawn(group.run_until(shutdown.triggered(), async move |partition| {
             log.lock().unwrap().push(partition.clone());
-            partition.lost().await;
+            partition.stop_requested().await;
             Ok(())
         }));
         sleep(SECOND).await;
@@ -113,11 +113,57 @@ async fn guard_keeps_only_its_own_partition() {
     drop(worker);
     let next = Process::start(&cell, 4).await;
     sleep(5 * TTL).await;
-    assert!(guard.fence().is_err());
+    assert!(guard.is_stop_requested() && guard.fence().is_ok());
     assert_eq!(next.started.lock().unwrap().len(), 3);
+    let partition = guard.partition();
     drop(guard);
+    assert!(partition.fence().is_err());
     sleep(SECOND).await;
     assert_eq!(next.owned().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stuck_work_costs_only_its_partition_after_a_loss() {
+    let cell = Cell::new();
+    let worker = cell.client().partitions(NAME, 8).id("a").join().unwrap();
+    let granted = async || {
+        let mut guards = Vec::new();
+        while let Ok(guard) = timeout(5 * SECOND, worker.next()).await {
+            guards.push(guard.unwrap().unwrap());
+        }
+        guards
+    };
+    let mut guards = granted().await;
+    cell.revoke(MEMBERS);
+    let stuck = guards.remove(3);
+    stuck.stop_requested().await;
+    assert!(stuck.fence().is_err());
+    drop(guards);
+    let resumed = granted().await;
+    assert_eq!(resumed.len(), 7);
+    assert_eq!(member_value(&cell).await, format!("count=8 id=a stuck={}", stuck.index()));
+    drop(stuck);
+    assert_eq!(granted().await.len(), 1);
+    assert_eq!(member_value(&cell).await, "count=8 id=a");
+}
+
+async fn member_value(cell: &Cell) -> String {
+    String::from_utf8(cell.client().get(MEMBERS).await.unwrap().holders.remove(0).value).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_stuck_slot_is_granted_again_and_handed_over_without_its_work() {
+    let cell = Cell::new();
+    let worker = cell.client().partitions(NAME, 1).join().unwrap();
+    let stuck = worker.next().await.unwrap().unwrap();
+    cell.revoke(SLOTS);
+    assert!(timeout(TTL, worker.next()).await.is_err());
+    assert!(cell.is_held(SLOTS));
+    worker.leave();
+    assert_eq!(Process::start(&cell, 1).await.owned().len(), 1);
+    assert!(timeout(TTL, worker.next()).await.is_err(), "the call waits for the work");
+    drop(stuck);
+    assert!(worker.next().await.unwrap().is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,6 +220,9 @@ async fn invalid_options_are_rejected() {
         assert!(partition_of("key", count).is_err());
     }
     assert!(client.partitions(NAME, 4).address([0; 1_025]).join().is_err());
+    for id in ["a leaving", "a\n", "é", &"i".repeat(256)] {
+        assert_eq!(client.partitions(NAME, 4).id(id).join().unwrap_err().kind(), ErrorKind::Invalid);
+    }
 }
 
 #[test]
@@ -186,7 +235,7 @@ fn blocking_work_gets_a_thread_per_partition() {
             if started.fetch_add(1, Ordering::Relaxed) == 2 {
                 shutdown.trigger();
             }
-            partition.blocking_lost();
+            partition.blocking_stop_requested(Duration::MAX);
             partition.fence().map(drop)
         });
     assert_eq!(result, Ok(()));
@@ -198,7 +247,7 @@ fn blocking_work_gets_a_thread_per_partition() {
 fn panic_in_blocking_work_stops_the_other_threads() {
     let _ = blocking::Client::from(Cell::new().client()).partitions(NAME, 3).run(|partition| {
         assert_ne!(partition.index(), 2);
-        partition.blocking_lost();
+        partition.blocking_stop_requested(Duration::MAX);
         Ok::<_, Error>(())
     });
 }

@@ -61,6 +61,7 @@ fn state_name(state: WorkerState) -> &'static str {
     match state {
         WorkerState::Active => "active",
         WorkerState::Waiting => "waiting",
+        WorkerState::Duplicate => "duplicate",
         WorkerState::Leaving => "leaving",
     }
 }

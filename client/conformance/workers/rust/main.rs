@@ -105,13 +105,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             ["token", _] => send(Command::Token),
             ["metrics", id] => metrics.print(id),
             ["escape", id, ref text @ ..] => println!("escaped {id} {}", escape_segment(text.concat())),
-            ["partitions", id, ..] => {
+            ["partitions" | "lead", id, ..] => {
                 let pool = Arc::new(Pool::default());
                 pools.insert(id.to_owned(), Arc::clone(&pool));
-                tasks.spawn(pool.run(client.clone(), line));
+                pool.start(client.clone(), line);
             }
             ["leave", id] => pools[id].leave.trigger(),
             ["unblock", id] => pools[id].unblock.trigger(),
+            ["exit", id, index] => pools[id].exit(index),
             ["fail", id, index] => pools[id].fail(index),
             ["partition-fence", id, index] => pools[id].print_fence(id, index),
             _ => {

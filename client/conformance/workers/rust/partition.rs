@@ -1,12 +1,13 @@
-//! The commands for partitions.
+//! The commands for partitions and elections.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use lockstep_client::{Client, Error, HoldInfo, Partition, Shutdown, blocking};
+use lockstep_client::{Client, Error, HoldInfo, LockHandle, Shutdown, blocking};
 use tokio::runtime::Handle;
 
-/// The state of one `partitions` command.
+/// The state of one `partitions` or `lead` command.
 #[derive(Default)]
 pub(crate) struct Pool {
     pub(crate) leave: Shutdown,
@@ -17,7 +18,8 @@ pub(crate) struct Pool {
 
 #[derive(Clone)]
 struct Run {
-    partition: Partition,
+    handle: LockHandle,
+    exit: Shutdown,
     fail: Shutdown,
 }
 
@@ -31,39 +33,65 @@ impl Drop for PrintOnDrop {
 }
 
 impl Pool {
-    pub(crate) async fn run(self: Arc<Pool>, client: Client, line: String) {
-        let words: Vec<_> = line.split(' ').collect();
-        let [_, id, name, count, address, style] = words[..] else { panic!("invalid command: {line}") };
-        let id = id.to_owned();
-        let label = id.clone();
-        let report = move |result| match result {
-            Ok(()) => println!("left {label}"),
-            Err(error) => println!("error {label} {error}"),
-        };
-        if style == "prompt" {
-            self.unblock.trigger();
-            let group = client.partitions(name, parse_count(count)).address(address);
-            let leave = self.leave.triggered();
-            report(group.run_until(leave, async move |partition| self.work(&id, partition).await).await);
-        } else {
-            // Only blocking work can ignore its cancellation.
-            let group = blocking::Client::from(client).partitions(name, parse_count(count)).address(address);
-            let runtime = Handle::current();
-            std::thread::spawn(move || {
-                report(group.run_until(&self.leave, |partition| runtime.block_on(self.work(&id, partition))));
-            });
+    pub(crate) fn start(self: Arc<Pool>, client: Client, line: String) {
+        // Only blocking work can ignore its cancellation, and that needs a thread.
+        let runtime = Handle::current();
+        std::thread::spawn(move || {
+            let words: Vec<_> = line.split(' ').collect();
+            match self.serve(client, &words, &runtime) {
+                Ok(()) => println!("left {}", words[1]),
+                Err(error) => println!("error {} {error}", words[1]),
+            }
+        });
+    }
+
+    fn serve(&self, client: Client, words: &[&str], runtime: &Handle) -> Result<(), Error> {
+        let blocking = blocking::Client::from(client.clone());
+        let leave = self.leave.triggered();
+        match *words {
+            ["lead", id, name, style @ "stubborn"] => {
+                let work = |handle| runtime.block_on(self.work(id, style, 0, &handle));
+                blocking.lock(name).lead_until(&self.leave, work).map(drop)
+            }
+            ["lead", id, name, style] => {
+                let work = async |handle| self.work(id, style, 0, &handle).await;
+                runtime.block_on(client.lock(name).lead_until(leave, work)).map(drop)
+            }
+            ["partitions", id, name, count, address, style @ "stubborn", ref worker_id @ ..] => {
+                let group =
+                    blocking.partitions(name, parse_count(count)).address(address).id(worker_id.concat());
+                group.run_until(&self.leave, |it| runtime.block_on(self.work(id, style, it.index(), &it)))
+            }
+            ["partitions", id, name, count, address, style, ref worker_id @ ..] => {
+                let group =
+                    client.partitions(name, parse_count(count)).address(address).id(worker_id.concat());
+                runtime
+                    .block_on(group.run_until(leave, async |it| self.work(id, style, it.index(), &it).await))
+            }
+            _ => panic!("invalid command: {words:?}"),
         }
     }
 
-    async fn work(&self, id: &str, partition: Partition) -> Result<(), Error> {
-        let index = partition.index();
-        let run = Run { partition, fail: Shutdown::new() };
+    async fn work(&self, id: &str, style: &str, index: u32, handle: &LockHandle) -> Result<(), Error> {
+        let failure = Err(Error::Backlog { operation: "working".to_owned() });
+        if style == "failing" {
+            return failure;
+        }
+        let run = Run { handle: handle.clone(), exit: Shutdown::new(), fail: Shutdown::new() };
         self.runs.lock().expect("no update panics").insert(index.to_string(), run.clone());
-        println!("started {id} {index} {}", run.partition.fence()?);
+        println!("started {id} {index} {}", handle.fence()?);
         let _stopped = PrintOnDrop(format!("stopped {id} {index}"));
         tokio::select! {
-            () = run.fail.triggered() => return Err(Error::Backlog { operation: "working".to_owned() }),
-            () = run.partition.lost() => self.unblock.triggered().await,
+            () = run.fail.triggered() => return failure,
+            () = run.exit.triggered() => std::process::exit(3),
+            () = handle.stop_requested() => {}
+        }
+        if style == "stubborn" {
+            self.unblock.triggered().await;
+        } else if style == "saving" {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let fence = handle.fence().map_or("none".to_owned(), |fence| fence.to_string());
+            println!("checkpoint {id} {index} {fence}");
         }
         Ok(())
     }
@@ -76,8 +104,12 @@ impl Pool {
         self.latest(index).expect("the work has started").fail.trigger();
     }
 
+    pub(crate) fn exit(&self, index: &str) {
+        self.latest(index).expect("the work has started").exit.trigger();
+    }
+
     pub(crate) fn print_fence(&self, id: &str, index: &str) {
-        match self.latest(index).and_then(|run| run.partition.fence().ok()) {
+        match self.latest(index).and_then(|run| run.handle.fence().ok()) {
             Some(fence) => println!("partition-fence {id} {index} {fence}"),
             None => println!("partition-fence {id} {index} none"),
         }

@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 
 use super::Client;
 use crate::api::election::unless;
-use crate::api::partition::Restarts;
+use crate::api::partition::{FailureLogs, Restarts};
 use crate::{Assignment, Error, Partition, Shutdown, Worker};
 
 impl Client {
@@ -33,8 +33,14 @@ impl Partitions {
         Partitions(self.0.address(address))
     }
 
-    /// Runs `work` on a new thread for each partition that this worker owns. `work` must return when its fence
-    /// fails, and the partition is not handed over until it does. Work that ends earlier is restarted.
+    /// Sets an id that this worker keeps across restarts. See [`crate::Partitions::id`].
+    pub fn id(self, id: impl Into<String>) -> Partitions {
+        Partitions(self.0.id(id))
+    }
+
+    /// Runs `work` on a new thread for each partition that this worker owns. `work` must return when it is
+    /// [asked to stop](crate::LockHandle::is_stop_requested), and the partition is not handed over until it does.
+    /// Work that ends earlier is restarted.
     ///
     /// # Errors
     /// See [`crate::Partitions::run`].
@@ -58,6 +64,7 @@ impl Partitions {
         work: impl Fn(Partition) -> Result<(), E> + Sync,
     ) -> Result<(), E> {
         let runtime = &self.0.client.host().runtime().clone();
+        let logs = &FailureLogs::new(&self.0);
         let worker = &self.0.join()?;
         let work = &work;
         let next = async || {
@@ -72,7 +79,7 @@ impl Partitions {
             while let Some(guard) = runtime.block_on(next())? {
                 scope.spawn(move || {
                     let _leave = LeaveOnPanic(worker);
-                    let mut restarts = Restarts::new(&guard);
+                    let mut restarts = Restarts::new(&guard, logs);
                     while runtime.block_on(restarts.wait()) {
                         restarts.on_returned(work(guard.partition()));
                     }

@@ -3,19 +3,20 @@
 //! This runs on the client's background thread, so busy application code cannot keep a fence valid that the
 //! balancer has withdrawn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_wire::Status;
 use lockstep_wire::request::Mode;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::{Partition, PartitionGuard, Partitions};
+use super::work::WorkSet;
+use super::{Partition, Partitions};
 use crate::api::claim::Claim;
 use crate::api::client::call_timeout_ms;
-use crate::api::election::{CLEANUP_TIMEOUT, Shutdown, unless};
+use crate::api::election::{Shutdown, unless};
 use crate::api::guard::LockGuard;
 use crate::api::lock::{BACKOFF_MAX, RELEASE_TIMEOUT};
 use crate::api::session::{Hold, Session};
@@ -24,29 +25,20 @@ use crate::core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, S
 use crate::core::{AcquireOptions, Batch, Time};
 use crate::error::{Error, ErrorKind};
 
-/// Carries the guards to the application, and then the error that ended the worker.
-pub(super) type Grants = mpsc::UnboundedSender<Result<PartitionGuard, Error>>;
-
 /// The result of one of the membership's tasks.
 enum Event {
     Acquired(ClaimId, Result<Hold, Error>),
-    /// The work must stop. The receiver resolves when it has.
-    Interrupted(ClaimId, oneshot::Receiver<()>),
-    Returned(ClaimId),
-    /// This work was asked to stop `CLEANUP_TIMEOUT` ago.
-    Overdue(Vec<ClaimId>),
-    MarkedLeaving,
-}
-
-struct Slot {
-    index: u32,
-    guard: LockGuard,
+    /// The work must stop.
+    Interrupted(ClaimId),
+    /// The work has returned, or its slot is lost.
+    Ended(ClaimId),
 }
 
 /// One stay in a group.
 pub(super) struct Membership<'a> {
     options: &'a Partitions,
-    grants: &'a Grants,
+    leave: &'a Shutdown,
+    work: &'a mut WorkSet,
     group: Group,
     watch: Watch,
     /// The hold on `NAME/members`. It has no guard, which would release it at its deadline while a slot may recover.
@@ -55,11 +47,13 @@ pub(super) struct Membership<'a> {
     acquire: AcquireOptions,
     tasks: JoinSet<Event>,
     waits: BTreeMap<ClaimId, AbortHandle>,
-    slots: BTreeMap<ClaimId, Slot>,
-    has_logged_wait: bool,
+    slots: BTreeMap<ClaimId, LockGuard>,
+    /// The task that updates the member's value.
+    publisher: JoinSet<()>,
+    /// The worker's state in the latest view.
+    state: WorkerState,
     /// Acquires fail together, so further failures are not logged before this time.
     next_failure_log: Time,
-    is_closed: bool,
     /// The permanent error that makes the worker leave.
     error: Option<Error>,
 }
@@ -74,8 +68,8 @@ impl<'a> Membership<'a> {
     /// Watches `NAME/members` and then takes it. Returns `None` if `leave` is triggered first.
     pub(super) async fn join(
         options: &'a Partitions,
-        leave: &Shutdown,
-        grants: &'a Grants,
+        leave: &'a Shutdown,
+        work: &'a mut WorkSet,
     ) -> Result<Option<Membership<'a>>, Error> {
         let client = &options.client;
         let mut group = Group::new(&options.name);
@@ -87,7 +81,7 @@ impl<'a> Membership<'a> {
         let Some((watch, session)) = unless(leave.triggered(), prepare).await.transpose()? else {
             return Ok(None);
         };
-        let value = MemberValue { count: options.count, is_leaving: false }.encode();
+        let value = MemberValue::new(options.count, options.id.clone()).encode();
         let acquire = client.lock(group.members_lock()).shared().value(value).acquire_in(&session);
         let Some(member) = unless(leave.triggered(), acquire).await.transpose()? else {
             // The acquire may have been granted, and the process may exit next.
@@ -98,7 +92,8 @@ impl<'a> Membership<'a> {
         let (name, mode) = lock.single("a partition")?;
         Ok(Some(Membership {
             options,
-            grants,
+            leave,
+            work,
             group,
             watch,
             member: Arc::new(member),
@@ -107,24 +102,25 @@ impl<'a> Membership<'a> {
             tasks: JoinSet::new(),
             waits: BTreeMap::new(),
             slots: BTreeMap::new(),
-            has_logged_wait: false,
+            publisher: JoinSet::new(),
+            state: WorkerState::Active,
             next_failure_log: Time(0),
-            is_closed: false,
             error: None,
         }))
     }
 
-    /// Runs until the worker has left and all work has returned. Returns [`Balancer::rejoin_delay_ms`].
-    pub(super) async fn run(mut self, leave: &Shutdown) -> Result<u64, Error> {
+    /// Runs until the worker has left. Returns [`Balancer::rejoin_delay_ms`].
+    pub(super) async fn run(mut self) -> Result<u64, Error> {
         let host = self.options.client.host();
         let last_contact = self.watch.last_contact();
+        self.start_publisher();
         while !self.balancer.has_left() {
             let was_leaving = self.balancer.departure().is_some();
             let timeout = self.balancer.deadline().map_or(Duration::ZERO, |deadline| host.until(deadline));
             tokio::select! {
                 biased;
-                () = self.member.at_risk(), if !self.is_closed => self.balancer.leave(Departure::Lost),
-                () = leave.triggered(), if !was_leaving => self.balancer.leave(Departure::Requested),
+                () = self.member.at_risk() => self.balancer.leave(Departure::Lost),
+                () = self.leave.triggered(), if !was_leaving => self.balancer.leave(Departure::Requested),
                 () = self.member.release_requested(), if !was_leaving => self.balancer.leave(Departure::Requested),
                 batch = self.watch.next(), if !was_leaving => match batch {
                     Ok(batch) => self.on_batch(batch),
@@ -149,17 +145,28 @@ impl<'a> Membership<'a> {
         self.group.apply(batch);
         let workers = self.group.workers();
         self.balancer.on_view(&workers);
-        let Partitions { name, count, .. } = self.options;
+        let Partitions { name, count, id, .. } = self.options;
         let own = workers.iter().find(|worker| worker.hold.session == self.member.session().id());
-        if own.is_some_and(|own| own.state == WorkerState::Waiting) && !self.has_logged_wait {
-            self.has_logged_wait = true;
-            let other_count = workers.iter().map(|worker| worker.count).find(|other| other != count);
-            tracing::warn!(
-                group = name,
-                count,
-                other_count,
-                "waiting for earlier workers with another count to leave"
-            );
+        let Some(own) = own.filter(|own| own.state != self.state) else { return };
+        self.state = own.state;
+        match own.state {
+            WorkerState::Waiting => {
+                let other_count = workers.iter().map(|worker| worker.count).find(|other| other != count);
+                tracing::warn!(
+                    group = name,
+                    count,
+                    other_count,
+                    "waiting for earlier workers with another count to leave"
+                );
+            }
+            WorkerState::Duplicate => {
+                tracing::warn!(
+                    group = name,
+                    id,
+                    "waiting for an earlier worker with the same id to leave or expire"
+                );
+            }
+            WorkerState::Active | WorkerState::Leaving => {}
         }
     }
 
@@ -172,27 +179,15 @@ impl<'a> Membership<'a> {
                     Err(error) => self.on_failed(claim, error),
                 }
             }
-            Event::Interrupted(claim, returned) => {
+            Event::Interrupted(claim) => {
                 self.balancer.on_interrupted(claim, self.member.host().now());
+                let handle = self.slots[&claim].handle();
                 self.tasks.spawn(async move {
-                    let _ = returned.await;
-                    Event::Returned(claim)
+                    handle.lost().await;
+                    Event::Ended(claim)
                 });
             }
-            Event::Returned(claim) => self.balancer.on_returned(claim),
-            Event::Overdue(claims) => {
-                let slots = claims.iter().filter_map(|claim| self.slots.get(claim));
-                let partitions: Vec<_> = slots.map(|slot| slot.index).collect();
-                if !partitions.is_empty() {
-                    let group = &self.options.name;
-                    tracing::warn!(
-                        group,
-                        ?partitions,
-                        "work is still running 2 s after it was asked to stop"
-                    );
-                }
-            }
-            Event::MarkedLeaving => {}
+            Event::Ended(claim) => self.balancer.on_ended(claim),
         }
     }
 
@@ -202,18 +197,14 @@ impl<'a> Membership<'a> {
         }
         let index = u32::from(hold.slot());
         let guard = guard_of(hold, self.acquire.mode);
-        guard.resign_on_request();
-        let lease = guard.defer_release();
-        let (running, returned) = oneshot::channel();
+        guard.supervise(self.leave);
         let handle = guard.handle();
         self.tasks.spawn(async move {
-            handle.lost().await;
-            Event::Interrupted(claim, returned)
+            handle.stop_requested().await;
+            Event::Interrupted(claim)
         });
-        let partition = Partition { handle: guard.handle(), index, count: self.options.count };
-        self.slots.insert(claim, Slot { index, guard });
-        // If the worker was dropped, so is this guard.
-        let _ = self.grants.send(Ok(PartitionGuard { partition, lease, _running: running }));
+        self.work.start(Partition { handle: guard.handle(), index, count: self.options.count });
+        self.slots.insert(claim, guard);
     }
 
     fn on_failed(&mut self, claim: ClaimId, error: Error) {
@@ -240,7 +231,9 @@ impl<'a> Membership<'a> {
 
     async fn execute_steps(&mut self) {
         let host = self.options.client.host();
-        let mut stopped = Vec::new();
+        if self.balancer.departure() == Some(Departure::Lost) {
+            self.slots.values().for_each(|slot| slot.invalidate());
+        }
         while let Some(step) = self.balancer.poll_step(host.now()) {
             match step {
                 Step::Acquire(claim) => {
@@ -254,16 +247,10 @@ impl<'a> Membership<'a> {
                         acquire.abort();
                     }
                 }
-                Step::Stop(claim) => {
-                    self.slots[&claim].guard.resign();
-                    stopped.push(claim);
-                }
+                Step::Stop(claim) => self.slots[&claim].resign(),
                 Step::Release(claim) => drop(self.slots.remove(&claim)),
-                Step::MarkLeaving => {
-                    self.tasks.spawn(mark_leaving(Arc::clone(&self.member), self.options.count));
-                }
+                Step::MarkLeaving => self.start_publisher(),
                 Step::Close => {
-                    self.is_closed = true;
                     // A release that follows the close is not sent. It keeps the end of the hold from being logged
                     // as a loss.
                     let forget = async { self.member.release_in_background() };
@@ -271,13 +258,14 @@ impl<'a> Membership<'a> {
                 }
             }
         }
-        if !stopped.is_empty() {
-            let timeout = host.sleep(CLEANUP_TIMEOUT);
-            self.tasks.spawn(async move {
-                timeout.await;
-                Event::Overdue(stopped)
-            });
-        }
+    }
+
+    /// Replaces the publisher. Updates have versions, so one that is still in flight cannot undo a later one.
+    fn start_publisher(&mut self) {
+        let joined_with = MemberValue::new(self.options.count, self.options.id.clone());
+        let is_leaving = self.balancer.departure().is_some();
+        self.publisher.abort_all();
+        self.publisher.spawn(publish(Arc::clone(&self.member), joined_with, is_leaving, self.work.stuck()));
     }
 
     fn log_departure(&self) {
@@ -297,12 +285,27 @@ fn guard_of(hold: Hold, mode: Mode) -> LockGuard {
     LockGuard::new(vec![claim])
 }
 
-async fn mark_leaving(member: Arc<Hold>, count: u32) -> Event {
-    let value = MemberValue { count, is_leaving: true };
-    while member.is_held() && member.set_value(value.encode()).await.is_err() {
-        member.host().sleep(BACKOFF_MAX).await;
+/// Keeps the member's value up to date.
+async fn publish(
+    member: Arc<Hold>,
+    joined_with: MemberValue,
+    is_leaving: bool,
+    mut stuck: watch::Receiver<BTreeSet<u32>>,
+) {
+    let mut published = Some(joined_with.clone());
+    loop {
+        let value =
+            MemberValue { is_leaving, stuck: stuck.borrow_and_update().clone(), ..joined_with.clone() };
+        if published.as_ref() == Some(&value) {
+            let Ok(()) = stuck.changed().await else { return };
+        } else if member.set_value(value.encode()).await.is_ok() {
+            published = Some(value);
+        } else {
+            // The update may still take effect.
+            published = None;
+            member.host().sleep(BACKOFF_MAX).await;
+        }
     }
-    Event::MarkedLeaving
 }
 
 /// If the cell does not confirm in time, the close continues in the background.

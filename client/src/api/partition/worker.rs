@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{Mutex, mpsc};
 
-use super::membership::{Grants, Membership, is_permanent};
+use super::membership::{Membership, is_permanent};
+use super::work::WorkSet;
 use super::{PartitionGuard, Partitions};
 use crate::api::driver::ReplySender;
 use crate::api::election::{Shutdown, unless};
@@ -18,7 +19,7 @@ use crate::runtime::host::Host;
 
 /// A member of a group. See [`Partitions::join`].
 ///
-/// It joins again after an outage, once all of its guards are dropped. Dropping it [leaves](Worker::leave).
+/// It joins again after an outage. Dropping it [leaves](Worker::leave).
 #[derive(Debug)]
 #[must_use = "the worker leaves its group when it is dropped"]
 pub struct Worker {
@@ -43,9 +44,9 @@ impl Worker {
             exit_waiters,
         };
         worker.host.runtime().spawn(async move {
-            if let Err(error) = stay_joined(&options, &leave, &grants).await {
-                let _ = grants.send(Err(error));
-            }
+            let mut work = WorkSet::new(&options, grants);
+            let result = stay_joined(&options, &leave, &mut work).await;
+            work.finish(result).await;
             waiters.close();
             if let Some(waiter) = waiters.recv().await {
                 let _ = waiter.send(Ok(Outcome::Done));
@@ -54,7 +55,8 @@ impl Worker {
         worker
     }
 
-    /// Waits for the next partition. Returns `None` once the worker has left. Cancel-safe.
+    /// Waits for the next partition. Returns `None` once the worker has left and all its guards are dropped.
+    /// A partition that is granted again is returned only when its previous guard is dropped. Cancel-safe.
     ///
     /// Keep calling this: the worker owns a partition whether or not the caller has received it.
     ///
@@ -84,13 +86,13 @@ impl Drop for Worker {
     }
 }
 
-async fn stay_joined(options: &Partitions, leave: &Shutdown, grants: &Grants) -> Result<(), Error> {
+async fn stay_joined(options: &Partitions, leave: &Shutdown, work: &mut WorkSet) -> Result<(), Error> {
     let client = &options.client;
     let mut backoff = Backoff::default();
-    while let Some(joined) = Membership::join(options, leave, grants).await.transpose() {
+    while let Some(joined) = Membership::join(options, leave, work).await.transpose() {
         let started = client.host().now();
         let delay_ms_min = match joined {
-            Ok(membership) => membership.run(leave).await?,
+            Ok(membership) => membership.run().await?,
             Err(error) if is_permanent(&error) => return Err(error),
             Err(error) => {
                 client.on_acquire_retried(&options.name, &error);

@@ -1,6 +1,6 @@
 //! The decisions of one worker, from the grant of `NAME/members` until its session closes.
 //!
-//! A slot is released only after its work has returned. Unless the membership is lost, so is the session.
+//! A slot is released only after its work has returned or it is lost. The same holds for the session.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,7 +27,8 @@ pub enum Step {
     Acquire(ClaimId),
     /// Cancel the acquire, and release its slot if it was granted.
     Cancel(ClaimId),
-    /// Withhold the fence and cancel the work. Call [`Balancer::on_returned`] when it has returned.
+    /// Ask the work to stop, and then call [`Balancer::on_ended`]. Unless the worker is [lost](Departure::Lost), the
+    /// fence stays valid meanwhile.
     Stop(ClaimId),
     /// Release the slot.
     Release(ClaimId),
@@ -162,8 +163,8 @@ impl Balancer {
         }
     }
 
-    /// Handles the return of work that was stopped.
-    pub fn on_returned(&mut self, claim: ClaimId) {
+    /// Handles the return of work that was stopped, or the loss of its slot. Either makes room for another slot.
+    pub fn on_ended(&mut self, claim: ClaimId) {
         if self.stopping.remove(&claim) {
             self.steps.push_back(Step::Release(claim));
         }
@@ -226,9 +227,9 @@ impl Balancer {
         self.departure
     }
 
-    /// Returns whether the session is closing and all work has returned. Only then may the worker join again.
+    /// Returns whether the session is closing. The worker may then join again, even if lost work is still running.
     pub fn has_left(&self) -> bool {
-        self.is_closed && self.stopping.is_empty()
+        self.is_closed
     }
 
     /// Returns the minimum delay before joining again. Each join of a stalled worker interrupts other workers.
@@ -242,7 +243,7 @@ impl Balancer {
     fn stop(&mut self, claim: ClaimId) -> Step {
         self.running.remove(&claim);
         self.stopping.insert(claim);
-        mutant!(SlotReleasedBeforeReturn, { self.on_returned(claim) });
+        mutant!(SlotReleasedBeforeReturn, { self.on_ended(claim) });
         Step::Stop(claim)
     }
 

@@ -7,29 +7,58 @@ use lockstep_wire::mutant;
 use super::{PARTITIONS_MAX, index_of};
 use crate::core::watch::{Batch, HoldInfo, HoldSet};
 
-/// The value of a worker's hold on `NAME/members`: `count=256` or `count=256 leaving`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Keeps a member's value below 1 KiB.
+const STUCK_LISTED_MAX: usize = 100;
+
+/// The value of a worker's hold on `NAME/members`, such as `count=256 id=pod-3 leaving stuck=4,17`.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberValue {
     /// The worker's partition count.
     pub count: u32,
+    /// The id that it keeps across restarts.
+    pub id: Option<String>,
     /// Whether the worker is handing its partitions over.
     pub is_leaving: bool,
+    /// The partitions whose work ignores the request to stop.
+    pub stuck: BTreeSet<u32>,
 }
 
 impl MemberValue {
+    /// Returns the value with which a worker joins.
+    pub fn new(count: u32, id: Option<String>) -> MemberValue {
+        MemberValue { count, id, is_leaving: false, stuck: BTreeSet::new() }
+    }
+
     /// Returns the value to publish.
-    pub fn encode(self) -> Vec<u8> {
-        format!("count={}{}", self.count, if self.is_leaving { " leaving" } else { "" }).into_bytes()
+    pub fn encode(&self) -> Vec<u8> {
+        let mut words = vec![format!("count={}", self.count)];
+        if let Some(id) = &self.id {
+            words.push(format!("id={id}"));
+        }
+        if self.is_leaving {
+            words.push("leaving".to_owned());
+        }
+        if !self.stuck.is_empty() {
+            let indexes: Vec<_> = self.stuck.iter().take(STUCK_LISTED_MAX).map(u32::to_string).collect();
+            words.push(format!("stuck={}", indexes.join(",")));
+        }
+        words.join(" ").into_bytes()
     }
 
     /// Returns `None` if the holder is not a worker. Unknown words after the count are ignored.
     pub fn parse(value: &[u8]) -> Option<MemberValue> {
-        let mut words = value.split(|byte| *byte == b' ');
-        let digits = str::from_utf8(words.next()?).ok()?.strip_prefix("count=")?;
+        let value = String::from_utf8_lossy(value);
+        let field = |prefix| value.split(' ').find_map(|word| word.strip_prefix(prefix)).unwrap_or_default();
+        let digits = value.split(' ').next()?.strip_prefix("count=")?;
         let count = digits.parse().ok()?;
         // All libraries must agree on the workers, so only one spelling of a number is accepted.
         let is_valid = count <= PARTITIONS_MAX && !digits.starts_with(['0', '+']);
-        is_valid.then(|| MemberValue { count, is_leaving: words.any(|word| word == b"leaving") })
+        is_valid.then(|| MemberValue {
+            count,
+            id: Some(field("id=").to_owned()).filter(|id| !id.is_empty()),
+            is_leaving: value.split(' ').any(|word| word == "leaving"),
+            stuck: field("stuck=").split(',').filter_map(|index| index.parse().ok()).collect(),
+        })
     }
 }
 
@@ -40,6 +69,8 @@ pub enum WorkerState {
     Active,
     /// It waits until all earlier workers with another count have left.
     Waiting,
+    /// It waits until all earlier workers with the same id have left or expired.
+    Duplicate,
     /// It is handing its partitions over.
     Leaving,
 }
@@ -51,10 +82,14 @@ pub struct WorkerInfo {
     pub hold: HoldInfo,
     /// Its partition count.
     pub count: u32,
+    /// Its [id](crate::Partitions::id).
+    pub id: Option<String>,
     /// Its role.
     pub state: WorkerState,
     /// How many partitions it should own.
     pub quota: u32,
+    /// Up to 100 partitions whose work is still running 2 s after it was asked to stop. The worker may have lost them.
+    pub stuck: BTreeSet<u32>,
 }
 
 /// The holders of a group's two locks.
@@ -101,18 +136,26 @@ impl Group {
     pub fn workers(&self) -> Vec<WorkerInfo> {
         let mut workers: Vec<WorkerInfo> = Vec::new();
         let mut counts_agree = true;
+        let mut ids = BTreeSet::new();
         for hold in self.holds.of_lock(&self.members_lock) {
-            let Some(MemberValue { count, is_leaving }) = MemberValue::parse(&hold.value) else { continue };
+            let Some(MemberValue { count, id, is_leaving, stuck }) = MemberValue::parse(&hold.value) else {
+                continue;
+            };
             counts_agree &= workers.first().is_none_or(|first| first.count == count);
             mutant!(LeavingWorkerForgotten, {
                 counts_agree = workers.iter().all(|it| it.count == count || it.state == WorkerState::Leaving);
             });
-            let state = match (is_leaving, counts_agree) {
-                (true, _) => WorkerState::Leaving,
-                (false, true) => WorkerState::Active,
-                (false, false) => WorkerState::Waiting,
+            let is_duplicate = id.clone().is_some_and(|id| !ids.insert(id));
+            let state = if is_leaving {
+                WorkerState::Leaving
+            } else if !counts_agree {
+                WorkerState::Waiting
+            } else if is_duplicate {
+                WorkerState::Duplicate
+            } else {
+                WorkerState::Active
             };
-            workers.push(WorkerInfo { hold: hold.clone(), count, state, quota: 0 });
+            workers.push(WorkerInfo { hold: hold.clone(), count, id, state, quota: 0, stuck });
         }
         let active: Vec<_> = workers.iter_mut().filter(|it| it.state == WorkerState::Active).collect();
         let total = u32::try_from(active.len()).expect("a lock's holders are bounded");

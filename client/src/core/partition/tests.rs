@@ -68,6 +68,24 @@ fn workers_wait_behind_any_other_count() {
 }
 
 #[test]
+fn workers_with_one_id_take_one_share() {
+    assert_eq!(quotas(&["count=7 id=a", "count=7 id=a", "count=7"]), [4, 0, 3]);
+    assert_eq!(quotas(&["count=7 id=a leaving", "count=7 id=a", "count=7 id=", "count=7 id="]), [0, 0, 4, 3]);
+    assert_eq!(quotas(&["count=4 id=leaving id=b", "count=4 id=b"]), [2, 2]);
+}
+
+#[test]
+fn longest_member_value_fits() {
+    let id = Some("i".repeat(ID_BYTES_MAX));
+    let value = MemberValue { count: 1_000, id, is_leaving: true, stuck: (100..1_000).collect() };
+    assert!(value.encode().len() <= lockstep_wire::limit::VALUE_BYTES_MAX);
+    assert_eq!(
+        MemberValue::parse(&value.encode()),
+        Some(MemberValue { stuck: (100..200).collect(), ..value })
+    );
+}
+
+#[test]
 fn other_holders_are_not_workers() {
     for value in ["", "count=", "count=0", "count=04", "count=+4", "count=1001", " count=4", "count=4\n"] {
         assert_eq!(quotas(&[value, "count=4"]), [4], "{value:?}");
@@ -103,7 +121,7 @@ fn surplus_cancels_waits_first_and_releases_after_the_work() {
     assert!(!balancer.on_granted(ClaimId(4)));
     balancer.on_view(&group(&["count=4"]).workers());
     assert_eq!(steps(&mut balancer, START), [Acquire(ClaimId(5))]);
-    balancer.on_returned(ClaimId(3));
+    balancer.on_ended(ClaimId(3));
     assert_eq!(steps(&mut balancer, START), [Release(ClaimId(3)), Acquire(ClaimId(6))]);
 }
 
@@ -112,17 +130,17 @@ fn leaving_closes_the_session_last() {
     let mut balancer = sole_worker("count=1", 1);
     balancer.leave(Departure::Requested);
     assert_eq!(steps(&mut balancer, START), [MarkLeaving, Stop(ClaimId(1))]);
-    balancer.on_returned(ClaimId(1));
+    balancer.on_ended(ClaimId(1));
     assert_eq!(steps(&mut balancer, START), [Release(ClaimId(1)), Close]);
     assert!(balancer.has_left());
 }
 
 #[test]
-fn loss_closes_the_session_at_once_but_delays_the_next_join() {
+fn loss_closes_the_session_without_waiting_for_the_work() {
     let mut balancer = sole_worker("count=1", 1);
     balancer.on_view(&[]);
     assert_eq!(steps(&mut balancer, START), [Stop(ClaimId(1)), Close]);
-    assert!(!balancer.has_left());
+    assert!(balancer.has_left());
 }
 
 #[test]

@@ -48,7 +48,7 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
                 session: partition.session()?.id.0,
             });
             let _work = Work { index };
-            partition.lost().await;
+            partition.stop_requested().await;
             Ok(())
         })
         .await

@@ -37,6 +37,7 @@ pub(super) struct Worker {
     planned_count: u16,
     /// The count of the current or next membership.
     count: u16,
+    id: Option<String>,
     group: Group,
     /// Counts the attempts to join, each of which has its own watch.
     watch: WatchId,
@@ -87,6 +88,7 @@ impl Worker {
             ttl_ms: plan.workload.ttl_ms.1,
             planned_count: plan.partitions,
             count: plan.partitions,
+            id: number.is_multiple_of(2).then(|| number.to_string()),
             group: Group::new(&format!("/ls/{}/pool", plan.names(cell).namespace)),
             watch: WatchId(0),
             state: State::Out { until: now },
@@ -211,7 +213,7 @@ impl Worker {
             name: self.group.members_lock().to_owned(),
             mode: Mode::Shared,
             wait_ms: WAIT_MS_MAX,
-            value: MemberValue { count: self.count.into(), is_leaving: false }.encode(),
+            value: MemberValue::new(self.count.into(), self.id.clone()).encode(),
             timing: HoldOptions::NONE,
         };
         self.state = State::Joining { key, call: core.acquire(key, options, now) };
@@ -240,7 +242,7 @@ impl Worker {
         }
         member.works.retain(|claim, work| {
             if work.returns_at <= now {
-                member.balancer.on_returned(*claim);
+                member.balancer.on_ended(*claim);
             }
             now < work.returns_at
         });
@@ -261,8 +263,9 @@ impl Worker {
                 }
                 Step::Stop(claim) => {
                     let mean = self.rng.one_of(&[MS, MS, 20 * MS, 1_000 * MS]);
-                    let work = member.works.get_mut(&claim).expect("the work is running");
-                    work.returns_at = now.plus_ns(self.rng.exponential(mean));
+                    if let Some(work) = member.works.get_mut(&claim) {
+                        work.returns_at = now.plus_ns(self.rng.exponential(mean));
+                    }
                 }
                 Step::Release(claim) => {
                     core.release(member.claims.remove(&claim).expect("a grant"), now);
@@ -274,7 +277,8 @@ impl Worker {
             }
         }
         if member.mark_at <= now {
-            let value = MemberValue { count: self.count.into(), is_leaving: true };
+            let value =
+                MemberValue { is_leaving: true, ..MemberValue::new(self.count.into(), self.id.clone()) };
             member.mark = Some(core.set_value(member.call, value.encode(), now));
             member.mark_at = Time::NEVER;
         }
@@ -333,7 +337,14 @@ impl Membership {
             Event::ReleaseRequested { acquire, .. } if acquire == self.call => {
                 self.balancer.leave(Departure::Requested);
             }
-            Event::HoldLost { acquire, .. } | Event::ReleaseRequested { acquire, .. } => {
+            Event::HoldLost { acquire, .. } => {
+                if let Some(claim) = self.claim_of(acquire) {
+                    self.works.remove(&claim);
+                    self.balancer.on_interrupted(claim, now);
+                    self.balancer.on_ended(claim);
+                }
+            }
+            Event::ReleaseRequested { acquire, .. } => {
                 if let Some(claim) = self.claim_of(acquire) {
                     self.balancer.on_interrupted(claim, now);
                 }
