@@ -545,16 +545,7 @@ impl Relay {
 impl Call {
     /// Converts the duration that the cell granted to the latest attempt.
     fn validity(&self, granted_ms: u32, now: Time) -> Validity {
-        let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
-        let deadline = self.sent_at.plus_validity(granted_ms);
-        // The caller adds both durations, so the time after the deadline does not count.
-        let waited_ms = now.min(deadline).ms_since(self.arrived_at);
-        // This clock may run faster than the caller's.
-        let waited_until = self.arrived_at.plus_validity(narrow(waited_ms));
-        Validity {
-            waited_ms: narrow(waited_until.ms_since(self.arrived_at)),
-            valid_ms: narrow(deadline.ms_since(now)),
-        }
+        Validity::until(self.sent_at.plus_validity(granted_ms), self.arrived_at..now)
     }
 
     fn ends_at(&self, config: &RelayConfig) -> Time {

@@ -1,6 +1,8 @@
 //! The results of a proxy's calls.
 
-use lockstep_client::core::{Batch, LockInfo, LockSummary, SessionInfo};
+use std::ops::Range;
+
+use lockstep_client::core::{Batch, LockInfo, LockSummary, SessionInfo, Time};
 use lockstep_wire::reply::{EndReason, Grant, Rejection};
 use lockstep_wire::{FencingToken, SessionName, Status};
 
@@ -74,13 +76,26 @@ impl Error {
 /// The caller's deadline is the time at which it sent the request, plus [`Validity::since_send_ms`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// A lower bound on the time that the call spent in the proxy.
+    /// A lower bound on the time that the call spent in the proxy before the deadline.
     pub waited_ms: u32,
     /// The time left when the call completed.
     pub valid_ms: u32,
 }
 
 impl Validity {
+    /// Converts a deadline for a caller whose call was in the proxy during `call`.
+    pub(crate) fn until(deadline: Time, call: Range<Time>) -> Validity {
+        let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
+        // The caller adds both durations, so the time after the deadline does not count.
+        let waited_ms = call.end.min(deadline).ms_since(call.start);
+        // This clock may run faster than the caller's.
+        let waited_until = call.start.plus_validity(narrow(waited_ms));
+        Validity {
+            waited_ms: narrow(waited_until.ms_since(call.start)),
+            valid_ms: narrow(deadline.ms_since(call.end)),
+        }
+    }
+
     /// Returns the time from the caller's send to its deadline.
     pub fn since_send_ms(self) -> u64 {
         u64::from(self.waited_ms) + u64::from(self.valid_ms)
@@ -264,4 +279,18 @@ pub struct Stats {
     pub keep_alives: usize,
     /// Open watches.
     pub watches: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_reply_does_not_extend_the_deadline() {
+        let arrival = Time(0).plus_ms(500);
+        for delay_ms in [0, 1, 999, 1_000, 1_736, 60_000] {
+            let validity = Validity::until(arrival.plus_ms(1_000), arrival..arrival.plus_ms(delay_ms));
+            assert!((990..=1_000).contains(&validity.since_send_ms()), "{validity:?}");
+        }
+    }
 }
