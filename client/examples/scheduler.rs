@@ -29,7 +29,7 @@ async fn main() -> Result<(), Error> {
 
 /// A real scheduler would run forever. This one exits after three rounds, so that a standby takes over.
 async fn schedule(handle: LockHandle) -> Result<(), Error> {
-    for round in 1..=3 {
+    for round in (1..=3).take_while(|_| !handle.is_stop_requested()) {
         println!("scheduled round {round} with fence {}", handle.fence()?);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }

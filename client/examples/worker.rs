@@ -13,7 +13,7 @@ async fn main() -> Result<(), Error> {
     // The closure runs whenever this process holds the lock, and is cancelled if the lock is lost.
     worker
         .lead(async |handle| {
-            for job in 1..=3 {
+            for job in (1..=3).take_while(|_| !handle.is_stop_requested()) {
                 work(job, handle.fence()?).await;
             }
             Ok(())

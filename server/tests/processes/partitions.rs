@@ -3,8 +3,9 @@
 use lockstep_client::Client;
 use serde_json::json;
 
-use crate::cli::{Cli, number};
+use crate::cli::{Cli, expect_exit, number};
 use crate::cluster::Cluster;
+use crate::{WAIT_TIMEOUT, wait_until};
 
 const NAME: &str = "/ls/shop/orders";
 
@@ -42,4 +43,28 @@ async fn command_shows_owners_gaps_and_count_changes() {
     cluster.kill(1);
     cluster.kill(2);
     cli.fails(&format!("{show} --timeout 2s"), 69, NAME);
+}
+
+#[tokio::test]
+async fn commands_show_duplicates_and_stuck_work() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let show = format!("partitions {NAME}");
+    let client = Client::connect(cluster.endpoints()[0].to_string()).await.unwrap();
+    let worker = client.partitions(NAME, 1).id("pod-0").join().unwrap();
+    let guard = worker.next().await.unwrap().unwrap();
+    let _restarted = client.partitions(NAME, 1).id("pod-0").join().unwrap();
+    assert!(cli.eventually(&show, 0, "duplicate").contains("pod-0"));
+
+    let revoke =
+        format!("revoke {NAME}/partitions {} --session {}", guard.token().unwrap(), guard.session().unwrap());
+    cli.ok(&revoke);
+    cli.eventually(&show, 0, "stuck: 0 on");
+    expect_exit(cli.spawn(&format!("{revoke} --force")), 0, "still stuck: 0");
+    cli.eventually(&show, 0, "no new work can start there");
+    assert_eq!(cli.json(&show)["workers"][0]["stuck"], json!([0]));
+    drop(guard);
+    wait_until("the report is withdrawn", WAIT_TIMEOUT, || {
+        (cli.json(&show)["workers"][0]["stuck"] == json!([])).then_some(())
+    });
 }

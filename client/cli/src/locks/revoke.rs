@@ -8,6 +8,7 @@ use lockstep_inspect::status::diagnose;
 use lockstep_inspect::timestamp::ago;
 use serde_json::json;
 
+use super::partitions::explain_revoke;
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{format_claimant, format_label, print, print_stderr};
@@ -50,7 +51,8 @@ pub(crate) async fn run(args: RevokeArgs) -> Result<u8, Error> {
     };
     let found: Vec<&HolderInfo> = holders.iter().filter(|holder| holder.token == token).collect();
     let is_selected = |holder: &&HolderInfo| args.session.is_none_or(|session| session == holder.session);
-    let holder = match found.iter().copied().filter(is_selected).collect::<Vec<_>>().as_slice() {
+    let selected: Vec<_> = found.iter().copied().filter(is_selected).collect();
+    let holder = match selected.as_slice() {
         [] => {
             // Either the session or the token did not match. Show the closest holder.
             let others = if found.is_empty() { holders.iter().collect() } else { found };
@@ -107,5 +109,8 @@ pub(crate) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         (false, true) => format!("revoked {name} from {client_id}"),
         (false, false) => format!("{name} was already released; nothing changed"),
     });
+    if was_held && let Some(effect) = explain_revoke(&client, name, &selected, &args.cluster).await {
+        effect.lines().for_each(print_stderr);
+    }
     Ok(0)
 }
