@@ -7,6 +7,7 @@ import pytest
 
 from cluster import LEADER, Cluster
 from driver import LANGUAGES, Workers
+from group import Group
 
 
 @pytest.fixture(scope="session")
@@ -35,6 +36,11 @@ def start(request, cluster):
 def name():
     """A lock in a namespace that no other test uses."""
     return f"/ls/test-{secrets.token_hex(6)}/job"
+
+
+@pytest.fixture
+def group(cluster, name):
+    return Group(cluster, name)
 
 
 @pytest.hookimpl(wrapper=True)

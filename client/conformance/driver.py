@@ -18,7 +18,13 @@ LANGUAGES = ("go", "node", "java", "python", "rust")
 NATIVE = ("python", "rust")
 HTTP = ("go", "node", "java", "reference")
 # A notification can overtake a reply, so these kinds of event have queues of their own.
-QUEUES = {"lost": "lost", "revoke-requested": "revoke-requested", "started": "work", "stopped": "work"}
+QUEUES = {
+    "lost": "lost",
+    "revoke-requested": "revoke-requested",
+    "started": "work",
+    "stopped": "work",
+    "checkpoint": "checkpoint",
+}
 # Seconds to wait for an event that is due at once. Generous, because the machine may be busy.
 TIMEOUT = 20
 
@@ -28,6 +34,10 @@ Event = collections.namedtuple("Event", "kind text")
 def only(*languages):
     """Limits a case to the languages that its rule applies to."""
     return pytest.mark.parametrize("start", languages, indirect=True)
+
+
+# The reference worker has no partitions or election loop.
+libraries = only(*LANGUAGES)
 
 
 class Worker:

@@ -7,7 +7,7 @@ from driver import TIMEOUT
 
 
 class Member:
-    """One `partitions` command. Its ID is also its address."""
+    """One `partitions` or `lead` command. Its ID is also its address."""
 
     def __init__(self, worker, id):
         self.worker = worker
@@ -53,6 +53,11 @@ class Member:
         text = self.worker.expect(self.id, "partition-fence").text.removeprefix(f"{index} ")
         return None if text == "none" else int(text)
 
+    def checkpoints(self):
+        """Returns the fence of each checkpoint that was saved since the last call."""
+        attempts = (event.text.split() for event in self.worker.drain(self.id, "checkpoint"))
+        return {int(index): int(fence) for index, fence in attempts if fence != "none"}
+
     def warnings(self, text):
         return sum(text in line for line in self.worker.log.read_text().splitlines())
 
@@ -68,16 +73,16 @@ class Group:
         self._cluster = cluster
         self._members = []
 
-    def start(self, worker, count, style="prompt"):
+    def start(self, worker, count, style="prompt", worker_id=None):
         member = Member(worker, f"{worker.language}{len(self._members)}")
         self._members.append(member)
-        member.send("partitions", self.name, count, member.id, style)
+        member.send("partitions", self.name, count, member.id, style, *([worker_id] if worker_id else []))
         return member
 
-    def join(self, worker, count, style="prompt"):
+    def join(self, worker, count, style="prompt", worker_id=None):
         """Like `start`, but waits for the member's hold, which fixes its rank."""
         known = set(self.sessions())
-        member = self.start(worker, count, style)
+        member = self.start(worker, count, style, worker_id)
 
         def has_joined():
             worker.expect_nothing(member.id)

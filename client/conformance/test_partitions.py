@@ -9,19 +9,12 @@ import zlib
 import pytest
 
 from cluster import NODES, PROXIES, paused, wait_until
-from driver import LANGUAGES, NATIVE, Workers, only
-from group import Group, moved
+from driver import LANGUAGES, NATIVE, Workers, libraries
+from group import moved
 from test_locks import LONG_TTL
 
-# The reference worker has no partitions.
-libraries = only(*LANGUAGES)
 KEY = "commande-é\U0001f512"
 WAITS_MAX = 32
-
-
-@pytest.fixture
-def group(cluster, name):
-    return Group(cluster, name)
 
 
 def expect_owners(worker, count, slots):
@@ -87,7 +80,7 @@ def test_new_count_waits_for_the_last_old_worker(cluster, start, group):
     # It has the count in effect, but must not overtake the new worker.
     late = group.join(old.worker, 2)
     old.send("leave")
-    group.await_values("count=2 leaving", "count=5", "count=2")
+    group.await_values("count=2 leaving stuck=0,1", "count=5", "count=2")
     group.expect_no_change(1)
     assert group.runs() == 2 and not cluster.waiters(group.partitions_lock), "a waiting worker acquires"
     assert new.warnings("another count") == 1
@@ -100,12 +93,12 @@ def test_new_count_waits_for_the_last_old_worker(cluster, start, group):
 
 @libraries
 def test_stubborn_work_keeps_its_slot(cluster, start, group):
-    a = group.join(start(), 100, "stubborn")
-    before = group.settle({a: 100})
-    b = group.join(start(ttl=3), 100)
+    a = group.join(start(), 120, "stubborn")
+    before = group.settle({a: 120})
+    b = group.join(start(ttl=3), 120)
     a.await_warning("still running")
     a.send("leave")
-    group.await_values("count=100 leaving", "count=100")
+    group.await_values(f"count=120 leaving stuck={','.join(map(str, range(100)))}", "count=120")
     # Waiting in the queue for more than a TTL is no reason to leave.
     group.expect_no_change(4)
     assert group.slots() == before, "a slot was released under its work"
@@ -114,7 +107,7 @@ def test_stubborn_work_keeps_its_slot(cluster, start, group):
     a.worker.expect_nothing(a.id)
     a.send("unblock")
     a.expect_left()
-    group.settle({b: 100}, after=before)
+    group.settle({b: 120}, after=before)
 
 
 @libraries
@@ -152,17 +145,13 @@ def test_failed_work_restarts_with_backoff_under_the_same_hold(start, group):
 
 
 @libraries
-@pytest.mark.parametrize("options", ["", "--force"], ids=["request", "force"])
-def test_revoked_slot_stops_only_its_work(start, group, options):
+def test_revoke_request_for_a_slot_stops_only_its_work(start, group):
     a = group.join(start(), 3, "stubborn")
     before = group.settle({a: 3})
-    (index,) = group.revoke(group.partitions_lock, options)
+    (index,) = group.revoke(group.partitions_lock)
     a.await_warning("still running")
-    if options:
-        assert a.fence(index) is None, "the fence is stale"
-        assert index not in group.slots(), "stopping work does not count towards the quota"
-    else:
-        assert group.slots() == before, "the slot was released under its work"
+    assert group.slots() == before, "the slot was released under its work"
+    assert a.fence(index) == before[index][1], "stopping work has no fence"
     a.send("unblock")
     wait_until(lambda: group.runs() == 4, "the partition is not taken again")
     assert moved(before, group.settle({a: 3})) == {index}
@@ -174,24 +163,25 @@ def test_revoke_request_for_members_makes_the_worker_leave_and_join_again(start,
     before = group.settle({a: 3})
     sessions = group.sessions()
     group.revoke(group.members_lock)
-    group.await_values("count=3 leaving")
+    group.await_values("count=3 leaving stuck=0,1,2")
     a.await_warning("still running")
     assert group.slots() == before, "a slot was released under its work"
     a.send("unblock")
     group.settle({a: 3}, after=before)
-    assert group.values() == ["count=3"] and group.sessions() != sessions
+    group.await_values("count=3")
+    assert group.sessions() != sessions
 
 
 @libraries
-def test_losing_members_loses_every_slot_at_once(cluster, start, group):
+def test_losing_members_loses_every_slot_at_once(start, group):
     # The watch reports the loss long before a keep-alive would.
     a = group.join(start(ttl=LONG_TTL), 3, "stubborn")
     before = group.settle({a: 3})
     group.revoke(group.members_lock, "--force")
-    cluster.await_unused(group.partitions_lock, timeout=5)
+    wait_until(lambda: not group.slots().items() & before.items(), "a slot has outlasted its membership", 5)
     assert not any(a.fence(index) for index in range(3)), "a fence is stale"
-    time.sleep(1)
-    assert not group.sessions(), "the worker has joined again before its work returned"
+    group.await_values("count=3 stuck=0,1,2")
+    assert group.runs() == 3, "new work has started before the old work returned"
     a.send("unblock")
     group.settle({a: 3}, after=before)
 
@@ -249,7 +239,7 @@ def test_worker_leaves_if_its_acquires_are_refused(cluster, start, group, name):
     with cluster.amended_policy(f'namespaces."{name.split("/")[2]}" = {{ lock = ["token:app"], max_locks = 3 }}'):
         started = time.monotonic()
         a = group.join(worker, 4, "stubborn")
-        group.await_values("count=4 leaving")
+        wait_until(lambda: group.values()[0].startswith("count=4 leaving"), "the worker is not leaving")
         assert time.monotonic() - started > 3, "the worker has left within a TTL"
         before = group.settle({a: 2})
     unblocked = time.monotonic()
@@ -273,7 +263,7 @@ def test_worker_leaves_if_it_cannot_watch(cluster, start, group):
                 time.sleep(0.5)
             # Lets the worker renew its session.
             time.sleep(1)
-        group.await_values("count=2 leaving", timeout=40)
+        group.await_values("count=2 leaving stuck=0,1", timeout=40)
         a.send("unblock")
         cluster.await_unused(group.members_lock)
         # Longer than the delay before it tries to join again.
@@ -294,6 +284,47 @@ def test_member_values_are_parsed_strictly(cluster, start, group):
 
 
 @libraries
+def test_member_ids_are_parsed_strictly(cluster, start, group):
+    active = ["id=a", "id=A", "id=", "id=", "id= id=a", "xid=a stuck=1", "id=b id=own", "id=a=b", "id=leaving"]
+    inactive = ["id=a", "zone=a id=b", "id=c leaving", "id=c"]
+    for value in ["id=own", *(f"count=110 {words}" for words in active + inactive)]:
+        cluster.block(group.members_lock, f"--shared --value '{value}'")
+    a = group.join(start(ttl=LONG_TTL), 110, worker_id="own")
+    group.settle({a: 110 // (len(active) + 1)})
+    group.expect_no_change(1)
+    assert not a.warnings("same id")
+
+
+@libraries
+def test_worker_waits_for_an_earlier_one_with_its_id(cluster, start, group):
+    old = group.join(start(ttl=3), 2, "stubborn", "pod")
+    before = group.settle({old: 2})
+    new = group.join(start(ttl=LONG_TTL), 2, worker_id="pod")
+    new.await_warning("same id")
+    old.send("leave")
+    group.await_values("count=2 id=pod leaving stuck=0,1", "count=2 id=pod")
+    assert not cluster.waiters(group.partitions_lock), "a waiting worker acquires"
+    old.worker.kill()
+    group.settle({new: 2}, after=before)
+    assert new.warnings("same id") == 1 and not old.warnings("same id")
+
+
+@libraries
+def test_crash_loop_with_an_id_takes_one_share(start, group):
+    worker = start(ttl=LONG_TTL)
+    healthy = [group.join(worker, 60, worker_id=f"pod-{i}") for i in range(3)]
+    crashing = group.join(start(ttl=LONG_TTL), 60, worker_id="pod-3")
+    before = group.settle(dict.fromkeys([*healthy, crashing], 15))
+    runs = group.runs()
+    for _ in range(3):
+        crashing.worker.kill()
+        crashing = group.join(start(ttl=LONG_TTL), 60, worker_id="pod-3")
+        time.sleep(1)
+        assert [len(member.running) for member in healthy] == [15] * 3, "a restart has taken another share"
+    assert group.slots() == before and group.runs() == runs
+
+
+@libraries
 def test_follower_reports_only_workers_as_owners(cluster, start, group, name):
     worker = start(ttl=LONG_TTL)
     release = cluster.block(group.partitions_lock, "--permits 3 --value stranger")
@@ -308,7 +339,7 @@ def test_follower_reports_only_workers_as_owners(cluster, start, group, name):
     expect_owners(worker, 3, slots)
     b = group.join(worker, 5)
     a.send("leave")
-    group.await_values("count=3 leaving", "count=5")
+    group.await_values("count=3 leaving stuck=0,1,2", "count=5")
     expect_owners(worker, 3, slots)
     a.send("unblock")
     expect_owners(worker, 5, group.settle({b: 5}))
@@ -381,10 +412,13 @@ def test_invalid_arguments_fail_before_any_request(cluster, start, name):
     longest = name.ljust(512 - len("/partitions"), "x")
     names = ["job", "/ls/shop", f"{name}/", f"{name}//a", f"{name}\x7f", f"{longest}x", f"{longest[:-1]}é"]
     invalid = [f"{name} 0 a", f"{name} 1001 a", f"{name} 4 {'é' * 513}", *(f"{bad} 4 a" for bad in names)]
+    ids = ["x" * 256, "é", "a\x7f", "a\x01b"]
     with cluster.frozen(*worker.servers):
+        for i, id in enumerate(ids):
+            worker.ask(f"partitions id{i} {name} 4 a prompt {id}", "error", timeout=3)
         for i, arguments in enumerate(invalid):
             worker.ask(f"partitions invalid{i} {arguments} prompt", "error", timeout=3)
-    worker.ask(f"partitions valid {longest} 1 {'é' * 512} prompt", "started")
+    worker.ask(f"partitions valid {longest} 1 {'é' * 512} prompt {'!=~' * 85}", "started")
     worker.ask(f"owners follower job {KEY}", "error")
 
 
@@ -460,3 +494,19 @@ def test_all_languages_share_a_group(cluster, group, name):
         killed = successors.pop(0)
         killed.worker.kill()
         assert moved(slots, settle(successors, 37)) == set(killed.running)
+
+
+def test_all_languages_agree_on_ids(cluster, group):
+    with Workers(cluster, None) as start:
+        workers = [start(language) for language in LANGUAGES]
+        pairs = []
+        for i, worker in enumerate(workers):
+            pairs.append([group.join(each, 20, worker_id=f"pod-{i}") for each in (worker, workers[i - 1])])
+        shares = {old: 4 for old, _ in pairs}
+        group.settle(shares)
+        for old, new in pairs:
+            new.await_warning("same id")
+            assert not new.starts, "an id has two shares"
+            old.leave()
+            shares[new] = shares.pop(old)
+            group.settle(shares)

@@ -1,5 +1,6 @@
 """The transport rules of the HTTP clients. See docs/design/http-clients.md."""
 
+import contextlib
 import time
 
 import pytest
@@ -200,3 +201,18 @@ def test_suspended_holder_has_no_fence_until_it_is_confirmed(cluster, start, nam
     worker.ask("step-clock clock -3600000", "stepped")
     worker.expect_held("a", fence)
     worker.release("a")
+
+
+@only("go", "node", "java")
+@pytest.mark.parametrize(
+    "node, has_tls", [("node1", True), ("node1", False), ("dev", False)], ids=["tls", "mixed", "plaintext"]
+)
+def test_client_port_gets_a_hint_and_is_retried(cluster, start, name, node, has_tls):
+    proxy = "proxy1" if has_tls else "dev-proxy"
+    settings = {} if has_tls else {"TLS_CA": None, "TOKEN_FILE": None}
+    with contextlib.nullcontext() if has_tls else cluster.development_server():
+        worker = start(servers=[node], **settings)
+        worker.send(f"acquire waiter {name} exclusive forever")
+        assert "client port" in worker.ask(f"acquire a {name} exclusive 3000", "error").text
+        worker.expect_nothing("waiter")
+        start(servers=[node, proxy], **settings).acquire("a", name)

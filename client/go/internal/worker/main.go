@@ -71,7 +71,7 @@ func main() {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := strings.Fields(lines.Text())
 		t := tasks[words[1]]
-		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run", "partitions"}, words[0]) {
+		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run", "partitions", "lead"}, words[0]) {
 			t = &task{client: client, id: words[1], commands: make(chan []string, 64)}
 			t.ctx, t.cancel = context.WithCancel(context.Background())
 			tasks[t.id] = t
@@ -129,13 +129,15 @@ func (t *task) run(command string, arguments []string) {
 	case "watch-prefix":
 		t.watch(t.client.WatchPrefix(t.ctx, arguments[0]))
 	case "partitions":
-		t.partitions(arguments[0], number(arguments[1]), arguments[2], arguments[3])
+		t.partitions(arguments[0], number(arguments[1]), arguments[2], arguments[3], strings.Join(arguments[4:], ""))
+	case "lead":
+		t.lead(arguments[0], arguments[1])
 	case "leave":
 		t.cancel()
 	case "partition-fence":
-		t.partitionFence(number(arguments[0]))
-	case "fail":
-		t.fail(number(arguments[0]))
+		t.emitFence(command, number(arguments[0]))
+	case "fail", "exit":
+		t.order(command, number(arguments[0]))
 	case "unblock":
 		t.member.unblock()
 	case "owners":

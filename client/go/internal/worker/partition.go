@@ -1,4 +1,4 @@
-// The commands for partitions.
+// The commands for partitions and elections.
 
 package main
 
@@ -6,66 +6,100 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"os"
 	"sync"
+	"time"
 
 	"lockstep"
 )
 
-// A member is a task's worker in a partition group.
+var errWorkFailed = errors.New("the test made this work fail")
+
+// A member is a task's worker in a partition group, or its candidate in an election.
 type member struct {
-	unblock context.CancelFunc
+	style     string
+	unblocked context.Context
+	unblock   context.CancelFunc
 	// runs has the latest run of each index.
 	runs sync.Map
 }
 
 type run struct {
-	partition *lockstep.Partition
-	fail      context.CancelFunc
+	fence func() (uint64, error)
+	// orders receives "fail" or "exit".
+	orders chan string
 }
 
-func (t *task) partitions(name string, count int, address, style string) {
-	unblocked, unblock := context.WithCancel(context.Background())
-	t.member.unblock = unblock
-	work := func(ctx context.Context, partition *lockstep.Partition) error {
-		failed, fail := context.WithCancel(context.Background())
-		defer fail()
-		t.member.runs.Store(partition.Index(), run{partition, fail})
-		fence, err := partition.Fence()
-		if err != nil {
-			return nil
-		}
-		t.emit("started", partition.Index(), fence)
-		defer t.emit("stopped", partition.Index())
-		select {
-		case <-failed.Done():
-			return errors.New("the test made this work fail")
-		case <-ctx.Done():
-		}
-		if style == "stubborn" {
-			<-unblocked.Done()
-		}
-		return ctx.Err()
-	}
+func (t *task) partitions(name string, count int, address, style, id string) {
+	t.startMember(style, func() error {
+		return t.client.Partitions(t.ctx, name, count, address, func(ctx context.Context, p *lockstep.Partition) error {
+			return t.own(ctx, p.Index(), p.Fence)
+		})
+	})
+}
+
+func (t *task) lead(name, style string) {
+	t.startMember(style, func() error {
+		return t.client.Lead(t.ctx, name, t.id, func(ctx context.Context, lock *lockstep.Lock) error {
+			return t.own(ctx, 0, lock.Fence)
+		})
+	})
+}
+
+func (t *task) startMember(style string, call func() error) {
+	t.member.style = style
+	t.member.unblocked, t.member.unblock = context.WithCancel(context.Background())
 	go func() {
-		if err := t.client.Partitions(t.ctx, name, count, address, work); !errors.Is(err, lockstep.ErrClosed) {
+		if err := call(); !errors.Is(err, lockstep.ErrClosed) {
 			t.report("left", err)
 		}
 	}()
 }
 
-func (t *task) partitionFence(index int) {
+// own is the work of a partition or a term.
+func (t *task) own(ctx context.Context, index int, readFence func() (uint64, error)) error {
+	if t.member.style == "failing" {
+		return errWorkFailed
+	}
+	orders := make(chan string, 1)
+	t.member.runs.Store(index, run{readFence, orders})
+	fence, err := readFence()
+	if err != nil {
+		return nil
+	}
+	t.emit("started", index, fence)
+	defer t.emit("stopped", index)
+	select {
+	case order := <-orders:
+		if order == "exit" {
+			os.Exit(3)
+		}
+		return errWorkFailed
+	case <-ctx.Done():
+	}
+	switch t.member.style {
+	case "stubborn":
+		<-t.member.unblocked.Done()
+	case "saving":
+		time.Sleep(200 * time.Millisecond)
+		t.emitFence("checkpoint", index)
+	}
+	return ctx.Err()
+}
+
+func (t *task) emitFence(event string, index int) {
 	var result any = "none"
 	if latest, exists := t.member.runs.Load(index); exists {
-		if fence, err := latest.(run).partition.Fence(); err == nil {
+		if fence, err := latest.(run).fence(); err == nil {
 			result = fence
 		}
 	}
-	t.emit("partition-fence", index, result)
+	t.emit(event, index, result)
 }
 
-func (t *task) fail(index int) {
+func (t *task) order(command string, index int) {
 	if latest, exists := t.member.runs.Load(index); exists {
-		latest.(run).fail()
+		latest.(run).orders <- command
 	}
 }
 

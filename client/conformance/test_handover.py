@@ -1,0 +1,233 @@
+"""How the work of partitions and elections ends: checkpoints, stuck work, failures and exits."""
+
+import time
+
+import pytest
+
+from cluster import paused, wait_until
+from driver import LANGUAGES, Workers, libraries
+from group import Member, moved
+from test_locks import LONG_TTL
+
+
+def campaign(worker, name, style, id="leader"):
+    member = Member(worker, id)
+    member.send("lead", name, style)
+    return member
+
+
+def await_term(member, number=1):
+    """Returns the term's fence."""
+    wait_until(lambda: len(member.starts) >= number, f"{member.id} has not started term {number}")
+    return member.starts[number - 1][1]
+
+
+def expect_exit(member):
+    starts = member.starts
+    member.send("exit", 0)
+    wait_until(lambda: member.worker.process.poll() is not None, "the process has not exited", 5)
+    assert member.worker.process.returncode == 3
+    assert member.starts == starts and not member.warnings("restarting"), "the work was restarted"
+
+
+@libraries
+def test_partition_saves_a_checkpoint_at_handover_and_shutdown(start, group):
+    a = group.join(start(ttl=LONG_TTL), 4, "saving")
+    before = group.settle({a: 4})
+    b = group.join(a.worker, 4)
+    group.settle({a: 2, b: 2})
+    assert a.checkpoints() == {index: before[index][1] for index in b.running}
+    assert not any(a.fence(index) for index in b.running), "a fence has outlasted its work"
+    kept = a.running
+    a.leave()
+    assert a.checkpoints() == kept
+    assert not any(a.fence(index) for index in kept), "a fence has outlasted its work"
+    group.settle({b: 4}, after=before)
+
+
+@libraries
+@pytest.mark.parametrize("lock", ["partitions", "members"])
+@pytest.mark.parametrize("options", ["", "--force"], ids=["request", "force"])
+def test_revoked_partition_saves_a_checkpoint_unless_it_is_lost(start, group, lock, options):
+    a = group.join(start(), 1, "saving")
+    before = group.settle({a: 1})
+    fences = a.running
+    group.revoke(f"{group.name}/{lock}", options)
+    group.settle({a: 1}, after=before)
+    assert a.checkpoints() == ({} if options else fences)
+
+
+@libraries
+def test_stopping_partition_has_its_fence_until_its_deadline(cluster, start, group):
+    a = group.join(start(ttl=4), 1, "stubborn")
+    group.settle({a: 1})
+    a.send("leave")
+    time.sleep(5)
+    assert a.fence(0) == a.running[0], "stopping work has no fence"
+    with cluster.frozen(*a.worker.servers):
+        time.sleep(4)
+        assert a.fence(0) is None, "the fence is stale"
+
+
+def test_all_languages_save_checkpoints_for_their_partitions(cluster, group):
+    """They have the same id, so each takes over from the previous one."""
+    with Workers(cluster, None) as start:
+        members = [group.join(start(language), 3, "saving", "pod") for language in LANGUAGES]
+        slots = None
+        for member in members:
+            slots = group.settle({member: 3}, after=slots)
+            fences = member.running
+            member.leave()
+            assert member.checkpoints() == fences
+        assert group.runs() == 3 * len(members)
+
+
+@libraries
+def test_elected_leader_saves_a_checkpoint_at_a_revoke_request_and_shutdown(cluster, start, name):
+    leader = campaign(start(), name, "saving")
+    first = await_term(leader)
+    standby = campaign(leader.worker, name, "saving", "standby")
+    cluster.await_waiter(name)
+    cluster.operate(f"revoke {name} {first}")
+    second = await_term(standby)
+    assert leader.checkpoints() == {0: first}
+    assert leader.fence(0) is None, "the fence has outlasted its work"
+    standby.leave()
+    assert standby.checkpoints() == {0: second}
+    assert standby.fence(0) is None, "the fence has outlasted its work"
+    assert first < second < await_term(leader, 2)
+
+
+@libraries
+def test_elected_leader_saves_no_checkpoint_after_a_loss(cluster, start, name):
+    leader = campaign(start(), name, "saving")
+    cluster.operate(f"revoke {name} {await_term(leader)} --force")
+    await_term(leader, 2)
+    assert not leader.checkpoints(), "the fence is stale"
+
+
+@libraries
+def test_elected_leader_has_its_fence_while_stopping_until_it_is_lost(cluster, start, name):
+    leader = campaign(start(ttl=4), name, "stubborn")
+    fence = await_term(leader)
+    leader.send("leave")
+    time.sleep(5)
+    assert leader.fence(0) == fence, "stopping work has no fence"
+    assert cluster.holders(name), "the lock was released under its work"
+    cluster.operate(f"revoke {name} {fence} --force")
+    wait_until(lambda: leader.fence(0) is None, "the fence is stale", 5)
+    leader.worker.expect_nothing(leader.id)
+    leader.send("unblock")
+    leader.expect_left()
+
+
+@libraries
+def test_stuck_partition_does_not_stop_the_others_after_a_pause(cluster, start, group):
+    # All of a member's work has one style, so these holds limit it to one partition until the pause.
+    releases = [cluster.block(group.members_lock, "--shared --value count=8") for _ in range(7)]
+    a = group.join(start(ttl=3), 8, "stubborn", "pod")
+    group.settle({a: 1})
+    stuck = a.running[0]
+    with paused(a.worker.process):
+        for release in releases:
+            release()
+        cluster.await_unused(group.members_lock)
+    wait_until(lambda: len(a.running) == len(group.slots()) == 8, "the other partitions have not resumed")
+    group.await_values("count=8 id=pod stuck=0")
+    assert a.running[0] == stuck and a.fence(0) is None, "the stuck work has a fence"
+    slots = group.slots()
+    a.send("unblock")
+    assert group.settle({a: 8}) == slots
+    group.await_values("count=8 id=pod")
+    assert group.runs() == 9
+
+
+def revoke_stuck_slot(group):
+    """Revokes the newest slot by force, and waits for its next grant. Returns its index."""
+    before = group.slots()
+    (index,) = group.revoke(group.partitions_lock, "--force")
+    wait_until(lambda: group.slots().get(index) not in (None, before[index]), "the slot is not granted again")
+    return index
+
+
+@libraries
+@pytest.mark.parametrize("state", ["running", "stopping"])
+def test_stuck_partition_is_granted_again_after_a_forced_revoke(start, group, state):
+    a = group.join(start(), 3, "stubborn")
+    before = group.settle({a: 3})
+    if state == "stopping":
+        (index,) = group.revoke(group.partitions_lock)
+        group.await_values(f"count=3 stuck={index}")
+    index = revoke_stuck_slot(group)
+    assert a.fence(index) is None, "the fence is stale"
+    group.await_values(f"count=3 stuck={index}")
+    a.await_warning("still running")
+    # The third grant must wait for the first work too.
+    assert revoke_stuck_slot(group) == index
+    group.expect_no_change(1)
+    assert group.runs() == 3 and group.values() == [f"count=3 stuck={index}"]
+    slots = group.slots()
+    a.send("unblock")
+    assert group.settle({a: 3}) == slots and moved(before, slots) == {index}
+    group.await_values("count=3")
+    assert group.runs() == 4
+
+
+@libraries
+def test_partition_that_waits_for_stuck_work_is_handed_over_at_once(start, group):
+    a = group.join(start(), 2, "stubborn")
+    group.settle({a: 2})
+    index = revoke_stuck_slot(group)
+    b = group.join(start(), 2)
+    wait_until(lambda: index in b.running, "the idle slot is not released")
+    group.await_values(f"count=2 stuck={index}", "count=2")
+    a.send("unblock")
+    group.settle({a: 1, b: 1})
+    group.await_values("count=2", "count=2")
+    assert group.runs() == 3, "work has started for a released slot"
+
+
+@libraries
+def test_forced_revoke_of_a_stuck_partition_lets_the_count_change(start, group):
+    old = group.join(start(), 1, "stubborn", "pod")
+    before = group.settle({old: 1})
+    new = group.join(start(), 2)
+    old.send("leave")
+    group.await_values("count=1 id=pod leaving stuck=0", "count=2")
+    group.revoke(group.partitions_lock, "--force")
+    group.settle({new: 2}, after=before)
+    assert old.fence(0) is None, "the fence is stale"
+    old.worker.expect_nothing(old.id)
+    old.send("unblock")
+    old.expect_left()
+
+
+@libraries
+def test_failures_of_partitions_are_summarized(start, group):
+    a = group.join(start(ttl=LONG_TTL), 256, "failing")
+    wait_until(lambda: a.warnings("restarting"), "the first failure is not logged", 5)
+    time.sleep(5)
+    assert a.warnings("restarting") == 1, "the failures flood the log"
+    wait_until(lambda: a.warnings("restarting") == 2, "there is no summary", 10)
+    # Every partition fails again within the longest backoff.
+    time.sleep(5)
+    a.leave()
+    assert a.warnings("restarting") == 3, "the last failures need one summary"
+    assert len(a.worker.log.read_text().splitlines()) < 200, "the failures flood the log"
+
+
+@libraries
+@pytest.mark.parametrize("style, count", [("prompt", 4), ("stubborn", 1)])
+def test_partition_can_exit_the_process(start, group, style, count):
+    """A library with async and blocking calls uses a different one for each style."""
+    a = group.join(start(), count, style)
+    group.settle({a: count})
+    expect_exit(a)
+
+
+@libraries
+@pytest.mark.parametrize("style", ["prompt", "stubborn"])
+def test_elected_leader_can_exit_the_process(start, name, style):
+    leader = campaign(start(), name, style)
+    await_term(leader)
+    expect_exit(leader)
