@@ -245,3 +245,66 @@ func TestBalancerMayRetireConnections(t *testing.T) {
 		expect(t, burst(client, "/ls/test/retired", 100), nil)
 	}
 }
+
+func TestSlowCellCostsNoIdleConnection(t *testing.T) {
+	t.Parallel()
+	const idle = 10
+	var arrivals atomic.Int32
+	var together sync.WaitGroup
+	together.Add(idle)
+	relay := gate(t, func(method string) bool {
+		if method != "get-lock" {
+			return false
+		}
+		if arrival := arrivals.Add(1); arrival <= idle {
+			together.Done()
+			together.Wait()
+		} else if arrival == idle+1 {
+			time.Sleep(3 * time.Second)
+		}
+		return false
+	})
+	path := forward(t, relay.Listener.Addr().String())
+	client := open(t, lockstep.Config{Proxies: []string{path.address}})
+	read := func() error { return errorOf(client.Get(background, "/ls/test/slow")) }
+	var results []<-chan error
+	for range idle {
+		results = append(results, start(read))
+	}
+	for _, result := range results {
+		expect(t, receive(t, result), nil)
+	}
+	expect(t, read(), nil)
+	time.Sleep(time.Second)
+	if closed := path.accepted.Load() - path.open.Load(); closed > 1 {
+		t.Fatalf("one timeout closed %d connections", closed)
+	}
+}
+
+func TestTLSAlertIsADenialOnlyIfItConcernsTheCertificate(t *testing.T) {
+	t.Parallel()
+	balancer := httptest.NewUnstartedServer(nil)
+	balancer.Config.ErrorLog = log.New(io.Discard, "", 0)
+	var isOverloaded atomic.Bool
+	balancer.TLS = &tls.Config{
+		ClientAuth: tls.RequireAnyClientCert,
+		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+			if isOverloaded.Load() {
+				return nil, syscall.ENOMEM // The client gets the alert internal_error.
+			}
+			return nil, nil
+		},
+	}
+	balancer.StartTLS()
+	t.Cleanup(balancer.Close)
+	roots := x509.NewCertPool()
+	roots.AddCert(balancer.Certificate())
+	client := open(t, lockstep.Config{Proxies: []string{balancer.URL}, TLS: &tls.Config{RootCAs: roots}})
+	expect(t, errorOf(client.Get(background, "/ls/test/alert")), lockstep.ErrDenied)
+	isOverloaded.Store(true)
+	expect(t, errorOf(client.Acquire(background, "/ls/test/alert", lockstep.Wait(time.Millisecond))), lockstep.ErrUnavailable)
+}
+
+func TestHostNameMayHaveAnUnderscore(t *testing.T) {
+	connect(t, "shop_proxy_1:7410", "https://shop_proxy_1")
+}

@@ -17,7 +17,7 @@ const campaignDelay = 100 * time.Millisecond
 //
 // The work's context ends when the lock is lost ([ErrLost]), when the leader is asked to release it
 // ([ErrReleaseRequested]), or with ctx. In the first two cases Lead campaigns again, whatever the work returns. The lock
-// is released as soon as the work returns, and never before, so its cleanup does not overlap the next term.
+// is released as soon as the work returns, and never before, so the fence stays valid for a checkpoint unless it is lost.
 //
 // Ending ctx is a graceful shutdown: Lead returns nil, unless the work fails with an error other than the context's.
 // If the work returns during its term, Lead resigns and returns its result, unless that is the error of

@@ -151,8 +151,8 @@ func ExampleClient_Observe() {
 	// Output: the leader is 10.0.0.1:80
 }
 
-// consume stands for a partition's work. The last partition shuts this process down, as a deploy would.
-func consume(ctx context.Context, index int, _ uint64) error {
+// consumeBatch stands for a partition's work. The last partition shuts this process down, as a deploy would.
+func consumeBatch(ctx context.Context, index int, _ uint64) error {
 	if index == 255 {
 		fmt.Println("consuming partition", index)
 		if err := syscall.Kill(os.Getpid(), syscall.SIGTERM); err != nil {
@@ -161,6 +161,13 @@ func consume(ctx context.Context, index int, _ uint64) error {
 	}
 	<-ctx.Done()
 	return nil
+}
+
+func saveCheckpoint(ctx context.Context, index int, _ uint64) error {
+	if index == 255 && ctx.Err() == nil {
+		fmt.Println("saved partition", index)
+	}
+	return ctx.Err()
 }
 
 func ExampleClient_Partitions() {
@@ -172,16 +179,29 @@ func ExampleClient_Partitions() {
 
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
-	err = client.Partitions(ctx, "/ls/shop/orders", 256, "10.0.0.5:80", func(ctx context.Context, p *lockstep.Partition) error {
-		fence, err := p.Fence()
+	worker := lockstep.WorkerConfig{ID: os.Getenv("POD_NAME"), Address: "10.0.0.5:80"}
+	err = client.Partitions(ctx, "/ls/shop/orders", 256, worker, func(ctx context.Context, p *lockstep.Partition) error {
+		for ctx.Err() == nil { // It ends on a handover, a shutdown or a loss.
+			fence, err := p.Fence()
+			if err != nil {
+				return err
+			}
+			if err := consumeBatch(ctx, p.Index(), fence); err != nil && !errors.Is(err, ctx.Err()) {
+				return err
+			}
+		}
+		fence, err := p.Fence() // Still valid, unless the partition was lost.
 		if err != nil {
 			return err
 		}
-		return consume(ctx, p.Index(), fence) // Runs until ctx ends, and sends the fence with every write.
+		saving, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+		defer cancel()
+		return saveCheckpoint(saving, p.Index(), fence)
 	})
 	fmt.Println("stopped, with error", err)
 	// Output:
 	// consuming partition 255
+	// saved partition 255
 	// stopped, with error <nil>
 }
 
@@ -192,7 +212,8 @@ func ExampleClient_ObservePartitions() {
 		log.Fatal(err)
 	}
 	defer client.Close()
-	go client.Partitions(ctx, "/ls/shop/orders", 4, "10.0.0.5:80", func(ctx context.Context, _ *lockstep.Partition) error {
+	worker := lockstep.WorkerConfig{ID: "orders-0", Address: "10.0.0.5:80"}
+	go client.Partitions(ctx, "/ls/shop/orders", 4, worker, func(ctx context.Context, _ *lockstep.Partition) error {
 		<-ctx.Done()
 		return nil
 	})

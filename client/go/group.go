@@ -19,6 +19,8 @@ const (
 	partitionsSuffix = "/partitions"
 	partitionsMax    = 1000
 	nameBytesMax     = 512
+	idBytesMax       = 255
+	stuckListedMax   = 100
 )
 
 // PartitionOf returns the index of a key's partition: crc32(key) % count, as in the clients for other languages. It
@@ -120,23 +122,57 @@ func (s holdSet) apply(batch Batch, name string) {
 	}
 }
 
-// A worker is a holder of NAME/members with a value such as "count=256" or "count=256 leaving".
-type worker struct {
-	*Holder
-	count, quota int
-	isLeaving    bool
+// A memberValue is the value of a hold on NAME/members, such as "count=256 id=pod-3 leaving stuck=4,17".
+type memberValue struct {
+	count     int
+	id        string
+	isLeaving bool
+	// stuck is for operators, and is not parsed.
+	stuck []int
 }
 
-func memberValue(count int) string { return "count=" + strconv.Itoa(count) }
+func (v memberValue) String() string {
+	text := "count=" + strconv.Itoa(v.count)
+	if v.id != "" {
+		text += " id=" + v.id
+	}
+	if v.isLeaving {
+		text += " leaving"
+	}
+	separator := " stuck="
+	for _, index := range v.stuck[:min(len(v.stuck), stuckListedMax)] {
+		text += separator + strconv.Itoa(index)
+		separator = ","
+	}
+	return text
+}
+
+func parseMemberValue(text string) (value memberValue, isWorker bool) {
+	words := strings.Split(text, " ")
+	value.count, _ = strconv.Atoi(strings.TrimPrefix(words[0], "count="))
+	value.isLeaving = slices.Contains(words, "leaving")
+	for _, word := range words {
+		if id, isID := strings.CutPrefix(word, "id="); isID {
+			value.id = id
+			break
+		}
+	}
+	return value, checkCount(value.count) == nil && words[0] == "count="+strconv.Itoa(value.count)
+}
+
+// A worker is a holder of NAME/members with a valid value.
+type worker struct {
+	*Holder
+	memberValue
+	quota int
+}
 
 // workersOf returns the workers in the order in which they joined.
 func workersOf(members holdSet) []worker {
 	var workers []worker
 	for _, holder := range members {
-		words := strings.Split(holder.Value, " ")
-		count, _ := strconv.Atoi(strings.TrimPrefix(words[0], "count="))
-		if checkCount(count) == nil && words[0] == memberValue(count) {
-			workers = append(workers, worker{Holder: holder, count: count, isLeaving: slices.Contains(words, "leaving")})
+		if value, isWorker := parseMemberValue(holder.Value); isWorker {
+			workers = append(workers, worker{Holder: holder, memberValue: value})
 		}
 	}
 	slices.SortFunc(workers, func(a, b worker) int {
@@ -146,10 +182,13 @@ func workersOf(members holdSet) []worker {
 	})
 
 	var active []*worker
+	isTaken := map[string]bool{}
 	for i := 0; i < len(workers) && workers[i].count == workers[0].count; i++ {
-		if !workers[i].isLeaving {
-			active = append(active, &workers[i])
+		w := &workers[i]
+		if !w.isLeaving && (w.id == "" || !isTaken[w.id]) {
+			active = append(active, w)
 		}
+		isTaken[w.id] = true
 	}
 	// The remainder goes to the oldest workers, so that a join raises no quota and a departure lowers none.
 	for rank, w := range active {

@@ -14,21 +14,26 @@ import (
 	"time"
 )
 
+// publishInterval is the shortest time between two changes of the list of stuck work.
+const publishInterval = time.Second
+
 var (
 	errMembershipEnded = errors.New("the worker's membership has ended")
 	errStalled         = errors.New("the worker has been stalled for one TTL")
 )
 
 type membership struct {
-	client        *Client
-	name, address string
-	count         int
-	work          func(context.Context, *Partition) error
+	client     *Client
+	name       string
+	count      int
+	config     WorkerConfig
+	supervisor *supervisor
+	warn       warnFunc
 
 	// staying is the parent of all waits and work, so leave cancels them with its cause.
 	staying context.Context
 	leave   context.CancelCauseFunc
-	// slots counts the goroutines of the waits and work.
+	// slots counts the goroutines of the claims.
 	slots                    sync.WaitGroup
 	watchStall, acquireStall stall
 
@@ -37,15 +42,14 @@ type membership struct {
 	session *session
 	member  *Lock
 	// isListed means that a view has had this worker's hold.
-	isListed, hasLoggedWait bool
-	quota                   int
+	isListed                    bool
+	hasLoggedCount, hasLoggedID bool
+	quota                       int
 	// Each list ends with its newest slot.
 	waiting, running, stopping []*slot
-	// overdue has the indexes for the next warning about work that has not stopped.
-	overdue []int
 }
 
-// run returns why the worker has left, once all work has returned.
+// run returns why the worker has left, once it has no claims. The work of lost slots may still be running.
 func (m *membership) run(ctx context.Context) error {
 	m.staying, m.leave = context.WithCancelCause(ctx)
 	defer m.leave(nil)
@@ -72,7 +76,8 @@ func (m *membership) run(ctx context.Context) error {
 		m.leave(fmt.Errorf("lockstep: %s: %w: %w", m.name, ErrLost, session.err()))
 	})
 
-	member, err := m.acquire(m.staying, membersSuffix, nil, Shared(), Value(memberValue(m.count)))
+	value := memberValue{count: m.count, id: m.config.ID, stuck: m.supervisor.stuckIndexes()}
+	member, err := m.acquire(m.staying, membersSuffix, nil, Shared(), Value(value.String()))
 	if err != nil {
 		return err
 	}
@@ -80,9 +85,9 @@ func (m *membership) run(ctx context.Context) error {
 	context.AfterFunc(member.Context(), func() { session.end(errMembershipEnded) })
 	context.AfterFunc(member.releaseRequested, func() { m.leave(ErrReleaseRequested) })
 	m.update(func() { m.member = member })
+	go m.publish(value)
 
 	<-m.staying.Done()
-	go m.markLeaving()
 	m.update(func() { m.quota = 0 }) // No slot is added after this.
 	m.slots.Wait()
 	return context.Cause(m.staying)
@@ -98,11 +103,25 @@ func (m *membership) acquire(ctx context.Context, suffix string, onRetry func(er
 	return m.client.acquire(ctx, m.name+suffix, m.client.newSettings(options), once)
 }
 
-func (m *membership) markLeaving() {
-	held := m.member.Context()
-	for attempt := 1; m.member.SetValue(held, memberValue(m.count)+" leaving") != nil; attempt++ {
-		if !sleep(held, backoff(attempt, time.Second)) {
+// publish keeps the value of NAME/members current, with one update in flight.
+func (m *membership) publish(value memberValue) {
+	held, leaving := m.member.Context(), m.staying.Done()
+	published := value.String()
+	for {
+		select {
+		case <-held.Done():
 			return
+		case <-leaving:
+			leaving = nil
+			value.isLeaving = true
+		case <-time.After(publishInterval):
+			value.stuck = m.supervisor.stuckIndexes()
+		}
+		if text := value.String(); text != published {
+			published = text
+			if m.member.SetValue(held, text) != nil {
+				published = "" // The cluster may have either value.
+			}
 		}
 	}
 }
@@ -142,9 +161,14 @@ func (m *membership) onView(workers []worker) {
 	m.isListed = true
 	m.quota = workers[own].quota
 	other := slices.IndexFunc(workers[:own], func(w worker) bool { return w.count != m.count })
-	if other >= 0 && !m.hasLoggedWait {
-		m.hasLoggedWait = true
+	if other >= 0 && !m.hasLoggedCount {
+		m.hasLoggedCount = true
 		go m.warn("waiting for earlier workers with another count to leave", "count", m.count, "other_count", workers[other].count)
+	}
+	twin := slices.IndexFunc(workers[:own], func(w worker) bool { return w.id != "" && w.id == m.config.ID })
+	if twin >= 0 && !m.hasLoggedID {
+		m.hasLoggedID = true
+		go m.warn("waiting for an earlier worker with the same id to leave or expire", "id", m.config.ID, "other_client", workers[twin].ClientID)
 	}
 }
 
@@ -170,10 +194,6 @@ func (m *membership) onAcquireFailed(err error) {
 		}
 		m.acquireStall.end()
 	})
-}
-
-func (m *membership) warn(message string, attributes ...any) {
-	m.client.logger.With("name", m.name).WarnContext(m.staying, "lockstep: "+message, attributes...)
 }
 
 // A stall times a series of failures. The quotas add up to exactly the count, so a stalled worker must leave, or its

@@ -6,6 +6,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"time"
 )
 
@@ -46,20 +48,37 @@ func (p *Partition) SetValue(ctx context.Context, value string) error {
 	return p.lock.SetValue(ctx, value)
 }
 
+// WorkerConfig describes a worker of [Client.Partitions]. Both fields are optional.
+type WorkerConfig struct {
+	// ID is a name that is unique in the group and survives a restart, such as a pod's name. A worker gets no partitions
+	// while an earlier one has its ID, so a crash loop takes only one share. It has up to 255 characters from '!' to '~'.
+	ID string
+	// Address has up to 1,024 bytes, for [Client.ObservePartitions].
+	Address string
+}
+
+func (c WorkerConfig) validate() error {
+	if strings.ContainsFunc(c.ID, func(r rune) bool { return r < '!' || r > '~' }) {
+		return fmt.Errorf("a worker's id must be printable ASCII without spaces, got %q", c.ID)
+	}
+	return cmp.Or(
+		checkRange("the length of a worker's id", len(c.ID), 0, idBytesMax),
+		checkRange("the address's length", len(c.Address), 0, 1024),
+	)
+}
+
 // Partitions joins a group of workers that divide count partitions evenly, from 1 to 1,000. It calls work in a new
-// goroutine for each partition that this worker owns. The address, of up to 1,024 bytes, is for
-// [Client.ObservePartitions] and may be empty.
+// goroutine for each partition that this worker owns.
 //
 // The work's context ends when the partition must move ([ErrReleaseRequested]), when it is lost ([ErrLost]), when an
 // error makes the worker leave the group, or with ctx. The partition is released only once the work has returned, so
-// the fence stays valid for its cleanup, except after a loss. Work that returns earlier is logged and restarted, after
-// 50 ms to 5 s. A panic is not recovered.
+// the fence stays valid for a checkpoint, except after a loss. Work that returns earlier is logged and restarted, after
+// 50 ms to 5 s. A panic is not recovered. Work that ignores its context blocks only its own partition.
 //
 // Ending ctx is a graceful shutdown: Partitions hands its partitions over and returns nil. It continues through outages
 // and exceeded limits, and fails only with [ErrInvalid], [ErrDenied] or [ErrClosed]. It always waits for all work.
-func (c *Client) Partitions(ctx context.Context, name string, count int, address string, work func(context.Context, *Partition) error) error {
-	addressErr := checkRange("the address's length", len(address), 0, 1024)
-	if err := cmp.Or(checkGroupName(name), checkCount(count), invalid(addressErr)); err != nil {
+func (c *Client) Partitions(ctx context.Context, name string, count int, config WorkerConfig, work func(context.Context, *Partition) error) error {
+	if err := cmp.Or(checkGroupName(name), checkCount(count), invalid(config.validate())); err != nil {
 		return annotate("join", name, err)
 	}
 	if work == nil {
@@ -67,10 +86,15 @@ func (c *Client) Partitions(ctx context.Context, name string, count int, address
 	}
 	open, cancel := join(ctx, c.open)
 	defer cancel()
+	warn := func(message string, attributes ...any) {
+		c.logger.With("name", name).WarnContext(ctx, "lockstep: "+message, attributes...)
+	}
+	supervisor := newSupervisor(count, work, warn)
+	defer supervisor.finish()
 	var rejoins restartBackoff
 	for open.Err() == nil {
 		startedAt := time.Now()
-		m := &membership{client: c, name: name, count: count, address: address, work: work}
+		m := &membership{client: c, name: name, count: count, config: config, supervisor: supervisor, warn: warn}
 		err := m.run(ctx)
 		if open.Err() != nil {
 			break
@@ -82,7 +106,7 @@ func (c *Client) Partitions(ctx context.Context, name string, count int, address
 		if errors.Is(err, errStalled) {
 			delay = c.ttl
 		}
-		c.logger.WarnContext(ctx, "lockstep: membership ended, joining again", "name", name, "delay", delay, "error", err)
+		warn("membership ended, joining again", "delay", delay, "error", err)
 		sleep(open, delay)
 	}
 	if ctx.Err() != nil {

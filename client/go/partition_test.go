@@ -31,7 +31,7 @@ func startWorker(t *testing.T, client *lockstep.Client, name string, count int) 
 	t.Cleanup(leave)
 	w := &poolWorker{leave: leave}
 	w.result = start(func() error {
-		return client.Partitions(ctx, name, count, "", func(ctx context.Context, _ *lockstep.Partition) error {
+		return client.Partitions(ctx, name, count, lockstep.WorkerConfig{}, func(ctx context.Context, _ *lockstep.Partition) error {
 			w.starts.Add(1)
 			w.running.Add(1)
 			defer w.running.Add(-1)
@@ -78,8 +78,9 @@ func TestPartitionArgumentsAreCheckedBeforeAnyRequest(t *testing.T) {
 		expect(t, errorOf(lockstep.PartitionOf("key", count)), lockstep.ErrInvalid)
 	}
 	work := func(context.Context, *lockstep.Partition) error { return nil }
-	expect(t, client.Partitions(background, "/ls/a/b", 1, strings.Repeat("a", 1025), work), lockstep.ErrInvalid)
-	expect(t, client.Partitions(background, "/ls/a/b", 1, "", nil), lockstep.ErrInvalid)
+	expect(t, client.Partitions(background, "/ls/a/b", 1, lockstep.WorkerConfig{Address: strings.Repeat("a", 1025)}, work), lockstep.ErrInvalid)
+	expect(t, client.Partitions(background, "/ls/a/b", 1, lockstep.WorkerConfig{ID: "a leaving"}, work), lockstep.ErrInvalid)
+	expect(t, client.Partitions(background, "/ls/a/b", 1, lockstep.WorkerConfig{}, nil), lockstep.ErrInvalid)
 }
 
 func TestThousandPartitionsAreHandedOverWithoutALoss(t *testing.T) {
@@ -109,7 +110,7 @@ func TestPartitionKeepsItsFenceForCleanupUnlessItIsLost(t *testing.T) {
 	defer leave()
 	events := make(chan error, 16)
 	result := start(func() error {
-		return client.Partitions(ctx, name, 1, "", func(ctx context.Context, partition *lockstep.Partition) error {
+		return client.Partitions(ctx, name, 1, lockstep.WorkerConfig{}, func(ctx context.Context, partition *lockstep.Partition) error {
 			events <- nil
 			<-ctx.Done()
 			events <- context.Cause(ctx)
@@ -171,7 +172,7 @@ func TestStuckPartitionsShareAWarning(t *testing.T) {
 	var starts atomic.Int32
 	unblocked := make(chan struct{})
 	result := start(func() error {
-		return client.Partitions(ctx, name, 50, "", func(context.Context, *lockstep.Partition) error {
+		return client.Partitions(ctx, name, 50, lockstep.WorkerConfig{}, func(context.Context, *lockstep.Partition) error {
 			if starts.Add(1) == 50 {
 				leave()
 			}
@@ -185,5 +186,26 @@ func TestStuckPartitionsShareAWarning(t *testing.T) {
 	expect(t, receive(t, result), nil)
 	if count := lines.Load(); count > 2 {
 		t.Fatalf("got %d warnings, want 1 or 2", count)
+	}
+}
+
+func TestFailuresWhileStoppingAreSummarizedBeforeTheCallReturns(t *testing.T) {
+	_, name := setUp(t)
+	var output strings.Builder
+	config := server.Config()
+	config.Logger = slog.New(slog.NewTextHandler(&output, nil))
+	client := open(t, config)
+	ctx, leave := context.WithCancel(background)
+	defer leave()
+	var starts atomic.Int32
+	expect(t, client.Partitions(ctx, name, 50, lockstep.WorkerConfig{}, func(ctx context.Context, _ *lockstep.Partition) error {
+		if starts.Add(1) == 50 {
+			leave()
+		}
+		<-ctx.Done()
+		return io.ErrShortWrite
+	}), nil)
+	if text := output.String(); strings.Count(text, "short write") != 2 || !strings.Contains(text, "failures=49") {
+		t.Fatalf("want one failure and a summary of 49, got:\n%s", text)
 	}
 }

@@ -125,7 +125,7 @@ func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader
 	isTimedOut := context.Cause(ctx) == pool.ErrSilent
 	if isTimedOut {
 		r.timeouts++
-		connection.OnTimeout()
+		connection.OnTimeout(r.sentAt.Monotonic)
 	}
 	if err == nil {
 		return route, nil

@@ -4,18 +4,11 @@ package lockstep
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
 )
 
-const (
-	slotWaitsMax = 32
-	// cleanupTimeout is how long cancelled work may run without a warning.
-	cleanupTimeout = 2 * time.Second
-	// overdueDelay lets work that was cancelled together share one warning.
-	overdueDelay = 100 * time.Millisecond
-)
+const slotWaitsMax = 32
 
 type slot struct {
 	ctx    context.Context
@@ -83,17 +76,16 @@ func (m *membership) runSlot(s *slot) {
 			m.running = append(m.running, s)
 		}
 	})
-	defer context.AfterFunc(lock.Context(), func() { s.cancel(lock.Err()) })()
 	defer context.AfterFunc(lock.releaseRequested, func() { s.cancel(ErrReleaseRequested) })()
-	working, onReturn := context.WithCancel(context.Background())
-	defer onReturn()
-	defer context.AfterFunc(s.ctx, func() {
-		m.update(func() { m.stop(s) })
-		if sleep(working, cleanupTimeout) {
-			m.onOverdue(lock.Slot())
-		}
-	})()
-	m.repeatWork(s.ctx, &Partition{lock, m.count})
+	defer context.AfterFunc(s.ctx, func() { m.update(func() { m.stop(s) }) })()
+	// A loss or a shutdown can be visible to the work before it has reached its context.
+	mustRun := func() bool { return m.staying.Err() == nil && s.ctx.Err() == nil && lock.Err() == nil }
+	select {
+	case <-m.supervisor.start(s.ctx, &Partition{lock, m.count}, mustRun):
+	case <-lock.Context().Done():
+		// A lost slot no longer counts against the quota, even if its work is stuck.
+		s.cancel(lock.Err())
+	}
 }
 
 // waitForSlot returns nil if the wait is cancelled.
@@ -107,7 +99,7 @@ func (m *membership) waitForSlot(s *slot) *Lock {
 		})
 	}
 	for attempt := 1; s.ctx.Err() == nil; attempt++ {
-		lock, err := m.acquire(s.ctx, partitionsSuffix, onRetry, Semaphore(m.count), Value(m.address))
+		lock, err := m.acquire(s.ctx, partitionsSuffix, onRetry, Semaphore(m.count), Value(m.config.Address))
 		switch {
 		case err == nil:
 			return lock
@@ -120,43 +112,4 @@ func (m *membership) waitForSlot(s *slot) *Lock {
 		}
 	}
 	return nil
-}
-
-// repeatWork runs no work for a grant that has raced its cancel.
-func (m *membership) repeatWork(ctx context.Context, p *Partition) {
-	// A loss or a shutdown can be visible to the work before it has reached ctx.
-	mustRun := func() bool { return m.staying.Err() == nil && ctx.Err() == nil && p.Err() == nil }
-	var restarts restartBackoff
-	for mustRun() {
-		startedAt := time.Now()
-		// As in Lead, each call's context ends when it returns, which stops any goroutines that it has started.
-		call, cancel := context.WithCancel(ctx)
-		err := m.work(call, p)
-		cancel()
-		isCancellation := errors.Is(err, ctx.Err()) || errors.Is(err, context.Cause(ctx)) || errors.Is(err, ErrLost)
-		if mustRun() {
-			delay := restarts.next(time.Since(startedAt))
-			m.warn("work ended, restarting it", "partition", p.Index(), "delay", delay, "error", err)
-			sleep(ctx, delay)
-		} else if err != nil && !isCancellation {
-			m.warn("work failed while stopping", "partition", p.Index(), "error", err)
-		}
-	}
-}
-
-func (m *membership) onOverdue(index int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.overdue = append(m.overdue, index); len(m.overdue) == 1 {
-		time.AfterFunc(overdueDelay, m.logOverdue)
-	}
-}
-
-func (m *membership) logOverdue() {
-	m.mu.Lock()
-	indexes := m.overdue
-	m.overdue = nil
-	m.mu.Unlock()
-	slices.Sort(indexes)
-	m.warn("work is still running 2 s after it was asked to stop", "partitions", indexes)
 }

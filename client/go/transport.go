@@ -22,7 +22,7 @@ const (
 	backoffMin = 20 * time.Millisecond
 	// rotationGrace is how long credentials that have worked may be rejected before calls fail.
 	rotationGrace = time.Minute
-	// logInterval is the shortest time between a client's warnings about retries.
+	// logInterval is the shortest time between two warnings about a client's retries, or about a worker's failures.
 	logInterval = 10 * time.Second
 )
 
@@ -166,9 +166,29 @@ func (t *transport) onRetry(ctx context.Context, r *request, failure error) {
 func isTLSRejection(err error) bool {
 	var untrusted *tls.CertificateVerificationError
 	var plaintext tls.RecordHeaderError
-	var alert *net.OpError
-	return err == errNeedsTLS || errors.As(err, &untrusted) || errors.As(err, &plaintext) ||
-		errors.As(err, &alert) && alert.Op == "remote error"
+	return err == errNeedsTLS || errors.As(err, &untrusted) || errors.As(err, &plaintext) || isCertificateAlert(err)
+}
+
+// certificateAlerts are the alerts of RFC 8446 that reject a client certificate. Any other may be temporary.
+var certificateAlerts = []tls.AlertError{
+	42,  // bad_certificate
+	43,  // unsupported_certificate
+	44,  // certificate_revoked
+	45,  // certificate_expired
+	46,  // certificate_unknown
+	48,  // unknown_ca
+	49,  // access_denied
+	51,  // decrypt_error, for a wrong signature
+	116, // certificate_required
+}
+
+func isCertificateAlert(err error) bool {
+	var received *net.OpError
+	if !errors.As(err, &received) || received.Op != "remote error" {
+		return false
+	}
+	// crypto/tls does not export the type of a received alert.
+	return slices.ContainsFunc(certificateAlerts, func(alert tls.AlertError) bool { return alert.Error() == received.Err.Error() })
 }
 
 func millis(count int64) time.Duration {

@@ -31,6 +31,8 @@ type address struct {
 	// http1 is shared by all HTTP/1.1 connections. A busy one cannot carry a probe, and a cancelled call closes its own.
 	http1       activity
 	isMonitored bool
+	// hasResponded means that the address is known to speak HTTP.
+	hasResponded atomic.Bool
 }
 
 func newAddress(pool *Pool, proxy *proxy, ip string) *address {
@@ -142,6 +144,22 @@ func (a *address) probe() {
 	if c, err := a.take(ctx, Critical); err == nil {
 		defer c.Done()
 		_ = c.probe(ctx)
+	}
+}
+
+// probeIdle follows a timeout, whose cause may be a dead path or only a slow cell. A connection that has been idle since
+// that call was sent gets no calls until it answers a probe, and is closed if it does not.
+func (a *address) probeIdle(sentAt time.Time) {
+	for _, c := range a.connections() {
+		if c.calls == 0 && c.hasRoom() && c.usedAt.Before(sentAt) {
+			c.calls++
+			go func() {
+				defer c.Done()
+				ctx, cancel := context.WithTimeout(a.pool.open, a.pool.silenceMax)
+				defer cancel()
+				_ = c.probe(ctx)
+			}()
+		}
 	}
 }
 

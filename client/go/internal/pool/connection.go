@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -106,6 +107,7 @@ func (c *Connection) RoundTrip(request *http.Request) (*http.Response, error) {
 	c.socket.isAwaited.Store(true)
 	response, err := c.transport.RoundTrip(request)
 	if err == nil {
+		c.lane.address.hasResponded.Store(true)
 		if response.Close {
 			c.isRetired.Store(true)
 		}
@@ -118,7 +120,18 @@ func (c *Connection) RoundTrip(request *http.Request) (*http.Response, error) {
 	if errors.Is(err, net.ErrClosed) {
 		return nil, ErrSilent // The monitor has closed the socket.
 	}
+	if request.Context().Err() == nil && c.mayBeClientPort(err) {
+		return nil, fmt.Errorf("no HTTP response (%w); check that this is a proxy's port, and not a node's client port", err)
+	}
 	return nil, err
+}
+
+// mayBeClientPort reports whether a node could have caused a request's failure. A node offers no HTTP/2, and closes the
+// connection or replies in its own protocol. A load balancer without backends looks the same, so this is only a hint.
+func (c *Connection) mayBeClientPort(err error) bool {
+	var network *net.OpError
+	isAlert := errors.As(err, &network) && network.Op == "remote error"
+	return !isAlert && !c.isMultiplexed() && !c.lane.address.hasResponded.Load()
 }
 
 // AfterSilence calls abort if the connection goes silent before stop is called.
@@ -130,7 +143,7 @@ func (c *Connection) AfterSilence(abort func()) (stop func() bool) {
 }
 
 // OnTimeout records that a call got no response.
-func (c *Connection) OnTimeout() {
+func (c *Connection) OnTimeout(sentAt time.Time) {
 	a := c.lane.address
 	a.pool.mu.Lock()
 	defer a.pool.mu.Unlock()
@@ -138,7 +151,7 @@ func (c *Connection) OnTimeout() {
 		// Even if probes succeed, a new connection may reach a better proxy behind a load balancer.
 		c.needsSuccessor = true
 	} else {
-		a.dropIdle()
+		a.probeIdle(sentAt)
 	}
 }
 

@@ -31,8 +31,9 @@ type run struct {
 }
 
 func (t *task) partitions(name string, count int, address, style, id string) {
+	worker := lockstep.WorkerConfig{ID: id, Address: address}
 	t.startMember(style, func() error {
-		return t.client.Partitions(t.ctx, name, count, address, func(ctx context.Context, p *lockstep.Partition) error {
+		return t.client.Partitions(t.ctx, name, count, worker, func(ctx context.Context, p *lockstep.Partition) error {
 			return t.own(ctx, p.Index(), p.Fence)
 		})
 	})
