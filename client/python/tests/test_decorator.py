@@ -104,9 +104,6 @@ def check_types(client: Client, async_client: AsyncClient) -> None:
     def second(order: int, hold: Hold) -> None: ...
 
     @client.lock(NAME)
-    def third(order: int, note: str, hold: Hold) -> None: ...
-
-    @client.lock(NAME)
     def variadic(order: int, **options: int) -> None: ...
 
     class Shop:
@@ -118,7 +115,6 @@ def check_types(client: Client, async_client: AsyncClient) -> None:
     typing.assert_type(asyncio.run(Shop().ship(order=1)), int)
     first(order=1)
     second(1)
-    third(1, "")
     variadic(order=1, size=2)
     plain("1")  # type: ignore[arg-type]
     first(order="1")  # type: ignore[arg-type]

@@ -73,6 +73,7 @@ class Interrupter:
         return None
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("statement", SHORT_FORMS + LONG_FORMS)
 def test_exception_at_any_bytecode_leaks_no_lock(

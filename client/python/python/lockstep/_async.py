@@ -22,7 +22,7 @@ from ._base import (
     seconds,
 )
 from ._cancellation import Canceller
-from ._decorator import Decorated, HoldElsewhere, HoldFirst, HoldSecond
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond
 from ._errors import ClosedError, LockLostError, LockstepError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -150,7 +150,8 @@ class AsyncLock(BaseLock):
         """Wait for the lock, which stays held until it is released. Raises `LockBusyError` on timeout."""
         scope = _native.Scope()
         try:
-            return await self._acquire(scope)
+            hold = await self._acquire(scope)
+            return hold._register()
         except BaseException:
             scope.release()
             raise
@@ -168,8 +169,10 @@ class AsyncLock(BaseLock):
         """
         scope = _native.Scope()
         try:
-            hold = await wait(self._lock().try_acquire(scope))
-            return AsyncHold(self._client, self._names, hold, scope) if hold else None
+            if not (grant := await wait(self._lock().try_acquire(scope))):
+                return None
+            hold = AsyncHold(self._client, self._names, grant, scope)
+            return hold._register()
         except BaseException:
             scope.release()
             raise
@@ -210,6 +213,7 @@ class AsyncLock(BaseLock):
             try:
                 if not (hold := await self._campaign(scope, stop, backoff.next_delay())):
                     break
+                hold._register()
                 hold._stop = stop
                 backoff.start_term()
                 with _when_set(stop, hold._hold.request_stop):
@@ -245,7 +249,9 @@ class AsyncLock(BaseLock):
         self, function: HoldSecond[S, P, Awaitable[T]]
     ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]: ...
     @overload
-    def __call__(self, function: HoldElsewhere[Awaitable[T]]) -> Callable[..., Coroutine[Any, Any, T]]: ...
+    def __call__(
+        self, function: HoldAfterSelf[S, P, Awaitable[T]]
+    ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]: ...
     @overload
     def __call__(self, function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __call__(self, function: Callable[..., Awaitable[T]]) -> Callable[..., Coroutine[Any, Any, T]]:
@@ -269,7 +275,7 @@ class AsyncLock(BaseLock):
     async def __aenter__(self) -> "AsyncHold":
         try:
             self._hold = await self._acquire(self._scope)
-            return self._hold._start_block()
+            return self._hold._register()._start_block()
         except BaseException:
             self._scope.release()
             # The statement can be retried.

@@ -334,7 +334,13 @@ class BaseHold(Scoped):
         self._stop: threading.Event | asyncio.Event | None = None
         # Whether the lock was already lost when it was released.
         self._was_lost = False
-        _holds[hold] = Unreleased(client, names, weakref.ref(self, lambda _: _on_dropped(hold, names)))
+
+    def _register(self) -> Self:
+        """Keep the lock until it is released. Before this call, dropping the hold releases it."""
+        hold = self._hold
+        names = self._names
+        _holds[hold] = Unreleased(self._client, names, weakref.ref(self, lambda _: _on_dropped(hold, names)))
+        return self
 
     @property
     def names(self) -> tuple[str, ...]:

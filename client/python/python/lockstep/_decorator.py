@@ -26,10 +26,10 @@ class HoldSecond(Protocol[S_contra, P, T_co]):
     def __call__(self, first: S_contra, /, hold: Any, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
 
 
-class HoldElsewhere(Protocol[T_co]):
-    """Python's types cannot remove a parameter from any other position."""
+class HoldAfterSelf(Protocol[S_contra, P, T_co]):
+    """Unlike `HoldSecond`, this matches a method with `**kwargs`."""
 
-    def __call__(self, *args: Any, hold: Any, **kwargs: Any) -> T_co: ...
+    def __call__(_, /, self: S_contra, hold: Any, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
 
 
 class _NameFormatter(string.Formatter):

@@ -54,6 +54,7 @@ class BasePartition(BaseHold):
         super().__init__(group._client, (f"{group._name}/partitions",), hold, _native.Scope())
         self._group = group
         self._index = index
+        self._register()
 
     @property
     def index(self) -> int:

@@ -24,7 +24,7 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._decorator import Decorated, HoldElsewhere, HoldFirst, HoldSecond
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond
 from ._errors import ClosedError, LockLostError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -141,7 +141,8 @@ class Lock(BaseLock):
         """Wait for the lock, which stays held until `Hold.release`. Raises `LockBusyError` on timeout."""
         scope = _native.Scope()
         try:
-            return self._acquire(scope)
+            hold = self._acquire(scope)
+            return hold._register()
         except BaseException:
             scope.release()
             raise
@@ -159,8 +160,10 @@ class Lock(BaseLock):
         """
         scope = _native.Scope()
         try:
-            hold = block(self._lock().try_acquire(scope))
-            return Hold(self._client, self._names, hold, scope) if hold else None
+            if not (grant := block(self._lock().try_acquire(scope))):
+                return None
+            hold = Hold(self._client, self._names, grant, scope)
+            return hold._register()
         except BaseException:
             scope.release()
             raise
@@ -202,6 +205,7 @@ class Lock(BaseLock):
             try:
                 if not (hold := self._campaign(scope, stop)):
                     break
+                hold._register()
                 hold._stop = stop
                 backoff.start_term()
                 with hold:
@@ -227,7 +231,7 @@ class Lock(BaseLock):
     @overload
     def __call__(self, function: HoldSecond[S, P, T]) -> Callable[Concatenate[S, P], T]: ...
     @overload
-    def __call__(self, function: HoldElsewhere[T]) -> Callable[..., T]: ...
+    def __call__(self, function: HoldAfterSelf[S, P, T]) -> Callable[Concatenate[S, P], T]: ...
     @overload
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]: ...
     def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
@@ -251,7 +255,7 @@ class Lock(BaseLock):
     def __enter__(self) -> "Hold":
         try:
             self._hold = self._acquire(self._scope)
-            return self._hold
+            return self._hold._register()
         except BaseException:
             self._scope.release()
             # The statement can be retried.
