@@ -5,6 +5,7 @@ import http.server
 import os
 import pathlib
 import signal
+import socketserver
 import ssl
 import subprocess
 import threading
@@ -237,6 +238,28 @@ def test_last_line_explains_a_failure(deployment, run, tmp_path):
     ]:
         assert message in last_line(run(WORK, PROXY=proxies, **variables), 77)
     assert "unavailable: curl: (7)" in last_line(run(WORK, "--wait", "0", PROXY="127.0.0.1:1"), 69)
+
+
+def test_client_port_gets_a_hint_and_is_retried(deployment, run):
+    node = deployment.nodes[1]
+    for ca in (deployment.ca, ""):
+        assert "client port" in last_line(run(WORK, "--wait", "1", PROXY=node, TLS_CA=ca), 69)
+    finish(run("true", PROXY=f"{node},{deployment.balancer}"), 0, "client port")
+
+
+def test_tls_alert_that_rejects_no_certificate_is_retried(run):
+    class Overloaded(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.recv(65536)
+            # A TLS record with the fatal alert internal_error.
+            self.request.sendall(bytes([21, 3, 3, 0, 2, 2, 80]))
+
+    with socketserver.TCPServer(("127.0.0.1", 0), Overloaded) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            finish(run(WORK, "--wait", "1", PROXY=f"127.0.0.1:{server.server_address[1]}"), 69, "internal error")
+        finally:
+            server.shutdown()
 
 
 def test_token_comes_from_the_file_or_else_the_variable(deployment, run):
