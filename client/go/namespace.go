@@ -22,6 +22,8 @@ type namespace struct {
 	sessions []*session
 	// opened is nil unless a caller is opening a session, and is closed when that call ends.
 	opened chan struct{}
+	// failure is that call's latest failed attempt, for the errors of the callers that wait for it.
+	failure error
 }
 
 // reserve returns a live session with room for one claim, until unreserve. The caller must be a task.
@@ -51,6 +53,10 @@ func (c *Client) reserve(ctx context.Context, name string) (*session, error) {
 			select {
 			case <-opened:
 			case <-ctx.Done():
+				c.mu.Lock()
+				failure := n.failure
+				c.mu.Unlock()
+				return nil, interrupted(ctx, failure)
 			}
 		} else if err := c.addSession(ctx, name, n); err != nil {
 			return nil, err
@@ -74,12 +80,17 @@ func (c *Client) unreserve(s *session) {
 }
 
 func (c *Client) addSession(ctx context.Context, name string, n *namespace) error {
-	s, err := c.openSession(ctx, name)
+	s, err := c.openSession(ctx, name, func(failure error) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		n.failure = failure
+	})
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	close(n.opened)
 	n.opened = nil
+	n.failure = nil
 	if err != nil {
 		c.pruneNamespace(name)
 		return err

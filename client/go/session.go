@@ -43,7 +43,7 @@ type session struct {
 	locks   map[uint64]*claim
 }
 
-func (c *Client) openSession(ctx context.Context, namespace string) (*session, error) {
+func (c *Client) openSession(ctx context.Context, namespace string, onRetry func(error)) (*session, error) {
 	var reply struct {
 		validity
 		Session string `json:"session"`
@@ -51,7 +51,7 @@ func (c *Client) openSession(ctx context.Context, namespace string) (*session, e
 		TTLMS   int64  `json:"ttl_ms"`
 	}
 	body := fields{"namespace": namespace, "client_id": c.id, "ttl_ms": toMillis(c.ttl)}
-	r := &request{method: methodOpenSession, name: namespace, body: body}
+	r := &request{method: methodOpenSession, name: namespace, body: body, onRetry: onRetry}
 	if err := c.transport.call(ctx, r, &reply); err != nil {
 		return nil, err
 	}
@@ -87,7 +87,7 @@ func (c *Client) openPrivateSession(ctx context.Context, namespace string) (*ses
 	defer c.tasks.Done()
 	ctx, cancel := join(ctx, c.open)
 	defer cancel()
-	s, err := c.openSession(ctx, namespace)
+	s, err := c.openSession(ctx, namespace, nil)
 	if err != nil {
 		return nil, nil, err
 	}
