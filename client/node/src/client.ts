@@ -3,6 +3,7 @@
 import {
   ClosedError,
   checkText,
+  describeError,
   InvalidArgumentError,
   invalid,
   LockBusyError,
@@ -190,7 +191,8 @@ export class Client implements AsyncDisposable {
    * partition that this worker owns.
    *
    * `partition.signal` tells `work` to stop. Unless the partition is lost, it stays owned until `work` ends.
-   * If `work` returns or throws by itself, the client logs that, and calls it again after 50 ms to 5 s.
+   * If `work` returns or throws by itself, the client calls it again after 50 ms to 5 s. It logs the first failure,
+   * and then a summary every 10 s. This worker never runs `work` twice at once for one index.
    *
    * The worker continues through outages, and joins again after a loss. After `options.signal` aborts, it hands
    * over its partitions, and the promise resolves. The promise never settles before all work has ended.
@@ -308,7 +310,7 @@ export class Client implements AsyncDisposable {
       if (hold.stop.hasCaused(error)) return true;
       if (!hold.loss && !hold.hasDoubtStopped(error)) throw error;
       // For example, the resource has rejected the old fence.
-      this.#transport.log.warn(`the former leader of ${hold.name} failed: ${error}`);
+      this.#transport.log.warn(`the former leader of ${hold.name} failed: ${describeError(error)}`);
       return true;
     } finally {
       resign.close();

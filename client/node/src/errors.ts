@@ -1,10 +1,14 @@
 //! The errors of the public API, and the argument checks that throw them.
+//!
+//! Each error states its name, because a bundler may rename its class.
 
 import { inspect } from "node:util";
 import type { Holder } from "./holders.js";
 
 /** The base class of all errors, except the reason of an `AbortSignal` that you passed. */
 export class LockstepError extends Error {
+  /** The name of the error's class. */
+  override name = "LockstepError";
   /** The proxy's reason for rejecting a request, such as `LIMIT`, if it gave one. */
   readonly code: string | undefined;
 
@@ -12,15 +16,12 @@ export class LockstepError extends Error {
     super(message, options);
     this.code = options.code;
   }
-
-  /** The name of the error's class. */
-  override get name(): string {
-    return this.constructor.name;
-  }
 }
 
 /** The lock was taken, and stayed taken for as long as the call could wait. */
 export class LockBusyError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "LockBusyError";
   /** The holders just after the call failed. Empty if the client could not read them. */
   readonly holders: readonly Holder[];
 
@@ -33,19 +34,34 @@ export class LockBusyError extends LockstepError {
 }
 
 /** The lock or lease has ended. Stop the work, because another process may hold it. */
-export class LockLostError extends LockstepError {}
+export class LockLostError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "LockLostError";
+}
 
 /** The cluster did not answer in time. The call is safe to repeat. */
-export class UnavailableError extends LockstepError {}
+export class UnavailableError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "UnavailableError";
+}
 
 /** A name, option or setting is invalid. Nothing was changed. */
-export class InvalidArgumentError extends LockstepError {}
+export class InvalidArgumentError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "InvalidArgumentError";
+}
 
 /** TLS verification failed, the credentials are invalid, or the policy does not permit the request. */
-export class PermissionDeniedError extends LockstepError {}
+export class PermissionDeniedError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "PermissionDeniedError";
+}
 
 /** The client is closed. */
-export class ClosedError extends LockstepError {}
+export class ClosedError extends LockstepError {
+  /** The name of the error's class. */
+  override name = "ClosedError";
+}
 
 export function invalid(name: string, expected: string, value: unknown): InvalidArgumentError {
   return new InvalidArgumentError(`${name} must be ${expected}; got ${inspect(value)}`);

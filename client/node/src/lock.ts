@@ -113,6 +113,10 @@ export class Hold implements Lock {
     return this.#stop;
   }
 
+  get lost(): Scope {
+    return this.#lost;
+  }
+
   get signal(): AbortSignal {
     return this.stop.signal;
   }

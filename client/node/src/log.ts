@@ -5,6 +5,7 @@ import type { Logger } from "./settings.js";
 const RETRY_INTERVAL_MS_MIN = 10_000;
 const RETRY_INTERVAL_MS_MAX = 60_000;
 const STUCK_BATCH_MS = 100;
+const SUMMARY_INTERVAL_MS = 10_000;
 
 export class Log {
   readonly #logger: Logger;
@@ -59,6 +60,45 @@ export class Log {
       this.#losses.delete(reason);
       this.warn(`lost ${name}${andOthers(names)}: ${reason}`);
     });
+  }
+}
+
+/** Logs the first failure at once, and then one summary per interval for as long as failures continue. */
+export class FailureLog {
+  readonly #log: Log;
+  #timer: NodeJS.Timeout | undefined;
+  #count = 0;
+  #latest = "";
+
+  constructor(log: Log) {
+    this.#log = log;
+  }
+
+  onFailure(message: string): void {
+    if (this.#timer) {
+      this.#count++;
+      this.#latest = message;
+    } else {
+      this.#timer = setInterval(() => this.#onInterval(), SUMMARY_INTERVAL_MS).unref();
+      this.#log.warn(message);
+    }
+  }
+
+  /** Ends the interval, and logs its summary if it had failures. */
+  flush(): void {
+    clearInterval(this.#timer);
+    this.#timer = undefined;
+    if (this.#count > 0) this.#summarize();
+  }
+
+  #onInterval(): void {
+    if (this.#count > 0) this.#summarize();
+    else this.flush();
+  }
+
+  #summarize(): void {
+    this.#log.warn(`${this.#latest} (the latest of ${this.#count} since the previous warning)`);
+    this.#count = 0;
   }
 }
 

@@ -1,9 +1,9 @@
 //! A worker of a group that divides partitions: its arguments, and the loop that joins again.
 
 import { checkText, checkUnicode } from "./errors.js";
-import { checkCount, parseGroupName } from "./partitions/group.js";
+import { checkCount, checkId, formatMember, parseGroupName } from "./partitions/group.js";
 import { Membership, type Worker } from "./partitions/membership.js";
-import type { Work } from "./partitions/work.js";
+import { Runner, type Work } from "./partitions/work.js";
 import { type AbortOptions, checkAbortOptions, LockRequest, VALUE_BYTES_MAX } from "./request.js";
 import { Scope } from "./scope.js";
 import { Backoff, pause } from "./time.js";
@@ -11,6 +11,11 @@ import type { Transport } from "./transport.js";
 
 /** How to run a worker. */
 export interface PartitionOptions extends AbortOptions {
+  /**
+   * A name that is unique in the group and survives a restart, such as the pod's: up to 255 printable ASCII characters,
+   * without spaces. A worker owns nothing while an earlier one has its id, so a crash loop takes only one share.
+   */
+  id?: string;
   /** Up to 1,024 bytes that {@link Client.observePartitions} shows as the `value` of this owner. */
   address?: string;
   /** Starts a graceful shutdown. */
@@ -20,13 +25,15 @@ export interface PartitionOptions extends AbortOptions {
 export function parseWorker(name: string, count: number, work: Work, options: PartitionOptions): Worker {
   const { members, slots } = parseGroupName(name);
   checkCount(count);
-  checkAbortOptions(options, ["address"]);
-  const { address = "" } = options;
+  checkAbortOptions(options, ["id", "address"]);
+  const { id = "", address = "" } = options;
+  checkId(id);
   checkText("address", address, VALUE_BYTES_MAX);
   checkUnicode("address", address);
-  const memberRequest = new LockRequest(members, { mode: "shared", value: `count=${count}` });
+  const value = formatMember({ count, id, isLeaving: false });
+  const memberRequest = new LockRequest(members, { mode: "shared", value });
   const slotRequest = new LockRequest(slots, { mode: "semaphore", permits: count, value: address });
-  return { name, count, memberRequest, slotRequest, work };
+  return { name, count, id, memberRequest, slotRequest, work };
 }
 
 export async function runWorker(
@@ -37,14 +44,16 @@ export async function runWorker(
 ): Promise<void> {
   const shutdown = new Scope(signal, closed);
   const backoff = new Backoff();
+  const runner = new Runner(worker.work, worker.count, transport.log);
   try {
     while (!shutdown.aborted) {
-      const { isStalled } = await new Membership(transport, worker).run(shutdown, closed);
+      const { isStalled } = await new Membership(transport, worker, runner).run(shutdown, closed);
       if (isStalled) await pause(transport.settings.ttlMs, shutdown);
       else await backoff.wait(shutdown);
     }
     if (!signal?.aborted) closed.throwIfAborted();
   } finally {
     shutdown.close();
+    await runner.finish();
   }
 }

@@ -7,6 +7,9 @@ export const TIMER_MS_MAX = 2 ** 31 - 1;
 
 type AbortListener = (reason: unknown) => void;
 
+/** The scopes that follow a signal share one event listener, because Node.js warns about more than 10. */
+const followers = new WeakMap<AbortSignal, { callbacks: Set<() => void>; notify: () => void }>();
+
 /**
  * Like an `AbortController` that also aborts with its parents. If it has parents or a timer, its owner must `close` it.
  *
@@ -25,7 +28,7 @@ export class Scope {
     for (const parent of parents) {
       if (parent?.aborted) this.#follow();
       else if (parent instanceof Scope) parent.subscribe(this.#follow);
-      else parent?.addEventListener("abort", this.#follow);
+      else if (parent) follow(parent, this.#follow);
     }
   }
 
@@ -89,7 +92,36 @@ export class Scope {
     clearTimeout(this.#timer);
     for (const parent of this.#parents) {
       if (parent instanceof Scope) parent.unsubscribe(this.#follow);
-      else parent?.removeEventListener("abort", this.#follow);
+      else if (parent) unfollow(parent, this.#follow);
     }
   }
+}
+
+/** Resolves when any of the scopes has aborted. */
+export async function untilAborted(...scopes: Scope[]): Promise<void> {
+  const any = new Scope(...scopes);
+  await new Promise<void>((resolve) => any.subscribe(() => resolve()));
+  any.close();
+}
+
+function follow(signal: AbortSignal, callback: () => void): void {
+  const existing = followers.get(signal);
+  if (existing) {
+    existing.callbacks.add(callback);
+    return;
+  }
+  const callbacks = new Set([callback]);
+  const notify = () => {
+    for (const each of callbacks) each();
+  };
+  followers.set(signal, { callbacks, notify });
+  signal.addEventListener("abort", notify);
+}
+
+function unfollow(signal: AbortSignal, callback: () => void): void {
+  const existing = followers.get(signal);
+  existing?.callbacks.delete(callback);
+  if (existing?.callbacks.size !== 0) return;
+  followers.delete(signal);
+  signal.removeEventListener("abort", existing.notify);
 }

@@ -187,7 +187,7 @@ export class Transport {
     if (code === "UNAUTHENTICATED" || code === "DENIED") this.settings.credentials.invalidate();
     const delayMs = call.attempts.onFailure(failure, this.#hasAuthenticated);
     if (code !== "QUOTA_EXCEEDED") this.#candidates.onFailure(endpoint, peer);
-    this.#lastFailure = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure)}`;
+    this.#lastFailure = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure, this.#hasAuthenticated)}`;
     this.log.onRetry(call.method, this.#lastFailure);
     this.listener.onRetry?.(call.method, new UnavailableError(this.#lastFailure, { code, cause: failure }));
     call.options.onRetry?.();

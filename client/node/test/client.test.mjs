@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import dns from "node:dns/promises";
 import { getEventListeners, once } from "node:events";
 import { createServer } from "node:net";
 import { after, before, test } from "node:test";
@@ -17,6 +18,7 @@ import {
   UnavailableError,
 } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
+import { startBalancer } from "./balancer.mjs";
 import { binary, until } from "./cluster.mjs";
 
 let server;
@@ -76,6 +78,40 @@ test("concurrent callers take turns with increasing fences, and leave no listene
   await Promise.all(Array.from({ length: 150 }, () => client.withLock(name, work)));
   await client.withLock(name, work, { signal });
   assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("calls that share a signal add one listener, and all abort with it", async (t) => {
+  const { client, name } = setUp(t);
+  const controller = new AbortController();
+  const { signal } = controller;
+  await client.acquire(name, { signal });
+  const waits = Array.from({ length: 30 }, () => client.acquire(name, { signal }).catch((error) => error));
+  await client.get(name, { signal });
+  assert.equal(getEventListeners(signal, "abort").length, 1);
+  controller.abort();
+  assert.deepEqual(await Promise.all(waits), Array(30).fill(signal.reason));
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("a slow cell costs no idle connection", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name, warnings } = setUp(t, { proxy: balancer.proxy, ttlMs: 60_000 });
+  const lock = await client.acquire(name);
+  balancer.ignored = "/v1/get-lock";
+  const read = client.get(name);
+  await until(() => warnings.length > 0);
+  balancer.ignored = undefined;
+  await read;
+  const { accepted } = balancer;
+  await lock.release();
+  assert.equal(balancer.accepted, accepted);
+});
+
+test("a proxy's name may contain an underscore", async (t) => {
+  const { proxy } = await startBalancer(t, server);
+  t.mock.method(dns, "lookup", async () => [{ address: "127.0.0.1", family: 4 }]);
+  const { client, name } = setUp(t, { proxy: proxy.replace("127.0.0.1", "shop_proxy_1") });
+  await client.get(name);
 });
 
 test("a burst of tries gets every free lock", async (t) => {

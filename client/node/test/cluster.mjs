@@ -70,5 +70,5 @@ export async function startSecuredCluster(directory) {
     await close();
     throw error;
   }
-  return { proxy, close };
+  return { proxy, endpoints: client, close };
 }

@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { buildSync } from "esbuild";
 import { TestServer } from "lockstep-client/testing";
 import { startSecuredCluster, until } from "./cluster.mjs";
 
@@ -59,6 +60,30 @@ test("the package has its licence, and one copy of its classes for require and i
   const program = `import("lockstep-client").then((it) => console.log(it.Client === require("lockstep-client").Client))`;
   assert.equal(run("node", "-e", program), "true\n");
 });
+
+for (const [format, outfile] of Object.entries({ esm: "bundle.mjs", cjs: "bundle.cjs" })) {
+  test(`a minified esbuild bundle in the ${format} format runs, with one copy of the classes`, () => {
+    write("required.cjs", `exports.Required = require("lockstep-client").Client;`);
+    const contents = `
+      import { Client } from "lockstep-client";
+      import { TestServer } from "lockstep-client/testing";
+      import { Required } from "./required.cjs";
+      const client = new Client();
+      client
+        .withLock("/ls/test/bundle", (lock) => client.acquire(lock.name, { wait: false }))
+        .catch((error) => console.log(error.name, Client === Required, typeof TestServer));`;
+    const stdin = { contents, resolveDir: project };
+    buildSync({
+      stdin,
+      bundle: true,
+      minify: true,
+      platform: "node",
+      format,
+      outfile: join(project, outfile),
+    });
+    assert.equal(run("node", outfile), "LockBusyError true function\n");
+  });
+}
 
 test("every example compiles as strict TypeScript, and the short ones run to their end", () => {
   assert.equal(examples.size, readme.match(/```[jt]s/g).length);
@@ -125,9 +150,9 @@ test("the pool example has ten lines and hands over on SIGTERM, and the router f
   assert.ok(examples.get("pool.mjs").trim().split("\n").length <= 10);
   const router = start(t, "node", "router.mjs");
   assert.equal(await router.line(), "no owner");
-  const first = start(t, "node", "pool.mjs", "a:80");
+  const first = start(t, "node", "pool.mjs", "a", "a:80");
   await until(async () => /^partition \d+ is at a:80$/.test(await router.line()));
-  const second = start(t, "node", "pool.mjs", "b:80");
+  const second = start(t, "node", "pool.mjs", "b", "b:80");
   assert.match(await second.line(), /processing partition \d+ with fence \d+/);
   const startMs = performance.now();
   first.child.kill("SIGTERM");

@@ -3,10 +3,8 @@
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
-import { createServer, request } from "node:http";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { pipeline } from "node:stream";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
@@ -18,6 +16,7 @@ import {
 } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
 import { quotaOf, toMembers } from "../dist/partitions/group.js";
+import { startBalancer } from "./balancer.mjs";
 import { startSecuredCluster, until } from "./cluster.mjs";
 
 const directory = mkdtempSync(join(tmpdir(), "lockstep-partitions-"));
@@ -40,8 +39,8 @@ after(async () => {
   rmSync(directory, { recursive: true });
 });
 
-/** With `isStubborn`, work ends only after `unblock`. */
-function startWorker(t, name, count, { isStubborn, ...options } = {}) {
+/** Work on an index for which `isStubborn` is true ends only after `unblock`. */
+function startWorker(t, name, count, { isStubborn, id, ...options } = {}) {
   const shutdown = new AbortController();
   const worker = { owned: new Set(), starts: 0, warnings: [] };
   const unblocked = new Promise((resolve) => {
@@ -51,12 +50,12 @@ function startWorker(t, name, count, { isStubborn, ...options } = {}) {
     worker.starts++;
     worker.owned.add(partition);
     await once(partition.signal, "abort");
-    if (isStubborn) await unblocked;
+    if (isStubborn?.(partition.index)) await unblocked;
     worker.owned.delete(partition);
     partition.signal.throwIfAborted();
   }
   worker.client = server.client({ logger: { warn: (line) => worker.warnings.push(line) }, ...options });
-  worker.done = worker.client.partitions(name, count, work, { address: "a:80", signal: shutdown.signal });
+  worker.done = worker.client.partitions(name, count, work, { id, address: "a:80", signal: shutdown.signal });
   worker.leave = () => {
     shutdown.abort();
     return worker.done;
@@ -69,23 +68,11 @@ function startWorker(t, name, count, { isStubborn, ...options } = {}) {
   return worker;
 }
 
-/** Forwards to the proxy. `cut` breaks the calls in progress, and calls of the `blocked` path fail. */
-async function startBalancer(t) {
-  const balancer = { paths: [], blocked: undefined, cut: () => listener.closeAllConnections() };
-  const listener = createServer((incoming, response) => {
-    const { url, method, headers } = incoming;
-    balancer.paths.push(url);
-    if (url === balancer.blocked) return response.writeHead(502).end();
-    const upstream = request(new URL(url, server.proxy), { method, headers }, (reply) => {
-      pipeline(reply, response.writeHead(reply.statusCode, reply.headers), () => {});
-    });
-    incoming.pipe(upstream).on("error", () => response.destroy());
-    response.on("close", () => upstream.destroy());
-  });
-  await once(listener.listen(0, "127.0.0.1"), "listening");
-  t.after(() => listener.close());
-  balancer.proxy = `127.0.0.1:${listener.address().port}`;
-  return balancer;
+async function memberValues(name) {
+  const client = server.client();
+  const { holders } = await client.get(`${name}/members`);
+  await client.close();
+  return holders.map(({ value }) => value).join();
 }
 
 test("invalid arguments fail without a request", async () => {
@@ -102,6 +89,8 @@ test("invalid arguments fail without a request", async () => {
   for (const options of [null, { address: "é".repeat(513) }, { address: 80 }, { lockDelayMs: 1 }]) {
     await rejects("/ls/a/b", 4, assert.fail, options);
   }
+  for (const id of ["a b", "a\n", "é", "x".repeat(256), 3, null])
+    await rejects("/ls/a/b", 4, assert.fail, { id });
   await rejects("/ls/a/b", 4, {});
   for (const key of [42, "\ud800"]) assert.throws(() => partitionOf(key, 4), InvalidArgumentError);
 });
@@ -127,6 +116,96 @@ test("quotas follow the numeric order of members, up to the first with another c
   assert.deepEqual(quotas, ["0:8=0", "0:9=3", "0:10=2", "0:11=0", "0:12=0"]);
 });
 
+test("only the earliest member with an id has a quota", () => {
+  const cases = [
+    { words: ["id=a", "id=a", ""], quotas: [4, 0, 3] },
+    { words: ["id=a leaving", "id=a", "id=", "id="], quotas: [0, 0, 4, 3] },
+    { words: ["id=a id=b", "id=b stuck=1", "id= id=a"], quotas: [3, 2, 2] },
+  ];
+  for (const { words, quotas } of cases) {
+    const members = toMembers(words.map((rest, i) => ({ value: `count=7 ${rest}`, token: BigInt(i) })));
+    assert.deepEqual(
+      members.map((member) => quotaOf(member, members)),
+      quotas,
+    );
+  }
+});
+
+test("a worker waits for an earlier one with the same id, and logs that once", async (t) => {
+  const name = "/ls/shop/ids";
+  const first = startWorker(t, name, 6, { id: "a" });
+  await until(() => first.owned.size === 6);
+  const twin = startWorker(t, name, 6, { id: "a" });
+  await until(() => twin.warnings.length > 0);
+  const other = startWorker(t, name, 6, { id: "b" });
+  await until(() => other.owned.size === 3);
+  assert.equal(twin.starts, 0);
+  await first.leave();
+  await until(() => twin.owned.size === 3);
+  assert.match(twin.warnings.join("\n"), /^.*same id.*$/);
+});
+
+for (const lock of ["members", "partitions"]) {
+  test(`after the loss of ${lock}, stuck work blocks only its own partition`, async (t) => {
+    const name = `/ls/shop/hung-${lock}`;
+    const worker = startWorker(t, name, 4, { isStubborn: (index) => index === 2, ttlMs: 3_000 });
+    await until(() => worker.starts === 4);
+    await server.revoke(`${name}/${lock}`);
+    await until(() => worker.starts === 7);
+    await until(async () => (await worker.client.get(`${name}/partitions`)).holderCount === 4);
+    await until(async () => (await memberValues(name)) === "count=4 stuck=2");
+    assert.equal(worker.starts, 7);
+    worker.unblock();
+    await until(() => worker.starts === 8);
+    assert.ok([...worker.owned].every((it) => it.isHeld));
+    await until(async () => (await memberValues(name)) === "count=4");
+  });
+}
+
+test("a shutdown frees a slot that waits for stuck work, but the call waits for that work", async (t) => {
+  const name = "/ls/shop/deferred";
+  const worker = startWorker(t, name, 1, { isStubborn: () => true });
+  await until(() => worker.starts === 1);
+  await server.revoke(`${name}/members`);
+  await until(async () => (await memberValues(name)) === "count=1 stuck=0");
+  const left = worker.leave();
+  await until(async () => (await memberValues(name)) === "");
+  assert.equal(await Promise.race([left, sleep(200, "pending")]), "pending");
+  worker.unblock();
+  await left;
+  assert.equal(worker.starts, 1);
+});
+
+test("a worker publishes the lowest 100 indexes of its stuck work", async (t) => {
+  const name = "/ls/shop/published";
+  const id = "x".repeat(255);
+  const worker = startWorker(t, name, 120, { id, isStubborn: () => true });
+  await until(() => worker.starts === 120);
+  worker.leave();
+  const expected = `count=120 id=${id} leaving stuck=${[...Array(100).keys()]}`;
+  await until(async () => (await memberValues(name)) === expected);
+});
+
+test("failures of work are summarized, and those while stopping separately", async () => {
+  const warnings = [];
+  const client = server.client({ logger: { warn: (line) => warnings.push(line) } });
+  const signal = AbortSignal.timeout(13_000);
+  let failures = 0;
+  async function work(partition) {
+    if (partition.index >= 3) throw new Error(`failure ${++failures}`);
+    await once(partition.signal, "abort");
+    throw new Error("no checkpoint");
+  }
+  await client.partitions("/ls/shop/failing", 256, work, { signal });
+  assert.equal(warnings.length, 5);
+  const [first, ...summaries] = warnings.filter((line) => line.includes("restarting"));
+  assert.match(first, /failure 1$/);
+  const counts = summaries.map((line) => Number(/latest of (\d+)/.exec(line)[1]));
+  assert.equal(1 + counts[0] + counts[1], failures);
+  assert.ok(summaries[1].includes(`failure ${failures} `));
+  assert.match(warnings.at(-1), /while stopping: Error: no checkpoint .*latest of 2 /);
+});
+
 for (const protocol of ["TLS", "plaintext"]) {
   test(`a worker owns 1,000 partitions and hands over only half, in ${protocol}`, async (t) => {
     const options = protocol === "TLS" ? secured : {};
@@ -145,7 +224,7 @@ for (const protocol of ["TLS", "plaintext"]) {
 }
 
 test("stuck work keeps its fences until the membership is lost, and shares one warning", async (t) => {
-  const stuck = startWorker(t, "/ls/shop/stuck", 50, { isStubborn: true });
+  const stuck = startWorker(t, "/ls/shop/stuck", 50, { isStubborn: () => true });
   await until(() => stuck.owned.size === 50);
   const left = stuck.leave();
   await until(() => stuck.warnings.length > 0);
@@ -175,7 +254,7 @@ test("work restarts under the same fence, and the listener sees no loss", async 
   }
   await client.partitions("/ls/shop/restart", 1, work, { signal: shutdown.signal });
   assert.deepEqual(fences, Array(3).fill(fences[0]));
-  assert.deepEqual(events, ["acquire", "acquire", "restarting", "restarting", "release", "release"]);
+  assert.deepEqual(events, ["acquire", "acquire", "restarting", "release", "release", "restarting"]);
   assert.deepEqual(getEventListeners(shutdown.signal, "abort"), []);
 });
 
@@ -210,7 +289,7 @@ test("a worker stays after broken connections, but leaves if it cannot watch", a
   const observer = server.client();
   // The worker owns one partition, and waits for this one.
   await observer.acquire(`${name}/partitions`, { mode: "semaphore", permits: 2 });
-  const balancer = await startBalancer(t);
+  const balancer = await startBalancer(t, server);
   const worker = startWorker(t, name, 2, { proxy: balancer.proxy, ttlMs: 2_000 });
   await until(() => worker.owned.size === 1);
   for (let i = 0; i < 2; i++) {

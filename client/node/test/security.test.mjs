@@ -195,3 +195,36 @@ test("a wrong setting fails the first call, and the error names it", async (t) =
     await assert.rejects(setUp(t, variables).client.acquire("/ls/shop/a", { signal }), { message });
   }
 });
+
+test("a node's client port, given as the proxy, gets a hint", async (t) => {
+  const plaintext = await TestServer.start();
+  t.after(() => plaintext.close());
+  const cases = [
+    [{ LOCKSTEP_PROXY: plaintext.endpoints, LOCKSTEP_TLS_CA: "" }, "UnavailableError"],
+    [{ LOCKSTEP_PROXY: cluster.endpoints, LOCKSTEP_TLS_CA: "" }, "UnavailableError"],
+    [{ LOCKSTEP_PROXY: cluster.endpoints }, "UnavailableError"],
+    [{ LOCKSTEP_PROXY: plaintext.endpoints }, "PermissionDeniedError"],
+  ];
+  for (const [variables, name] of cases) {
+    const { client } = setUp(t, variables, { callTimeoutMs: 1_000 });
+    await assert.rejects(client.get("/ls/shop/a"), { name, message: /client port/ });
+  }
+});
+
+test("a TLS alert that rejects no certificate is retried, even on the first call", async (t) => {
+  const internalError = Buffer.from([21, 3, 3, 0, 2, 2, 80]);
+  const overloaded = createServer((socket) => {
+    socket.on("error", () => {}).once("data", () => socket.end(internalError));
+  });
+  await once(overloaded.listen(0, "127.0.0.48"), "listening");
+  t.after(() => overloaded.close());
+  const { client } = setUp(
+    t,
+    { LOCKSTEP_PROXY: `127.0.0.48:${overloaded.address().port}` },
+    { callTimeoutMs: 1_000 },
+  );
+  await assert.rejects(client.get("/ls/shop/a"), {
+    name: "UnavailableError",
+    message: /alert internal error\)/,
+  });
+});

@@ -1,6 +1,7 @@
 //! The conformance worker: runs commands from stdin through the public API. See client/conformance.
 
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import {
   Client,
   escapeSegment,
@@ -27,7 +28,7 @@ const listener = {
 const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) });
 /** By ID: `{ controller, settled, lock, fences }`, or for `run` `{ lock, fences, finish }`. */
 const claims = new Map();
-/** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail }` by index. */
+/** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail, exit }` by index. */
 const groups = new Map();
 let isClosing = false;
 
@@ -83,6 +84,37 @@ function fenceOrNone(read) {
     if (!(error instanceof LockLostError || error instanceof UnavailableError)) throw error;
     return "none";
   }
+}
+
+/** Returns the work and the shutdown signal of a worker or a candidate. */
+function addGroup(id, style) {
+  const group = { shutdown: new AbortController(), runs: new Map() };
+  const unblocked = new Promise((resolve) => {
+    group.unblock = resolve;
+  });
+  groups.set(id, group);
+  async function work(partition) {
+    if (style === "failing") throw new Error("told to fail");
+    const { index = 0 } = partition;
+    const readFence = () => fenceOrNone(() => partition.fence);
+    const fence = readFence();
+    if (fence === "none") return;
+    emit("started", id, index, fence);
+    try {
+      await new Promise((resolve, fail) => {
+        group.runs.set(index, { partition, fail, exit: () => process.exit(3) });
+        onAbort(partition.signal, resolve);
+      });
+      if (style === "stubborn") await unblocked;
+      if (style === "saving") {
+        await sleep(200);
+        emit("checkpoint", id, index, readFence());
+      }
+    } finally {
+      emit("stopped", id, index);
+    }
+  }
+  return { work, signal: group.shutdown.signal };
 }
 
 const commands = {
@@ -158,29 +190,17 @@ const commands = {
   async observe(id, name) {
     for await (const leader of client.observe(name)) emit("leader", id, leader?.value ?? "-");
   },
-  async partitions(id, name, count, address, style) {
-    const group = { shutdown: new AbortController(), runs: new Map() };
-    const unblocked = new Promise((resolve) => {
-      group.unblock = resolve;
-    });
-    groups.set(id, group);
-    async function work(partition) {
-      const fence = fenceOrNone(() => partition.fence);
-      if (fence === "none") return;
-      emit("started", id, partition.index, fence);
-      try {
-        await new Promise((resolve, fail) => {
-          group.runs.set(partition.index, { partition, fail });
-          onAbort(partition.signal, resolve);
-        });
-        if (style === "stubborn") await unblocked;
-      } finally {
-        emit("stopped", id, partition.index);
-      }
-    }
-    await client.partitions(name, Number(count), work, { address, signal: group.shutdown.signal });
+  async partitions(id, name, count, address, style, workerId) {
+    const { work, signal } = addGroup(id, style);
+    await client.partitions(name, Number(count), work, { id: workerId, address, signal });
     emit("left", id);
   },
+  async lead(id, name, style) {
+    const { work, signal } = addGroup(id, style);
+    await client.lead(name, work, { signal });
+    emit("left", id);
+  },
+  exit: (id, index) => groups.get(id).runs.get(Number(index)).exit(),
   leave: (id) => groups.get(id).shutdown.abort(),
   unblock: (id) => groups.get(id).unblock(),
   fail: (id, index) => groups.get(id).runs.get(Number(index)).fail(new Error("told to fail")),

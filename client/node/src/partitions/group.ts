@@ -1,10 +1,11 @@
 //! A group's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
 
-import { checkRange } from "../errors.js";
+import { checkRange, invalid } from "../errors.js";
 import type { Holder } from "../holders.js";
 import { parseName } from "../name.js";
 
 const COUNT_MAX = 1_000;
+const STUCK_INDEXES_MAX = 100;
 
 export interface GroupNames {
   members: string;
@@ -14,11 +15,19 @@ export interface GroupNames {
 export interface Member {
   session: string;
   count: number;
+  /** Empty if the worker has none. */
+  id: string;
   isLeaving: boolean;
 }
 
 export function checkCount(count: number): void {
   checkRange("count", count, 1, COUNT_MAX);
+}
+
+export function checkId(id: string): void {
+  if (typeof id !== "string" || !/^[!-~]{0,255}$/.test(id)) {
+    throw invalid("id", "at most 255 printable ASCII characters, without spaces", id);
+  }
 }
 
 /** Checks a group's name, and returns those of its locks. */
@@ -29,21 +38,37 @@ export function parseGroupName(name: string): GroupNames {
   return { members: `${name}/members`, slots };
 }
 
+/** Returns the value of a worker's hold on `members`. */
+export function formatMember(
+  { count, id, isLeaving }: Omit<Member, "session">,
+  stuck: number[] = [],
+): string {
+  const words = [`count=${count}`];
+  if (id) words.push(`id=${id}`);
+  if (isLeaving) words.push("leaving");
+  const lowest = stuck.toSorted((a, b) => a - b).slice(0, STUCK_INDEXES_MAX);
+  if (lowest.length > 0) words.push(`stuck=${lowest.join(",")}`);
+  return words.join(" ");
+}
+
 /** Returns the workers among the holders of `members`, earliest first. */
 export function toMembers(holders: Iterable<Holder>): Member[] {
   return [...holders].sort(compareHolders).flatMap(({ session, value }) => {
     const [first = "", ...words] = value.split(" ");
     const digits = /^count=([1-9]\d*)$/.exec(first)?.[1];
     if (!digits || Number(digits) > COUNT_MAX) return [];
-    return [{ session, count: Number(digits), isLeaving: words.includes("leaving") }];
+    const id = words.find((word) => word.startsWith("id="))?.slice("id=".length) ?? "";
+    return [{ session, count: Number(digits), id, isLeaving: words.includes("leaving") }];
   });
 }
 
 export function quotaOf(own: Member, members: Member[]): number {
   const active: Member[] = [];
+  const ids = new Set<string>();
   for (const member of members) {
     if (member.count !== own.count) break;
-    if (!member.isLeaving) active.push(member);
+    if (!member.isLeaving && !ids.has(member.id)) active.push(member);
+    if (member.id) ids.add(member.id);
   }
   const rank = active.indexOf(own);
   if (rank < 0) return 0;

@@ -7,20 +7,22 @@ import type { Holder } from "../holders.js";
 import { reportAcquire } from "../listener.js";
 import { CLIENT_CLOSED, GROUP_LEFT, type Hold } from "../lock.js";
 import type { LockRequest } from "../request.js";
-import { Scope } from "../scope.js";
+import { Scope, untilAborted } from "../scope.js";
 import { Session } from "../session.js";
 import { Alarm, Backoff, CLEANUP_WAIT_MS, waitAtMost } from "../time.js";
 import type { Transport } from "../transport.js";
 import { applyBatch, watch } from "../watch.js";
-import { type Member, quotaOf, toMembers } from "./group.js";
-import { runWork, type Work } from "./work.js";
+import { formatMember, type Member, quotaOf, toMembers } from "./group.js";
+import type { Runner, Work } from "./work.js";
 
 const WAITS_MAX = 32;
+const STUCK_UPDATE_MS = 1_000;
 const MEMBERSHIP_LOST = "the worker's membership was lost";
 
 export interface Worker {
   name: string;
   count: number;
+  id: string;
   memberRequest: LockRequest;
   slotRequest: LockRequest;
   work: Work;
@@ -29,6 +31,7 @@ export interface Worker {
 export class Membership {
   readonly #transport: Transport;
   readonly #worker: Worker;
+  readonly #runner: Runner;
   /** Each claim is in one of these sets, oldest first. Aborting its scope cancels its wait or stops its work. */
   readonly #waiting = new Set<Scope>();
   readonly #running = new Set<Scope>();
@@ -41,28 +44,40 @@ export class Membership {
   #memberHold: Hold | undefined;
   #members: Member[] = [];
   #quota = 0;
+  #stuckIndexes: number[] = [];
+  /** Unknown after a failed update, which may have taken effect. */
+  #publishedValue: string | undefined;
   #permanentError: unknown;
   #hasSeenOwnHold = false;
   #hasLoggedOtherCount = false;
+  #hasLoggedSameId = false;
+  #isPublishing = false;
   #isLeaving = false;
   #isStalled = false;
   #isBalanceDue = false;
 
-  constructor(transport: Transport, worker: Worker) {
+  constructor(transport: Transport, worker: Worker, runner: Runner) {
     this.#transport = transport;
     this.#worker = worker;
+    this.#runner = runner;
+    this.#publishedValue = worker.memberRequest.options.value;
     const { ttlMs } = transport.settings;
     this.#watchAlarm = new Alarm(ttlMs, () => this.#onStalled("watch its members"));
     this.#acquireAlarm = new Alarm(ttlMs, () => this.#onAcquireAlarm());
   }
 
-  /** Settles when the worker has left and all its work has ended. Rejects only with a permanent error. */
+  /** Settles when the worker has left. Work on lost partitions may continue. Rejects only with a permanent error. */
   async run(shutdown: Scope, closed: Scope): Promise<{ isStalled: boolean }> {
     const onClosed = () => this.#lose(CLIENT_CLOSED);
     shutdown.subscribe(this.#leave);
     closed.subscribe(onClosed);
     void this.#watchMembers();
-    await new Promise((resolve) => this.#left.subscribe(resolve));
+    const stuckTimer = setInterval(() => {
+      this.#stuckIndexes = this.#runner.stuckIndexes;
+      void this.#publish();
+    }, STUCK_UPDATE_MS).unref();
+    await untilAborted(this.#left);
+    clearInterval(stuckTimer);
     shutdown.unsubscribe(this.#leave);
     closed.unsubscribe(onClosed);
     this.#watchAlarm.clear();
@@ -116,6 +131,12 @@ export class Membership {
       return;
     }
     this.#hasSeenOwnHold = true;
+    this.#logConflicts(own);
+    this.#quota = quotaOf(own, this.#members);
+    this.#scheduleBalance();
+  }
+
+  #logConflicts(own: Member): void {
     const earlier = this.#members.slice(0, this.#members.indexOf(own));
     const other = earlier.find((member) => member.count !== own.count);
     if (other && !this.#hasLoggedOtherCount) {
@@ -124,8 +145,12 @@ export class Membership {
         `${this.#worker.name} has workers with another count, ${other.count}; this one has ${own.count}, and waits until they have left`,
       );
     }
-    this.#quota = quotaOf(own, this.#members);
-    this.#scheduleBalance();
+    if (own.id && !this.#hasLoggedSameId && earlier.some((member) => member.id === own.id)) {
+      this.#hasLoggedSameId = true;
+      this.#transport.log.warn(
+        `${this.#worker.name} has an earlier worker with the same id, ${own.id}; this one waits until it has left or expired`,
+      );
+    }
   }
 
   /** Defers it, so that a loss has invalidated every fence first, and abort listeners cannot re-enter it. */
@@ -164,7 +189,7 @@ export class Membership {
       hold.stop.subscribe((reason) => claim.abort(reason));
       hold.releaseRequest.subscribe((reason) => claim.abort(reason));
       claim.subscribe((reason) => hold.stop.abort(reason));
-      await runWork(hold, this.#worker.count, this.#worker.work, this.#transport.log);
+      await this.#runner.run(hold);
     }
     if (hold && !hold.hasEnded) await hold.release();
     this.#stopping.delete(claim);
@@ -245,18 +270,28 @@ export class Membership {
   readonly #leave = (): void => {
     if (this.#isLeaving) return;
     this.#isLeaving = true;
-    if (this.#memberHold) void this.#announceLeaving(this.#memberHold);
+    void this.#publish();
     this.#scheduleBalance();
   };
 
-  async #announceLeaving(hold: Hold): Promise<void> {
+  /** Brings the value of `members` up to date, with one update in flight. */
+  async #publish(): Promise<void> {
+    const hold = this.#memberHold;
+    if (!hold || this.#isPublishing) return;
+    this.#isPublishing = true;
+    const { count, id } = this.#worker;
     const backoff = new Backoff();
     while (!hold.hasEnded) {
+      const value = formatMember({ count, id, isLeaving: this.#isLeaving }, this.#stuckIndexes);
+      if (value === this.#publishedValue) break;
       try {
-        return await hold.setValue(`count=${this.#worker.count} leaving`);
+        await hold.setValue(value);
+        this.#publishedValue = value;
       } catch {
+        this.#publishedValue = undefined;
         await backoff.wait(hold.stop);
       }
     }
+    this.#isPublishing = false;
   }
 }

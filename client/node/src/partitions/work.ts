@@ -1,11 +1,12 @@
-//! The application's work on one partition, and its restarts.
+//! The application's work on a worker's partitions, and its restarts.
 
 import { describeError } from "../errors.js";
 import type { Hold, Lock } from "../lock.js";
-import type { Log } from "../log.js";
-import { Backoff } from "../time.js";
+import { FailureLog, type Log } from "../log.js";
+import { Scope, untilAborted } from "../scope.js";
+import { Alarm, Backoff } from "../time.js";
 
-const STOP_WARNING_MS = 2_000;
+const STUCK_AFTER_MS = 2_000;
 
 /** A partition that this worker owns. The client releases it once `signal` has aborted and the work has ended. */
 export interface Partition
@@ -20,28 +21,81 @@ export interface Partition
 
 export type Work = (partition: Partition) => unknown;
 
-/** Repeats `work` until `hold.stop` aborts, and then waits for it to end. */
-export async function runWork(hold: Hold, count: number, work: Work, log: Log): Promise<void> {
-  const partition = toPartition(hold, count);
-  const label = `the work on partition ${hold.slot} of ${hold.name}`;
-  const backoff = new Backoff();
-  let warning: NodeJS.Timeout | undefined;
-  hold.stop.subscribe(() => {
-    warning = setTimeout(() => log.onStuck(hold.name, hold.slot), STOP_WARNING_MS).unref();
-  });
-  while (!hold.stop.aborted) {
-    try {
-      await work(partition);
-      if (!hold.stop.aborted) log.warn(`restarting ${label}, which returned before its signal aborted`);
-    } catch (error) {
-      if (!hold.stop.aborted) log.warn(`restarting ${label}, which failed: ${describeError(error)}`);
-      else if (!hold.stop.hasCaused(error) && error !== hold.loss) {
-        log.warn(`${label} failed while stopping: ${describeError(error)}`);
-      }
-    }
-    await backoff.wait(hold.stop);
+/** Runs at most one call of the work per index. It outlasts memberships, because stuck work does. */
+export class Runner {
+  readonly #work: Work;
+  readonly #count: number;
+  readonly #log: Log;
+  readonly #restarts: FailureLog;
+  readonly #stopFailures: FailureLog;
+  /** The keys are indexes. Each scope aborts when its work has ended. */
+  readonly #runs = new Map<number, Scope>();
+  readonly #stuck = new Set<number>();
+
+  constructor(work: Work, count: number, log: Log) {
+    this.#work = work;
+    this.#count = count;
+    this.#log = log;
+    this.#restarts = new FailureLog(log);
+    this.#stopFailures = new FailureLog(log);
   }
-  clearTimeout(warning);
+
+  get stuckIndexes(): number[] {
+    return [...this.#stuck];
+  }
+
+  /** Repeats the work until `hold.stop` aborts. Resolves when the work has ended, or the hold is lost. */
+  async run(hold: Hold): Promise<void> {
+    while (!hold.stop.aborted) {
+      const previous = this.#runs.get(hold.slot);
+      if (!previous) return untilAborted(this.#start(hold), hold.lost);
+      await untilAborted(previous, hold.stop);
+    }
+  }
+
+  /** Waits for the work on lost partitions, and logs the pending summaries. */
+  async finish(): Promise<void> {
+    for (const ended of this.#runs.values()) await untilAborted(ended);
+    this.#restarts.flush();
+    this.#stopFailures.flush();
+  }
+
+  #start(hold: Hold): Scope {
+    const ended = new Scope();
+    this.#runs.set(hold.slot, ended);
+    const stuckAlarm = new Alarm(STUCK_AFTER_MS, () => {
+      this.#stuck.add(hold.slot);
+      this.#log.onStuck(hold.name, hold.slot);
+    });
+    hold.stop.subscribe(stuckAlarm.set);
+    void this.#repeat(hold).finally(() => {
+      stuckAlarm.clear();
+      this.#stuck.delete(hold.slot);
+      this.#runs.delete(hold.slot);
+      ended.abort(undefined);
+    });
+    return ended;
+  }
+
+  async #repeat(hold: Hold): Promise<void> {
+    const partition = toPartition(hold, this.#count);
+    const label = `the work on partition ${hold.slot} of ${hold.name}`;
+    const backoff = new Backoff();
+    while (!hold.stop.aborted) {
+      try {
+        await this.#work(partition);
+        if (hold.stop.aborted) return;
+        this.#restarts.onFailure(`restarting ${label}, which returned before its signal aborted`);
+      } catch (error) {
+        if (!hold.stop.aborted) {
+          this.#restarts.onFailure(`restarting ${label}, which failed: ${describeError(error)}`);
+        } else if (!hold.stop.hasCaused(error) && !hold.lost.hasCaused(error)) {
+          this.#stopFailures.onFailure(`${label} failed while stopping: ${describeError(error)}`);
+        }
+      }
+      await backoff.wait(hold.stop);
+    }
+  }
 }
 
 /** Hides `release`, with which work could outlast its ownership. */

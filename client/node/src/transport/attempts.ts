@@ -8,15 +8,21 @@ import { SilenceError } from "./exchange.js";
 import { PlaintextError, Rejection } from "./response.js";
 
 const ATTEMPT_TIMEOUT_MS_MAX = 5_000;
-const TLS_ERROR = /CERT|^ERR_(TLS|SSL)_|^UNABLE_TO_|^EPROTO$/;
+const TLS_PROTOCOL_ERROR = /^ERR_SSL_|^EPROTO$/;
+const TLS_VERIFY_ERROR = /CERT|^ERR_TLS_|^UNABLE_TO_/;
+/** A server sends `decrypt error` for a certificate's bad signature, and in TLS 1.2 `handshake failure` for a missing one. */
+const CERTIFICATE_ALERT = /alert .*(certificate|unknown ca|access denied|decrypt error|handshake failure)/;
+/** A node's client port closes the connection, or replies in its own protocol. */
+const NOT_HTTP = /^(HPE_|ECONNRESET$|EPIPE$)/;
+const CHECK_PORT = "check that proxy (LOCKSTEP_PROXY) is a proxy's address, not a node's client port";
 const SET_CA = "set tls.caFile (LOCKSTEP_TLS_CA) to the cluster's CA certificate";
 const TLS_ADVICE = [
   {
     pattern: /wrong version number|packet length too long/,
-    advice: "the proxy does not use TLS, so remove the tls option, LOCKSTEP_TLS_* and https://",
+    advice: `${CHECK_PORT}; if the proxy does not use TLS, remove the tls option, LOCKSTEP_TLS_* and https://`,
   },
   {
-    pattern: /alert/,
+    pattern: CERTIFICATE_ALERT,
     advice: "check that tls.certFile (LOCKSTEP_TLS_CERT) is from the cluster's CA and has not expired",
   },
   { pattern: /altnames/, advice: "connect by a name in the proxy's certificate" },
@@ -51,14 +57,16 @@ export class Attempts {
   /** Returns the delay before the next attempt in ms, or throws the call's error. */
   onFailure(failure: NodeJS.ErrnoException, hasAuthenticated: boolean): number {
     if (failure instanceof SilenceError) this.#silences++;
-    const isTlsFailure = failure instanceof PlaintextError || TLS_ERROR.test(failure.code ?? "");
-    this.#tlsFailures = isTlsFailure ? this.#tlsFailures + 1 : 0;
+    const isTlsMismatch = failure instanceof PlaintextError || parseTlsFailure(failure)?.advice !== undefined;
+    this.#tlsFailures = isTlsMismatch ? this.#tlsFailures + 1 : 0;
     // One proxy with a bad certificate is an outage. If all fail, the client's settings are probably wrong.
     if (this.#tlsFailures >= this.#candidates.count && !hasAuthenticated) {
-      throw new PermissionDeniedError(explain(failure), { cause: failure });
+      throw new PermissionDeniedError(explain(failure, hasAuthenticated), { cause: failure });
     }
     const problem = failure instanceof Rejection ? failure.problem : undefined;
-    if (problem && this.#isFinal(problem, hasAuthenticated)) throw toError(explain(failure), problem);
+    if (problem && this.#isFinal(problem, hasAuthenticated)) {
+      throw toError(explain(failure, hasAuthenticated), problem);
+    }
     const backoffMs = Math.min(20 * 2 ** this.#failures++, this.#settings.ttlMs / 20, 1_000);
     return Math.max(backoffMs * (0.5 + Math.random() / 2), problem?.retry_after_ms ?? 0);
   }
@@ -71,7 +79,7 @@ export class Attempts {
 }
 
 /** Describes a failed attempt. If a setting may be wrong, names it. */
-export function explain(failure: NodeJS.ErrnoException): string {
+export function explain(failure: NodeJS.ErrnoException, hasAuthenticated: boolean): string {
   const { message, code = "" } = failure;
   if (failure instanceof Rejection && failure.problem.status === 401) {
     return `${message}; check the token (LOCKSTEP_TOKEN_FILE) or the certificate (LOCKSTEP_TLS_CERT)`;
@@ -79,10 +87,21 @@ export function explain(failure: NodeJS.ErrnoException): string {
   if (failure instanceof PlaintextError) {
     return `${message}; if the proxy uses TLS, ${SET_CA}, and use no http:// address`;
   }
-  if (!TLS_ERROR.test(code)) return message;
+  if (NOT_HTTP.test(code) && !hasAuthenticated) return `${message}; ${CHECK_PORT}`;
+  const tls = parseTlsFailure(failure);
+  if (!tls) return message;
+  return tls.advice ? `TLS failed: ${tls.reason}; ${tls.advice}` : `TLS failed: ${tls.reason}`;
+}
+
+/** Gives no advice if no setting causes the failure, as with a server's internal error or a damaged record. */
+function parseTlsFailure(failure: NodeJS.ErrnoException): { reason: string; advice?: string } | undefined {
+  const { message, code = "" } = failure;
+  const isUnverified = TLS_VERIFY_ERROR.test(code);
+  if (!isUnverified && !TLS_PROTOCOL_ERROR.test(code)) return undefined;
   // OpenSSL surrounds its reason with addresses and source locations.
   const reason = /SSL routines:[^:]*:([^:]+)/.exec(message)?.[1] ?? message.trim();
-  return `TLS failed: ${reason}; ${TLS_ADVICE.find(({ pattern }) => pattern.test(reason))?.advice ?? SET_CA}`;
+  const advice = TLS_ADVICE.find(({ pattern }) => pattern.test(reason))?.advice;
+  return { reason, advice: advice ?? (isUnverified ? SET_CA : undefined) };
 }
 
 function toError(message: string, { status, reason: code }: Problem): LockstepError {

@@ -35,7 +35,7 @@ export class Peer {
     this.label = hostOf(url) === address ? url.host : `${url.host} at ${address}`;
     this.#settings = settings;
     this.#secureContext = settings.credentials.secureContext;
-    const events = { onReceived: () => this.#liveness.reset(), onSilent: () => this.#closeIdle() };
+    const events = { onReceived: () => this.#liveness.reset(), onSilent: () => this.#checkIdle() };
     this.#control = new Pool(target, settings, events);
     this.#general = new Pool(target, settings, events);
   }
@@ -62,9 +62,17 @@ export class Peer {
     return [...this.#control.connections, ...this.#general.connections];
   }
 
-  /** The cause of one connection's silence, such as a NAT's restart, has probably hit the others too. */
-  #closeIdle(): void {
-    for (const connection of this.#connections()) connection.closeIfIdle();
+  /**
+   * The cause of one connection's silence, such as a NAT's restart, may have hit the others too. HTTP/1.1 cannot tell
+   * that from a slow cell, so each idle connection gets a health check, and carries no request until it is answered.
+   */
+  #checkIdle(): void {
+    const request = { ...HEALTH_CHECK, timeoutMs: this.#settings.attemptTimeoutMs };
+    for (const connection of this.#connections()) {
+      if (connection instanceof Http1Connection && connection.isVacant)
+        connection.send(new Exchange(request));
+      else connection.closeIfIdle();
+    }
   }
 
   #startTicker(): NodeJS.Timeout {
@@ -96,7 +104,7 @@ export class Peer {
     const dead = polls.filter(({ request }) => !this.#liveness.check(request.timeoutMs));
     if (dead.length === 0) return;
     this.#liveness.reset();
-    this.#closeIdle();
+    for (const connection of this.#connections()) connection.closeIfIdle();
     for (const exchange of dead) exchange.fail(new SilenceError("no response to a health check"));
   }
 
