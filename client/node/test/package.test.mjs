@@ -11,7 +11,7 @@ import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { buildSync } from "esbuild";
 import { TestServer } from "lockstep-client/testing";
-import { startSecuredCluster, until } from "./cluster.mjs";
+import { startSecuredCluster } from "./cluster.mjs";
 
 const source = join(import.meta.dirname, "..");
 const project = mkdtempSync(join(tmpdir(), "lockstep-project-"));
@@ -32,7 +32,13 @@ function start(t, program, ...args) {
   const lines = createInterface(child.stdout)[Symbol.asyncIterator]();
   const exited = once(child, "exit").then(([code]) => code);
   t.after(() => child.kill("SIGKILL") && exited);
-  return { child, exited, line: async () => (await lines.next()).value };
+  const line = async () => (await lines.next()).value;
+  async function skipTo(pattern) {
+    for (let text = await line(); !pattern.test(text); text = await line()) {
+      assert.notEqual(text, undefined, `the output ended without ${pattern}`);
+    }
+  }
+  return { child, exited, line, skipTo };
 }
 
 function write(file, text) {
@@ -151,13 +157,13 @@ test("the pool example has ten lines and hands over on SIGTERM, and the router f
   const router = start(t, "node", "router.mjs");
   assert.equal(await router.line(), "no owner");
   const first = start(t, "node", "pool.mjs", "a", "a:80");
-  await until(async () => /^partition \d+ is at a:80$/.test(await router.line()));
+  await router.skipTo(/^partition \d+ is at a:80$/);
   const second = start(t, "node", "pool.mjs", "b", "b:80");
   assert.match(await second.line(), /processing partition \d+ with fence \d+/);
   const startMs = performance.now();
   first.child.kill("SIGTERM");
   assert.equal(await first.exited, 0);
-  await until(async () => /is at b:80$/.test(await router.line()));
+  await router.skipTo(/is at b:80$/);
   assert.ok(performance.now() - startMs < 5_000);
   second.child.kill("SIGINT");
   assert.equal(await second.exited, 0);
