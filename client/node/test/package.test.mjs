@@ -9,8 +9,9 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { buildSync } from "esbuild";
 import { TestServer } from "lockstep-client/testing";
-import { startSecuredCluster, until } from "./cluster.mjs";
+import { startSecuredCluster } from "./cluster.mjs";
 
 const source = join(import.meta.dirname, "..");
 const project = mkdtempSync(join(tmpdir(), "lockstep-project-"));
@@ -31,7 +32,13 @@ function start(t, program, ...args) {
   const lines = createInterface(child.stdout)[Symbol.asyncIterator]();
   const exited = once(child, "exit").then(([code]) => code);
   t.after(() => child.kill("SIGKILL") && exited);
-  return { child, exited, line: async () => (await lines.next()).value };
+  const line = async () => (await lines.next()).value;
+  async function skipTo(pattern) {
+    for (let text = await line(); !pattern.test(text); text = await line()) {
+      assert.notEqual(text, undefined, `the output ended without ${pattern}`);
+    }
+  }
+  return { child, exited, line, skipTo };
 }
 
 function write(file, text) {
@@ -59,6 +66,30 @@ test("the package has its licence, and one copy of its classes for require and i
   const program = `import("lockstep-client").then((it) => console.log(it.Client === require("lockstep-client").Client))`;
   assert.equal(run("node", "-e", program), "true\n");
 });
+
+for (const [format, outfile] of Object.entries({ esm: "bundle.mjs", cjs: "bundle.cjs" })) {
+  test(`a minified esbuild bundle in the ${format} format runs, with one copy of the classes`, () => {
+    write("required.cjs", `exports.Required = require("lockstep-client").Client;`);
+    const contents = `
+      import { Client } from "lockstep-client";
+      import { TestServer } from "lockstep-client/testing";
+      import { Required } from "./required.cjs";
+      const client = new Client();
+      client
+        .withLock("/ls/test/bundle", (lock) => client.acquire(lock.name, { wait: false }))
+        .catch((error) => console.log(error.name, Client === Required, typeof TestServer));`;
+    const stdin = { contents, resolveDir: project };
+    buildSync({
+      stdin,
+      bundle: true,
+      minify: true,
+      platform: "node",
+      format,
+      outfile: join(project, outfile),
+    });
+    assert.equal(run("node", outfile), "LockBusyError true function\n");
+  });
+}
 
 test("every example compiles as strict TypeScript, and the short ones run to their end", () => {
   assert.equal(examples.size, readme.match(/```[jt]s/g).length);
@@ -125,14 +156,14 @@ test("the pool example has ten lines and hands over on SIGTERM, and the router f
   assert.ok(examples.get("pool.mjs").trim().split("\n").length <= 10);
   const router = start(t, "node", "router.mjs");
   assert.equal(await router.line(), "no owner");
-  const first = start(t, "node", "pool.mjs", "a:80");
-  await until(async () => /^partition \d+ is at a:80$/.test(await router.line()));
-  const second = start(t, "node", "pool.mjs", "b:80");
+  const first = start(t, "node", "pool.mjs", "a", "a:80");
+  await router.skipTo(/^partition \d+ is at a:80$/);
+  const second = start(t, "node", "pool.mjs", "b", "b:80");
   assert.match(await second.line(), /processing partition \d+ with fence \d+/);
   const startMs = performance.now();
   first.child.kill("SIGTERM");
   assert.equal(await first.exited, 0);
-  await until(async () => /is at b:80$/.test(await router.line()));
+  await router.skipTo(/is at b:80$/);
   assert.ok(performance.now() - startMs < 5_000);
   second.child.kill("SIGINT");
   assert.equal(await second.exited, 0);
