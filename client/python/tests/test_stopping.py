@@ -89,6 +89,20 @@ async def test_block_is_cancelled_until_it_ends(server: Server) -> None:
     await asyncio.sleep(0.6)
 
 
+@pytest.mark.anyio
+async def test_loop_of_wait_for_ends_at_a_loss(server: Server) -> None:
+    client = AsyncClient()
+    for _ in range(40):
+        with pytest.raises(LockLostError):
+            async with client.lock(NAME) as hold:
+                revoke = asyncio.create_task(client.revoke(NAME, hold.token, hold.session, force=True))
+                task = asyncio.current_task()
+                while task and task.cancelling() < 10:
+                    await asyncio.wait_for(asyncio.sleep(0.001), 10)
+                pytest.fail("every cancellation was swallowed")
+        await revoke
+
+
 @each_kind
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.anyio

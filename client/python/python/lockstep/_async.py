@@ -377,15 +377,19 @@ class AsyncPartitions(BasePartitions):
         """Like `run`, but stop all work, leave the group and return once `stop` is set."""
         if not inspect.iscoroutinefunction(stop.wait):
             raise TypeError("waiting for `stop` would block the event loop; use an asyncio.Event")
+
+        async def start_partitions() -> None:
+            while grant := await wait(worker.next()):
+                partition = AsyncPartition(self, *grant)
+                restarts = Restarts(partition, worker, stop, failures)
+                _start(partition, worker, _serve(partition, restarts, work))
+
         failures = Failures()
         worker = self._join()
         summaries = asyncio.create_task(_log_summaries(failures))
         try:
             with _when_set(stop, worker.leave):
-                while grant := await wait(worker.next()):
-                    partition = AsyncPartition(self, *grant)
-                    restarts = Restarts(partition, worker, stop, failures)
-                    _start(partition, worker, _serve(partition, restarts, work))
+                await start_partitions()
         except asyncio.CancelledError:
             worker.leave()
             with contextlib.suppress(LockstepError):

@@ -8,6 +8,8 @@ from ._native import Task
 from ._wait import WaitTimeoutError, wait
 
 _REPEAT_SECONDS = 0.25
+# More than the iterations of the event loop that one `wait_for` takes.
+_PHASES = 8
 
 
 class Canceller:
@@ -36,6 +38,9 @@ class Canceller:
         while True:
             with contextlib.suppress(WaitTimeoutError):
                 await wait(hold._ending(0), STOP_TIMEOUT)
+            # Our timer fires together with the work's, so each attempt would be swallowed at the same step.
+            for _ in range(self._count % _PHASES):
+                await asyncio.sleep(0)
             if hold._is_released or not self._task.cancel():
                 return
             self._count += 1

@@ -378,19 +378,20 @@ class _Supervisor:
         self._worker = self._group._join()
         try:
             thread.start()
-            while not self._stop.is_set() and not self._wait_done():
-                pass
+            self._wait_done(self._stop)
         finally:
             self._worker.leave()
-            while thread.is_alive() and not self._wait_done():
-                pass
+            if thread.is_alive():
+                self._wait_done()
             self._failures.flush(is_final=True)
         if self._error:
             raise self._error
 
-    def _wait_done(self) -> bool:
-        self._failures.flush()
-        return self._has_left.wait(POLL_SECONDS_MAX) or time.monotonic() >= self._exit_at
+    def _wait_done(self, stop: threading.Event | None = None) -> None:
+        while not (stop and stop.is_set()) and time.monotonic() < self._exit_at:
+            if self._has_left.wait(POLL_SECONDS_MAX):
+                return
+            self._failures.flush()
 
     def _supervise(self) -> None:
         try:

@@ -60,17 +60,22 @@ def begin_exit() -> None:
 
 def block(task: Task[T], timeout: float | None = None, stop: threading.Event | None = None) -> T:
     """Return the task's result. Raises `WaitTimeoutError` at the timeout, or soon after `stop` is set."""
-    try:
+
+    # Python 3.13.0 skips `finally` if a signal interrupts a loop's backward jump in the same function.
+    def poll_until_ready() -> T:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        key = next(_keys)
-        dispatcher = _attached.get(threading.get_ident()) or ThreadDispatcher()
-        with dispatcher.sleeper(key) as sleep:
-            while (ready := task.poll(dispatcher.wakeups, key)) is None:
-                checkpoint()
-                if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
-                    raise WaitTimeoutError
-                sleep(min(left, POLL_SECONDS_MAX if stop else _SLEEP_SECONDS_MAX))
+        while (ready := task.poll(dispatcher.wakeups, key)) is None:
+            checkpoint()
+            if (left := deadline - time.monotonic()) <= 0 or (stop and stop.is_set()):
+                raise WaitTimeoutError
+            sleep(min(left, POLL_SECONDS_MAX if stop else _SLEEP_SECONDS_MAX))
         return cast(T, build(ready[0]))
+
+    try:
+        dispatcher = _attached.get(threading.get_ident()) or ThreadDispatcher()
+        key = next(_keys)
+        with dispatcher.sleeper(key) as sleep:
+            return poll_until_ready()
     finally:
         task.cancel()
         checkpoint()
@@ -148,15 +153,19 @@ def _wait_readable(descriptor: int, seconds: float) -> None:
 
 async def wait(task: Task[T], timeout: float | None = None) -> T:
     """The asyncio version of `block`."""
-    limit = asyncio.timeout(timeout)
-    try:
+
+    async def poll_until_ready() -> T:
         loop, key = asyncio.get_running_loop(), next(_keys)
         dispatcher = _dispatchers.get(id(loop)) or _Dispatcher(loop)
-        async with limit:
-            while (ready := task.poll(dispatcher.wakeups, key)) is None:
-                checkpoint()
-                await dispatcher.sleep(key)
+        while (ready := task.poll(dispatcher.wakeups, key)) is None:
+            checkpoint()
+            await dispatcher.sleep(key)
         return cast(T, build(ready[0]))
+
+    limit = asyncio.timeout(timeout)
+    try:
+        async with limit:
+            return await poll_until_ready()
     except TimeoutError:
         if limit.expired():
             raise WaitTimeoutError from None
