@@ -67,7 +67,7 @@
         <artifactId>maven-surefire-plugin</artifactId>
         <version>${surefire.version}</version>
         <configuration>
-          <argLine>-XX:TieredStopAtLevel=1 "-Djava.io.tmpdir=${project.build.directory}"</argLine>
+          <argLine>-XX:TieredStopAtLevel=1 "-Djava.io.tmpdir=${project.build.directory}" "-Djdk.net.hosts.file=${project.basedir}/src/test/hosts"</argLine>
           <trimStackTrace>false</trimStackTrace>
         </configuration>
       </plugin>

@@ -9,9 +9,11 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.function.LongSupplier;
 import java.util.stream.Collectors;
@@ -20,6 +22,7 @@ import java.util.stream.Stream;
 import lockstep.Assignment;
 import lockstep.Batch;
 import lockstep.Change;
+import lockstep.Election;
 import lockstep.Hold;
 import lockstep.HoldSet;
 import lockstep.Holder;
@@ -43,7 +46,7 @@ import lockstep.Watch;
 /** The conformance suite's worker. Apart from the wall clock, it uses only the public API. */
 public final class Worker {
     private interface Task {
-        void run() throws InterruptedException;
+        void run() throws InterruptedException, ExecutionException;
     }
 
     private static final class Totals implements Listener {
@@ -91,12 +94,12 @@ public final class Worker {
     /** What the commands {@code fence} and {@code release} do for an id. */
     private record Grant(LongSupplier fence, Runnable release) {}
 
-    /** One run of a partition's work, which fails when {@code failure} gets a permit. */
-    private record Run(Partition partition, Semaphore failure) {}
+    /** One run of a partition's work, which waits for the command {@code fail} or {@code exit}. */
+    private record Run(Partition partition, BlockingQueue<String> commands) {}
 
-    /** The state of a {@code partitions} command. */
+    /** The state of a {@code partitions} or {@code lead} command. */
     private static final class Group {
-        final CompletableFuture<PartitionWorker> worker = new CompletableFuture<>();
+        final CompletableFuture<Runnable> leave = new CompletableFuture<>();
         final CompletableFuture<Void> unblocked = new CompletableFuture<>();
         final Map<Integer, Run> latestRuns = new ConcurrentHashMap<>();
     }
@@ -118,6 +121,7 @@ public final class Worker {
     public static void main(String[] args) throws IOException {
         Duration ttl = millis(System.getenv().getOrDefault("LOCKSTEP_TTL_MS", "10000"));
         try (var client = LockstepClient.builder().ttl(ttl).listener(TOTALS).build()) {
+            Runtime.getRuntime().addShutdownHook(new Thread(client::close));
             var worker = new Worker(client);
             worker.emit("ready");
             var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
@@ -172,15 +176,20 @@ public final class Worker {
             case "observe" -> spawn(id, () -> observe(id, words[2]));
             case "partitions" -> {
                 groups.put(id, new Group());
-                spawn(id, () -> partitions(id, words[2], Integer.parseInt(words[3]), words[4], words[5]));
+                String workerId = words.length > 6 ? words[6] : "";
+                spawn(id, () -> partitions(id, words[2], Integer.parseInt(words[3]), words[4], words[5], workerId));
             }
-            case "leave" -> spawn(id, () -> groups.get(id).worker.join().close());
+            case "lead" -> {
+                groups.put(id, new Group());
+                spawn(id, () -> lead(id, words[2], words[3]));
+            }
+            case "leave" -> spawn(id, () -> groups.get(id).leave.join().run());
             case "partition-fence" -> {
                 Run run = groups.get(id).latestRuns.get(Integer.valueOf(words[2]));
                 String fence = run == null ? "none" : fence(run.partition()::fence);
                 emit("partition-fence " + id + " " + words[2] + " " + fence);
             }
-            case "fail" -> groups.get(id).latestRuns.get(Integer.valueOf(words[2])).failure().release();
+            case "fail", "exit" -> groups.get(id).latestRuns.get(Integer.valueOf(words[2])).commands().add(words[0]);
             case "unblock" -> groups.get(id).unblocked.complete(null);
             case "owners" -> spawn(id, () -> owners(id, words[2], words[3]));
             case "partition-of" -> spawn(id,
@@ -276,24 +285,28 @@ public final class Worker {
         }
     }
 
-    private void partitions(String id, String name, int count, String address, String style)
-            throws InterruptedException {
-        Group group = groups.get(id);
-        if (style.equals("prompt")) {
-            group.unblocked.complete(null);
-        }
-        PartitionWorker worker = client.partitions(name, count).withAddress(address).run(owned -> work(id, group, owned));
-        group.worker.complete(worker);
-        try {
-            worker.await();
-            emit("left " + id);
-        } catch (ExecutionException failure) {
-            emit("error " + id + " " + failure.getCause().getMessage());
-        }
+    private void partitions(String id, String name, int count, String address, String style, String workerId)
+            throws InterruptedException, ExecutionException {
+        PartitionWorker worker =
+            client.partitions(name, count).withId(workerId).withAddress(address).run(owned -> work(id, style, owned));
+        groups.get(id).leave.complete(worker::close);
+        worker.await();
+        emit("left " + id);
     }
 
-    private void work(String id, Group group, Partition partition) throws IOException {
-        var run = new Run(partition, new Semaphore(0));
+    private void lead(String id, String name, String style) throws InterruptedException, ExecutionException {
+        Election election = client.lock(name).lead(hold -> work(id, style, new Partition(hold, 1)));
+        groups.get(id).leave.complete(election::close);
+        election.await();
+        emit("left " + id);
+    }
+
+    private void work(String id, String style, Partition partition) throws IOException, InterruptedException {
+        if (style.equals("failing")) {
+            throw new IOException("the test asked for a failure");
+        }
+        Group group = groups.get(id);
+        var run = new Run(partition, new LinkedBlockingQueue<>());
         group.latestRuns.put(partition.index(), run);
         String fence = fence(partition::fence);
         if (fence.equals("none")) {
@@ -301,10 +314,17 @@ public final class Worker {
         }
         emit("started " + id + " " + partition.index() + " " + fence);
         try {
-            run.failure().acquire();
+            if (run.commands().take().equals("exit")) {
+                System.exit(3);
+            }
             throw new IOException("the test asked for a failure");
         } catch (InterruptedException cancelled) {
-            group.unblocked.join();
+            if (style.equals("stubborn")) {
+                group.unblocked.join();
+            } else if (style.equals("saving")) {
+                Thread.sleep(200);
+                emit("checkpoint " + id + " " + partition.index() + " " + fence(partition::fence));
+            }
         } finally {
             emit("stopped " + id + " " + partition.index());
         }
@@ -344,6 +364,8 @@ public final class Worker {
                 task.run();
             } catch (InterruptedException cancelled) {
                 // The cancel command reports this.
+            } catch (ExecutionException failure) {
+                emit("error " + id + " " + failure.getCause().getMessage());
             } catch (RuntimeException error) {
                 emit((error instanceof LockBusyException ? "busy " : "error ") + id + " " + error.getMessage());
             }

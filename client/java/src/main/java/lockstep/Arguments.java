@@ -36,6 +36,11 @@ final class Arguments {
         return count;
     }
 
+    static String workerId(String id) {
+        require(id.matches("[!-~]{0,255}"), "a worker's id must have at most 255 printable ASCII characters, without spaces");
+        return id;
+    }
+
     static String prefix(String path) {
         require(PREFIX.matcher(text("a prefix", path, 0, 512)).matches(), "a prefix must be /ls/<namespace> or a path "
             + "below it, without empty segments or control characters, got \"" + path + "\"");

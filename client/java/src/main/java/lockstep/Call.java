@@ -212,9 +212,23 @@ final class Call implements AutoCloseable {
             read = null;
             proxy.onReply();
         } else if (due.isBefore(pause)) {
+            mayHaveExecuted = true;
+            if (method == Method.ACQUIRE_LEASE) {
+                // Hanging up keeps the proxy from confirming a lease for a caller that no longer waits.
+                proxy.recovery.onBroken(takeExchange());
+            } else {
+                proxy.recovery.onSilence(takeExchange());
+            }
             throw new SocketTimeoutException("no response");
         }
         return reply;
+    }
+
+    private Exchange takeExchange() {
+        Exchange taken = exchange;
+        read = null;
+        exchange = null;
+        return taken;
     }
 
     /** Grows with each round over the proxies, so that a slow cluster can still answer. */
@@ -226,7 +240,7 @@ final class Call implements AutoCloseable {
     private void onErrorReply(Proxy proxy, Reply reply) {
         LockstepException error = reply.error();
         if (error.reason().matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN")) {
-            exchange.closeAndAvoid();
+            proxy.recovery.onUnavailable(takeExchange());
         }
         close();
         if (reply.isProxyError() && !shouldRetry(reply)) {
@@ -253,16 +267,19 @@ final class Call implements AutoCloseable {
         if (wasWaiting && !(error instanceof SocketTimeoutException)) {
             outage.end();
         }
+        String why = Objects.requireNonNullElse(error.getMessage(), "no response");
         if (exchange != null) {
             mayHaveExecuted = true;
-            exchange.fail();
-            close();
+            proxy.recovery.onBroken(takeExchange());
+            // A node hangs up on HTTP. So does a balancer without backends, which is why this is only a hint.
+            if (!proxy.hasReplied()) {
+                why += "; " + Proxy.PORT_HINT;
+            }
         }
         if (error instanceof SocketTimeoutException) {
             timeouts++;
         }
         checkTls(proxy, Tls.diagnose(error), error);
-        String why = Objects.requireNonNullElse(error.getMessage(), "no response");
         failOver(new UnavailableException(proxy.url + ": " + why, error), 0);
     }
 

@@ -9,7 +9,6 @@ import java.net.SocketTimeoutException;
 import java.nio.ByteBuffer;
 import java.nio.channels.SocketChannel;
 import java.time.Duration;
-import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
 import javax.net.ssl.SSLSocketFactory;
 
@@ -31,6 +30,8 @@ final class Connection {
     volatile InetAddress address;
     /** When the dial started, and later when the connection became idle. Guarded by its pool. */
     Deadline since = Deadline.now();
+    /** Whether to close it after its current exchange. Guarded by its pool. */
+    boolean isRetired;
 
     /** Blocks until the connection is ready or closed. {@code tls} is null for plaintext. */
     void open(String host, InetSocketAddress target, SSLSocketFactory tls) throws IOException {
@@ -44,10 +45,7 @@ final class Connection {
         socket.setTcpNoDelay(true);
         if (tls != null) {
             var secured = (SSLSocket) tls.createSocket(socket, host, target.getPort(), true);
-            SSLParameters parameters = secured.getSSLParameters();
-            parameters.setEndpointIdentificationAlgorithm("HTTPS");
-            secured.setSSLParameters(parameters);
-            secured.startHandshake();
+            Tls.handshake(secured, host);
             socket = secured;
         }
     }

@@ -1,7 +1,6 @@
 package lockstep;
 
 import java.lang.System.Logger.Level;
-import java.time.Duration;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
@@ -12,12 +11,11 @@ import java.util.function.BooleanSupplier;
  * A campaign for leadership, from {@link LockRequest#lead}. Its thread keeps the JVM running.
  *
  * <p>The work is interrupted when the lock is lost, when an operator asks for it, and when the election is closed. The
- * lock is released only after the work has stopped. In the first two cases, the client then campaigns again, as it
- * does if the work stops because it got no {@linkplain Hold#fence() fence} after a suspend. If the work
+ * fence stays valid until the work returns, unless the lock is lost. In the first two cases, the client then campaigns
+ * again, as it does if the work stops because it got no {@linkplain Hold#fence() fence} after a suspend. If the work
  * returns or throws for a reason of its own, the election ends.
  */
 public final class Election implements AutoCloseable {
-    static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(20);
     private static final long REJOIN_DELAY_MS = 100;
 
     /** The work of a leader. */
@@ -32,12 +30,27 @@ public final class Election implements AutoCloseable {
         void run(Hold hold) throws Exception;
     }
 
+    private record Term(Hold hold, AtomicBoolean isStopped) {
+        /** Returns true only once, because a second interrupt would disturb the work's checkpoint. */
+        boolean markStopped() {
+            return !isStopped.getAndSet(true);
+        }
+
+        void onReleaseRequest() {
+            if (markStopped()) {
+                hold.interruptWorker();
+            }
+        }
+    }
+
     private final LockstepClient client;
     private final LockRequest request;
     private final Work work;
     private final Thread thread;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
     private final AtomicBoolean isClosed = new AtomicBoolean();
+    /** Null between terms. */
+    private volatile Term term;
 
     Election(LockstepClient client, LockRequest request, Work work) {
         this.client = client;
@@ -59,13 +72,14 @@ public final class Election implements AutoCloseable {
 
     /**
      * Resigns, or leaves the queue. Interrupts the work, and waits up to 20 s for it to stop and for the release. Work
-     * that takes longer keeps the lock until it stops. Any thread may call this, including a shutdown hook.
+     * that takes longer keeps the lock until it stops. Any thread may call this, including a shutdown hook. Work
+     * in {@link System#exit} counts as stopped.
      */
     @Override
     public void close() {
         stop();
         if (Thread.currentThread() != thread) {
-            Background.await(ended, Deadline.after(CLOSE_TIMEOUT));
+            Stopping.await(ended, this::abandonExiting);
             if (!ended.isDone()) {
                 Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
             }
@@ -76,10 +90,25 @@ public final class Election implements AutoCloseable {
         thread.start();
     }
 
-    /** Interrupts only once, because a second interrupt would disturb the work's cleanup. */
     void stop() {
-        if (!isClosed.getAndSet(true)) {
+        if (isClosed.getAndSet(true)) {
+            return;
+        }
+        Term current = term;
+        if (current == null || current.markStopped()) {
             thread.interrupt();
+        }
+    }
+
+    private void abandonExiting() {
+        Term current = term;
+        if (current != null && Stopping.isExiting(thread)) {
+            try {
+                current.hold().close();
+            } catch (LockLostException lost) {
+                // The hold has logged its loss.
+            }
+            finish();
         }
     }
 
@@ -96,11 +125,15 @@ public final class Election implements AutoCloseable {
                 ended.completeExceptionally(failure);
             }
         } finally {
-            // A standby's cancel is still in transit, and the process may exit as soon as close() returns.
-            client.transport.cleanups.await(Deadline.after(Cleanups.TIMEOUT));
-            client.onElectionEnd(this);
-            ended.complete(null);
+            finish();
         }
+    }
+
+    private void finish() {
+        // A standby's cancel is still in transit, and the process may exit as soon as close() returns.
+        client.transport.cleanups.await(Deadline.after(Cleanups.TIMEOUT));
+        client.onElectionEnd(this);
+        ended.complete(null);
     }
 
     /** Returns whether the term was cut short, so that the client campaigns again. */
@@ -109,7 +142,8 @@ public final class Election implements AutoCloseable {
         BooleanSupplier wasCutShort = () -> hold.isLost() || hold.wasFenceWithheld() || releaseRequested.isDone();
         try (hold) {
             hold.interruptOnLoss();
-            releaseRequested.thenRun(hold::interruptWorker);
+            term = new Term(hold, new AtomicBoolean());
+            releaseRequested.thenRun(term::onReleaseRequest);
             if (!isClosed.get()) {
                 work.run(hold);
             }
@@ -117,7 +151,11 @@ public final class Election implements AutoCloseable {
             if (!isClosed.get() && !wasCutShort.getAsBoolean()) {
                 throw failure;
             }
-            Background.LOG.log(Level.DEBUG, "the leader of " + request.name() + " stopped", failure);
+            if (!Stopping.isExpected(failure)) {
+                Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " failed while stopping", failure);
+            }
+        } finally {
+            term = null;
         }
         return !isClosed.get() && wasCutShort.getAsBoolean();
     }

@@ -9,9 +9,9 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * The calling thread does the I/O. Another thread may only {@link #abort} it.
  */
 final class Exchange implements AutoCloseable {
+    final Connection connection;
+    final Validity sent = Validity.endingNow();
     private final Pool pool;
-    private final Connection connection;
-    private final Validity sent = Validity.endingNow();
     /** Keeps a late abort from closing a connection that already serves another call. */
     private final AtomicBoolean ownsConnection = new AtomicBoolean(true);
     private Response response;
@@ -44,23 +44,13 @@ final class Exchange implements AutoCloseable {
         return response.isStream();
     }
 
-    /** Ends the exchange after its connection broke or went silent. */
-    void fail() {
-        if (ownsConnection.getAndSet(false)) {
-            pool.onFailure(connection, sent.deadline());
-        }
-    }
-
-    /** Ends the exchange after a reply which suggests that another address would do better. */
-    void closeAndAvoid() {
-        close();
-        pool.avoid(connection.address);
-    }
-
-    void abort() {
-        if (ownsConnection.getAndSet(false)) {
+    /** Returns false if the exchange had already ended. */
+    boolean abort() {
+        boolean wasOpen = ownsConnection.getAndSet(false);
+        if (wasOpen) {
             pool.discard(connection);
         }
+        return wasOpen;
     }
 
     @Override

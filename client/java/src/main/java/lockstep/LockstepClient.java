@@ -284,7 +284,7 @@ public final class LockstepClient implements AutoCloseable {
      * @throws IllegalArgumentException if the name or count is invalid
      */
     public PartitionRequest partitions(String name, int count) {
-        return new PartitionRequest(this, name, count, "");
+        return new PartitionRequest(this, name, count, "", "");
     }
 
     /**

@@ -1,9 +1,6 @@
 package lockstep;
 
-import java.io.InterruptedIOException;
 import java.lang.System.Logger.Level;
-import java.nio.channels.ClosedByInterruptException;
-import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
@@ -17,14 +14,13 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
 
 /**
- * A worker's time in its group, from joining until all its work has stopped, with one watch and one private session.
+ * A worker's time in its group, from joining until it has no claim left, with one watch and one private session.
  *
  * <p>The thread in {@link #run} owns the state. Other threads make the blocking calls, and send it events. The hold of
  * {@code NAME/members} is never released: closing the session ends it together with any acquire in flight.
  */
 final class Membership {
     private static final int WAITS_MAX = 32;
-    private static final Duration SLOW_STOP = Duration.ofSeconds(2);
 
     private interface Task {
         void run() throws InterruptedException;
@@ -32,10 +28,9 @@ final class Membership {
 
     private final LockstepClient client;
     private final PartitionRequest request;
-    private final PartitionWorker.Work work;
+    private final PartitionRuns runs;
+    private final MemberValue value;
     private final BlockingQueue<Runnable> events = new LinkedBlockingQueue<>();
-    private final Warnings workFailures = new Warnings(Duration.ofSeconds(1));
-    private final Warnings slowStops = new Warnings(Duration.ofSeconds(1));
     private final Outage acquireOutage;
 
     // In both queues, the newest is last.
@@ -48,14 +43,15 @@ final class Membership {
     private Hold memberHold;
     private boolean wasInView;
     private boolean isLeaving;
-    private boolean wasStuck;
+    private boolean wasStalled;
     private Throwable permanentFailure;
 
-    Membership(PartitionRequest request, PartitionWorker.Work work) {
+    Membership(PartitionRequest request, PartitionRuns runs) {
         this.client = request.client;
         this.request = request;
-        this.work = work;
-        this.acquireOutage = new Outage(client.ttl, () -> events.add(() -> onStuck("acquire partitions")));
+        this.runs = runs;
+        this.value = new MemberValue(request, runs);
+        this.acquireOutage = new Outage(client.ttl, () -> events.add(() -> onStall("acquire partitions")));
     }
 
     /** Returns once the worker has left, which an interrupt asks for. Throws if it must not join again. */
@@ -85,13 +81,13 @@ final class Membership {
     }
 
     /** Whether the worker left because it could not take its share. */
-    boolean wasStuck() {
-        return wasStuck;
+    boolean wasStalled() {
+        return wasStalled;
     }
 
     private void watch() throws InterruptedException {
         String name = request.name + PartitionRequest.MEMBERS;
-        var outage = new Outage(client.ttl, () -> events.add(() -> onStuck("watch the members")));
+        var outage = new Outage(client.ttl, () -> events.add(() -> onStall("watch the members")));
         Map<String, Holder> holders = new HashMap<>();
         try (Watch watch = client.watch(name).reportingTo(outage)) {
             while (true) {
@@ -109,13 +105,21 @@ final class Membership {
             tasks.add(spawn(this::join));
         } else if (members.stream().anyMatch(this::isSelf)) {
             if (!wasInView) {
-                members.stream().takeWhile(member -> !isSelf(member)).filter(member -> member.count() != request.count)
-                    .findFirst().ifPresent(other -> warn("has the count " + request.count
-                        + ", and waits until the workers with another count (" + other.count() + ") have left"));
+                explainWait(members.stream().takeWhile(member -> !isSelf(member)).toList());
             }
             wasInView = true;
         } else if (wasInView) {
             onLoss();
+        }
+    }
+
+    private void explainWait(List<Member> earlier) {
+        earlier.stream().filter(member -> member.count() != request.count).findFirst()
+            .ifPresent(other -> warn("has the count " + request.count
+                + ", and waits until the workers with another count (" + other.count() + ") have left"));
+        if (!request.id.isEmpty() && earlier.stream().anyMatch(member -> member.id().equals(request.id))) {
+            warn("waits until an earlier worker with the same id (" + request.id + ") has left or expired; "
+                + "if both are alive, give each its own id");
         }
     }
 
@@ -124,11 +128,12 @@ final class Membership {
     }
 
     private void join() throws InterruptedException {
-        Hold hold = client.sharedLock(request.name + PartitionRequest.MEMBERS).withValue("count=" + request.count)
+        Hold hold = client.sharedLock(request.name + PartitionRequest.MEMBERS).withValue(value.text())
             .acquireIn(session, Outage.unlimited());
         events.add(() -> memberHold = hold);
         hold.lost().thenRun(() -> events.add(this::onLoss));
         hold.releaseRequested().thenRun(() -> events.add(this::leave));
+        value.publish(hold);
     }
 
     private void rebalance() {
@@ -156,15 +161,17 @@ final class Membership {
             stopping.add(claim);
             claim.isStopped = true;
             claim.thread.interrupt();
-            Background.at(Deadline.after(SLOW_STOP), () -> events.add(() -> onStopTimeout(claim)));
+            if (claim.hold != null) {
+                runs.onInterrupt(claim.hold);
+            }
         }
     }
 
-    private void onStopTimeout(Claim claim) {
-        if (stopping.contains(claim) && claim.hold != null) {
-            slowStops.log(claim.describe() + " is still running " + SLOW_STOP.toSeconds() + " s after its interrupt ("
-                + stopping.size() + " stopping in total); the worker cannot release a partition until its work returns");
-        }
+    /** The work may never return, so the claim stops counting against the quota now. */
+    private void onSlotLoss(Claim claim) {
+        stop(claim);
+        claim.release();
+        onEnd(claim);
     }
 
     private void onGrant(Claim claim) {
@@ -180,23 +187,10 @@ final class Membership {
     }
 
     private void leave() {
-        boolean shouldAnnounce = !isLeaving && claimCount() > 0;
+        if (!isLeaving && claimCount() > 0) {
+            value.announceLeaving();
+        }
         isLeaving = true;
-        if (shouldAnnounce) {
-            tasks.add(spawn(this::announceLeaving));
-        }
-    }
-
-    private void announceLeaving() throws InterruptedException {
-        var backoff = new Backoff();
-        while (memberHold.isLive()) {
-            try {
-                memberHold.setValue("count=" + request.count + " leaving");
-                return;
-            } catch (LockstepException error) {
-                backoff.sleep();
-            }
-        }
     }
 
     private void onLoss() {
@@ -205,10 +199,10 @@ final class Membership {
     }
 
     /** The quotas add up to the count, so a member that cannot act would leave its share unowned. */
-    private void onStuck(String action) {
+    private void onStall(String action) {
         if (memberHold != null && !isLeaving) {
             warn("could not " + action + " for one TTL; it leaves, and will join again");
-            wasStuck = true;
+            wasStalled = true;
             leave();
         }
     }
@@ -225,11 +219,6 @@ final class Membership {
     private static boolean isTemporary(Throwable failure) {
         return failure instanceof LockstepException error
             && !error.reason().matches("DENIED|UNAUTHENTICATED|INVALID|UNSUPPORTED|TLS");
-    }
-
-    private static boolean isCancellation(Throwable failure) {
-        return failure instanceof InterruptedException || failure instanceof InterruptedIOException
-            || failure instanceof ClosedByInterruptException || failure instanceof LockLostException;
     }
 
     private void warn(String message) {
@@ -267,17 +256,24 @@ final class Membership {
             try {
                 Thread.currentThread().setName("lockstep " + request.name + " partition " + hold.slot());
                 events.add(() -> onGrant(this));
-                hold.lost().thenRun(() -> events.add(() -> stop(this)));
+                hold.lost().thenRun(() -> events.add(() -> onSlotLoss(this)));
                 hold.releaseRequested().thenRun(() -> events.add(() -> stop(this)));
-                var backoff = new Backoff();
-                while (!isStopped && hold.isLive() && runWork()) {
-                    backoff.sleep();
-                }
+                runs.run(hold, () -> isStopped, this::abandon);
             } finally {
-                hold.closeLocally();
-                // In the background, hundreds of releases share a few connections.
-                hold.release(Deadline.now());
+                release();
             }
+        }
+
+        private void abandon() {
+            release();
+            events.add(() -> onEnd(this));
+        }
+
+        /** Later calls do nothing. */
+        private void release() {
+            hold.closeLocally();
+            // In the background, hundreds of releases share a few connections.
+            hold.release(Deadline.now());
         }
 
         private Hold acquire() throws InterruptedException {
@@ -296,30 +292,6 @@ final class Membership {
                     backoff.sleep();
                 }
             }
-        }
-
-        /** Returns whether the work must restart. */
-        private boolean runWork() {
-            Throwable failure = null;
-            try {
-                work.run(new Partition(hold, request.count));
-            } catch (Exception | Error thrown) {
-                failure = thrown;
-            }
-            // The work may have interrupted itself. An interrupt from stop() is also recorded in isStopped.
-            Thread.interrupted();
-            if (!isStopped && !hold.isLost()) {
-                workFailures.log(describe() + (failure == null ? " returned" : " failed") + "; restarting it", failure);
-                return true;
-            }
-            if (failure != null && !isCancellation(failure) && !isCancellation(failure.getCause())) {
-                workFailures.log(describe() + " failed while stopping", failure);
-            }
-            return false;
-        }
-
-        private String describe() {
-            return "the work for partition " + hold.slot() + " of " + request.name;
         }
     }
 }

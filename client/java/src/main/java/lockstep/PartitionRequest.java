@@ -8,12 +8,16 @@ public final class PartitionRequest {
     final LockstepClient client;
     final String name;
     final int count;
+    final String id;
     final LockRequest slot;
+    private final String address;
 
-    PartitionRequest(LockstepClient client, String name, int count, String address) {
+    PartitionRequest(LockstepClient client, String name, int count, String id, String address) {
         this.client = client;
         this.name = Arguments.groupName(name);
         this.count = Arguments.partitionCount(count);
+        this.id = Arguments.workerId(id);
+        this.address = Arguments.text("the address", address, 0, 1024);
         this.slot = client.semaphore(name + SLOTS, count).withValue(address);
     }
 
@@ -25,7 +29,20 @@ public final class PartitionRequest {
      * @throws IllegalArgumentException if the address is too long
      */
     public PartitionRequest withAddress(String address) {
-        return new PartitionRequest(client, name, count, Arguments.text("the address", address, 0, 1024));
+        return new PartitionRequest(client, name, count, id, address);
+    }
+
+    /**
+     * Identifies this worker across restarts. It gets no partitions while an earlier member has the same id, so a
+     * worker that keeps crashing takes only one share.
+     *
+     * @param id unique among the live workers, such as a pod's name. Up to 255 characters from {@code !} to
+     *     {@code ~}. An empty id is no id
+     * @return a new request
+     * @throws IllegalArgumentException if the id is invalid
+     */
+    public PartitionRequest withId(String id) {
+        return new PartitionRequest(client, name, count, id, address);
     }
 
     /**

@@ -9,7 +9,8 @@ import java.util.concurrent.ExecutionException;
  * Owns a share of a group's partitions, from {@link PartitionRequest#run}. Its thread keeps the JVM running.
  *
  * <p>A partition's work is interrupted when the partition must move, when it is lost, and when the worker is closed.
- * The partition is released only after its work has stopped. A worker that loses its membership joins again.
+ * Unless the partition is lost, its fence stays valid until the work returns, so the work can save a checkpoint. A worker
+ * that loses its membership joins again, and starts a partition's new work only after its old work has returned.
  */
 public final class PartitionWorker implements AutoCloseable {
     /** The work for one partition. */
@@ -25,15 +26,15 @@ public final class PartitionWorker implements AutoCloseable {
     }
 
     private final PartitionRequest request;
-    private final Work work;
+    private final PartitionRuns runs;
     private final Thread thread;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
-    private final ThreadLocal<Boolean> isWorkThread = ThreadLocal.withInitial(() -> false);
     private volatile boolean isClosed;
+    private Throwable permanentFailure;
 
     PartitionWorker(PartitionRequest request, Work work) {
         this.request = request;
-        this.work = Objects.requireNonNull(work);
+        this.runs = new PartitionRuns(request, Objects.requireNonNull(work));
         this.thread = new Thread(this::run, "lockstep " + request.name);
         thread.setDaemon(false);
     }
@@ -51,13 +52,13 @@ public final class PartitionWorker implements AutoCloseable {
     /**
      * Leaves the group. Interrupts all work, and waits up to 20 s for it to stop and for the releases. Work that takes
      * longer keeps its partition until it stops, or until the client is closed. Any thread may call this, including a
-     * shutdown hook. A call from the work itself does not wait.
+     * shutdown hook. A call from the work itself does not wait, and no call waits for work in {@link System#exit}.
      */
     @Override
     public void close() {
         stop();
-        if (!isWorkThread.get() && Thread.currentThread() != thread) {
-            Background.await(ended, Deadline.after(Election.CLOSE_TIMEOUT));
+        if (!runs.isCalledFromWork() && Thread.currentThread() != thread) {
+            Stopping.await(ended, runs::abandonExiting);
         }
     }
 
@@ -74,11 +75,11 @@ public final class PartitionWorker implements AutoCloseable {
         var backoff = new Backoff();
         try {
             while (!isClosed) {
-                var membership = new Membership(request, this::runWork);
+                var membership = new Membership(request, runs);
                 membership.run();
                 if (isClosed) {
                     break;
-                } else if (membership.wasStuck()) {
+                } else if (membership.wasStalled()) {
                     Thread.sleep(request.client.ttl.toMillis());
                 } else {
                     backoff.sleep();
@@ -91,18 +92,22 @@ public final class PartitionWorker implements AutoCloseable {
         } catch (RuntimeException | Error failure) {
             onFailure(failure);
         } finally {
-            request.client.onWorkerEnd(this);
-            ended.complete(null);
+            finish();
         }
-    }
-
-    private void runWork(Partition partition) throws Exception {
-        isWorkThread.set(true);
-        work.run(partition);
     }
 
     private void onFailure(Throwable failure) {
         Background.LOG.log(Level.ERROR, "the worker for " + request.name + " failed", failure);
-        ended.completeExceptionally(failure);
+        permanentFailure = failure;
+    }
+
+    private void finish() {
+        runs.finish();
+        request.client.onWorkerEnd(this);
+        if (permanentFailure == null) {
+            ended.complete(null);
+        } else {
+            ended.completeExceptionally(permanentFailure);
+        }
     }
 }

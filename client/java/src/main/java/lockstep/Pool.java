@@ -41,8 +41,8 @@ final class Pool {
     private static final Duration DIAL_TIMEOUT = Duration.ofSeconds(20);
     /** Below the usual idle timeouts of balancers. */
     private static final Duration IDLE_TIMEOUT = Duration.ofSeconds(25);
-    /** Limits the handshakes that error replies cause while every address gives them. */
-    private static final Duration AVOID_INTERVAL = Duration.ofSeconds(1);
+    /** How long dials wait for the connections that are being probed, which usually saves their handshakes. */
+    private static final Duration DIAL_PAUSE = Duration.ofMillis(100);
 
     private record Waiter(Priority priority, String name, long round, long arrival, CompletableFuture<Connection> result) {}
 
@@ -65,7 +65,12 @@ final class Pool {
     private final List<Connection> idle = new ArrayList<>();
     /** The most recently failed is last. */
     private final List<InetAddress> failed = new ArrayList<>();
-    private Deadline nextAvoid = Deadline.now();
+    /** Failed addresses that get no calls until a dial finds no better one. */
+    private final Set<InetAddress> avoided = new HashSet<>();
+    /** The unused connections to those addresses. */
+    private final List<Connection> parked = new ArrayList<>();
+    private boolean hasSeveralAddresses;
+    private Deadline dialPauseEnd = Deadline.now();
     private long arrivals;
     private boolean isClosed;
 
@@ -91,21 +96,61 @@ final class Pool {
                     return connection;
                 }
             } catch (IOException error) {
-                onFailure(connection, connection.since);
+                discard(connection);
+                avoid(connection.address);
                 throw error;
             }
             discard(connection);
         }
     }
 
+    /** Opens a connection on this thread, for the caller alone. */
+    Connection takeNew() throws IOException {
+        List<InetAddress> addresses = List.of(InetAddress.getAllByName(host));
+        var connection = new Connection();
+        mutex.run(() -> {
+            connection.address = choose(addresses);
+            busy.add(connection);
+            if (isClosed) {
+                connection.close();
+            }
+        });
+        var timeout = Background.at(Deadline.after(DIAL_TIMEOUT), connection::close);
+        try {
+            connection.open(host, new InetSocketAddress(connection.address, port), tls);
+            return connection;
+        } catch (IOException | RuntimeException error) {
+            discard(connection);
+            throw error;
+        } finally {
+            timeout.cancel(false);
+        }
+    }
+
+    /** Takes the unused connections to an address that have not worked since the given time, newest first. */
+    List<Connection> takeIdle(InetAddress address, Deadline since) {
+        return mutex.get(() -> {
+            List<Connection> taken = removeUnused(other -> other.address.equals(address) && other.since.isBefore(since));
+            Collections.reverse(taken);
+            busy.addAll(taken);
+            if (!taken.isEmpty() && dialPauseEnd.hasPassed()) {
+                dialPauseEnd = Deadline.after(DIAL_PAUSE);
+                Background.at(dialPauseEnd, () -> mutex.run(this::dispatch));
+            }
+            return taken;
+        });
+    }
+
     void put(Connection connection) {
         mutex.run(() -> {
             dialing.remove(connection);
             busy.remove(connection);
-            if (!connection.isClosed()) {
+            if (connection.isRetired) {
+                connection.close();
+            } else if (!connection.isClosed()) {
                 lastProgress = Deadline.now();
                 connection.since = lastProgress;
-                idle.add(connection);
+                store(connection);
             }
             dispatch();
         });
@@ -116,22 +161,20 @@ final class Pool {
         mutex.run(() -> busy.remove(connection));
     }
 
-    /** Drops a failed connection, with the idle ones to its address that have not worked since the given time. */
-    void onFailure(Connection connection, Deadline since) {
-        discard(connection);
+    /** Closes connections as soon as they are unused. */
+    void retire(Predicate<Connection> shouldRetire) {
         mutex.run(() -> {
-            demote(connection.address);
-            closeIdle(other -> other.address.equals(connection.address) && other.since.isBefore(since));
+            busy.stream().filter(shouldRetire).forEach(connection -> connection.isRetired = true);
+            closeIdle(shouldRetire);
         });
     }
 
-    /** Makes later calls resolve the name again, and prefer another address. */
+    /** Makes later calls prefer another address. The connections stay open, because that one may be no better. */
     void avoid(InetAddress address) {
         mutex.run(() -> {
-            if (nextAvoid.hasPassed()) {
-                nextAvoid = Deadline.after(AVOID_INTERVAL);
-                demote(address);
-                closeIdle(connection -> connection.address.equals(address));
+            demote(address);
+            if (hasSeveralAddresses && avoided.add(address)) {
+                regroup();
             }
         });
     }
@@ -145,7 +188,7 @@ final class Pool {
     }
 
     boolean needsTicks() {
-        return mutex.get(() -> !isClosed && !(dialing.isEmpty() && busy.isEmpty() && idle.isEmpty()));
+        return mutex.get(() -> !isClosed && !(dialing.isEmpty() && busy.isEmpty() && idle.isEmpty() && parked.isEmpty()));
     }
 
     void close() {
@@ -213,7 +256,7 @@ final class Pool {
             busy.add(connection);
             waiter.result().complete(connection);
         }
-        while (!waiters.isEmpty() && shouldDial()) {
+        while (!waiters.isEmpty() && dialPauseEnd.hasPassed() && shouldDial()) {
             var connection = new Connection();
             Background.POOL.execute(() -> dial(connection));
             dialing.add(connection);
@@ -245,7 +288,12 @@ final class Pool {
     private void dial(Connection connection) {
         try {
             List<InetAddress> addresses = List.of(InetAddress.getAllByName(host));
-            connection.open(host, new InetSocketAddress(mutex.get(() -> choose(addresses)), port), tls);
+            InetAddress address = mutex.get(() -> choose(addresses));
+            if (mutex.get(() -> reuseParked(address))) {
+                connection.close();
+            } else {
+                connection.open(host, new InetSocketAddress(address, port), tls);
+            }
             put(connection);
         } catch (IOException | RuntimeException error) {
             String why = connection.isClosed() ? "timed out" : error.getMessage();
@@ -254,8 +302,17 @@ final class Pool {
         }
     }
 
+    /** Stops avoiding an address. Returns whether its open connections make a dial unnecessary. */
+    private boolean reuseParked(InetAddress address) {
+        if (avoided.remove(address)) {
+            regroup();
+        }
+        return waiters.isEmpty() && idle.stream().anyMatch(connection -> connection.address.equals(address));
+    }
+
     /** Prefers the address with the fewest slow dials, and then the one that has not failed for longest. */
     private InetAddress choose(List<InetAddress> addresses) {
+        hasSeveralAddresses = addresses.size() > 1;
         failed.retainAll(addresses);
         Comparator<InetAddress> bySlowDials = Comparator.comparingLong(
             address -> dialing.stream().filter(dial -> isSlow(dial) && address.equals(dial.address)).count());
@@ -270,8 +327,9 @@ final class Pool {
         boolean wasOvertaken = isSlow(dial) && dial.since.isBefore(lastProgress);
         if (!wasOvertaken) {
             failWaiters(error);
+            avoided.clear();
         }
-        dispatch();
+        regroup();
     }
 
     private void failWaiters(IOException error) {
@@ -285,8 +343,31 @@ final class Pool {
     }
 
     private void closeIdle(Predicate<Connection> shouldClose) {
-        idle.stream().filter(shouldClose).forEach(Connection::close);
-        idle.removeIf(Connection::isClosed);
+        removeUnused(shouldClose).forEach(Connection::close);
         dispatch();
+    }
+
+    /** Applies a change of the avoided addresses. */
+    private void regroup() {
+        removeUnused(connection -> true).forEach(this::store);
+        dispatch();
+    }
+
+    private void store(Connection connection) {
+        if (avoided.contains(connection.address)) {
+            parked.add(connection);
+        } else {
+            idle.add(connection);
+        }
+    }
+
+    private List<Connection> removeUnused(Predicate<Connection> shouldRemove) {
+        List<Connection> removed = new ArrayList<>();
+        for (List<Connection> unused : List.of(parked, idle)) {
+            List<Connection> matches = unused.stream().filter(shouldRemove).toList();
+            unused.removeAll(Set.copyOf(matches));
+            removed.addAll(matches);
+        }
+        return removed;
     }
 }

@@ -3,6 +3,7 @@ package lockstep;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
+import java.net.SocketTimeoutException;
 import java.net.URI;
 import java.time.Duration;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -11,15 +12,20 @@ import javax.net.ssl.SSLSocketFactory;
 
 /** A configured proxy: its URL, its connections, and whether it still responds. */
 final class Proxy {
+    static final String PORT_HINT =
+        "check that LOCKSTEP_PROXY names a proxy (usually port 7410), and not a node's client port (usually 7400)";
+    static final Duration PROBE_TIMEOUT = Duration.ofSeconds(2);
     private static final Duration PROBE_DELAY = Duration.ofMillis(1_500);
-    private static final Duration PROBE_TIMEOUT = Duration.ofSeconds(2);
 
     final URI url;
     final Pool pool;
+    final Recovery recovery;
+    private final String host;
     private final AtomicBoolean isProbing = new AtomicBoolean();
     /** The time of the latest reply, or the end of the latest probe. */
     private volatile Deadline lastChecked = Deadline.now();
     private volatile Deadline lastUnansweredProbe = Deadline.now();
+    private volatile boolean hasReplied;
 
     /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
     Proxy(String address, SSLContext tls) {
@@ -33,16 +39,20 @@ final class Proxy {
         } catch (IllegalArgumentException error) {
             throw new IllegalArgumentException(expected);
         }
-        boolean hasPort = 0 < url.getPort() && url.getPort() <= 65_535 || isUrl && url.getPort() == -1;
-        Arguments.require(url.getHost() != null && hasPort && url.getScheme().matches("https?"), expected);
+        // URI finds no host or port if the name has an underscore, as Docker Compose's names can.
+        URI parsed = URI.create(url.toString().replace('_', 'x'));
+        int port = parsed.getPort();
+        boolean hasPort = 0 < port && port <= 65_535 || isUrl && port == -1;
+        Arguments.require(parsed.getHost() != null && hasPort && url.getScheme().matches("https?"), expected);
         Arguments.require(!isTls || isEncrypted(), "TLS is configured, so " + address + " must use https");
         SSLSocketFactory sockets = null;
         if (isEncrypted()) {
             sockets = isTls ? tls.getSocketFactory() : (SSLSocketFactory) SSLSocketFactory.getDefault();
         }
         int defaultPort = isEncrypted() ? 443 : 80;
-        String host = url.getHost().replaceAll("[\\[\\]]", "");
-        pool = new Pool(host, url.getPort() == -1 ? defaultPort : url.getPort(), sockets);
+        host = url.getRawAuthority().substring(0, parsed.getHost().length()).replaceAll("[\\[\\]]", "");
+        pool = new Pool(host, port == -1 ? defaultPort : port, sockets);
+        recovery = new Recovery(this);
     }
 
     boolean isEncrypted() {
@@ -50,7 +60,7 @@ final class Proxy {
     }
 
     boolean isLoopback() {
-        return url.getHost().matches("(?i)localhost|127(\\.\\d+){3}|\\[::1]");
+        return host.matches("(?i)localhost|127(\\.\\d+){3}|::1");
     }
 
     /** Encodes a request. {@code token} may be null. */
@@ -61,14 +71,30 @@ final class Proxy {
         return request.getBytes(UTF_8);
     }
 
+    /** Returns the status of one of the proxy's probes, which it answers without asking the cluster. */
+    int probe(Exchange exchange, String path) throws IOException {
+        exchange.send((head("GET", path) + "\r\n").getBytes(UTF_8));
+        Reply reply = exchange.poll(Deadline.after(PROBE_TIMEOUT), PROBE_TIMEOUT);
+        if (reply == null) {
+            throw new SocketTimeoutException("no response");
+        }
+        return reply.status();
+    }
+
+    /** Whether any call has had an HTTP response from this address. */
+    boolean hasReplied() {
+        return hasReplied;
+    }
+
     void onReply() {
+        hasReplied = true;
         lastChecked = Deadline.now();
     }
 
     /** A long poll is silent even on a healthy proxy, so this starts a probe when nothing else has been heard. */
     boolean isFrozenSince(Deadline pollStart) {
         if (pollStart.max(lastChecked).plus(PROBE_DELAY).hasPassed() && isProbing.compareAndSet(false, true)) {
-            Background.POOL.execute(this::probe);
+            Background.POOL.execute(this::checkLiveness);
         }
         return pollStart.isBefore(lastUnansweredProbe);
     }
@@ -78,7 +104,7 @@ final class Proxy {
             + "\r\nuser-agent: lockstep-java\r\naccept-encoding: identity\r\n";
     }
 
-    private void probe() {
+    private void checkLiveness() {
         try {
             if (!responds()) {
                 lastUnansweredProbe = Deadline.now();
@@ -91,20 +117,21 @@ final class Proxy {
         }
     }
 
-    /** Asks for a response that does not depend on the cluster. */
     private boolean responds() throws IOException, InterruptedException {
         Deadline limit = Deadline.after(PROBE_TIMEOUT);
         Connection connection = pool.take(Pool.Priority.CONTROL, "", () -> limit);
         if (connection == null) {
             return false;
         }
-        try (var exchange = new Exchange(pool, connection)) {
-            exchange.send((head("GET", "livez") + "\r\n").getBytes(UTF_8));
-            if (exchange.poll(Deadline.after(PROBE_TIMEOUT), PROBE_TIMEOUT) == null) {
-                exchange.fail();
-                return false;
-            }
+        var exchange = new Exchange(pool, connection);
+        try {
+            probe(exchange, "livez");
             return true;
+        } catch (SocketTimeoutException silent) {
+            recovery.onBroken(exchange);
+            return false;
+        } finally {
+            exchange.close();
         }
     }
 }

@@ -18,20 +18,29 @@ import java.security.cert.X509Certificate;
 import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Arrays;
 import java.util.Base64;
+import java.util.Collection;
+import java.util.List;
 import java.util.Locale;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLException;
+import javax.net.ssl.SSLParameters;
+import javax.net.ssl.SSLSocket;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509ExtendedKeyManager;
 
-/** Builds a TLS context from PEM files, and explains failed handshakes. */
+/** Builds a TLS context from PEM files, runs handshakes, and explains their failures. */
 final class Tls {
     private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-----END");
+    /** The type of a subject alternative name (RFC 5280). */
+    private static final int DNS_NAME = 2;
     private static final String CERTIFICATE_START = "-----BEGIN CERTIFICATE-----";
+    /** Other alerts, such as a balancer's {@code internal_error}, may be temporary. A wrong key is a decrypt error. */
+    private static final Pattern CERTIFICATE_ALERT =
+        Pattern.compile("Received fatal alert: (\\w*certificate|unknown_ca|access_denied|decrypt_error)");
 
     private Tls() {}
 
@@ -46,21 +55,48 @@ final class Tls {
         }
     }
 
-    /** Says what to correct after a failed handshake. Returns null if it was merely cut off, and can be retried. */
+    /** Verifies the server's certificate chain and its name. */
+    static void handshake(SSLSocket socket, String host) throws IOException {
+        // The JDK rejects a name with an underscore even if the certificate lists it.
+        boolean canJdkCheckName = !host.contains("_");
+        SSLParameters parameters = socket.getSSLParameters();
+        parameters.setEndpointIdentificationAlgorithm(canJdkCheckName ? "HTTPS" : null);
+        socket.setSSLParameters(parameters);
+        socket.startHandshake();
+        if (!canJdkCheckName) {
+            requireExactName((X509Certificate) socket.getSession().getPeerCertificates()[0], host);
+        }
+    }
+
+    /** Says what to correct after a failed handshake. Returns null if a retry may succeed. */
     static String diagnose(Throwable error) {
         for (Throwable cause = error; cause != null; cause = cause.getCause()) {
             String message = cause instanceof SSLException ? String.valueOf(cause.getMessage()) : "";
             if (cause instanceof CertificateException) {
                 return "has an untrusted certificate; set LOCKSTEP_TLS_CA to the cluster's ca.crt, and use a host "
                     + "name that the certificate lists";
-            } else if (message.contains("Received fatal alert")) {
+            } else if (CERTIFICATE_ALERT.matcher(message).find()) {
                 return "rejected this client's certificate; set LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY to an unexpired "
                     + "one from the cluster's CA";
             } else if (message.toLowerCase(Locale.ROOT).contains("unrecognized ssl message")) {
-                return "does not use TLS; correct the address, or unset the LOCKSTEP_TLS_* variables";
+                return "does not use TLS; " + Proxy.PORT_HINT + ". If the proxy is meant to use plaintext, unset the "
+                    + "LOCKSTEP_TLS_* variables";
             }
         }
         return null;
+    }
+
+    private static void requireExactName(X509Certificate certificate, String host) throws SSLException {
+        try {
+            Collection<List<?>> names = certificate.getSubjectAlternativeNames();
+            boolean isListed = names != null && names.stream()
+                .anyMatch(name -> name.get(0).equals(DNS_NAME) && host.equalsIgnoreCase((String) name.get(1)));
+            if (!isListed) {
+                throw new CertificateException("the certificate does not list " + host);
+            }
+        } catch (CertificateException error) {
+            throw new SSLException(error.getMessage(), error);
+        }
     }
 
     private static TrustManager[] trust(Path ca) throws IOException, GeneralSecurityException {

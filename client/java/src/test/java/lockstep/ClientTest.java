@@ -14,6 +14,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
+import java.net.SocketTimeoutException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
@@ -205,6 +206,44 @@ class ClientTest {
         }
         election.await();
         assertEquals(List.of(true, false, true), wasHeldInCleanup);
+    }
+
+    @Test
+    void resigningDoesNotInterruptACheckpointAgain() throws Exception {
+        var steps = new LinkedBlockingQueue<String>();
+        Election election = client.lock(name).lead(hold -> {
+            try {
+                steps.add("leading");
+                Thread.sleep(60_000);
+            } catch (InterruptedException stop) {
+                steps.add("saving");
+                Thread.sleep(500);
+                steps.add(hold.isHeld() ? "saved" : "lost");
+            }
+        });
+        steps.take();
+        server.requestRevoke(name);
+        steps.take();
+        election.close();
+        assertEquals("saved", steps.poll());
+    }
+
+    @Test
+    void leadersFailedCheckpointIsLogged() throws Exception {
+        var started = new Semaphore(0);
+        try (var warnings = new LoggedWarnings()) {
+            Election election = other.lock(name).lead(hold -> {
+                try {
+                    started.release();
+                    Thread.sleep(60_000);
+                } catch (InterruptedException stop) {
+                    throw new SocketTimeoutException("expected by the test");
+                }
+            });
+            started.acquire();
+            election.close();
+            assertEquals(1, warnings.containing("failed while stopping").size());
+        }
     }
 
     @Test

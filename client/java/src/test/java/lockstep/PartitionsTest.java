@@ -16,6 +16,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.AfterAll;
@@ -64,6 +65,9 @@ class PartitionsTest {
             assertThrows(IllegalArgumentException.class, () -> client.partitions(group, 1));
             assertThrows(IllegalArgumentException.class, () -> client.observePartitions(group));
         }
+        for (String id : List.of("a b", "é", "a\n", "x".repeat(256))) {
+            assertThrows(IllegalArgumentException.class, () -> client.partitions(name, 1).withId(id));
+        }
         assertThrows(IllegalArgumentException.class, () -> client.partitions(name, 1).withAddress("é".repeat(513)));
         assertThrows(IllegalArgumentException.class, () -> LockstepClient.partitionOf("\ud800", 1));
     }
@@ -81,6 +85,56 @@ class PartitionsTest {
             Stream.of(8, 9, 10, 11, 12, 13).map(session -> Member.quota(members, "0:" + session)).toList());
         for (String value : List.of("", " ", " count=5", "count=0", "count=05", "count=+5", "count=1001", "count=5\n")) {
             assertEquals(List.of(), Member.list(List.of(holder(1, value))), value);
+        }
+    }
+
+    @Test
+    void workersWithOneIdTakeOneShare() {
+        assertEquals(List.of(4, 0, 3), quotas("count=7 id=a", "count=7 id=a", "count=7"));
+        assertEquals(List.of(0, 0, 4, 3), quotas("count=7 id=a leaving", "count=7 id=a", "count=7 id=", "count=7 id="));
+        assertEquals(List.of(4, 3), quotas("count=7 id=a stuck=1", "count=7 id= id=a"));
+    }
+
+    @Test
+    void stuckWorkCostsOnlyItsPartitionAndIsAwaited() throws Exception {
+        var unblocked = new CompletableFuture<Void>();
+        PartitionWorker worker = client.partitions(name, 2).run(partition -> {
+            try {
+                idle(partition);
+            } finally {
+                if (partition.index() == 0) {
+                    unblocked.join();
+                }
+            }
+        });
+        started.take();
+        started.take();
+        server.revoke(name + "/members");
+        assertEquals(1, started.take().index());
+        while (!client.get(name + "/members").holders().get(0).value().equals("count=2 stuck=0")) {
+            Thread.sleep(50);
+        }
+        assertEquals(List.of(), List.copyOf(started));
+        unblocked.completeOnTimeout(null, 1, TimeUnit.SECONDS);
+        worker.close();
+        assertTrue(unblocked.isDone());
+    }
+
+    @Test
+    void repeatedFailuresAreSummarized() throws Exception {
+        var failures = new Semaphore(0);
+        try (var warnings = new LoggedWarnings()) {
+            PartitionWorker worker = client.partitions(name, 1).run(partition -> {
+                if (failures.availablePermits() == 5) {
+                    idle(partition);
+                }
+                failures.release();
+                throw new IllegalStateException("expected by the test");
+            });
+            started.take();
+            worker.close();
+            assertEquals(2, warnings.containing("restarting").size());
+            assertEquals("expected by the test", warnings.containing("4 more failures").get(0).getThrown().getMessage());
         }
     }
 
@@ -169,6 +223,11 @@ class PartitionsTest {
     private void idle(Partition partition) throws InterruptedException {
         started.add(partition);
         Thread.sleep(60_000);
+    }
+
+    private static List<Integer> quotas(String... values) {
+        List<Member> members = Member.list(IntStream.range(0, values.length).mapToObj(i -> holder(i, values[i])).toList());
+        return members.stream().map(member -> Member.quota(members, member.session())).toList();
     }
 
     private static Holder holder(int session, String value) {

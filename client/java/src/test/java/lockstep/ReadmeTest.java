@@ -86,10 +86,11 @@ class ReadmeTest {
         try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
             var router = java("Router", server.proxy()).inputReader();
             assertEquals("no owner", router.readLine());
-            Process worker = java("Orders", server.proxy());
+            Process worker = java("Orders", server.proxy(), "orders-0", "10.0.0.5:80");
             assertTrue(worker.inputReader().readLine().matches("partition \\d+ with fence \\d+"));
             assertTrue(router.lines().anyMatch("10.0.0.5:80"::equals));
             worker.toHandle().destroy();
+            assertTrue(worker.inputReader().lines().filter(line -> line.startsWith("checkpoint")).count() > 0);
             worker.waitFor();
             assertEquals(0, client.get("/ls/shop/orders/members").holderCount());
             assertEquals(0, client.get("/ls/shop/orders/partitions").holderCount());
@@ -134,10 +135,12 @@ class ReadmeTest {
         assertTrue(output.matches("\\w+ with fence \\d+\n"), output);
     }
 
-    private Process java(String program, String proxy) throws IOException {
+    private Process java(String program, String proxy, String... arguments) throws IOException {
         String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
         String classPath = directory + File.pathSeparator + CLASS_PATH;
-        return start(proxy, List.of(java, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
+        var command = new ArrayList<>(List.of(java, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
+        command.addAll(List.of(arguments));
+        return start(proxy, command);
     }
 
     private Process lockstep(String arguments) throws IOException {

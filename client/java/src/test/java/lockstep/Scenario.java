@@ -17,6 +17,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
@@ -48,9 +49,10 @@ final class Scenario {
         switch (args[0]) {
             case "pairs" -> pairsStartNoThreads();
             case "close" -> closeLeavesNothing();
+            case "exit" -> exitFromWork();
             case "virtual" -> waitersDoNotPinCarriers();
             case "burst" -> printCpuMsOfBurst(Integer.parseInt(args[1]));
-            default -> throw new IllegalArgumentException("the scenario must be pairs, close, virtual or burst");
+            default -> throw new IllegalArgumentException("the scenario must be pairs, close, exit, virtual or burst");
         }
     }
 
@@ -82,6 +84,28 @@ final class Scenario {
         }
         // This keeps the client reachable, so that a collection cannot help.
         client.close();
+    }
+
+    /** The leader exits. One partition then also exits, and the other saves a checkpoint. */
+    private static void exitFromWork() throws Exception {
+        try (var client = LockstepClient.create()) {
+            Runtime.getRuntime().addShutdownHook(new Thread(client::close));
+            var started = new CountDownLatch(2);
+            client.partitions("/ls/shop/exit", 2).run(partition -> {
+                try {
+                    started.countDown();
+                    Thread.sleep(60_000);
+                } catch (InterruptedException stop) {
+                    if (partition.index() == 0) {
+                        System.exit(0);
+                    }
+                    Thread.sleep(500);
+                    System.out.println(partition.hold().isHeld() ? "saved" : "lost");
+                }
+            });
+            started.await();
+            client.lock("/ls/shop/exit/leader").lead(hold -> System.exit(0)).await();
+        }
     }
 
     /** The scheduler has at most 256 carriers. Waiters fill it in an outage, and then in a lock's queue. */

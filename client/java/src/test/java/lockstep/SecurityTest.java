@@ -15,6 +15,8 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 import javax.net.ssl.SSLSocketFactory;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.AfterAll;
@@ -31,16 +33,18 @@ class SecurityTest {
     @TempDir
     static Path directory;
     private static Process node;
+    private static String endpoint;
     private static String proxy;
     private static String token;
 
     @BeforeAll
     static void startNode() throws Exception {
-        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop",
-            "cert ca test --dir foreign", "cert client shop --dir foreign", "token create unknown.token")) {
+        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17 --host shop_proxy_1",
+            "cert client shop", "cert ca test --dir foreign", "cert client shop --dir foreign",
+            "token create unknown.token")) {
             run(command);
         }
-        String endpoint = "127.0.0.17:" + ReadmeTest.freePort();
+        endpoint = "127.0.0.17:" + ReadmeTest.freePort();
         proxy = "127.0.0.17:" + ReadmeTest.freePort();
         Files.writeString(directory.resolve("node.toml"), """
             data = "data"
@@ -110,6 +114,59 @@ class SecurityTest {
         var error = assertThrows(IllegalArgumentException.class,
             trusting(Map.of()).tlsCertificate(cert, Path.of("hunter2"))::build);
         assertFalse(error.getMessage().contains("hunter2"), error.getMessage());
+    }
+
+    @Test
+    void workerOutlastsAnAlertThatIsNotAboutItsCertificate() throws Exception {
+        byte[] internalError = {21, 3, 3, 0, 2, 2, 80};
+        try (var balancer = new Relay(proxy);
+             var client = trusting(Map.of()).proxies(balancer.address()).token(token).build()) {
+            balancer.refusal = internalError;
+            var started = new Semaphore(0);
+            client.partitions("/ls/shop/alert", 1).run(partition -> {
+                started.release();
+                Thread.sleep(60_000);
+            });
+            assertThrows(UnavailableException.class, () -> client.lock("/ls/shop/a").acquire(ofSeconds(1)));
+            balancer.refusal = null;
+            assertTrue(started.tryAcquire(20, TimeUnit.SECONDS));
+        }
+    }
+
+    @Test
+    void nodesClientPortGetsAHint() throws Exception {
+        try (var plaintext = TestServer.start()) {
+            for (var settings : List.of(plaintext.clientBuilder().proxies(plaintext.endpoints()),
+                plaintext.clientBuilder().proxies(endpoint), trusting(Map.of()).proxies(endpoint))) {
+                try (var client = settings.callTimeout(ofSeconds(3)).build()) {
+                    var error = assertThrows(UnavailableException.class, () -> client.lock("/ls/shop/a").tryAcquire());
+                    assertTrue(error.getMessage().contains("client port"), error.getMessage());
+                }
+            }
+            fails("TLS", "client port", trusting(Map.of()).proxies(plaintext.endpoints()));
+        }
+    }
+
+    @Test
+    void hostWithAnUnderscoreIsVerified() throws Exception {
+        String listed = proxy.replace("127.0.0.17", "shop_proxy_1");
+        try (var client = trusting(Map.of()).proxies(listed).token(token).build()) {
+            client.lock("/ls/shop/underscore").acquire().close();
+        }
+        fails("TLS", "does not list shop_proxy_2", trusting(Map.of()).proxies(listed.replace("_1", "_2")));
+        fails("TLS", "untrusted", trusting(Map.of()).proxies(listed).tlsCa(directory.resolve("foreign/ca.crt")));
+    }
+
+    @Test
+    void workThatExitsIsNotAwaitedAndItsLocksAreReleased() throws Exception {
+        try (var client = trusting(Map.of()).token(token).build()) {
+            Deadline limit = Deadline.after(ofSeconds(19));
+            assertEquals("saved", Scenario.run(JAVA_HOME, environment(), "exit"));
+            assertFalse(limit.hasPassed(), "the shutdown hook waited for its timeout");
+            for (String name : List.of("leader", "members", "partitions")) {
+                assertEquals(0, client.get("/ls/shop/exit/" + name).holderCount(), name);
+            }
+        }
     }
 
     @Test
