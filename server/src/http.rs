@@ -3,7 +3,7 @@
 //! - `/metrics`: Prometheus metrics.
 //! - `/livez`: every shard's event loop is responsive.
 //! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working disk.
-//!   With `?require-cells`, the node must also host a cell.
+//!   With `?require-cells`, the node must also host a cell. With `?require-voter`, it must also vote in all its cells.
 //! - `/version`: the version and node id.
 //! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!
@@ -235,9 +235,17 @@ async fn livez(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) ->
 async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let statuses = handle.statuses().await;
     let mut checks = check_shards(&statuses);
-    checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
-    let requires_cells = has_parameter(query.as_deref(), "require-cells");
-    if requires_cells && statuses.iter().flatten().all(|status| status.shard.cells.is_empty()) {
+    let cells = || statuses.iter().flatten().flat_map(|status| &status.shard.cells);
+    checks.extend(cells().map(check_cell));
+    let requires_voter = has_parameter(query.as_deref(), "require-voter");
+    if requires_voter {
+        let without_vote = cells().filter(|status| !status.is_voter);
+        checks.extend(
+            without_vote.map(|status| Err(format!("the node does not vote in cell {}", status.cell))),
+        );
+    }
+    let requires_cells = requires_voter || has_parameter(query.as_deref(), "require-cells");
+    if requires_cells && cells().next().is_none() {
         checks.push(Err("the node hosts no cells".to_owned()));
     }
     let is_stopping = statuses.iter().flatten().any(|status| status.shard.is_stopping);

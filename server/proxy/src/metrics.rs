@@ -74,11 +74,6 @@ impl Metrics {
         problem
     }
 
-    /// The number of errors with this status so far.
-    pub(crate) fn failures(&self, status: Status) -> u64 {
-        self.errors.get_or_create(&[("reason", status.name())]).get()
-    }
-
     pub(crate) fn closed(&self, closure: Closure) {
         self.closed.get_or_create(&[("reason", CLOSURES[closure as usize])]).inc();
     }

@@ -149,7 +149,7 @@ fn classify(method: &str) -> (Purpose, Shape) {
 
 impl Target {
     /// Returns a response that takes no memory of its own. It needs no permit, so a full pool cannot fail it.
-    fn static_response(&self, method: &Method, shared: &Shared) -> Option<Response> {
+    fn static_response(&self, method: &Method, query: Option<&str>, shared: &Shared) -> Option<Response> {
         // HAProxy's checks use OPTIONS by default.
         let is_check = method == Method::OPTIONS && matches!(self, Target::Live | Target::Ready);
         if !is_check && !matches!(*method, Method::GET | Method::HEAD) {
@@ -160,7 +160,7 @@ impl Target {
                 ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
             }
             Target::Live => "ok\n".into_response(),
-            Target::Ready => match shared.check_ready() {
+            Target::Ready => match shared.check_ready(query == Some("allow-uninitialized")) {
                 Ok(()) => "ok\n".into_response(),
                 Err(reason) => {
                     (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
@@ -227,8 +227,8 @@ pub(crate) fn respond(
         return Box::pin(future::err("too many concurrent requests"));
     };
     let route = connection.shared.router.0.get(request.uri().path());
-    if let Some(response) =
-        route.and_then(|it| it.target.static_response(request.method(), &connection.shared))
+    if let Some(response) = route
+        .and_then(|it| it.target.static_response(request.method(), request.uri().query(), &connection.shared))
     {
         let result = check_origin(&connection.shared, request.uri(), request.headers()).map(|()| response);
         return Box::pin(future::ok(finish(connection, result, false, None, slot)));

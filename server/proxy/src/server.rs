@@ -6,15 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use lockstep_client::{FencingToken, Status};
 use lockstep_net::guard::Guard;
 use lockstep_net::{
     Admission, Event, Failure, IDLE_TOUCH_INTERVAL, Service, Throttle, Timestamp, Turns, workers,
 };
-use lockstep_relay::{Caller, WATCH_BYTES};
+use lockstep_relay::WATCH_BYTES;
 use lockstep_tls::ServerState;
-use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -33,7 +30,7 @@ use crate::upstream::{Upstream, UpstreamConfig};
 use crate::v1::lock_service_server::SERVICE_NAME;
 
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The latest TLS settings.
@@ -151,7 +148,7 @@ impl Proxy {
                     () = report_health(&health, &shared) => {}
                     () = stopped => {}
                     () = reclaim(&shared) => {}
-                    () = probe_leaders(&shared) => {}
+                    () = ping_leaders(&shared) => {}
                     () = lockstep_net::accept(&listener, &shared.admission, Arc::clone(&shared)) => {}
                 }
                 drop(listener);
@@ -183,11 +180,13 @@ impl Proxy {
 
 impl Shared {
     /// Returns the reason if load balancers should not send requests here.
-    pub(crate) fn check_ready(&self) -> Result<(), &'static str> {
+    pub(crate) fn check_ready(&self, allows_uninitialized: bool) -> Result<(), &'static str> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err("the proxy is shutting down");
         }
-        self.upstream.stats().is_ready.then_some(()).ok_or("no leader is connected")
+        let stats = self.upstream.stats();
+        let is_ready = stats.is_ready || (allows_uninitialized && stats.is_waiting_for_init);
+        is_ready.then_some(()).ok_or("no leader is connected")
     }
 
     /// Evicts connections until the rest fit in the budget.
@@ -275,23 +274,11 @@ async fn reclaim(shared: &Shared) {
     }
 }
 
-/// Sends a read to every cell after a `NO_QUORUM`. Only an unanswered request reveals a frozen leader, whose
-/// connection would otherwise keep the proxy ready. A secured cell audits the read, so a healthy proxy sends none.
-async fn probe_leaders(shared: &Shared) {
-    let mut seen = 0;
+/// Only an unanswered message reveals a frozen or partitioned leader, which an idle proxy would report as connected.
+async fn ping_leaders(shared: &Shared) {
     loop {
-        sleep(PROBE_INTERVAL).await;
-        let (failures, stats) = (shared.metrics.failures(Status::NoQuorum), shared.upstream.stats());
-        if std::mem::replace(&mut seen, failures) == failures || !stats.is_ready {
-            continue;
-        }
-        let names = (0..stats.cells).filter_map(|cell| {
-            let mut namespaces = (0..=u16::MAX).map(|number| format!("proxy-probe-{number}"));
-            namespaces.find(|it| cell_of(it, stats.cells).0 == cell).map(|it| format!("/ls/{it}/x"))
-        });
-        let probe =
-            |name: String| shared.upstream.check_token(&Caller::UNKNOWN, &name, FencingToken(1), None);
-        join_all(names.map(probe)).await;
+        sleep(PING_INTERVAL).await;
+        shared.upstream.ping();
     }
 }
 
@@ -305,7 +292,7 @@ async fn set_health(health: &HealthReporter, is_ready: bool) {
 async fn report_health(health: &HealthReporter, shared: &Shared) {
     let mut reported = None;
     loop {
-        let is_ready = shared.check_ready().is_ok();
+        let is_ready = shared.check_ready(false).is_ok();
         if reported.replace(is_ready) != Some(is_ready) {
             set_health(health, is_ready).await;
         }

@@ -286,6 +286,11 @@ impl Upstream {
         Pending { ticket: Some(self.submit(caller, operation, Sink::Once(sender))), receiver, extract }
     }
 
+    /// See [`Relay::ping`].
+    pub(crate) fn ping(&self) {
+        let _ = self.commands.send(Command::Ping);
+    }
+
     fn submit(&self, caller: &Caller, operation: Operation, sink: Sink) -> Ticket {
         let id = CallId(self.last_call.fetch_add(1, Ordering::Relaxed));
         // If the driver has stopped, dropping the sink reports that.

@@ -26,6 +26,7 @@ use lockstep_client::core::{
 };
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::list::{List, ListTarget};
+use lockstep_wire::provision::WAITING;
 use lockstep_wire::proxy::Proxied;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
@@ -240,6 +241,13 @@ impl Relay {
         }
     }
 
+    /// Tests the connections to all leaders. One that stays silent no longer counts as connected, and is replaced.
+    pub fn ping(&mut self, now: Time) {
+        for uplink in self.cells.iter_mut().flat_map(|links| &mut links.uplinks) {
+            uplink.link.ping(now);
+        }
+    }
+
     /// Handles an established connection.
     pub fn on_connected(&mut self, connection: ConnectionId) {
         self.discovery.on_connected(connection);
@@ -329,7 +337,8 @@ impl Relay {
         let connected =
             self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_responsive()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
-        Stats { is_ready: cells_connected > 0, cells_connected, ..self.stats }
+        let is_waiting_for_init = self.cells.is_empty() && self.discovery.last_error().contains(WAITING);
+        Stats { is_ready: cells_connected > 0, is_waiting_for_init, cells_connected, ..self.stats }
     }
 
     /// Describes why a leader is not connected, if one is not. It names members, so callers must not see it.

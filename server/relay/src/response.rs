@@ -246,6 +246,8 @@ pub enum Response {
 pub struct Stats {
     /// Whether the leader of at least one cell is connected.
     pub is_ready: bool,
+    /// Whether no cluster has been found yet, and a node has responded that it has no data.
+    pub is_waiting_for_init: bool,
     /// Number of cells, or 0 until a member has responded.
     pub cells: u16,
     /// Number of cells whose leader is connected.

@@ -165,6 +165,8 @@ pub struct CellStatus {
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
+    /// Whether it counts towards the quorum.
+    pub is_voter: bool,
     /// The longest time between two messages from one leader, in the last five to ten minutes.
     pub heartbeat_gap: Span,
     /// The version of the applied policy, or 0.
@@ -210,9 +212,8 @@ pub struct CellStatus {
 }
 
 impl CellStatus {
-    pub(crate) fn new(id: CellId, cell: &Cell, now: Time) -> CellStatus {
+    pub(crate) fn new(own: NodeId, id: CellId, cell: &Cell, now: Time) -> CellStatus {
         let (raft, table) = (cell.raft(), cell.table());
-        let own = cell.leader().0;
         let last = raft.last_index();
         let others = raft.membership().members().iter().filter(|member| member.node != own);
         let member_status = |node: NodeId| {
@@ -229,6 +230,7 @@ impl CellStatus {
             cell: id,
             has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
+            is_voter: raft.membership().is_voter(own),
             heartbeat_gap: raft.longest_heartbeat_gap(now),
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),

@@ -125,10 +125,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
 
     /// Returns a copy of the shard's status and metrics.
     pub fn status(&self) -> ShardStatus {
+        let own = self.config.identity.node;
         ShardStatus {
             shard: self.config.shard,
             metrics: self.metrics.clone(),
-            cells: self.cells().iter().map(|(id, cell)| CellStatus::new(*id, cell, self.now)).collect(),
+            cells: self.cells().iter().map(|(id, cell)| CellStatus::new(own, *id, cell, self.now)).collect(),
             connections: self.connections.counts(),
             throttled_connections: self.deferred.throttled().count() as u64,
             forwarded_clients: self.connections.forwarded_len() as u64,

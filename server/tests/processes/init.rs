@@ -11,7 +11,7 @@ use lockstep_wire::{ClusterId, Rows};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cli::{Cli, Output, expect_exit};
+use crate::cli::{Cli, Output, await_stdout, expect_exit};
 use crate::cluster::free_port;
 use crate::process::Process;
 use crate::support::http::http_get;
@@ -112,6 +112,11 @@ impl Pods {
     }
 }
 
+#[track_caller]
+fn await_ok(address: SocketAddr, path: &str) {
+    wait_until(path, WAIT_TIMEOUT, || (http_get(address, path).0 == 200).then_some(()));
+}
+
 fn cluster_id(output: &Output) -> String {
     output.stdout.rsplit_once("cluster ").unwrap().1[..32].to_owned()
 }
@@ -154,6 +159,20 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     pods.start(2);
     pods.cli(0).expect("init", 70, &format!("of cluster {first} has dialed this node"));
     assert_ne!(cluster_id(&pods.cli(0).expect("init --ignore-peers", 0, "initialized cluster")), first);
+}
+
+#[test]
+fn proxy_is_ready_before_init_only_on_request_and_if_it_reaches_a_node() {
+    let mut pods = Pods::new(1, "");
+    let address = free_port();
+    let proxy = pods.offline().spawn(&format!("proxy --listen {address} --endpoints {}", pods.address(0, 0)));
+    await_stdout(&proxy, "proxy: ");
+    assert_eq!(http_get(address, "/readyz?allow-uninitialized").0, 503);
+    pods.start(0);
+    await_ok(address, "/readyz?allow-uninitialized");
+    assert_eq!(http_get(address, "/readyz").0, 503);
+    pods.cli(0).expect("init", 0, "initialized cluster");
+    await_ok(address, "/readyz");
 }
 
 #[test]
@@ -269,7 +288,12 @@ fn lost_volumes_are_replaced_and_a_node_is_added_with_the_logged_commands() {
     }
     pods.start(3);
     pods.cli(0).expect(&pods.logged_command(3, "members add"), 0, "node 7 added as a learner");
+    let http = pods.address(3, 2);
+    await_ok(http, "/readyz?require-cells");
+    let (code, body) = http_get(http, "/readyz?require-voter");
+    assert!(code == 503 && body.contains("does not vote in cell 1"), "{body}");
     pods.cli(0).expect("members promote 7", 0, "node 7 is a voter");
+    await_ok(http, "/readyz?require-voter");
     pods.processes = Default::default();
     (0..4).for_each(|at| pods.start(at));
     pods.await_voters(&[4, 5, 6, 7]);

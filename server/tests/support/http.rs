@@ -7,10 +7,10 @@ use super::WAIT_TIMEOUT;
 
 /// Returns the status code and the full response.
 pub(crate) fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
-    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}"))
+    receive(send(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}"), ""))
 }
 
-/// Like [`http_get`], for any request line and headers.
+/// Like [`http_get`], for any request line and headers. It closes its write side first, which only a node accepts.
 pub(crate) fn http_request(address: SocketAddr, head: &str) -> (u16, String) {
     let stream = send(address, head, "");
     stream.shutdown(Shutdown::Write).expect("failed to shut down the socket");

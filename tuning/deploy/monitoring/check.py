@@ -5,6 +5,7 @@ import json
 import math
 import os
 import re
+import signal
 import socket
 import ssl
 import subprocess
@@ -192,6 +193,11 @@ def main(stack):
         'ALERTS{alertname="LockstepMemberUnreachable",alertstate="pending",member="5"}',
     ])
     expect_data("one failure of five is not critical", ['absent(ALERTS{alertstate="firing",severity="critical"})'], 0)
+
+    # As in a partition, the proxy's connections stay open.
+    for node in nodes.values():
+        node.send_signal(signal.SIGSTOP)
+    expect_data("an idle proxy that reaches no leader fires an alert", ['ALERTS{alertname="LockstepProxyDisconnected",alertstate="firing"}'])
 
 
 if __name__ == "__main__":

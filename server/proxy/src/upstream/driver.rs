@@ -23,6 +23,7 @@ pub(super) enum Command {
     Submit { id: CallId, caller: Caller, operation: Operation, sink: Sink },
     Abandon(CallId),
     Consumed(CallId, usize),
+    Ping,
     Drain,
 }
 
@@ -223,6 +224,7 @@ impl Driver {
                 self.core.abandon(id);
             }
             Command::Consumed(id, bytes) => self.core.on_consumed(id, bytes),
+            Command::Ping => self.core.ping(now),
             Command::Drain => self.core.drain(),
         }
     }

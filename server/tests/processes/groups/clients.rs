@@ -90,6 +90,7 @@ fn clients_and_proxies_follow_all_cells_to_new_nodes() {
     }
     assert_eq!(http_get(fleet.http(1), "/readyz").0, 200);
     assert_eq!(http_get(fleet.http(1), "/readyz?require-cells").0, 503);
+    assert_eq!(http_get(fleet.http(1), "/readyz?require-voter").0, 503);
     fleet.cli(1).eventually("health", 0, "healthy: all 2 cells available");
     assert_eq!(await_overview(&fleet, 1, 1)["cells"][1]["members"][0]["node"], 4);
     for embedded in [1, 4].map(|node| SocketAddr::new(fleet.client(node).ip(), port)) {

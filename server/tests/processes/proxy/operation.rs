@@ -216,6 +216,20 @@ fn frozen_cluster_fails_readiness_after_one_failed_call() {
 }
 
 #[test]
+fn idle_proxy_notices_a_frozen_cluster() {
+    let dev = dev();
+    let (_process, proxy) = start_proxy(&dev.endpoint, "");
+    run(async {
+        until(async || proxy.get("/readyz").await.0 == 200).await;
+        dev.process.freeze();
+        until(async || proxy.get("/metrics").await.1.contains("lockstep_proxy_cells_connected 0\n")).await;
+        assert_eq!(proxy.get("/readyz?allow-uninitialized").await.0, 503);
+        dev.process.signal(Signal::CONT);
+        until(async || proxy.get("/readyz").await.0 == 200).await;
+    });
+}
+
+#[test]
 fn default_checks_of_load_balancers_report_readiness() {
     let dev = dev();
     let (_process, unready) = start_proxy("127.0.0.1:1", "");
