@@ -9,8 +9,6 @@ image:
 
 # The Kubernetes cluster's DNS domain. It is part of the nodes' addresses, so it cannot change later.
 clusterDomain: cluster.local
-# How long the cluster's DNS may return a pod's old address. A restarted node stays unready for this long, plus 10 s.
-dnsCacheSeconds: 30
 
 tls:
   # Names of Secrets with the keys ca.crt, tls.crt and tls.key. The pods reload them without a restart.
@@ -45,6 +43,10 @@ backup:
   interval: 1h
   keep: 24
 
+# Run `lockstep init` in a Job. This needs a backup location that outlives the namespace: after the loss of all volumes,
+# only its backups keep the Job from creating a second cluster, whose fencing tokens would start from zero.
+initJob: false
+
 # Objects for the Prometheus Operator.
 monitoring:
   podMonitor: false
@@ -66,9 +68,9 @@ groups:
 # The group on which the cluster was created or restored. Keep this value after you remove that group.
 initialGroup: a
 
-# The defaults for all groups.
+# The defaults for all groups. A change takes effect when the script `roll` replaces the pods.
 node:
-  # Change the size of an existing group together with `lockstep members`.
+  # Kubernetes refuses to change this for an existing group. See "Resize a group" in the guide.
   replicas: 3
   # Threads per node, at most one per cell. Request a CPU for each. A change applies only to new volumes.
   # With null, a node chooses by its host's cores, which suits only dedicated hosts.

@@ -7,14 +7,24 @@
 {{- $name -}}
 {{- end }}
 
-{{/* The parent domain of the nodes' host names. */}}
+{{/* The parent domain of all Services in the namespace, including those of other applications. */}}
 {{- define "lockstep.domain" -}}
-{{ include "lockstep.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
 {{/* The Service over the ready nodes of all groups. */}}
 {{- define "lockstep.clientHost" -}}
-{{ include "lockstep.name" . }}-client.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "lockstep.name" . }}-client.{{ include "lockstep.domain" . }}
+{{- end }}
+
+{{/* The Service that also leads to nodes without data. */}}
+{{- define "lockstep.nodesHost" -}}
+{{ include "lockstep.name" . }}-nodes.{{ include "lockstep.domain" . }}
+{{- end }}
+
+{{/* The values that are fixed for the life of a volume. Each claim has them as an annotation. */}}
+{{- define "lockstep.identity" -}}
+initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain={{ .Values.clusterDomain }}
 {{- end }}
 
 {{/* The comma-separated names of the proxies' Service. */}}
@@ -91,23 +101,27 @@
 {{- end }}
 
 {{/*
-`cluster.members`. Only these pods can be initialized or restored. Once their group is gone, the list names a pod that does
+`cluster.members`. Only these pods can be initialized or restored. Once their group is gone, the list names pods that do
 not exist, so `lockstep init` cannot succeed.
 */}}
 {{- define "lockstep.initialMembers" -}}
-{{- $pods := list (printf "%s-%s-0" (include "lockstep.name" .) .Values.initialGroup) }}
+{{- $pods := list }}
+{{- range until (int .Values.node.replicas) }}
+  {{- $pods = append $pods (printf "%s-%s-%d" (include "lockstep.name" $) $.Values.initialGroup .) }}
+{{- end }}
 {{- range include "lockstep.groups" . | fromJsonArray }}
   {{- if eq .name $.Values.initialGroup }}{{ $pods = .pods }}{{ end }}
 {{- end }}
 {{- toJson $pods }}
 {{- end }}
 
-{{/* Takes `root` and a group's `settings`, and returns its configuration without `cluster.members`. */}}
+{{/* Takes `root` and a group's `settings`, and returns its configuration. */}}
 {{- define "lockstep.config" -}}
 {{- $values := .root.Values -}}
 data = "/var/lib/lockstep"
 admins = {{ toJson $values.admins }}
 cell_memory_mib = {{ include "lockstep.cellMemoryMib" .root }}
+cluster.members = {{ include "lockstep.initialMembers" .root }}
 cluster.client = "{name}.{{ include "lockstep.domain" .root }}:7400"
 cluster.peer = "{name}.{{ include "lockstep.domain" .root }}:7401"
 cluster.cells = {{ $values.cells }}
@@ -133,11 +147,11 @@ backup.keep = {{ int $values.backup.keep }}
 {{ .settings.config }}
 {{- end }}
 
-{{/* Takes `root` and a `role`, node or proxy, and returns the name of its TLS Secret. */}}
+{{/* Takes `root` and a `group`, and returns the name of its TLS Secret. Without a group, returns that of the proxies. */}}
 {{- define "lockstep.secret" -}}
-{{- $key := printf "%sSecret" .role }}
+{{- $key := ternary "proxySecret" "nodeSecret" (empty .group) }}
 {{- if .root.Values.tls.certManager.issuerRef }}
-  {{- printf "%s-%s-tls" (include "lockstep.name" .root) .role }}
+  {{- printf "%s-%s-tls" (include "lockstep.name" .root) (.group | default "proxy") }}
 {{- else }}
   {{- $error := printf "set tls.%s, tls.certManager.issuerRef or, if every pod on the network is trusted, insecure=true" $key }}
   {{- get .root.Values.tls $key | required $error }}

@@ -1,11 +1,12 @@
 {{/*
 The common parts of the workloads. Each helper takes a dict:
   root       the root context
-  component  node, proxy or check
+  component  node, proxy or init
   suffix     the end of the object's name, if any
   group      the group's name, for a group's objects
+  keep       whether running nodes need the object, so that no rollback, revert or uninstall may delete it
   settings   a group, or the values under `node` or `proxy`
-  endpoints  LOCKSTEP_ENDPOINTS, if not the client Service
+  endpoints  LOCKSTEP_ENDPOINTS
 */}}
 
 {{- define "lockstep.selector" -}}
@@ -27,6 +28,12 @@ lockstep/group: {{ quote . }}
 {{- define "lockstep.metadata" -}}
 name: {{ include "lockstep.name" .root }}{{ with .suffix }}-{{ . }}{{ end }}
 namespace: {{ quote .root.Release.Namespace }}
+{{- if .keep }}
+annotations:
+  helm.sh/resource-policy: keep
+  argocd.argoproj.io/sync-options: Prune=false,Delete=false
+  kustomize.toolkit.fluxcd.io/prune: disabled
+{{- end }}
 labels:
   {{- include "lockstep.selector" . | nindent 2 }}
   app.kubernetes.io/version: {{ quote .root.Chart.AppVersion }}
@@ -43,7 +50,7 @@ securityContext:
   runAsGroup: 65532
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
-  {{- if and .group .settings.seccompProfile }}
+  {{- if and (eq .component "node") .settings.seccompProfile }}
   seccompProfile: {type: Localhost, localhostProfile: {{ quote .settings.seccompProfile }}}
   {{- else }}
   seccompProfile: {type: RuntimeDefault}
@@ -63,7 +70,7 @@ imagePullSecrets:
 
 {{/*
 Without minDomains, a single host or zone has no skew. With fewer domains than that, each takes only one pod.
-A group has at most 15 nodes, so they never share a host. The numbers are fixed, so that resizing restarts no pod.
+A group has at most 15 nodes, so they never share a host.
 */}}
 {{- define "lockstep.placement" -}}
 {{- $domains := ternary (dict "zones" 3 "hosts" 15) (dict "zones" 2 "hosts" 2) (eq .component "node") -}}
@@ -98,7 +105,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 env:
   - name: LOCKSTEP_ENDPOINTS
-    value: {{ .endpoints | default (printf "%s:7400" (include "lockstep.clientHost" .root)) | quote }}
+    value: {{ quote .endpoints }}
   {{- if not .root.Values.insecure }}
   - {name: LOCKSTEP_TLS_CA, value: /etc/lockstep/tls/ca.crt}
   - {name: LOCKSTEP_TLS_CERT, value: /etc/lockstep/tls/tls.crt}
@@ -112,13 +119,17 @@ env:
 startupProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 150}
 livenessProbe: {httpGet: {path: /livez, {{ $target }}}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
 readinessProbe:
-  httpGet: {path: /readyz, {{ $target }}}
   periodSeconds: 2
   timeoutSeconds: 2
   failureThreshold: 3
   {{- if .group }}
-  {{- /* Time to catch up, and for clients to resolve the new address. Unlike minReadySeconds, this also delays evictions. */}}
-  initialDelaySeconds: {{ add 10 .root.Values.dnsCacheSeconds }}
+  {{- /* The disruption budget counts ready pods, so only a voter may be ready. */}}
+  httpGet: {path: "/readyz?require-voter", {{ $target }}}
+  {{- /* Time to catch up. Unlike minReadySeconds, this delays evictions. */}}
+  initialDelaySeconds: 10
+  {{- else }}
+  {{- /* An install must finish before `init`, but a proxy that reaches no node must stop a rollout. */}}
+  httpGet: {path: "/readyz?allow-uninitialized", {{ $target }}}
   {{- end }}
 {{- end }}
 
@@ -132,7 +143,7 @@ readinessProbe:
 {{- define "lockstep.volumes" -}}
 - {name: shared, configMap: {name: {{ include "lockstep.name" .root }}}}
 {{- if not .root.Values.insecure }}
-{{- $secret := include "lockstep.secret" (dict "root" .root "role" (ternary "proxy" "node" (eq .component "proxy"))) }}
+{{- $secret := include "lockstep.secret" . }}
 - {name: tls, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
 {{- end }}
 {{- end }}
@@ -147,39 +158,4 @@ spec:
   selector:
     matchLabels:
       {{- include "lockstep.selector" . | nindent 6 }}
-{{- end }}
-
-{{/* A pod that runs `args` once as the Helm `hook`, and cannot reach the nodes in `hidden`. It is kept for its log. */}}
-{{- define "lockstep.check" -}}
-{{- $_ := set . "component" "check" }}
-{{- $_ := set . "settings" .root.Values.node -}}
-apiVersion: v1
-kind: Pod
-metadata:
-  name: {{ include "lockstep.name" .root }}-{{ .suffix }}
-  namespace: {{ quote .root.Release.Namespace }}
-  labels:
-    {{- include "lockstep.podLabels" . | nindent 4 }}
-  annotations:
-    {{- merge (dict "helm.sh/hook" .hook) .settings.podAnnotations | toYaml | nindent 4 }}
-spec:
-  {{- include "lockstep.pod" . | nindent 2 }}
-  restartPolicy: Never
-  {{- if .hidden }}
-  hostAliases:
-    - ip: 127.0.0.1
-      hostnames:
-        {{- range .hidden }}
-        - {{ . }}.{{ include "lockstep.domain" $.root }}
-        {{- end }}
-  {{- end }}
-  containers:
-    - {{- include "lockstep.container" . | nindent 6 }}
-      args: {{ toJson .args }}
-      resources:
-        requests: {cpu: 10m, memory: 32Mi}
-      volumeMounts:
-        {{- include "lockstep.mounts" . | nindent 8 }}
-  volumes:
-    {{- include "lockstep.volumes" . | nindent 4 }}
 {{- end }}

@@ -1,20 +1,28 @@
 {{- $manager := .Values.tls.certManager }}
 {{- if $manager.issuerRef }}
-{{- $hosts := dict "node" (list (printf "*.%s" (include "lockstep.domain" .)) (include "lockstep.clientHost" .) "localhost") }}
-{{- if .Values.proxy.replicas }}
-  {{- $_ := set $hosts "proxy" (concat (include "lockstep.proxyHosts" . | splitList ",") $manager.proxyHosts) }}
+{{- $owners := list }}
+{{- range include "lockstep.groups" . | fromJsonArray }}
+  {{- /* A wildcard would cover every Service in the namespace. */}}
+  {{- $names := list (include "lockstep.clientHost" $) (include "lockstep.nodesHost" $) "localhost" }}
+  {{- range .pods }}{{ $names = append $names (printf "%s.%s" . (include "lockstep.domain" $)) }}{{ end }}
+  {{- $owners = append $owners (dict "root" $ "component" "node" "suffix" .name "group" .name "keep" true "names" $names) }}
 {{- end }}
-{{- range $role, $names := $hosts }}
+{{- if .Values.proxy.replicas }}
+  {{- $names := concat (include "lockstep.proxyHosts" . | splitList ",") $manager.proxyHosts }}
+  {{- $owners = append $owners (dict "root" $ "component" "proxy" "suffix" "proxy" "names" $names) }}
+{{- end }}
+{{- range $owners }}
+{{- $role := .component }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  {{- include "lockstep.metadata" (dict "root" $ "component" $role "suffix" $role) | nindent 2 }}
+  {{- include "lockstep.metadata" . | nindent 2 }}
 spec:
-  secretName: {{ include "lockstep.secret" (dict "root" $ "role" $role) }}
+  secretName: {{ include "lockstep.secret" . }}
   issuerRef: {{ toJson $manager.issuerRef }}
   commonName: {{ include "lockstep.name" $ }}-{{ $role }}
-  dnsNames: {{ toJson $names }}
+  dnsNames: {{ toJson .names }}
   uris: ["lockstep://{{ required "set tls.certManager.cluster, such as prod" $manager.cluster }}/{{ $role }}/{{ $role }}"]
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}

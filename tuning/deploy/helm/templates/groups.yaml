@@ -1,17 +1,22 @@
 {{- range include "lockstep.groups" . | fromJsonArray }}
-{{- /* Three endpoints suffice, so growing beyond that restarts no pod. */}}
-{{- $endpoints := include "lockstep.addresses" (dict "root" $ "pods" (slice .pods 0 (min 3 .replicas))) }}
-{{- $group := dict "root" $ "component" "node" "suffix" .name "group" .name "settings" . "endpoints" $endpoints }}
-{{- $config := include "lockstep.config" $group }}
+{{- $endpoints := include "lockstep.addresses" (dict "root" $ "pods" .pods) }}
+{{- $group := dict "root" $ "component" "node" "suffix" .name "group" .name "keep" true "settings" . "endpoints" $endpoints }}
+{{- range $index, $pod := .pods }}
 ---
+# The node keeps this address when its pod is replaced, so DNS caches cannot delay its return.
 apiVersion: v1
-kind: ConfigMap
+kind: Service
 metadata:
-  {{- include "lockstep.metadata" $group | nindent 2 }}
-data:
-  lockstep.toml: |
-    cluster.members = {{ include "lockstep.initialMembers" $ }}
-    {{- $config | nindent 4 }}
+  {{- include "lockstep.metadata" (set (omit $group "suffix") "suffix" (printf "%s-%d" $group.group $index)) | nindent 2 }}
+spec:
+  # Nodes must find each other in order to become ready, and a stopping node still votes.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports:
+    - {name: client, port: 7400}
+    - {name: peer, port: 7401}
+{{- end }}
 ---
 {{ include "lockstep.budget" $group }}
 ---
@@ -19,14 +24,13 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "lockstep.metadata" $group | nindent 2 }}
-  annotations:
-    # Argo CD cannot run the check that precedes a removal.
-    argocd.argoproj.io/sync-options: Prune=false
 spec:
-  serviceName: {{ include "lockstep.name" $ }}
+  serviceName: {{ include "lockstep.name" $ }}-nodes
   replicas: {{ .replicas }}
-  # No node is ready until a majority runs. Updates still restart one pod at a time.
+  # OrderedReady would create no other pod while pod 0 is down.
   podManagementPolicy: Parallel
+  # RollingUpdate would stop the last pod while an earlier one is down. The script `roll` uses evictions, which obey the budget.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels:
       {{- include "lockstep.selector" $group | nindent 6 }}
@@ -35,9 +39,11 @@ spec:
       labels:
         {{- include "lockstep.podLabels" $group | nindent 8 }}
       annotations:
-        {{- /* Running nodes do not need the list of members, so a change to it does not restart them. */}}
-        {{- merge (dict "checksum/config" (sha256sum $config)) .podAnnotations | toYaml | nindent 8 }}
+        {{- /* Unlike a ConfigMap, this cannot change under a running pod, or while Kubernetes refuses the rest of an update. */}}
+        {{- merge (dict "lockstep/config" (include "lockstep.config" $group)) .podAnnotations | toYaml | nindent 8 }}
     spec:
+      # A stopping node serves its clients for up to 20 s.
+      terminationGracePeriodSeconds: 30
       {{- include "lockstep.pod" $group | nindent 6 }}
       {{- include "lockstep.placement" $group | nindent 6 }}
       {{- with .serviceAccountName }}
@@ -65,15 +71,22 @@ spec:
             {{- include "lockstep.mounts" $group | nindent 12 }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: config, configMap: {name: {{ include "lockstep.name" $ }}-{{ .name }}}}
+        - name: config
+          downwardAPI:
+            items: [{path: lockstep.toml, fieldRef: {apiVersion: v1, fieldPath: "metadata.annotations['lockstep/config']"}}]
         {{- with $.Values.backup.claim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
         {{- include "lockstep.volumes" $group | nindent 8 }}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
-        annotations: {lockstep/identity: {{ include "lockstep.identity" $ | quote }}}
+        # The template is immutable, so Kubernetes refuses a change to these values. Scaling down would ignore the budget.
+        annotations:
+          lockstep/identity: {{ include "lockstep.identity" $ | quote }}
+          lockstep/replicas: {{ quote .replicas }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .storage.className }}

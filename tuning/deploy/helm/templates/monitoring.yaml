@@ -6,6 +6,7 @@
 {{- end }}
 {{- range $role, $host := $hosts }}
 {{- $pods := dict "root" $ "component" $role "suffix" $role }}
+{{- $group := ternary (first $.Values.groups).name "" (eq $role "node") }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -24,7 +25,7 @@ spec:
       tlsConfig:
         # Prometheus dials the pod's IP address, which no certificate has.
         serverName: {{ $host }}
-        ca: {secret: {name: {{ include "lockstep.secret" (dict "root" $ "role" $role) | quote }}, key: ca.crt}}
+        ca: {secret: {name: {{ include "lockstep.secret" (dict "root" $ "group" $group) | quote }}, key: ca.crt}}
       {{- end }}
       # The alerts need these labels, and an instance that survives a change of address.
       relabelings:

@@ -12,6 +12,9 @@
 {{- if and .Values.backup.claim .Values.backup.url }}
   {{- fail "set only one of backup.claim and backup.url" }}
 {{- end }}
+{{- if and .Values.initJob (not (or .Values.backup.claim .Values.backup.url)) }}
+  {{- fail "initJob needs backup.claim or backup.url; only backups keep it from creating a second cluster after the loss of all volumes" }}
+{{- end }}
 
 {{- $groups := list }}
 {{- range .Values.groups }}
@@ -19,28 +22,29 @@
   {{- $groups = append $groups .name }}
 {{- end }}
 
+{{- /* The rest gives early errors where Helm can read the cluster. Under `helm template`, every lookup is empty. */}}
+{{- $claims := list }}
+{{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- $isOwn := and (hasKey $labels "lockstep/group") (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) }}
+  {{- if and $isOwn (not .metadata.deletionTimestamp) }}{{ $claims = append $claims .metadata }}{{ end }}
+{{- end }}
+
 {{- $pods := include "lockstep.pods" . | fromJsonArray }}
 {{- $groupsWithClaims := list }}
-{{- range include "lockstep.existing" (dict "root" . "kind" "PersistentVolumeClaim") | fromJsonArray }}
-  {{- $claim := .metadata.name }}
-  {{- $isUsed := has (trimPrefix "data-" $claim) $pods }}
-  {{- $identity := dig "annotations" "lockstep/identity" "" .metadata }}
-  {{- if hasKey .metadata.labels "lockstep/superseded" }}
-    {{- if $isUsed }}
-      {{- fail (printf "%s predates a restore, and its node would grant the same locks as the restored cluster; give the group another name" $claim) }}
-    {{- end }}
-  {{- else if and $identity (ne $identity (include "lockstep.identity" $)) }}
-    {{- fail (printf "%s was created with %s; keep those values, or follow \"Restore\" in docs/ops/kubernetes.md" $claim $identity) }}
-  {{- else if and $.Release.IsInstall (not $isUsed) }}
-    {{- fail (printf "%s may hold cells, but no pod would use it; install with the earlier groups and replicas" $claim) }}
-  {{- else }}
-    {{- $groupsWithClaims = append $groupsWithClaims (get .metadata.labels "lockstep/group") }}
+{{- range $claims }}
+  {{- $identity := dig "annotations" "lockstep/identity" "" . }}
+  {{- if and $identity (ne $identity (include "lockstep.identity" $)) }}
+    {{- fail (printf "%s was created with %s; keep those values, or follow \"Restore\" in docs/ops/kubernetes.md" .name $identity) }}
+  {{- else if and $.Release.IsInstall (not (has (trimPrefix "data-" .name) $pods)) }}
+    {{- fail (printf "%s may hold cells, but no pod would use it; install with the earlier groups and replicas" .name) }}
   {{- end }}
+  {{- $groupsWithClaims = append $groupsWithClaims (get .labels "lockstep/group") }}
 {{- end }}
 
 {{- $initial := .Values.initialGroup }}
 {{- if has $initial $groups }}
-  {{- $isDeployed := has (include "lockstep.initialMembers" . | fromJsonArray | first) (include "lockstep.deployedPods" . | fromJsonArray) }}
+  {{- $isDeployed := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" (include "lockstep.name" .) $initial) }}
   {{- if and $groupsWithClaims (not (has $initial $groupsWithClaims)) (not $isDeployed) }}
     {{- fail (printf "the initial group %s would return without data, and could become a second cluster; give the group another name" $initial) }}
   {{- end }}

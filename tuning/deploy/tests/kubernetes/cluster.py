@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import shlex
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -159,24 +158,16 @@ def start_kubelet(cgroup):
     wait("the kubelet is ready", lambda: " Ready" in run("kubectl get nodes"))
 
 
-def write_corefile(cache_seconds):
-    (STATE / "Corefile").write_text(f""". {{
+def start_dns():
+    """Caches for 30 s, as kubeadm's configuration does."""
+    Path("Corefile").write_text(f""". {{
         kubernetes cluster.local {{
             kubeconfig {STATE}/kubeconfig test
-            ttl {cache_seconds}
+            ttl 30
         }}
-        {f"cache {cache_seconds}" if cache_seconds else ""}
+        cache 30
     }}""")
-
-
-def set_dns_cache(seconds):
-    def count_reloads():
-        return (STATE / "coredns.log").read_text().count("Reloading complete")
-
-    before = count_reloads()
-    write_corefile(seconds)
-    os.kill(int((STATE / "coredns.pid").read_text()), signal.SIGUSR1)
-    wait(f"CoreDNS caches for {seconds} s", lambda: count_reloads() > before)
+    start("coredns -conf Corefile")
 
 
 def create_volumes():
@@ -216,8 +207,7 @@ def main(cgroup, directory, *command):
     isolate()
     start_runtime()
     start_control_plane()
-    write_corefile(int(os.environ.get("LOCKSTEP_DNS_CACHE_SECONDS", "30")))
-    start("coredns -conf Corefile")
+    start_dns()
     start_kubelet(cgroup)
     create_volumes()
     wait("DNS is ready", lambda: run("getent hosts kubernetes.default.svc.cluster.local", None))

@@ -1,6 +1,7 @@
 """A Helm release that is operated with the commands of the Kubernetes guide."""
 
 import contextlib
+import json
 import re
 from pathlib import Path
 
@@ -10,6 +11,8 @@ from shell import DEPLOY, documented, run, wait
 
 CHART = DEPLOY / "helm"
 NODES = "-l app.kubernetes.io/component=node"
+# Longer than a pod takes to start and become ready.
+SETTLE_SECONDS = 25
 
 
 class Release(contextlib.AbstractContextManager):
@@ -29,37 +32,59 @@ class Release(contextlib.AbstractContextManager):
         else:
             run(f"kubectl delete namespace {self.namespace} --wait=false")
 
-    def follow(self, start, code=0, **variables):
-        """Runs the block of the guide that starts with the given text."""
-        block = documented("kubernetes.md", start).replace(".locks.", f".{self.namespace}.").replace("tuning/deploy/helm", str(CHART))
-        return run("".join(f"{name}={value}\n" for name, value in variables.items()) + block, code)
+    def block(self, start):
+        """The block of the guide that starts with the given text."""
+        return re.sub(r"\blocks\b", self.namespace, documented("kubernetes.md", start)).replace("tuning/deploy/helm", str(CHART))
 
-    def helm(self, verb, code=0, **changes):
-        """Installs or upgrades. The changes to the values are kept unless Helm must refuse them."""
+    def follow(self, start, code=0, **variables):
+        return run("".join(f"{name}={value}\n" for name, value in variables.items()) + self.block(start), code)
+
+    def deploy(self, command, code, changes):
+        """The changes to the values are kept unless the command must refuse them."""
         Path("lockstep.yaml").write_text(yaml.safe_dump(self.values | changes))
         if code == 0:
             self.values |= changes
-        return self.follow(f"helm {verb}", code)
+        return run(command, code)
+
+    def helm(self, code=0, **changes):
+        return self.deploy(self.block("helm upgrade --install --atomic"), code, changes)
+
+    def apply(self, code=0, **changes):
+        return self.deploy(f"helm template lockstep {CHART} -f lockstep.yaml | kubectl apply -f -", code, changes)
 
     def create(self, **changes):
-        assert "lockstep init" in self.helm("install", **changes)
-        await_running(*pods_of("a"))
-        self.follow("kubectl exec lockstep-a-0 -- lockstep init")
-        self.verify("the cluster is installed")
+        assert "lockstep init" in self.helm(**changes)
+        self.follow("kubectl wait pod/lockstep-a-0")
+        self.verify("the cluster is installed with --atomic")
 
     def verify(self, claim):
-        """Waits until the release is ready and healthy, and returns the token of `helm test`."""
-        output = self.follow("kubectl rollout status")
+        """Waits until the release is up to date, ready and healthy, and returns a new token."""
+        self.follow("tuning/deploy/helm/roll")
+        run("kubectl rollout status deployment/lockstep-proxy --timeout 5m")
         pod = pods_of(self.values["groups"][0]["name"])[0]
         wait(claim, lambda: lockstep(pod, "health", None).startswith("healthy"))
+        return self.take_lock(pod)
+
+    def take_lock(self, pod):
+        output = lockstep(pod, f"lock /ls/demo/job --endpoints {self.endpoint} --timeout 1m -- lockstep get /ls/demo/job")
         return int(re.search(r"token (\d+)", output)[1])
 
     def add_group(self, name, cells):
         """Adds a group, and runs the move that the notes print."""
-        notes = self.helm("upgrade", groups=[*self.values["groups"], {"name": name}])
-        [move] = re.findall("kubectl .* cells move .*", notes)
+        names = ",".join([*(group["name"] for group in self.values["groups"]), name])
+        run(self.block("lockstep cert node").replace("a,b", names))
+        notes = self.helm(groups=[*self.values["groups"], {"name": name}])
+        [move] = re.findall(f"kubectl .* cells move .* --to lockstep-{name}-.*", notes)
+        await_running(*pods_of(name))
         run(f"CELLS={cells}\n{move}")
-        self.verify(f"group {name} has cells {cells}")
+        run(f"kubectl wait pod -l lockstep/group={name} --for=condition=Ready --timeout 3m")
+        print(f"ok: group {name} is added with --atomic, and has cells {cells}", flush=True)
+
+    def can_evict(self, pod):
+        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+        reply = run(f"kubectl create --raw '/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction?dryRun=All' -f -", None, input=eviction)
+        assert "Success" in reply or "disruption budget" in reply, reply
+        return "Success" in reply
 
     def lose_volume(self, pod):
         self.follow("kubectl delete pvc", POD=pod)
@@ -70,7 +95,7 @@ class Release(contextlib.AbstractContextManager):
         self.verify(f"{pod} has replaced its lost volume")
 
     def host(self, pod):
-        return f"{pod}.lockstep.{self.namespace}.svc.cluster.local"
+        return f"{pod}.{self.namespace}.svc.cluster.local"
 
 
 def pods_of(group):
@@ -91,8 +116,8 @@ def await_running(*pods):
         run(f"kubectl wait pod/{pod} --for=jsonpath={{.status.phase}}=Running --timeout 3m")
 
 
-def pod_ids():
-    """The uids of the nodes and proxies, none of which may have crashed."""
-    pods = get("pods -l 'app.kubernetes.io/component in (node, proxy)'")["items"]
+def pod_ids(query="-l 'app.kubernetes.io/component in (node, proxy)'"):
+    """The uids of several pods, none of which may have crashed."""
+    pods = get(f"pods {query}")["items"]
     assert not any(status["restartCount"] for pod in pods for status in pod["status"].get("containerStatuses", []))
     return {pod["metadata"]["uid"] for pod in pods if "deletionTimestamp" not in pod["metadata"]}

@@ -1,92 +1,88 @@
 """Tries the chart operations that could cost a quorum or create a second cluster. Runs without TLS and backups."""
 
 import json
+import time
 
-from cluster import set_dns_cache
-from release import CHART, NODES, Release, await_running, groups, lockstep, pod_ids, pods_of
+from release import NODES, SETTLE_SECONDS, Release, await_running, groups, lockstep, pod_ids, pods_of
 from shell import run, wait
 
 
 def revision():
-    return json.loads(run("helm status lockstep -o json"))["version"]
+    status = json.loads(run("helm status lockstep -o json"))
+    assert status["info"]["status"] == "deployed", status["info"]
+    return status["version"]
 
 
-def refuse_upgrade(release, finding, **changes):
-    before = pod_ids()
-    check = "lockstep-check-without-removed-nodes" if "groups" in changes else "lockstep-upgrade-check"
-    assert check in release.helm("upgrade", 1, **changes)
-    log = run(f"kubectl logs {check}")
-    assert finding in log, log
-    assert pod_ids() == before
-    print(f"ok: an upgrade to {changes} is refused", flush=True)
-
-
-def uninstall():
-    run(f"helm uninstall lockstep; kubectl wait --for=delete pod {NODES} --timeout 3m")
-
-
-def evict(release, pod, code):
-    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
-    return run(f"kubectl create --raw '/api/v1/namespaces/{release.namespace}/pods/{pod}/eviction?dryRun=All' -f -", code, input=eviction)
+def fail_atomically(release, **changes):
+    release.deploy(release.block("helm upgrade").strip() + " --timeout 30s", 1, changes)
 
 
 def resize(release):
     before = pod_ids()
-    release.helm("upgrade", groups=[{"name": "a", "replicas": 4}])
+    orphan = "kubectl delete statefulset lockstep-a --cascade=orphan"
+    run(orphan)
+    release.helm(groups=[{"name": "a", "replicas": 4}])
     await_running("lockstep-a-3")
     lockstep("lockstep-a-0", f"members add {release.host('lockstep-a-3')}:7400")
+    time.sleep(SETTLE_SECONDS)
+    assert not release.can_evict("lockstep-a-1"), "a learner counts as available"
     lockstep("lockstep-a-0", "members promote lockstep-a-3")
     assert before < pod_ids()
-    run("kubectl delete pod lockstep-a-1")
-    release.verify("a group grows, and an initial member restarts with the longer list")
-    refuse_upgrade(release, "member unreachable", groups=groups("a"))
+    release.verify("a group grows, and the initial members restart with the longer list")
+    before = pod_ids()
+    assert "are forbidden" in release.helm(1, groups=groups("a"))
+    assert pod_ids() == before
     lockstep("lockstep-a-0", "members remove lockstep-a-3")
-    release.helm("upgrade", groups=groups("a"))
-    run("kubectl delete pvc data-lockstep-a-3")
+    run(orphan)
+    release.helm(groups=groups("a"))
+    run("kubectl delete pvc/data-lockstep-a-3 service/lockstep-a-3")
+    release.verify("a group shrinks only on request")
 
 
-def recover_from_automatic_rollback(release):
-    names = "--set 'groups[0].name=a,groups[1].name=x'"
-    run(f"helm upgrade lockstep {CHART} -f lockstep.yaml {names} --rollback-on-failure --timeout 15s", 1)
-    run(f"helm rollback lockstep {revision() - 1}")
-    assert "every ready node" in release.helm("upgrade", 1, groups=groups("x"))
-    release.helm("upgrade")
-    release.follow("removed=", GROUP="x", POD="lockstep-a-0")
-    print("ok: a refused automatic rollback can be undone", flush=True)
+def roll_back_new_group(release):
+    before = pod_ids()
+    failed = revision() + 1
+    fail_atomically(release, groups=groups(*"ab"), proxy=release.values["proxy"] | {"args": ["--endpoints=nowhere:7400"]})
+    assert revision() == failed + 1
+    assert before < pod_ids(), "a proxy that reaches no node has replaced a working one"
+    release.add_group("b", "4-7")
+    release.verify("a failed upgrade that adds a group is rolled back, and can be repeated")
 
 
 def keep_groups_with_cells(release):
     deployed = revision()
     before = pod_ids()
-    refuse_upgrade(release, "group down", groups=groups("a"))
-    refuse_upgrade(release, "group down", groups=groups("b"))
-    for target in [revision(), deployed - 1]:
-        assert "rollback-keeps-groups" in run(f"helm rollback lockstep {target}", 1)
-    run(f"helm rollback lockstep {deployed}")
+    run(f"helm rollback lockstep {deployed - 1} --wait")
+    release.verify("a rollback leaves a newer group running")
+    for listed, dropped in ["ab", "ba"]:
+        release.helm(groups=groups(listed))
+        assert f"lockstep-{dropped}-0" in release.follow("cells=", 1, GROUP=dropped, POD=f"lockstep-{listed}-0")
+        release.verify(f"group {dropped} keeps its cells without being listed")
+    release.helm(groups=groups(*"ab"))
     for change in [{"initialGroup": "b"}, {"cells": 4}, {"clusterDomain": "other"}]:
-        assert "keep those values" in release.helm("upgrade", 1, **change)
+        assert "keep those values" in release.helm(1, **change)
     assert pod_ids() == before
-    print("ok: a rollback succeeds only between revisions with the same nodes", flush=True)
 
 
 def keep_quorum_of_degraded_group(release):
     release.lose_volume("lockstep-a-0")
-    refuse_upgrade(release, "quorum at risk", dnsCacheSeconds=1)
-    assert "disruption budget" in evict(release, "lockstep-a-1", 1)
-    evict(release, "lockstep-b-1", 0)
+    time.sleep(SETTLE_SECONDS)
+    assert not release.can_evict("lockstep-a-1"), "a wiped member counts as available"
+    assert release.can_evict("lockstep-b-1")
     release.replace("lockstep-a-0", "lockstep-a-1")
 
 
 def reinstall_without_first_group(release):
     release.add_group("c", "0-3")
-    release.helm("upgrade", groups=groups("b", "c"))
-    release.follow("removed=", GROUP="a", POD="lockstep-b-0")
+    release.helm(groups=groups("b", "c"))
+    release.follow("cells=", GROUP="a", POD="lockstep-b-0")
     token = release.verify("the first group is removed")
-    assert "second cluster" in release.helm("upgrade", 1, groups=groups(*"abc"))
-    uninstall()
+    assert "second cluster" in release.helm(1, groups=groups(*"abc"))
+    release.follow("helm uninstall")
+    assert not pod_ids(NODES)
     for names, error in [("a", "may hold cells"), ("b", "may hold cells"), ("abc", "second cluster")]:
-        assert error in release.helm("install", 1, groups=groups(*names))
-    assert "lockstep init" not in release.helm("install")
+        assert error in release.helm(1, groups=groups(*names))
+    assert "lockstep init" not in release.helm()
     assert release.verify("a reinstall resumes the cluster") > token
 
     run("kubectl delete pvc -l lockstep/group=c --wait=false; kubectl delete pod -l lockstep/group=c")
@@ -96,27 +92,24 @@ def reinstall_without_first_group(release):
 
 
 def lose_everything(release):
-    uninstall()
+    release.follow("helm uninstall")
     run(f"kubectl delete pvc {NODES}")
-    assert "initialGroup must be" in release.helm("install", 1)
-    release.helm("install", groups=groups("a"))
+    assert "initialGroup must be" in release.helm(1)
+    fail_atomically(release, groups=groups("a"), image={"tag": "missing"})
+    release.follow("helm uninstall")
+    assert "lockstep init" in release.helm(groups=groups("a")), "the claims of a failed install are empty"
     await_running(*pods_of("a"))
-    # No pod is ready, as just after a restart, when they would be serving.
-    refuse_upgrade(release, "waiting for init")
-    run(f"helm upgrade lockstep {CHART} -f lockstep.yaml --no-hooks")
+    release.helm()
     run("helm rollback lockstep 1")
-    run("helm test lockstep", 1)
     wait("no install, upgrade or rollback creates a cluster", lambda: "waiting for init" in lockstep("lockstep-a-0", "health", 2))
 
 
 def main():
-    set_dns_cache(0)
     with Release("guards") as release:
-        release.create(insecure=True, tls={}, admins=[], backup={}, dnsCacheSeconds=0)
+        release.create(insecure=True, tls={}, admins=[], backup={})
         run("""curl -sS --fail-with-body lockstep-proxy.guards.svc:7410/v1/get-lock --json '{"name": "/ls/demo/job"}'""")
         resize(release)
-        recover_from_automatic_rollback(release)
-        release.add_group("b", "4-7")
+        roll_back_new_group(release)
         keep_groups_with_cells(release)
         keep_quorum_of_degraded_group(release)
         reinstall_without_first_group(release)

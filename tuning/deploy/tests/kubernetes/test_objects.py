@@ -7,7 +7,7 @@ from pathlib import Path
 import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate
 from cloudcoil.models.prometheus_operator.v1 import PodMonitor, PrometheusRule
-from cluster import get, set_dns_cache
+from cluster import get
 from release import CHART, Release
 from shell import DEPLOY, run
 
@@ -29,6 +29,7 @@ EVERYTHING = {
     },
     "admins": ["cert:ops"],
     "backup": {"url": "s3://backups/prod/"},
+    "initJob": True,
     "monitoring": {"podMonitor": True, "rules": True, "labels": {"release": "prometheus"}},
     "networkPolicy": {"enabled": True, "clients": [{"namespaceSelector": {}}]},
     "groups": [{"name": "a"}, {"name": "2", "replicas": 5, "storage": {"className": "fast"}}],
@@ -44,10 +45,14 @@ def validate(values):
     objects = [it for it in yaml.safe_load_all(run(f"helm template lockstep {CHART} -f values.json")) if it]
     built_in = yaml.safe_dump_all(it for it in objects if it["kind"] not in MODELS)
     run("kubectl apply --dry-run=server --warnings-as-errors -f -", input=built_in)
+    assert "helm.sh/hook" not in built_in
+    services = {it["metadata"]["name"] for it in objects if it["kind"] == "Service"}
     specs = {}
     for custom in (it for it in objects if it["kind"] in MODELS):
         MODELS[custom["kind"]].model_validate(custom, extra="forbid")
         specs.setdefault(custom["kind"], []).append(custom["spec"])
+    names = {name for spec in specs.get("Certificate", []) for name in spec["dnsNames"]} - {"localhost", "locks.example.com"}
+    assert all(name.split(".")[0] in services for name in names), names
     return specs
 
 
@@ -62,6 +67,7 @@ def check_values():
         ("admins={cert:ops}", "admins needs TLS"),
         ("backup.claim=a,backup.url=s3://b/", "set only one of backup"),
         ("node.replica=5", "replica"),
+        ("initJob=true", "initJob needs backup"),
         ("cells=65", "cells"),
         ("groups[0].name=proxy", "name"),
         ("groups[0].name=a,groups[1].name=a", "listed twice"),
@@ -114,7 +120,6 @@ def scrape(spec):
 
 def main():
     check_values()
-    set_dns_cache(0)
     with Release("objects") as release:
         validate({"insecure": True, "node": {"replicas": 1}, "proxy": {"replicas": 0}, "monitoring": {"podMonitor": True}})
         specs = validate(EVERYTHING)
@@ -122,7 +127,7 @@ def main():
         print("ok: all objects match their schemas")
         for spec in specs["Certificate"]:
             issue(spec)
-        release.create(tls={"nodeSecret": "lockstep-node-tls", "proxySecret": "lockstep-proxy-tls"}, dnsCacheSeconds=0)
+        release.create(tls={"nodeSecret": "lockstep-a-tls", "proxySecret": "lockstep-proxy-tls"})
         assert [scrape(spec) for spec in specs["PodMonitor"]] == [3, 2]
         print("ok: the Certificates' names and the PodMonitors' TLS settings work")
 

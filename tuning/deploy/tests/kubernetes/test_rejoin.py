@@ -1,17 +1,20 @@
-"""Deletes a pod, and a second one 3 s after the first serves again. Both return with new addresses."""
+"""Deletes a pod, and a second one 3 to 5 s after the first serves again. No lock may be lost."""
 
+import itertools
 import json
 import re
 import time
 from datetime import datetime
 
 from clients import Clients
-from cluster import STATE, get, set_dns_cache
+from cluster import STATE, get
 from release import Release, await_running, pods_of
 from shell import run, wait
 
-REJOIN_SECONDS_MAX = 2
+# Half a session TTL. It includes the time until kube-proxy routes to the new pod.
+REJOIN_SECONDS_MAX = 5
 CELLS = 8
+TRIALS = 10
 
 
 def events(pod, *messages):
@@ -39,30 +42,23 @@ def rejoin_seconds(pod):
     return (datetime.fromisoformat(max(join_times().values())) - datetime.fromisoformat(started)).total_seconds()
 
 
-def trial(release, cache_seconds, first, second):
-    with Clients(release) as clients:
-        time.sleep(max(0, restart(first) + 3 - time.time()))
-        restart(second)
-        rejoins = [rejoin_seconds(first), rejoin_seconds(second)]
-        release.verify("the group has recovered")
-        pause = clients.longest_pause()
-        print(f"DNS cache of {cache_seconds} s: rejoined in {rejoins[0]:.1f} and {rejoins[1]:.1f} s, grants at most {pause:.1f} s apart, "
-              f"{len(clients.failures)} locks lost", flush=True)
-        # A cached address can outlast a session.
-        assert cache_seconds or not clients.failures, clients.failures
-        return max(rejoins)
+def trial(release, clients, delay_seconds, first, second):
+    time.sleep(max(0, restart(first) + delay_seconds - time.time()))
+    restart(second)
+    rejoins = [rejoin_seconds(first), rejoin_seconds(second)]
+    release.verify("the group has recovered")
+    clients.check(f"{first} and {second} rejoin in {rejoins[0]:.1f} and {rejoins[1]:.1f} s")
+    return max(rejoins)
 
 
 def main():
-    set_dns_cache(0)
     with Release("rejoin") as release:
-        release.create(dnsCacheSeconds=0)
-        pods = pods_of("a")
-        slowest = {}
-        for cache_seconds in [0, 30]:
-            set_dns_cache(cache_seconds)
-            slowest[cache_seconds] = max(trial(release, cache_seconds, pod, pods[index - 1]) for index, pod in enumerate(pods))
-        assert all(seconds <= cache_seconds + REJOIN_SECONDS_MAX for cache_seconds, seconds in slowest.items()), slowest
+        release.create()
+        pairs = itertools.cycle(itertools.permutations(pods_of("a"), 2))
+        with Clients(release) as clients:
+            rejoins = [trial(release, clients, 3 + index % 3, *next(pairs)) for index in range(TRIALS)]
+        assert not clients.failures, clients.failures
+        assert max(rejoins) <= REJOIN_SECONDS_MAX, rejoins
 
 
 if __name__ == "__main__":

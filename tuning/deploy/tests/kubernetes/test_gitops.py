@@ -1,0 +1,100 @@
+"""Applies the output of `helm template`, which has no hooks and no lookups, while nodes or manifests are broken."""
+
+from clients import Clients
+from cluster import get
+from release import CHART, NODES, SETTLE_SECONDS, Release, await_running, lockstep, pod_ids, pods_of
+from shell import run, wait
+
+SURVIVORS = "lockstep-a-1 lockstep-a-2"
+JOB = "-l app.kubernetes.io/component=init"
+TIMED_OUT = 124
+
+
+def change_nodes(release, **settings):
+    release.apply(node=release.values["node"] | settings)
+
+
+def expect_roll_to_wait(release):
+    run(f"timeout {SETTLE_SECONDS} {CHART}/roll {release.namespace} lockstep", TIMED_OUT)
+
+
+def roll_without_first_pod(release, clients):
+    before = pod_ids(SURVIVORS)
+    change_nodes(release, nodeSelector={"host": "missing"})
+    run("kubectl delete pod lockstep-a-0")
+    change_nodes(release, podAnnotations={"changed": "yes"})
+    run("kubectl rollout restart statefulset/lockstep-a")
+    expect_roll_to_wait(release)
+    assert pod_ids(SURVIVORS) == before
+    clients.check("a rollout waits while pod 0 cannot start")
+    change_nodes(release, nodeSelector={})
+    release.verify("a corrected manifest repairs the group")
+    assert not before & pod_ids(NODES)
+    clients.check("the rollout finishes")
+
+
+def roll_invalid_configuration(release, clients):
+    before = pod_ids(SURVIVORS)
+    change_nodes(release, config="unknown = 1")
+    expect_roll_to_wait(release)
+    assert pod_ids(SURVIVORS) == before
+    change_nodes(release, config="")
+    release.verify("a revert repairs the crashing pod")
+    clients.check("an invalid configuration stops only one node")
+
+
+def refuse_fixed_values(release, clients):
+    before = pod_ids(NODES)
+    for change in [{"groups": [{"name": "a", "replicas": 1}]}, {"cells": 4}, {"initialGroup": "b"}]:
+        assert "are forbidden" in release.apply(1, initJob=False, **change)
+    release.verify("Kubernetes refuses to shrink a group, or to change its identity")
+    assert pod_ids(NODES) == before
+    clients.check("manifests are refused")
+
+
+def start_cold_without_first_pod(release):
+    token = release.take_lock("lockstep-a-1")
+    volume = get("pvc data-lockstep-a-0")["spec"]["volumeName"]
+    path = get(f"pv {volume}")["spec"]["local"]["path"]
+    change_nodes(release, config="unknown = 1")
+    run(f"kubectl delete pod {NODES}; mv {path} {path}.lost")
+    await_running(*pods_of("a")[1:])
+    change_nodes(release, config="")
+    expect_roll_to_wait(release)
+    assert release.take_lock("lockstep-a-1") > token
+    assert get("pod lockstep-a-0")["status"]["phase"] == "Pending"
+    print("ok: after all pods have failed, a corrected manifest starts the group without pod 0", flush=True)
+
+    before = pod_ids(SURVIVORS)
+    change_nodes(release, podAnnotations={"changed": "again"})
+    expect_roll_to_wait(release)
+    assert pod_ids(SURVIVORS) == before
+    print("ok: a valid manifest also waits for pod 0", flush=True)
+
+
+def refuse_second_history(release):
+    release.follow("helm uninstall")
+    run(f"kubectl delete pvc {NODES}")
+    release.apply()
+    run(f"kubectl wait job {JOB} --for=condition=Failed --timeout 3m")
+    assert "has backups" in run(f"kubectl logs {JOB}")
+    assert "waiting for init" in lockstep("lockstep-a-0", "health", 2)
+    print("ok: after the loss of all volumes, the Job creates no second cluster", flush=True)
+
+
+def main():
+    with Release("gitops") as release:
+        release.apply(initJob=True)
+        release.verify("the Job creates the cluster")
+        wait("a backup is saved", lambda: "epoch-0" in release.follow("kubectl exec lockstep-a-0 -- lockstep snapshot list"))
+        with Clients(release) as clients:
+            roll_without_first_pod(release, clients)
+            roll_invalid_configuration(release, clients)
+            refuse_fixed_values(release, clients)
+        assert not clients.failures, clients.failures
+        start_cold_without_first_pod(release)
+        refuse_second_history(release)
+
+
+if __name__ == "__main__":
+    main()
