@@ -65,7 +65,8 @@ async def test_async_checkpoint_is_saved_unless_lost(server: Server, kind: str, 
         try:
             ask_to_stop(server, hold, cause, stop.set)
             await hold.wait_stop_requested()
-            await asyncio.sleep(0.3)
+            # Work that is reported as stuck can still save.
+            await asyncio.sleep(2.5)
             saved.append(bool(await client.check(hold.names[0], hold.fence, hold.session)))
         finally:
             stop.set()
@@ -104,14 +105,13 @@ async def test_loop_of_wait_for_ends_at_a_loss(server: Server) -> None:
 
 
 @each_kind
-@pytest.mark.parametrize("force", [False, True])
 @pytest.mark.anyio
-async def test_work_is_cancelled_until_it_ends(server: Server, kind: str, force: bool) -> None:
+async def test_lost_work_is_cancelled_until_it_ends(server: Server, kind: str) -> None:
     stop = asyncio.Event()
     held_at_cancellation = []
 
     async def work(hold: Any) -> None:
-        server.revoke(hold.names[0], force=force)
+        server.revoke(hold.names[0], force=True)
         for _ in range(2):
             try:
                 await asyncio.sleep(10)
@@ -120,24 +120,24 @@ async def test_work_is_cancelled_until_it_ends(server: Server, kind: str, force:
         stop.set()
 
     await loop_of(AsyncClient(), kind)(stop, work)
-    assert held_at_cancellation == [not force] * 2
+    assert held_at_cancellation == [False] * 2
 
 
 @pytest.mark.anyio
 async def test_documented_thread_keeps_its_partition(server: Server) -> None:
-    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     holders = []
 
     def process(index: int, fence: int) -> None:
-        loop.call_soon_threadsafe(stop.set)
-        # This outlasts two cancellations.
+        loop.call_soon_threadsafe(run.cancel)
+        # This outlasts the work's cancellation.
         time.sleep(5)
         holders.append(Client().get(f"{NAME}/partitions").holder_count)
 
     names: dict[str, Any] = {"lockstep": lockstep, "process": process}
     exec(example("def in_thread"), names)
-    await AsyncClient().partitions(NAME, 1).run_until(stop, names["work"])
+    run: asyncio.Task[None] = asyncio.create_task(AsyncClient().partitions(NAME, 1).run(names["work"]))
+    await asyncio.wait([run])
     assert holders == [1]
 
 
@@ -158,6 +158,26 @@ def test_exit_from_work_is_prompt_despite_stuck_work(spawn: Spawn, lockstep_clie
     """)
     output, log = process.communicate(timeout=15)
     assert (output, process.returncode) == ("saved True\n", 3) and "restarting" not in log
+    assert lockstep_client.list_locks(NAME) == []
+
+
+def test_exit_from_async_work_lets_the_others_save(spawn: Spawn, lockstep_client: Client) -> None:
+    process = spawn("""
+        import asyncio
+        started = asyncio.Barrier(3)
+
+        async def work(partition):
+            await started.wait()
+            if partition.index == 0:
+                sys.exit(3)
+            await partition.wait_stop_requested()
+            await asyncio.sleep(600 if partition.index == 1 else 0.2)
+            print("saved", partition.held)
+
+        asyncio.run(lockstep.AsyncClient().partitions(NAME, 3).run(work))
+    """)
+    output, _ = process.communicate(timeout=15)
+    assert (output, process.returncode) == ("saved True\n", 3)
     assert lockstep_client.list_locks(NAME) == []
 
 

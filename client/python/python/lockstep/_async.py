@@ -10,6 +10,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVa
 from . import _native
 from ._base import (
     RELEASE_TIMEOUT,
+    STOP_TIMEOUT,
     Backoff,
     BaseClient,
     BaseHold,
@@ -195,8 +196,8 @@ class AsyncLock(BaseLock):
     async def lead(self, work: Callable[["AsyncHold"], Awaitable[T]]) -> T:
         """Run `work` each time this client is elected, until it returns with the lock held.
 
-        `work` must return once `hold.stop_requested` is true. It is cancelled at a loss, or 2 s after a
-        release request. Once it has stopped, the client releases the lock and campaigns again.
+        `work` must return once `hold.stop_requested` is true. Only a loss cancels it.
+        Once it has stopped, the client releases the lock and campaigns again.
         """
         return cast(T, await self.lead_until(asyncio.Event(), work))
 
@@ -336,8 +337,7 @@ class AsyncHold(AsyncHandle):
     def _start_block(self) -> Self:
         task = asyncio.current_task()
         assert task, "a block must run in a task"
-        is_leader = self._stop is not None
-        self._canceller = Canceller(self, task, self._hold.ending(timedelta(), is_leader))
+        self._canceller = Canceller(self, task)
         return self
 
     async def _end_block(self, error: BaseException | None) -> None:
@@ -364,12 +364,13 @@ class AsyncPartitions(BasePartitions):
     async def run(self, work: _Work) -> None:
         """Join the group, and run `work` in a new task for each partition that this worker owns.
 
-        `work` must return once `partition.stop_requested` is true. It is cancelled 2 s later, or at once at a
-        loss. A partition is handed over only after its work has returned. Work that returns or raises earlier
+        `work` must return once `partition.stop_requested` is true. A loss also cancels it.
+        A partition is handed over only after its work has returned. Work that returns or raises earlier
         is logged, and restarts after 50 ms, doubling up to 5 s.
 
         Outages are retried. A permanent error, such as `InvalidRequestError`, `PermissionDeniedError` or
-        `ClosedError`, is raised once all work has returned. So is the first cancellation of this call.
+        `ClosedError`, is raised once all work has returned. So is the first cancellation of this call,
+        which reaches the work after 2 s. If `work` calls `sys.exit`, the other work also gets 2 s to stop.
         """
         await self.run_until(asyncio.Event(), work)
 
@@ -382,8 +383,16 @@ class AsyncPartitions(BasePartitions):
             while grant := await wait(worker.next()):
                 partition = AsyncPartition(self, *grant)
                 restarts = Restarts(partition, worker, stop, failures)
-                _start(partition, worker, _serve(partition, restarts, work))
+                task = _start(partition, worker, _serve(partition, restarts, work, stop_others))
+                tasks.add(task)
+                task.add_done_callback(tasks.remove)
 
+        async def stop_others() -> None:
+            worker.leave()
+            if others := tasks - {asyncio.current_task()}:
+                await asyncio.wait(others, timeout=STOP_TIMEOUT)
+
+        tasks: set[asyncio.Task[None]] = set()
         failures = Failures()
         worker = self._join()
         summaries = asyncio.create_task(_log_summaries(failures))
@@ -392,6 +401,8 @@ class AsyncPartitions(BasePartitions):
                 await start_partitions()
         except asyncio.CancelledError:
             worker.leave()
+            for task in tasks:
+                task.get_loop().call_later(STOP_TIMEOUT, task.cancel)
             with contextlib.suppress(LockstepError):
                 while grant := await wait(worker.next()):
                     AsyncPartition(self, *grant)._hand_over()
@@ -408,7 +419,9 @@ async def _log_summaries(failures: Failures) -> None:
         failures.flush()
 
 
-def _start(partition: AsyncPartition, worker: _native.Worker, serving: Coroutine[Any, Any, None]) -> None:
+def _start(
+    partition: AsyncPartition, worker: _native.Worker, serving: Coroutine[Any, Any, None]
+) -> asyncio.Task[None]:
     """Run a partition's task, and hand the partition over when it ends."""
 
     def on_done(_: object) -> None:
@@ -420,13 +433,16 @@ def _start(partition: AsyncPartition, worker: _native.Worker, serving: Coroutine
         partition._hand_over()
 
     task = asyncio.create_task(serving, name=str(partition))
-    canceller = Canceller(partition, task, partition._stopping())
+    canceller = Canceller(partition, task)
     _partition_tasks.add(task)
     # Unlike `finally`, a callback also runs for a task that is cancelled before its first step.
     task.add_done_callback(on_done)
+    return task
 
 
-async def _serve(partition: AsyncPartition, restarts: Restarts, work: _Work) -> None:
+async def _serve(
+    partition: AsyncPartition, restarts: Restarts, work: _Work, stop_others: Callable[[], Awaitable[None]]
+) -> None:
     while restarts.should_run():
         try:
             await work(partition)
@@ -435,7 +451,12 @@ async def _serve(partition: AsyncPartition, restarts: Restarts, work: _Work) -> 
                 raise
             # The work has awaited something that was cancelled.
             restarts.on_returned(error)
-        except (SystemExit, KeyboardInterrupt, GeneratorExit):
+        except SystemExit:
+            # This stops the event loop, so the other work must save its checkpoints first.
+            with contextlib.suppress(asyncio.CancelledError):
+                await stop_others()
+            raise
+        except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
             restarts.on_returned(error)

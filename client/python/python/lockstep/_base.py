@@ -35,7 +35,7 @@ StrPath: TypeAlias = str | os.PathLike[str]
 
 # How long the end of a `with` block waits for its release, which then continues in the background.
 RELEASE_TIMEOUT = 2.0
-# How long work may take to return after a stop request, before it counts as stuck.
+# How long work may take to return when the process exits, or its worker is cancelled.
 STOP_TIMEOUT = 2.0
 _UNCONFIRMED = (WaitTimeoutError, UnavailableError, OutcomeUnknownError)
 _NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
