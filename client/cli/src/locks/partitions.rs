@@ -16,7 +16,7 @@ use crate::output::{escape, format_label, print};
 /// until the earlier workers have left. A leaving worker keeps each partition until that partition's work returns.
 ///
 /// A worker that has crashed is shown until its session expires. A duplicate waits for an earlier worker with its id.
-/// Work is stuck if it is still running 2 s after it was asked to stop.
+/// Work is stuck if it is still running 2 s after it was asked to stop. A worker reports up to 100 such partitions.
 #[derive(Args, Debug)]
 pub struct PartitionsArgs {
     /// Group name, as given to the library (/ls/<namespace>/...)
@@ -65,7 +65,7 @@ pub(super) async fn explain_revoke(
     let mut lines = vec![format!("revoked partitions: {}", format_ranges(&indexes))];
     indexes.retain(|index| worker.stuck.contains(index));
     if !indexes.is_empty() {
-        lines.push(format!("still stuck: {}", format_ranges(&indexes)));
+        lines.push(format!("the old work is still stuck: {}", format_ranges(&indexes)));
     }
     lines.push(format!(
         "if this worker is granted a partition again, it resumes only when its old work has returned; \
@@ -112,7 +112,7 @@ fn describe(name: &str, group: &Assignment) -> String {
     }
     lines.extend(workers.iter().filter_map(|worker| describe_stuck(worker, group)));
     if workers.iter().any(|worker| worker.state == WorkerState::Duplicate) {
-        lines.push("\na duplicate waits for the earlier worker with its id; if both are alive, give them different ids".to_owned());
+        lines.push("\na duplicate starts when the earlier worker with its id has left or expired; if both should keep running, give them different ids".to_owned());
     }
     if let Some(earlier) = workers.iter().position(|worker| worker.count != count) {
         lines.push(format!(
@@ -138,7 +138,7 @@ fn describe_stuck(worker: &WorkerInfo, group: &Assignment) -> Option<String> {
     let label = format_label(&worker.hold.client_id);
     let is_blocking = slots_of(worker, group).iter().any(|slot| worker.stuck.contains(&slot.slot.into()));
     let effect = if is_blocking {
-        "no new work can start there; if this lasts, restart that process"
+        "no new work can start there; if this lasts, restart that process with SIGKILL, because a graceful shutdown waits for the work"
     } else {
         "the worker no longer owns these partitions"
     };
