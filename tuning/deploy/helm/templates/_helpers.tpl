@@ -27,6 +27,10 @@
 initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain={{ .Values.clusterDomain }}
 {{- end }}
 
+{{- define "lockstep.identityKey" -}}
+{{ include "lockstep.identity" . | replace "=" "-" | replace "," "_" }}
+{{- end }}
+
 {{/* The comma-separated names of the proxies' Service. */}}
 {{- define "lockstep.proxyHosts" -}}
 {{- $host := printf "%s-proxy" (include "lockstep.name" .) }}

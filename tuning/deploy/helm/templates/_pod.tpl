@@ -106,6 +106,11 @@ securityContext:
 env:
   - name: LOCKSTEP_ENDPOINTS
     value: {{ quote .endpoints }}
+  {{- if .group }}
+  - name: CLUSTER_IDENTITY
+    valueFrom:
+      configMapKeyRef: {name: {{ include "lockstep.name" .root }}-identity, key: {{ include "lockstep.identityKey" .root }}}
+  {{- end }}
   {{- if not .root.Values.insecure }}
   - {name: LOCKSTEP_TLS_CA, value: /etc/lockstep/tls/ca.crt}
   - {name: LOCKSTEP_TLS_CERT, value: /etc/lockstep/tls/tls.crt}

@@ -7,6 +7,16 @@ metadata:
 data:
   denied: {{ join "\n" .Values.tls.denyList | quote }}
 ---
+# A node starts only if this has the key of its identity. Otherwise a new `initialGroup` could become a second cluster
+# behind the same Services.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "lockstep.metadata" (dict "root" . "suffix" "identity" "keep" true) | nindent 2 }}
+immutable: true
+data:
+  {{ include "lockstep.identityKey" . }}: {{ include "lockstep.identity" . | quote }}
+---
 # Lets a proxy tell a cluster that waits for `init` from one that it cannot reach.
 apiVersion: v1
 kind: Service

@@ -47,6 +47,10 @@ def refuse_fixed_values(release, clients):
     before = pod_ids(NODES)
     for change in [{"groups": [{"name": "a", "replicas": 1}]}, {"cells": 4}, {"initialGroup": "b"}]:
         assert "are forbidden" in release.apply(1, initJob=False, **change)
+    assert "immutable" in release.apply(1, initJob=False, groups=[{"name": "c"}], initialGroup="c")
+    wait("a second initial group cannot start", lambda: run("kubectl get pods -l lockstep/group=c").count("ConfigError") == 3)
+    release.follow("cells=", GROUP="c", POD="lockstep-a-0")
+    run("kubectl wait pod -l lockstep/group=c --for=delete --timeout 1m")
     release.verify("Kubernetes refuses to shrink a group, or to change its identity")
     assert pod_ids(NODES) == before
     clients.check("manifests are refused")
