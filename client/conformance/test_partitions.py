@@ -388,7 +388,8 @@ def test_settled_worker_has_one_session_and_only_keeps_it_alive(cluster, start, 
     def requests():
         with urllib.request.urlopen(f"http://{cluster.addresses['dev-http']}/metrics", timeout=5) as response:
             series = re.findall(r"(?m)^lockstep_requests_total.*", response.read().decode())
-        return {line for line in series if "keep_alive" not in line}
+        # A proxy pings the leader with `open_stream`, whether or not it has callers.
+        return {line for line in series if "keep_alive" not in line and "open_stream" not in line}
 
     with cluster.development_server() as operate:
         server = "dev" if start.language in NATIVE else "dev-proxy"
