@@ -80,7 +80,7 @@ node:
     size: 10Gi
     # Defaults to the default StorageClass.
     className: ""
-  # The path of tuning/deploy/seccomp.json on the hosts, relative to the kubelet's seccomp directory.
+  # The path of server/deploy/seccomp.json on the hosts, relative to the kubelet's seccomp directory.
   # It allows io_uring. Without it, the nodes use the runtime's default profile and epoll.
   seccompProfile: ""
   # TOML to append to the configuration, such as a [timing] table. Extend tls, listen, backup and cluster with dotted keys.

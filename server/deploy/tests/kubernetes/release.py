@@ -34,7 +34,7 @@ class Release(contextlib.AbstractContextManager):
 
     def block(self, start):
         """The block of the guide that starts with the given text."""
-        return re.sub(r"\blocks\b", self.namespace, documented("kubernetes.md", start)).replace("tuning/deploy/helm", str(CHART))
+        return re.sub(r"\blocks\b", self.namespace, documented("kubernetes.md", start)).replace("server/deploy/helm", str(CHART))
 
     def follow(self, start, code=0, **variables):
         return run("".join(f"{name}={value}\n" for name, value in variables.items()) + self.block(start), code)
@@ -59,7 +59,7 @@ class Release(contextlib.AbstractContextManager):
 
     def verify(self, claim):
         """Waits until the release is up to date, ready and healthy, and returns a new token."""
-        self.follow("tuning/deploy/helm/roll")
+        self.follow("server/deploy/helm/roll")
         run("kubectl rollout status deployment/lockstep-proxy --timeout 5m")
         pod = pods_of(self.values["groups"][0]["name"])[0]
         wait(claim, lambda: lockstep(pod, "health", None).startswith("healthy"))
