@@ -29,8 +29,8 @@ fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let runbook = std::fs::read_to_string(root.join("docs/ops/runbook.md")).unwrap();
     let source_text = [
-        "client/cli/src",
-        "client/inspect/src",
+        "server/cli/src",
+        "server/inspect/src",
         "client/src/api",
         "server/src",
         "server/node/src",
