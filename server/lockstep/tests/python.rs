@@ -30,7 +30,7 @@ fn endpoints(cluster: &Cluster) -> String {
 
 /// Returns a Python command that runs in the examples directory.
 fn interpreter() -> Command {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("workspace root");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("workspace root");
     let mut command = Command::new(std::env::var_os("LOCKSTEP_PYTHON").unwrap_or_else(|| "python3".into()));
     command.arg("-B").current_dir(root.join("docs/examples"));
     command

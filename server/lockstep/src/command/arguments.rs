@@ -155,7 +155,7 @@ mod tests {
             page += &format!("| `--{name}` | {variable} | {help}{} |\n", default.collect::<String>());
         }
         append_reference(&definition(), "lockstep", &mut page);
-        expect_test::expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md")]
+        expect_test::expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md")]
             .assert_eq(&page);
     }
 

@@ -26,13 +26,13 @@ fn sources(directory: &Path) -> String {
 
 #[test]
 fn runbook_messages_exist_in_the_source() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let runbook = std::fs::read_to_string(root.join("docs/ops/runbook.md")).unwrap();
     let source_text = [
         "server/cli/src",
         "server/inspect/src",
         "client/src/api",
-        "server/src",
+        "server/lockstep/src",
         "server/node/src",
         "server/core/src",
         "server/ring/src",

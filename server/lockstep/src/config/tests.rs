@@ -153,7 +153,7 @@ fn reference_lists_exactly_the_accepted_keys() {
     let expand =
         |key: String| Some(keys_of(&format!("{key}."))).filter(|keys| !keys.is_empty()).unwrap_or(vec![key]);
     let accepted: BTreeSet<String> = keys_of("").into_iter().flat_map(expand).collect();
-    let rows = include_str!("../../../docs/reference/configuration.md").lines();
+    let rows = include_str!("../../../../docs/reference/configuration.md").lines();
     let documented = rows.filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0.to_owned()));
     assert_eq!(documented.collect::<BTreeSet<_>>(), accepted);
 }

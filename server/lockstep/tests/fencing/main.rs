@@ -33,7 +33,7 @@ const HOLDER_ENV: &str = "LOCKSTEP_TEST_HOLDER";
 
 /// Reads a file by its path in the repository.
 fn document(path: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)).unwrap()
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap()
 }
 
 /// Returns a document's only code block that contains `text`.

@@ -120,7 +120,7 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
 
 #[test]
 fn security_guide_works_as_written() {
-    let blocks = include_str!("../../../docs/ops/security.md").split("```sh\n").skip(1);
+    let blocks = include_str!("../../../../docs/ops/security.md").split("```sh\n").skip(1);
     let script: String = blocks.filter_map(|block| block.split("```").next()).collect();
     let directory = lockstep_local::directory();
     let mut command = Cli::new(directory.path()).command("bash");

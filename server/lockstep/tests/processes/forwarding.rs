@@ -71,7 +71,7 @@ fn handshakes(nodes: &[SocketAddr]) -> u64 {
 
 /// A frame of every kind, from the protocol's test vectors.
 fn golden_frames() -> impl Iterator<Item = Vec<u8>> {
-    include_str!("../../../wire/golden.txt").lines().filter(|line| !line.starts_with('#')).map(|line| {
+    include_str!("../../../../wire/golden.txt").lines().filter(|line| !line.starts_with('#')).map(|line| {
         let hex: String = line.split(' ').skip(1).collect();
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
     })
