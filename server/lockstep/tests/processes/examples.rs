@@ -1,4 +1,4 @@
-//! Runs the programs in `client/examples`.
+//! Runs the programs in `client/rust/examples`.
 
 use std::path::Path;
 

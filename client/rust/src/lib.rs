@@ -53,7 +53,7 @@ pub mod core;
 mod error;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
-#[path = "../../loadgen/local/src/latency.rs"]
+#[path = "../../../loadgen/local/src/latency.rs"]
 mod latency;
 pub mod runtime;
 #[cfg(feature = "testing")]

@@ -41,7 +41,7 @@ fn documentation_shows_this_example() {
     let (body, _) = rest.split_once("\n}\n").unwrap();
     let with_prefix =
         |prefix: &str| body.lines().map(|line| format!("{prefix}{}\n", line.trim())).collect::<String>();
-    assert!(include_str!("../../../docs/guide/rust.md").contains(&with_prefix("")));
+    assert!(include_str!("../../../../docs/guide/rust.md").contains(&with_prefix("")));
     assert!(include_str!("../testing.rs").contains(&with_prefix("//! ")));
 }
 
