@@ -1,7 +1,7 @@
 //! Lists that explain contention (`docs/reference/protocol.md`, section 4.3). They are for display only.
 
 use crate::field::{Flagged, Max};
-use crate::limit::{CLIENT_ID_BYTES_MAX, PRINCIPAL_BYTES_MAX, VIEW_ROWS_MAX};
+use crate::limit::{CLIENT_ID_BYTES_MAX, PRINCIPAL_BYTES_MAX, VALUE_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::list::{LockRow, SessionRow};
 use crate::reply::EndReason;
 use crate::request::Mode;
@@ -10,6 +10,10 @@ use crate::{FencingToken, RequestId, SessionId};
 
 /// Maximum number of rows in each ranking of an [`Overview`].
 pub const RANKING_ROWS_MAX: usize = 16;
+/// Room for the row that sums the unlisted namespaces.
+const USAGE_ROWS_MAX: usize = VIEW_ROWS_MAX + 1;
+/// The longest time that [`UsageRow::expired_holders`] covers.
+pub const EXPIRY_WINDOW_MINUTES: usize = 5;
 
 variants! {
     /// A diagnostic list. A `path` is a filter that any cell accepts. If it is empty, all readable locks
@@ -31,6 +35,11 @@ variants! {
             /// A path such as `/ls/shop`.
             path: S,
         } = 8,
+        /// The shared holds of sessions that have a value, oldest first. Members of a group register with one.
+        Registrations {
+            /// A path such as `/ls/shop`.
+            path: S,
+        } = 9,
     }
 }
 
@@ -38,9 +47,10 @@ impl<S: AsRef<str>> Topic<S> {
     /// Returns the lock name or path.
     pub fn path(&self) -> &str {
         match self {
-            Topic::Blocked { path } | Topic::History { name: path } | Topic::Overview { path } => {
-                path.as_ref()
-            }
+            Topic::Blocked { path }
+            | Topic::History { name: path }
+            | Topic::Overview { path }
+            | Topic::Registrations { path } => path.as_ref(),
         }
     }
 
@@ -50,6 +60,7 @@ impl<S: AsRef<str>> Topic<S> {
             Topic::Blocked { .. } => Topic::Blocked { path: self.path() },
             Topic::History { .. } => Topic::History { name: self.path() },
             Topic::Overview { .. } => Topic::Overview { path: self.path() },
+            Topic::Registrations { .. } => Topic::Registrations { path: self.path() },
         }
     }
 }
@@ -61,6 +72,7 @@ impl Topic<&str> {
             Topic::Blocked { path } => Topic::Blocked { path: path.into() },
             Topic::History { name } => Topic::History { name: name.into() },
             Topic::Overview { path } => Topic::Overview { path: path.into() },
+            Topic::Registrations { path } => Topic::Registrations { path: path.into() },
         }
     }
 }
@@ -102,8 +114,47 @@ structs! {
         pub end: Option<(EndReason, u64)> as Flagged,
     }
 
-    /// A namespace that has locks.
+    /// A session's shared hold that has a value.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct RegistrationRow<'a> {
+        /// The lock.
+        pub lock: &'a str,
+        /// The holder's session.
+        pub session: SessionId,
+        /// The holder's client name.
+        pub client_id: &'a str as Max<CLIENT_ID_BYTES_MAX>,
+        /// The hold's value.
+        pub value: &'a [u8] as Max<VALUE_BYTES_MAX>,
+        /// The session's TTL.
+        pub ttl_ms: u32,
+        /// Time since the session's last keep-alive.
+        pub silence_ms: u32,
+    }
+
+    /// A namespace's requests during [`Overview::window_ms`].
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct RecentCounts {
+        /// Log entries that name one of its locks.
+        pub writes: u64,
+        /// Acquires that were granted.
+        pub grants: u64,
+        /// Acquires that found the lock taken, timed out or were cancelled.
+        pub failures: u64,
+        /// Writes that a permission, quota or limit refused.
+        pub refusals: u64,
+    }
+
+    /// Where an event happened. A field is empty if it is unknown.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Example<'a> {
+        /// The lock.
+        pub lock: &'a str,
+        /// The client's name.
+        pub client_id: &'a str as Max<CLIENT_ID_BYTES_MAX>,
+    }
+
+    /// A namespace that has locks or recent requests.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct UsageRow<'a> {
         /// The namespace.
         pub namespace: &'a str,
@@ -111,6 +162,14 @@ structs! {
         pub holds: u32,
         /// Number of waits.
         pub waits: u32,
+        /// Its recent requests.
+        pub recent: RecentCounts,
+        /// Number of sessions and leases that expired with a hold, within [`EXPIRY_WINDOW_MINUTES`].
+        pub expired_holders: u32,
+        /// The latest try-lock that failed.
+        pub latest_busy: Example<'a>,
+        /// The latest holder that expired. A lease has no client name.
+        pub latest_expiry: Example<'a>,
     }
 
     /// A bucket of a latency histogram.
@@ -139,8 +198,18 @@ structs! {
         pub blocked: Rows<'a, BlockedRow<'a>> as Max<RANKING_ROWS_MAX>,
         /// The sessions without a keep-alive for half of their TTL, closest to expiry first.
         pub late: Rows<'a, SessionRow<'a>> as Max<RANKING_ROWS_MAX>,
-        /// The first [`VIEW_ROWS_MAX`] namespaces.
-        pub namespaces: Rows<'a, UsageRow<'a>> as Max<VIEW_ROWS_MAX>,
+        /// The time that [`UsageRow::recent`] covers: usually 5 to 10 s.
+        pub window_ms: u32,
+        /// The namespaces with recent requests or expiries, and then those with locks.
+        /// If the request covers all namespaces, a last row without a name sums the unlisted ones.
+        pub namespaces: Rows<'a, UsageRow<'a>> as Max<USAGE_ROWS_MAX>,
+    }
+}
+
+impl RegistrationRow<'_> {
+    /// Whether the session has been silent for half of its TTL. A healthy client renews after a third.
+    pub fn is_late(&self) -> bool {
+        self.silence_ms >= self.ttl_ms / 2
     }
 }
 
@@ -159,5 +228,7 @@ variants! {
         } = 7,
         /// [`Topic::Overview`].
         Overview(overview: Overview<'a>) = 8,
+        /// [`Topic::Registrations`].
+        Registrations(registrations: Rows<'a, RegistrationRow<'a>> as Max<VIEW_ROWS_MAX>) = 9,
     }
 }

@@ -6,5 +6,6 @@ pub(crate) mod init;
 pub(crate) mod members;
 pub(crate) mod namespace;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod transfer_leader;
 pub(crate) mod upgrade;

@@ -8,6 +8,8 @@ use lockstep_wire::Status;
 pub const HEALTH_UNKNOWN: u8 = 3;
 /// `check-host`: a requirement is missing.
 pub const HOST_UNSUITABLE: u8 = 1;
+/// `top` and `partitions`: something needs attention.
+pub const NEEDS_ATTENTION: u8 = 1;
 /// The token is not current.
 pub const STALE: u8 = 1;
 /// The arguments are invalid.

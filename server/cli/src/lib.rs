@@ -22,7 +22,7 @@ mod security;
 use clap::Subcommand;
 use lockstep_client::Error;
 
-use self::cluster::{cells, health, init, members, namespace, status, transfer_leader, upgrade};
+use self::cluster::{cells, health, init, members, namespace, status, top, transfer_leader, upgrade};
 pub use self::connection::{ClusterArgs, CredentialArgs, parse_address, parse_endpoint};
 use self::exit::exit_code;
 #[cfg(target_os = "linux")]
@@ -55,6 +55,7 @@ pub enum Command {
     Init(init::InitArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),
+    Top(top::TopArgs),
     Members(members::MembersArgs),
     Cells(cells::CellsArgs),
     Namespace(namespace::NamespaceArgs),
@@ -112,6 +113,7 @@ impl Command {
             Command::Check(args) => block_on(check::run(args)),
             Command::Status(args) => block_on(status::run(args)),
             Command::Health(args) => block_on(health::run(args)),
+            Command::Top(args) => block_on(top::run(args)),
             #[cfg(target_os = "linux")]
             Command::Supervise(args) => block_on(async { Ok(supervisor::run(args).await) }),
             #[cfg(target_os = "linux")]

@@ -16,6 +16,7 @@ mod config;
 mod digest;
 mod leader;
 mod lease_requests;
+mod metrics;
 mod proxy;
 mod reads;
 mod request;
@@ -28,11 +29,14 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
+
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{CellSet, Epoch, Lineage, LogIndex, NodeId};
 
+use crate::activity::Activity;
 use crate::effect::{ConnectionId, Effect, Effects};
 use crate::input::Input;
 use crate::limits;
@@ -61,9 +65,10 @@ use watches::state::Watches;
 pub use access::authentication::{Credentials, HelloRejection, NodeAdmin};
 pub use admission::backlog::WriteBacklog;
 pub use config::{CACHE_BYTES_MAX, CellConfig, STATE_BYTES_MAX, WatchLimits};
+pub use metrics::{NamespaceReport, Registration};
 pub use snapshots::loading::{LoadedSnapshot, Restore};
 pub use snapshots::progress::SNAPSHOT_SLICE_BYTES;
-pub use status::{CacheBytes, MemoryUse};
+pub use status::{CacheBytes, MemoryUse, WalLatency};
 
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -96,6 +101,8 @@ pub struct Cell {
     /// Number of requests received.
     arrivals: u64,
     counts: LeaderStats,
+    /// Replies are counted while they borrow from the cell.
+    activity: RefCell<Activity>,
     is_stopping: bool,
     is_halted: bool,
 }
@@ -142,6 +149,7 @@ impl Cell {
             digests: DigestTracker::new(config.cell, config.node),
             saves: Saves::new(config.cell),
             transfers: Transfers::new(&config),
+            activity: RefCell::new(Activity::new(config.cells, now)),
             config,
             raft,
             table,
@@ -183,6 +191,7 @@ impl Cell {
                 self.run_leader_duties(now, fx);
                 self.raft.on_end_of_iteration(now, fx);
                 self.raft.detect_stalls(now, fx);
+                self.activity.get_mut().on_time(&self.table, now);
             }
             Input::Drained { drain, skipped } => self.on_drained(drain, skipped, now, fx),
             Input::CaughtUp { connection } => self.timers.on_caught_up(connection),

@@ -3,6 +3,7 @@
 //! `step(now, input, effects)` is deterministic. This crate uses no clocks, sockets, files, threads, entropy
 //! or unordered iteration.
 
+mod activity;
 mod cell;
 mod directory;
 mod effect;
@@ -19,9 +20,11 @@ mod stats;
 pub mod table;
 mod time;
 
+pub use activity::{AcquireOutcome, NamespaceStats, REFUSALS};
 pub use cell::{
-    CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NodeAdmin,
-    Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits, WriteBacklog,
+    CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, Credentials, LoadedSnapshot, MemoryUse, NamespaceReport,
+    NodeAdmin, Registration, Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WalLatency, WatchLimits,
+    WriteBacklog,
 };
 pub use directory::{Directory, Location};
 pub use effect::{

@@ -25,6 +25,7 @@ mod view;
 mod tests;
 
 pub use limits::{LimitKind, Limits};
+pub(crate) use locks::contention::RegistrationKey;
 pub(crate) use locks::cost::Cost;
 pub use outcome::{Outcome, Outcomes, Response};
 pub(crate) use policy::{Tally, key_of};

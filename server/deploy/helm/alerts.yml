@@ -142,6 +142,16 @@ groups:
           summary: "WAL writes on {{ $labels.instance }} take {{ $value | humanizeDuration }} at p99."
           runbook_url: docs/ops/runbook.md#requests-are-slow
 
+      - alert: LockstepVerySlowDisk
+        expr: |
+          max by (cluster, instance) (
+            rate(lockstep_wal_write_duration_seconds_sum[1m]) / rate(lockstep_wal_write_duration_seconds_count[1m])) > 0.1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "WAL writes on {{ $labels.instance }} take {{ $value | humanizeDuration }} on average."
+          runbook_url: docs/ops/runbook.md#requests-are-slow
+
       - alert: LockstepSlowRequests
         expr: |
           histogram_quantile(0.99,
@@ -180,6 +190,56 @@ groups:
         annotations:
           summary: "Holds are expiring at over 3 times their daily mean."
           runbook_url: docs/ops/runbook.md#sessions-expire
+
+  # Route these to each team by the label `lock_namespace`.
+  - name: lockstep-namespaces
+    rules:
+      - alert: LockstepHoldersExpiring
+        expr: round(sum by (cluster, lock_namespace) (increase(lockstep_namespace_sessions_expired_total[5m]))) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} holders in namespace {{ $labels.lock_namespace }} expired in 5 minutes."
+          runbook_url: docs/ops/runbook.md#sessions-expire
+
+      # Some applications let every lease expire, so this compares with the day before.
+      - alert: LockstepLeasesExpiring
+        expr: |
+          round(sum by (cluster, lock_namespace) (increase(lockstep_namespace_holds_expired_total{holder="lease"}[5m]))) >= 3
+            unless sum by (cluster, lock_namespace) (increase(lockstep_namespace_holds_expired_total{holder="lease"}[1h] offset 1410m)) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} leases in namespace {{ $labels.lock_namespace }} expired in 5 minutes."
+          runbook_url: docs/ops/runbook.md#sessions-expire
+
+      - alert: LockstepWorkerStuck
+        expr: sum by (cluster, lock_namespace) (lockstep_namespace_workers{state="stuck"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A partition worker in namespace {{ $labels.lock_namespace }} ignores the request to stop. `lockstep top` names it."
+          runbook_url: docs/ops/runbook.md#partitions-are-not-processed
+
+      # A worker can fall silent and expire between two scrapes.
+      - alert: LockstepWorkerDead
+        expr: |
+          sum by (cluster, lock_namespace) (lockstep_namespace_workers{state="silent"}) > 0
+            or (sum by (cluster, lock_namespace) (increase(lockstep_namespace_sessions_expired_total[5m])) > 0
+              and sum by (cluster, lock_namespace) (max_over_time(lockstep_namespace_workers[5m])) > 0)
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "A partition worker or another holder in namespace {{ $labels.lock_namespace }} is silent or has expired. `lockstep top` names it."
+          runbook_url: docs/ops/runbook.md#partitions-are-not-processed
+
+      - alert: LockstepNamespacesHidden
+        expr: max by (cluster) (lockstep_namespaces_hidden) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus has no valid credentials, so the alerts about namespaces cannot fire."
+          runbook_url: docs/ops/monitoring.md#metrics-per-namespace
 
   - name: lockstep-resources
     rules:

@@ -50,6 +50,8 @@ initJob: false
 # Objects for the Prometheus Operator.
 monitoring:
   podMonitor: false
+  # A Secret with the key `token`. Scrapes need it for the metrics of namespaces, unless `insecure` is set.
+  tokenSecret: ""
   # The rules cover every cluster that a Prometheus scrapes, so enable them in only one release.
   rules: false
   # The labels by which your Prometheus selects these objects.

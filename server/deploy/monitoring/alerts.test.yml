@@ -512,3 +512,73 @@ tests:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepSnapshotsOverdue",alertstate="firing"})'
         eval_time: 76m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 15s
+    input_series:
+      - {series: 'lockstep_wal_write_duration_seconds_sum{instance="a"}', values: 0+3x20}
+      - {series: 'lockstep_wal_write_duration_seconds_count{instance="a"}', values: 0+10x20}
+      - {series: 'lockstep_wal_write_duration_seconds_sum{instance="b"}', values: 0+3x20}
+      - {series: 'lockstep_wal_write_duration_seconds_count{instance="b"}', values: 0+100x20}
+    alert_rule_test:
+      - {alertname: LockstepVerySlowDisk, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepVerySlowDisk",alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 15s
+    input_series:
+      - {series: 'lockstep_namespace_sessions_expired_total{lock_namespace="a"}', values: 0+1x20}
+      - {series: 'lockstep_namespace_sessions_expired_total{lock_namespace="b"}', values: 0 0 1+0x20}
+    alert_rule_test:
+      - {alertname: LockstepHoldersExpiring, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepHoldersExpiring",alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: [{labels: '{lock_namespace="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_namespace_holds_expired_total{lock_namespace="a",holder="lease"}', values: 0+0x1440 1+1x20}
+      - {series: 'lockstep_namespace_holds_expired_total{lock_namespace="b",holder="lease"}', values: 0+1x1460}
+    alert_rule_test:
+      - {alertname: LockstepLeasesExpiring, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepLeasesExpiring",alertstate="firing"})'
+        eval_time: 1446m
+        exp_samples: [{labels: '{lock_namespace="a"}', value: 1}]
+
+  - interval: 15s
+    input_series:
+      - {series: 'lockstep_namespace_workers{lock_namespace="a",state="stuck"}', values: 1+0x20}
+      - {series: 'lockstep_namespace_workers{lock_namespace="b",state="stuck"}', values: 1 1 0+0x20}
+    alert_rule_test:
+      - {alertname: LockstepWorkerStuck, eval_time: 30s, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepWorkerStuck",alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: [{labels: '{lock_namespace="a"}', value: 1}]
+
+  - interval: 15s
+    input_series:
+      - {series: 'lockstep_namespace_workers{lock_namespace="a",state="silent"}', values: 0+0x8 1+0x12}
+      - {series: 'lockstep_namespace_workers{lock_namespace="b",state="ok"}', values: 1+0x8 0+0x12}
+      - {series: 'lockstep_namespace_sessions_expired_total{lock_namespace="b"}', values: 0+0x8 1+0x12}
+      - {series: 'lockstep_namespace_sessions_expired_total{lock_namespace="c"}', values: 0+0x8 1+0x12}
+    alert_rule_test:
+      - {alertname: LockstepWorkerDead, eval_time: 2m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepWorkerDead",alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: [{labels: '{lock_namespace="a"}', value: 1}, {labels: '{lock_namespace="b"}', value: 1}]
+
+  - interval: 15s
+    input_series:
+      - {series: 'lockstep_namespaces_hidden{cluster="a"}', values: 1+0x70}
+      - {series: 'lockstep_namespaces_hidden{cluster="b"}', values: 0+0x70}
+    alert_rule_test:
+      - {alertname: LockstepNamespacesHidden, eval_time: 14m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepNamespacesHidden",alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{cluster="a"}', value: 1}]

@@ -42,7 +42,7 @@ def identity(name):
 
 
 def lockstep(*arguments):
-    subprocess.run([BINARY, *arguments], env=ENVIRONMENT, stdout=subprocess.DEVNULL, check=True, timeout=90)
+    return subprocess.check_output([BINARY, *arguments], env=ENVIRONMENT, text=True, timeout=90).strip()
 
 
 def start(stack, name, *command):
@@ -121,10 +121,28 @@ def start_prometheus(stack):
     start(stack, "prometheus", "prometheus", *flags)
 
 
+def apply_policy(token_hash):
+    Path("policy.toml").write_text(f"""
+        principals."cert:demo" = {{}}
+        principals."token:prometheus".tokens = ["{token_hash}"]
+        namespaces.demo.lock = ["cert:demo"]
+        namespaces."*".read = ["token:prometheus"]
+    """)
+    lockstep("policy", "apply", "policy.toml", "--timeout", "1m", *identity("ops"))
+
+
+def stage_incidents(stack):
+    """Registers a stuck partition worker and three others, and pauses the others."""
+    command = [BINARY, "lock", "/ls/demo/orders/members", "--shared", *identity("demo"), "--value"]
+    values = ["count=4 stuck=1", *["count=4"] * 3]
+    workers = [start(stack, f"worker{n}", *command, value, "--", "sleep", "600") for n, value in enumerate(values)]
+    expect_data("the workers are counted", ["sum(lockstep_namespace_workers) == 4"])
+    for worker in workers[1:]:
+        worker.send_signal(signal.SIGSTOP)
+
+
 def send_requests():
     """Causes a wait, keep-alives, and a success and an error in the proxy."""
-    Path("policy.toml").write_text('[principals."cert:demo"]\n[namespaces.demo]\nlock = ["cert:demo"]\n')
-    lockstep("policy", "apply", "policy.toml", "--timeout", "1m", *identity("ops"))
     lock = [BINARY, "lock", "/ls/demo/job", "--ttl", "15s", "--wait", "1m", *identity("demo"), "--", "sleep", "7"]
     holders = [subprocess.Popen(lock, env=ENVIRONMENT) for _ in range(2)]
     assert [holder.wait(90) for holder in holders] == [0, 0]
@@ -159,11 +177,12 @@ def scrape_errors():
 def panel_queries():
     panels = json.loads((HERE / "grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
-    return [query.replace("$cluster", "prod").replace("$__rate_interval", "5m") for query in queries]
+    return [query.replace("$cluster", "prod").replace("$namespace", "demo").replace("$__rate_interval", "5m") for query in queries]
 
 
 def main(stack):
     nodes = start_cluster(stack)
+    token_hash = lockstep("token", "create", "certs/prometheus.token")
     start_prometheus(stack)
     expect("scrapes succeed", scrape_errors)
     expect_data("the cluster is up", [
@@ -179,6 +198,11 @@ def main(stack):
     expect("runbook anchors exist", lambda: [link for link in links if not has_anchor(link)], 0)
     expect("every alert has a unit test", lambda: [it["name"] for it in alerts if f'"{it["name"]}"' not in tests], 0)
 
+    expect_data("namespaces are hidden from an unknown token", ["min(lockstep_namespaces_hidden) == 1", "absent(lockstep_namespace_holds)"])
+    apply_policy(token_hash)
+    lockstep("lock", "/ls/demo/job", *identity("demo"), "--", "true")
+    lockstep("lock", '/ls/a"b\\/job', *identity("ops"), "--", "true")
+    expect_data("namespaces are shown, whatever their names", ['count(lockstep_namespace_holds{lock_namespace!="/other"}) == 2'])
     send_requests()
     expect("scrapes succeed under a policy", scrape_errors)
     expect_data("the rules' metrics exist", {it for rule in rules() for it in SELECTOR.findall(rule["query"])})
@@ -187,10 +211,15 @@ def main(stack):
     expect("every rule evaluates", lambda: [rule["name"] for rule in rules() if rule["health"] != "ok"])
     expect_data("no alert fires", ['absent(ALERTS{alertstate="firing"})'], 0)
 
+    stage_incidents(stack)
     nodes[5].kill()
     expect_data("killing a node fires an alert", [
         f'ALERTS{{alertname="LockstepNodeDown",alertstate="firing",instance="{HTTP[5]}"}}',
         'ALERTS{alertname="LockstepMemberUnreachable",alertstate="pending",member="5"}',
+    ])
+    expect_data("incidents fire alerts that name their namespace", [
+        f'ALERTS{{alertname="Lockstep{name}",alertstate="firing",lock_namespace="demo"}}'
+        for name in ("HoldersExpiring", "WorkerStuck", "WorkerDead")
     ])
     expect_data("one failure of five is not critical", ['absent(ALERTS{alertstate="firing",severity="critical"})'], 0)
 

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
+use crate::status::nodes::Node;
 use crate::status::{self, StatusReplies};
 use crate::text::{format_cells, pluralize};
 
@@ -78,6 +79,7 @@ pub struct Health {
     is_drill: bool,
     /// Most severe first.
     findings: Vec<Finding>,
+    nodes: Vec<Node>,
 }
 
 impl Health {
@@ -93,7 +95,12 @@ impl Health {
         } else {
             ("no response", format!("no response from {} ({last_error})", endpoints.join(", ")))
         };
-        Health { cells: 0, is_drill: false, findings: vec![Finding::of_cluster(kind, text)] }
+        Health {
+            cells: 0,
+            is_drill: false,
+            findings: vec![Finding::of_cluster(kind, text)],
+            nodes: Vec::new(),
+        }
     }
 
     /// Returns the state of the most severe finding.
@@ -161,6 +168,7 @@ impl Health {
             "summary": self.summary(),
             "drill": self.is_drill,
             "findings": findings.collect::<Vec<_>>(),
+            "nodes": self.nodes.iter().map(Node::as_json).collect::<Value>(),
         })
     }
 }
@@ -223,6 +231,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
     // Use the same value for all cells so that their findings merge.
     let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
+    let nodes = Node::all(cells);
     let mut findings = Vec::from_iter(check_epochs(cells));
     for (cell, members) in cells {
         let mut cell_findings = CellFindings::default();
@@ -232,7 +241,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         }
         cell_findings.check_certificates(members);
         cell_findings.check_backups(members);
-        cell_findings.check_disks(members);
+        cell_findings.check_disks(members, &nodes);
         cell_findings.check_duplicates(members);
         cell_findings.check_access_settings(cells);
         cell_findings.check_node_ids(members, cells);
@@ -252,7 +261,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         }
     }
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
-    Health { cells: cells.len(), is_drill: false, findings }
+    Health { cells: cells.len(), is_drill: false, findings, nodes }
 }
 
 #[derive(Default)]
@@ -306,7 +315,8 @@ impl CellFindings {
             "no leader"
         };
         self.unavailable(kind, status::leaderless_reason(members));
-        let slow = members.values().flatten().filter(|status| status::election::is_disk_slow(status));
+        let slow =
+            members.values().flatten().filter(|it| status::election::is_disk_slow(it) && !it.is_disk_slow);
         for (node, ms) in slow.map(|it| (it.node, it.wal_write_ms)).collect::<BTreeMap<_, _>>() {
             let text = format!("node {node} took {:.1} s for its last WAL write", f64::from(ms) / 1e3);
             self.degraded("disk slow", Some(node), text);
@@ -480,12 +490,16 @@ impl CellFindings {
         }
     }
 
-    /// Reports nodes whose WAL writes do not complete.
-    fn check_disks(&mut self, members: &StatusReplies) {
+    /// Reports nodes whose WAL writes are slow or do not complete.
+    fn check_disks(&mut self, members: &StatusReplies, nodes: &[Node]) {
         let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
         for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
             let text = format!("node {node} is not completing WAL writes; check its disk");
             self.degraded("disk stalled", Some(node), text);
+        }
+        for node in nodes.iter().filter(|node| node.is_disk_slow && reply_from(members, node.id).is_some()) {
+            let text = format!("node {} takes {} per WAL write; check its disk", node.id, node.latency());
+            self.degraded("disk slow", Some(node.id), text);
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The command line and the dashboard both show these reports. This crate parses no arguments and prints nothing.
 
+pub mod activity;
 pub mod cluster;
 pub mod groups;
 pub mod health;
@@ -11,3 +12,4 @@ pub mod status;
 pub mod table;
 pub mod text;
 pub mod timestamp;
+pub mod workers;

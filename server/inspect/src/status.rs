@@ -1,6 +1,7 @@
 //! Queries each member of a cell directly, to find its leader or to explain why it has none.
 
 pub(crate) mod election;
+pub mod nodes;
 pub mod report;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -32,6 +32,15 @@ pub fn format_cells(cells: &[CellId]) -> String {
     }
 }
 
+/// Formats ascending numbers: `0-3,7`.
+pub fn format_ranges(indexes: &[u32]) -> String {
+    let ranges = indexes.chunk_by(|one, next| one + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
+}
+
 /// Returns one line per distinct message, prefixed with the cells it applies to.
 pub fn group_by_message(messages: impl IntoIterator<Item = (CellId, String)>) -> Vec<String> {
     let mut lines: Vec<(Vec<CellId>, String)> = Vec::new();

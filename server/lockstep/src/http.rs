@@ -1,6 +1,6 @@
 //! A node's HTTP endpoints for monitoring and orchestration.
 //!
-//! - `/metrics`: Prometheus metrics.
+//! - `/metrics`: Prometheus metrics. Those of namespaces follow the policy.
 //! - `/livez`: every shard's event loop is responsive.
 //! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working disk.
 //!   With `?require-cells`, the node must also host a cell. With `?require-voter`, it must also vote in all its cells.
@@ -10,6 +10,7 @@
 //! The server runs on its own thread and shards reply between iterations, so HTTP clients cannot stall them.
 //! The other endpoints need no identity and expose no lock names, session ids or client ids.
 
+mod credentials;
 mod dashboard;
 mod exposition;
 
@@ -17,8 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use axum::extract::{RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::extract::{Extension, RawQuery, State};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, get, on};
 use axum::{Router, middleware};
@@ -27,15 +28,15 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lockstep_net::guard::{self, Guard};
-use lockstep_net::{Admission, Connection, Event, Failure, Turns, handshake};
+use lockstep_net::{Admission, Connection, Event, Failure, handshake};
 use lockstep_node::acceptor::Ingress;
-use lockstep_node::status::{STATUS_TIMEOUT, StatusHandle};
+use lockstep_node::status::{STATUS_TIMEOUT, Scraper, StatusHandle};
 use lockstep_node::{NodeError, StatusReport};
 use lockstep_shard::CellStatus;
 use lockstep_wire::transport::Transport;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 
 pub(crate) use self::exposition::process_registry;
 
@@ -75,9 +76,14 @@ pub(crate) fn serve(
     let ingress = Arc::clone(&handle.ingress);
     let is_tls = ingress.tls_state().is_some_and(|state| state.http_port.is_some());
     let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
-    let scrapes = Arc::new(Turns::default());
+    let scrapes = Arc::new(Mutex::default());
     let routes = Router::new()
-        .route("/metrics", get(move |State(handle)| metrics(handle, scrapes)))
+        .route(
+            "/metrics",
+            get(move |State(handle), Extension(transport), headers| {
+                metrics(handle, transport, headers, scrapes)
+            }),
+        )
         .route("/livez", on(PROBE_METHODS, livez))
         .route("/readyz", on(PROBE_METHODS, readyz))
         .route("/version", get(version))
@@ -177,11 +183,26 @@ async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Rout
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-/// `scrapes` spaces out the rendering, so that a flood of scrapes cannot delay a probe.
-async fn metrics(handle: StatusHandle, scrapes: Arc<Turns>) -> impl IntoResponse {
+/// `scrapes` admits one at a time, so that a flood of scrapes can neither delay a probe nor load the shards.
+///
+/// Rejected credentials hide only the namespaces. A revoked token must not silence the cluster's alerts.
+async fn metrics(
+    handle: StatusHandle,
+    transport: Transport,
+    headers: HeaderMap,
+    scrapes: Arc<Mutex<()>>,
+) -> impl IntoResponse {
     let statuses = handle.statuses().await;
-    scrapes.wait().await;
-    let text = exposition::write(&handle, &statuses);
+    let _turn = scrapes.lock().await;
+    tokio::task::yield_now().await;
+    let tls = handle.ingress.tls_state();
+    let mut namespaces = None;
+    if let Ok(token) = credentials::check(&transport, &headers, tls.as_deref()) {
+        // The rules of a TLS cluster apply even if its HTTP port is plaintext.
+        let scraper = Scraper { transport: Transport { is_encrypted: tls.is_some(), ..transport }, token };
+        namespaces = Some(handle.namespaces(&scraper, &statuses).await);
+    }
+    let text = exposition::write(&handle, &statuses, namespaces);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 

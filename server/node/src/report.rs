@@ -37,6 +37,9 @@ enum Kind {
     TlsFailed(u64),
     TlsClosed,
     SlowClient,
+    DiskLatency {
+        is_slow: bool,
+    },
     LinkFailed(NodeId),
     TimingMismatch(NodeId),
     DuplicateNode(NodeId),
@@ -150,6 +153,7 @@ impl Reporter {
             LogEvent::HandshakeTimeout { .. } => Some(Kind::HandshakeTimeout),
             LogEvent::ConnectionLimit { .. } => Some(Kind::ConnectionLimit),
             LogEvent::SlowClient { .. } => Some(Kind::SlowClient),
+            LogEvent::DiskLatency(latency) => Some(Kind::DiskLatency { is_slow: latency.is_slow }),
             LogEvent::PeerHandshakeFailed { node, .. } | LogEvent::LinkOverflow { node } => {
                 Some(Kind::LinkFailed(*node))
             }
@@ -181,6 +185,13 @@ impl Reporter {
             LogEvent::Unauthenticated { from: remote, detail } => {
                 let (from, action, outcome) = (client(remote), "hello", "denied");
                 tracing::info!(target: "audit", node = %own, from, action, outcome, detail, suppressed, "audit");
+            }
+            LogEvent::DiskLatency(latency) if latency.is_slow => {
+                let (path, write_ms) = (disk().0, latency.typical.ms());
+                tracing::warn!(node = %own, path, write_ms, suppressed, "WAL writes are slow; check the disk");
+            }
+            LogEvent::DiskLatency(latency) => {
+                tracing::info!(node = %own, write_ms = latency.typical.ms(), "WAL writes are no longer slow");
             }
             LogEvent::ProtocolError { from: socket, reason } => {
                 let from = from(socket);

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lockstep_ring::Backend;
 use lockstep_wire::{ClusterId, NodeId};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 
 use crate::acceptor::Ingress;
-use crate::shard::handoff::StatusReport;
+pub use crate::shard::handoff::{CellReport, Scraper};
+use crate::shard::handoff::{Handoff, StatusReport};
 
 /// Timeout for a shard's status reply. Far longer than the longest iteration.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,6 +82,27 @@ impl StatusHandle {
             last.insert(Query { started, statuses }).statuses.clone()
         };
         tokio::task::spawn_blocking(query).await.unwrap_or_default()
+    }
+
+    /// Returns the metrics of the namespaces that `scraper` may read. Call it for one scrape at a time.
+    ///
+    /// It asks only the shards that have a status in `statuses`, so that queries cannot pile up before a hung one.
+    pub async fn namespaces(&self, scraper: &Scraper, statuses: &[Option<StatusReport>]) -> Vec<CellReport> {
+        let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
+        let mut replies = Vec::new();
+        for status in statuses.iter().flatten() {
+            let (reply, receiver) = oneshot::channel();
+            let mailbox = &self.ingress.mailboxes[usize::from(status.shard.shard)];
+            mailbox.push(Handoff::Scrape { scraper: scraper.clone(), reply });
+            replies.push(receiver);
+        }
+        let mut cells = Vec::new();
+        for reply in replies {
+            if let Ok(Ok(reports)) = tokio::time::timeout_at(deadline, reply).await {
+                cells.extend(reports);
+            }
+        }
+        cells
     }
 }
 

@@ -143,7 +143,7 @@ impl Cells {
         if is_sweep {
             share_caches(&mut self.replicas, self.cache_budget);
             for cell in self.replicas.values_mut() {
-                cell.on_wal_progress(log.written_at, log.write_duration);
+                cell.on_wal_progress(log.written_at, log.latency.current());
             }
             log.scale_snapshot_interval(self.replicas.values().map(|it| it.table().memory_bytes()).sum());
         }

@@ -284,6 +284,8 @@ pub enum LogEvent<'a, S> {
         /// The connection, which is being closed.
         from: Remote<S>,
     },
+    /// The disk has become slow, or has recovered.
+    DiskLatency(lockstep_core::WalLatency),
     /// A peer rejected this node's Hello or has the wrong identity.
     PeerHandshakeFailed {
         /// The peer.

@@ -8,6 +8,7 @@ mod caches;
 mod cells;
 mod config;
 mod connections;
+mod disk_latency;
 mod drain;
 mod effects;
 mod exchange;

@@ -14,6 +14,7 @@ use lockstep_wal::{
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
+use crate::disk_latency::DiskLatency;
 use crate::host::{Host, LogEvent, ShardExit};
 use crate::metrics::ShardMetrics;
 
@@ -58,8 +59,7 @@ pub(crate) struct ShardLog {
     writing: Option<(OpId, Time, Lsn, usize)>,
     /// When the last commit write completed.
     pub(crate) written_at: Time,
-    /// How long that write took.
-    pub(crate) write_duration: Span,
+    pub(crate) latency: DiskLatency,
     /// Paced operations and their start times.
     deferred: Vec<(Time, DiskOp)>,
     /// Earliest time for the next snapshot write of any cell.
@@ -85,7 +85,7 @@ impl ShardLog {
             appended: VecDeque::new(),
             writing: None,
             written_at: Time(0),
-            write_duration: Span(0),
+            latency: DiskLatency::default(),
             deferred: Vec::new(),
             chunks_due: now,
             snapshot_check_due: now,
@@ -111,8 +111,8 @@ impl ShardLog {
         self.log.on_disk_done(done);
         if let Some((_, since, before, bytes)) = written {
             self.written_at = now;
-            self.write_duration = now.since(since);
-            metrics.log_writes.observe(self.write_duration);
+            self.latency.on_write(now.since(since), now);
+            metrics.log_writes.observe(now.since(since));
             metrics.log_bytes += bytes as u64;
             metrics.log_records += self.log.durable().0 - before.0;
         }

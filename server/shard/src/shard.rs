@@ -437,6 +437,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         while let Some(id) = self.listener.poll_stalled(&mut self.connections, now, host) {
             self.close_connection(id, false, host)?;
         }
+        if let Some(latency) = self.log.latency.poll_change() {
+            host.log(LogEvent::DiskLatency(latency));
+        }
         self.reconcile_links(host)?;
         if let Some(node) = self.peers.check_duplicates(&self.connections, now, host) {
             self.step_all(|_| Input::DuplicateNode { node }, host)?;

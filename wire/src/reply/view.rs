@@ -18,6 +18,7 @@ use crate::{
 const ROLE_BYTES_MAX: usize = 16;
 /// Maximum length of an I/O backend name.
 const BACKEND_BYTES_MAX: usize = 16;
+const VERSION_BYTES_MAX: usize = 128;
 
 structs! {
     /// A holder of a lock.
@@ -157,6 +158,8 @@ structs! {
         pub role: &'a str as Max<ROLE_BYTES_MAX>,
         /// The node's I/O backend: `uring` or `epoll`.
         pub io_backend: &'a str as Max<BACKEND_BYTES_MAX>,
+        /// The node's software version, such as `0.1.0`, or `0.1.0+1a2b3c4d` if the build names its commit.
+        pub version: &'a str as Max<VERSION_BYTES_MAX>,
         /// The shard that runs the cell on this node.
         pub shard: ShardView,
         /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
@@ -197,6 +200,10 @@ structs! {
         pub is_disk_stalled: bool,
         /// How long the last completed WAL write took.
         pub wal_write_ms: u32,
+        /// The typical duration of the shard's recent WAL writes.
+        pub wal_latency_us: u32,
+        /// Whether that has been at least 100 ms for several seconds.
+        pub is_disk_slow: bool,
         /// The node's maximum election timeout.
         pub election_ms_max: u32,
         /// The policy that the node has applied.

@@ -104,11 +104,16 @@ impl<'a> Need<'a> {
             ListTarget::Locks { path: name }
             | ListTarget::Holders { name }
             | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
-            ListTarget::Diagnosis(Topic::Blocked { path: "" } | Topic::Overview { path: "" }) => {
-                Need::ValidCredentials
-            }
             ListTarget::Diagnosis(
-                Topic::Blocked { path } | Topic::Overview { path } | Topic::History { name: path },
+                Topic::Blocked { path: "" }
+                | Topic::Overview { path: "" }
+                | Topic::Registrations { path: "" },
+            ) => Need::ValidCredentials,
+            ListTarget::Diagnosis(
+                Topic::Blocked { path }
+                | Topic::Overview { path }
+                | Topic::Registrations { path }
+                | Topic::History { name: path },
             ) => Need::On(Permission::Read, path),
         }
     }

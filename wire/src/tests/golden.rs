@@ -13,7 +13,10 @@ mod transfers;
 use std::collections::BTreeSet;
 
 use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
-use crate::diagnosis::{BlockedRow, BucketRow, Findings, HistoryRow, Overview, Topic, UsageRow};
+use crate::diagnosis::{
+    BlockedRow, BucketRow, Example, Findings, HistoryRow, Overview, RecentCounts, RegistrationRow, Topic,
+    UsageRow,
+};
 use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
 use crate::lease::{AcquireLease, DelayView, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
@@ -258,6 +261,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     node: NodeId(1),
     role: "leader",
     io_backend: "epoll",
+    version: "0.1.0",
     shard: crate::ShardView { number: 1, cells: crate::CellSet(0b1010), cpu: Some(5) },
     tls_warning: "expired",
     backup_warning: "denied",
@@ -278,6 +282,8 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     is_commit_stalled: true,
     is_disk_stalled: false,
     wal_write_ms: 2,
+    wal_latency_us: 1_500,
+    is_disk_slow: false,
     election_ms_max: 1_000,
     policy: POLICY.id,
     access_checksum: 9,
@@ -335,8 +341,26 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         contended: Rows::Slice(leak(wait)),
         blocked: Rows::Slice(&[]),
         late: Rows::Slice(leak(session)),
-        namespaces: Rows::Slice(&[UsageRow { namespace: "demo", holds: 2, waits: 1 }]),
+        window_ms: 7_000,
+        namespaces: Rows::Slice(&[UsageRow {
+            namespace: "demo",
+            holds: 2,
+            waits: 1,
+            recent: RecentCounts { writes: 9, grants: 4, failures: 1, refusals: 2 },
+            expired_holders: 3,
+            latest_busy: Example { lock: "/ls/demo/a", client_id: "host-2/43" },
+            latest_expiry: Example { lock: "/ls/demo/b", client_id: "" },
+        }]),
     };
+    let registration = RegistrationRow {
+        lock: lock.name,
+        session: SESSION,
+        client_id,
+        value: b"count=4",
+        ttl_ms: 10_000,
+        silence_ms: 1_200,
+    };
+    let registrations = Findings::Registrations(Rows::Slice(leak(registration)));
     let rows = [
         ("list-reply.locks", ListRows::Locks(Rows::Slice(leak(lock)))),
         ("list-reply.holders", ListRows::Holders(Rows::Slice(&[HOLDER]))),
@@ -346,6 +370,7 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         ("list-reply.blocked", ListRows::Diagnosis(Findings::Blocked(Rows::Slice(leak(wait))))),
         ("list-reply.history", ListRows::Diagnosis(history)),
         ("list-reply.overview", ListRows::Diagnosis(Findings::Overview(overview))),
+        ("list-reply.registrations", ListRows::Diagnosis(registrations)),
     ];
     let page = |rows| Reply::Page(Page { revision: REVISION, next: b"place", rows });
     rows.map(|(name, rows)| (name, kind::LIST, page(rows))).to_vec()

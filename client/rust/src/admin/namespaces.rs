@@ -30,7 +30,7 @@ impl Client {
         }
     }
 
-    /// Returns a namespace as `cell` sees it, without its grant rate. This shows the progress of a move.
+    /// Returns a namespace as `cell` sees it. This shows the progress of a move.
     ///
     /// # Errors
     /// Fails if the namespace is invalid, or like [`Client::namespaces`].

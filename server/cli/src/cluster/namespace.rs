@@ -81,7 +81,7 @@ fn parse_drain_timeout(text: &str) -> Result<Duration, String> {
     is_valid.then_some(timeout).ok_or_else(|| "must be between 1ms and 1h".to_owned())
 }
 
-fn parse_namespace(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_namespace(text: &str) -> Result<String, &'static str> {
     let namespace = text.strip_prefix("/ls/").map_or(text, |rest| rest.trim_end_matches('/'));
     validate_namespace(namespace).map(|()| namespace.to_owned())
 }

@@ -4,14 +4,14 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_inspect::cluster::query_cells;
 use lockstep_inspect::status::report::{as_json, describe, describe_backends, describe_shards};
-use lockstep_inspect::status::{leader, query_with_retry};
+use lockstep_inspect::status::{leader, nodes, query_with_retry};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::print;
 
-/// Show cell status, unhealthy members and each node's shards.
+/// Show cell status, unhealthy members, and each node's version and disk latency.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
     /// Show only this cell, with all its members (default: all cells).
@@ -40,7 +40,7 @@ pub(crate) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
         let statuses = all.iter().flat_map(|(_, members)| members.values().flatten());
         print(
             &texts
-                .chain([describe_shards(statuses.clone())])
+                .chain([nodes::describe(&all), describe_shards(statuses.clone())])
                 .chain(describe_backends(statuses))
                 .collect::<String>(),
         );

@@ -4,10 +4,12 @@ use clap::Args;
 use lockstep_client::{Assignment, Client, Error, HoldInfo, HolderInfo, WorkerInfo, WorkerState};
 use lockstep_inspect::status::diagnose;
 use lockstep_inspect::table;
-use lockstep_inspect::text::pluralize;
+use lockstep_inspect::text::{format_ranges, pluralize};
+use lockstep_inspect::workers::{self, Condition, Worker};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;
+use crate::exit;
 use crate::output::{escape, format_label, print};
 
 /// Show the workers of a group and their partitions.
@@ -15,8 +17,10 @@ use crate::output::{escape, format_label, print};
 /// An active worker's quota is the number of partitions that it should own. A worker with a new partition count waits
 /// until the earlier workers have left. A leaving worker keeps each partition until that partition's work returns.
 ///
-/// A worker that has crashed is shown until its session expires. A duplicate waits for an earlier worker with its id.
+/// A worker is silent after half of its TTL without a keep-alive. A duplicate waits for an earlier worker with its id.
 /// Work is stuck if it is still running 2 s after it was asked to stop. A worker reports up to 100 such partitions.
+///
+/// Exits with 1 if a worker is stuck or silent, or the group has no workers.
 #[derive(Args, Debug)]
 pub struct PartitionsArgs {
     /// Group name, as given to the library (/ls/<namespace>/...)
@@ -34,8 +38,18 @@ pub(crate) async fn run(args: PartitionsArgs) -> Result<u8, Error> {
         Ok(group) => group,
         Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
     };
-    print(&if args.json { as_json(&args.name, &group).to_string() } else { describe(&args.name, &group) });
-    Ok(0)
+    let mut silent = Vec::new();
+    if let Some(first) = group.workers().first() {
+        silent = workers::read(&client, first.hold.session.cell, &first.hold.name, usize::MAX).await?.list;
+        silent.retain(|worker| worker.condition == Condition::Silent);
+    }
+    print(&if args.json {
+        as_json(&args.name, &group, &silent).to_string()
+    } else {
+        describe(&args.name, &group, &silent)
+    });
+    let is_stuck = group.workers().iter().any(|worker| !worker.stuck.is_empty());
+    Ok(if is_stuck || !silent.is_empty() || group.workers().is_empty() { exit::NEEDS_ATTENTION } else { 0 })
 }
 
 /// Unlike a list, a watch returns the holders of both locks at one revision.
@@ -84,8 +98,10 @@ fn unowned(group: &Assignment) -> Vec<u32> {
     (0..group.count().unwrap_or(0)).filter(|index| group.owner(*index).is_none()).collect()
 }
 
-fn state_name(state: WorkerState) -> &'static str {
-    match state {
+fn state_name(worker: &WorkerInfo, silent: &[Worker]) -> &'static str {
+    match worker.state {
+        _ if silent.iter().any(|it| it.session == worker.hold.session) => Condition::Silent.name(),
+        _ if !worker.stuck.is_empty() => Condition::Stuck.name(),
         WorkerState::Active => "active",
         WorkerState::Waiting => "waiting",
         WorkerState::Duplicate => "duplicate",
@@ -93,7 +109,7 @@ fn state_name(state: WorkerState) -> &'static str {
     }
 }
 
-fn describe(name: &str, group: &Assignment) -> String {
+fn describe(name: &str, group: &Assignment, silent: &[Worker]) -> String {
     let name = escape(name);
     let Some(count) = group.count() else { return format!("{name} has no workers") };
     let workers = group.workers();
@@ -105,12 +121,13 @@ fn describe(name: &str, group: &Assignment) -> String {
         unowned.len()
     )];
     let heading = ["WORKER", "ID", "SESSION", "ADDRESS", "STATE", "COUNT", "QUOTA", "OWNS", "PARTITIONS"];
-    let rows = workers.iter().map(|worker| columns(worker, group));
+    let rows = workers.iter().map(|worker| columns(worker, group, silent));
     lines.extend(table::align([heading.map(str::to_owned)].into_iter().chain(rows), &[]));
     if !unowned.is_empty() {
         lines.push(format!("\nunowned: {}", format_ranges(&unowned)));
     }
     lines.extend(workers.iter().filter_map(|worker| describe_stuck(worker, group)));
+    lines.extend(silent.iter().filter_map(Worker::describe_problem).map(|text| format!("\n{text}")));
     if workers.iter().any(|worker| worker.state == WorkerState::Duplicate) {
         lines.push("\na duplicate starts when the earlier worker with its id has left or expired; if both should keep running, give them different ids".to_owned());
     }
@@ -145,7 +162,7 @@ fn describe_stuck(worker: &WorkerInfo, group: &Assignment) -> Option<String> {
     Some(format!("\nstuck: {stuck} on {label}, whose work was asked to stop and has not returned\n{effect}"))
 }
 
-fn columns(worker: &WorkerInfo, group: &Assignment) -> [String; 9] {
+fn columns(worker: &WorkerInfo, group: &Assignment, silent: &[Worker]) -> [String; 9] {
     let slots = slots_of(worker, group);
     let address = slots.first().map(|slot| escape(&String::from_utf8_lossy(&slot.value)));
     let indexes: Vec<u32> = slots.iter().map(|slot| slot.slot.into()).collect();
@@ -154,7 +171,7 @@ fn columns(worker: &WorkerInfo, group: &Assignment) -> [String; 9] {
         escape(worker.id.as_deref().unwrap_or_default()),
         worker.hold.session.to_string(),
         address.unwrap_or_default(),
-        state_name(worker.state).to_owned(),
+        state_name(worker, silent).to_owned(),
         worker.count.to_string(),
         worker.quota.to_string(),
         slots.len().to_string(),
@@ -163,16 +180,7 @@ fn columns(worker: &WorkerInfo, group: &Assignment) -> [String; 9] {
     .map(|text| if text.is_empty() { "-".to_owned() } else { text })
 }
 
-/// Formats ascending numbers: `0-3,7`.
-fn format_ranges(indexes: &[u32]) -> String {
-    let ranges = indexes.chunk_by(|one, next| one + 1 == *next).map(|run| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    });
-    ranges.collect::<Vec<_>>().join(",")
-}
-
-fn as_json(name: &str, group: &Assignment) -> Value {
+fn as_json(name: &str, group: &Assignment, silent: &[Worker]) -> Value {
     let partition = |slot: &HoldInfo| {
         json!({
             "index": slot.slot,
@@ -186,7 +194,7 @@ fn as_json(name: &str, group: &Assignment) -> Value {
             "session": worker.hold.session.to_string(),
             "token": worker.hold.token.to_string(),
             "id": worker.id,
-            "state": state_name(worker.state),
+            "state": state_name(worker, silent),
             "count": worker.count,
             "quota": worker.quota,
             "stuck": worker.stuck,

@@ -91,6 +91,9 @@ impl Cell {
         };
         self.admission.on_proposed(admitted, index, bytes, backlog);
         self.leader_state.meters.on_proposed(index, usage);
+        if let Some(namespace) = call.namespace {
+            self.activity.get_mut().counts(namespace).on_write();
+        }
         Some(index)
     }
 

@@ -18,6 +18,7 @@ use super::Cell;
 use super::admission::backlog::WriteBacklog;
 use super::calls::Call;
 use super::digest::DigestTracker;
+use super::metrics::{name_busy, name_expiring};
 use super::reads::query::Query;
 use super::sessions::Opened;
 use super::sessions::timers::SessionTimers;
@@ -123,6 +124,9 @@ impl Cell {
                 if let Command::Move(step) = &command {
                     move_result = Some((super::admin::moves::encode(step), self.table.check_move(step)));
                 }
+                if self.leader_state.is_serving() {
+                    name_expiring(self.activity.get_mut(), &self.table, &command);
+                }
                 self.table.apply(index, &command, &mut self.apply.outcomes);
                 if let Command::Admin(AdminCommand::Policy(part)) = &command {
                     policy_result = Some((self.table.has_policy_part(part), part.is_last));
@@ -130,6 +134,7 @@ impl Cell {
                 }
                 if self.leader_state.is_serving() {
                     extend_returned(&self.table, &command, &mut self.timers);
+                    name_busy(self.activity.get_mut(), &self.table, &command, &self.apply.outcomes);
                 }
             }
             Err(error) => {
@@ -221,6 +226,9 @@ impl Cell {
             }
             Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason, delay_ms: _ } => {
                 self.counts.on_hold_ended(reason, since_ms, self.table.wall_ms());
+                if reason == EndReason::Expired {
+                    self.activity.get_mut().on_hold_expired(&name, session, acquire_id);
+                }
                 match reason {
                     EndReason::Revoked | EndReason::MaxHold => {
                         if let Some(connection) = self.connection_of(session) {
@@ -278,7 +286,13 @@ impl Cell {
             send_response(self, call, response, fx);
         }
         if matches!(response, Response::Queued { .. }) {
-            self.calls.mark_queued(session, request_id, self.timers.last_step());
+            // A proxy repeats a queued acquire, and so does a client after a failover.
+            let waited = Span::from_ms(self.table.waited_ms(session, request_id));
+            self.calls.mark_queued(
+                session,
+                request_id,
+                Time(self.timers.last_step().0.saturating_sub(waited.0)),
+            );
         }
     }
 

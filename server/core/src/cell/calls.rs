@@ -13,6 +13,7 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, Correlation, LogIndex, RequestId, SessionId};
 
 use super::access::authentication::Subject;
+use crate::activity::NamespaceKey;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::time::Time;
 
@@ -26,6 +27,8 @@ pub(crate) struct Call {
     /// The request's frame kind.
     pub(crate) kind: u16,
     pub(crate) class: Class,
+    /// The namespace that the request writes to, for its metrics.
+    pub(crate) namespace: Option<NamespaceKey>,
     /// When the request arrived, or when it entered the wait queue.
     pub(crate) since: RequestTime,
     /// Sequence number among the requests that this replica has received.
@@ -96,9 +99,9 @@ impl Calls {
     }
 
     /// Records that an acquire entered the wait queue.
-    pub(crate) fn mark_queued(&mut self, session: SessionId, request_id: RequestId, now: Time) {
+    pub(crate) fn mark_queued(&mut self, session: SessionId, request_id: RequestId, since: Time) {
         if let Some(proposed) = self.mutations.get_mut(&(session, request_id)) {
-            proposed.call.since = RequestTime::QueuedSince(now);
+            proposed.call.since = RequestTime::QueuedSince(since);
         }
     }
 

@@ -107,8 +107,12 @@ impl Cell {
             Query::List(encoded) => {
                 let target = list::decode(encoded).target;
                 // Any cell accepts the path of these lists.
-                is_filter =
-                    matches!(target, ListTarget::Diagnosis(Topic::Blocked { .. } | Topic::Overview { .. }));
+                is_filter = matches!(
+                    target,
+                    ListTarget::Diagnosis(
+                        Topic::Blocked { .. } | Topic::Overview { .. } | Topic::Registrations { .. }
+                    )
+                );
                 Need::for_list(target)
             }
             Query::Session(_) | Query::WhoAmI => Need::ValidCredentials,
@@ -144,7 +148,7 @@ impl Cell {
         Flows { connection: self.access.connection_flow(call.connection), caller: self.access.flow(call) }
     }
 
-    fn views(&self) -> Views<'_> {
+    pub(super) fn views(&self) -> Views<'_> {
         Views {
             config: &self.config,
             table: &self.table,
@@ -154,7 +158,7 @@ impl Cell {
             counts: &self.counts,
             term: self.raft.term(),
             requests: self.arrivals,
-            wall_ms: self.wall_ms(self.timers.last_step()),
+            activity: self.activity.borrow(),
         }
     }
 
@@ -165,7 +169,9 @@ impl Cell {
             ListTarget::Locks { path } => Some(routing_name(path)),
             ListTarget::Holders { name } | ListTarget::Waiters { name } => Some(name.to_owned()),
             ListTarget::Diagnosis(Topic::History { name }) => Some(name.to_owned()),
-            ListTarget::Diagnosis(Topic::Blocked { .. } | Topic::Overview { .. }) => None,
+            ListTarget::Diagnosis(
+                Topic::Blocked { .. } | Topic::Overview { .. } | Topic::Registrations { .. },
+            ) => None,
         };
         if name.is_some_and(|name| !self.check_owns_name(call, &name, fx)) {
             return;

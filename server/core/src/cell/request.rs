@@ -18,6 +18,7 @@ use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
 use super::reads::query::Query;
+use crate::activity::NamespaceKey;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
@@ -74,7 +75,12 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
+        let namespace = self.written_namespace(request);
+        let call = Call { namespace: namespace.map(NamespaceKey::of), ..call };
         if self.authorize(call, request, fx) {
+            if let Some(namespace) = namespace {
+                self.track_namespace(call, namespace);
+            }
             let last = self.raft.last_index();
             self.execute(call, relayed, request, backlog, now, fx);
             self.audit_action(call, request, self.raft.last_index() > last, fx);
@@ -228,6 +234,7 @@ impl Cell {
             subject: self.authorizer().identify(connection).0,
             kind,
             class,
+            namespace: None,
             since,
             arrival: self.arrivals,
         }
@@ -278,6 +285,9 @@ impl Cell {
     }
 
     pub(crate) fn reply(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
+        if let Some(namespace) = call.namespace {
+            self.count_reply(call, namespace, reply);
+        }
         call.reply(self.config.cell, reply, fx);
     }
 
@@ -298,10 +308,10 @@ impl Cell {
         self.raft.last_index().0 - self.table.applied().0
     }
 
-    /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
+    /// Records when the shard's WAL last completed a write, and how long writes take. Waiting behind other cells is
     /// no sign of a hung disk.
-    pub fn on_wal_progress(&mut self, at: Time, duration: crate::Span) {
-        self.health.wal_write = duration;
+    pub fn on_wal_progress(&mut self, at: Time, latency: crate::WalLatency) {
+        self.health.wal = latency;
         self.raft.on_wal_progress(at);
     }
 

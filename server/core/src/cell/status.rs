@@ -19,7 +19,18 @@ pub(crate) struct NodeHealth {
     /// See [`crate::Input::DuplicateNode`].
     pub(crate) duplicate_node: NodeId,
     /// See [`Cell::on_wal_progress`].
-    pub(crate) wal_write: Span,
+    pub(crate) wal: WalLatency,
+}
+
+/// How long the writes of a shard's WAL take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WalLatency {
+    /// The duration of the last write.
+    pub last: Span,
+    /// The median over the last several seconds.
+    pub typical: Span,
+    /// Whether the disk needs an operator's attention.
+    pub is_slow: bool,
 }
 
 /// The sizes or limits of a replica's caches, in bytes.
@@ -62,10 +73,12 @@ impl Cell {
             })
             .collect();
         let (leader, leader_address) = self.leader();
+        let version = version();
         let reply = Reply::Status(StatusView {
             node: self.config.node,
             role: self.raft.role_name(),
             io_backend: self.config.io_backend,
+            version: &version,
             shard: self.config.shard,
             tls_warning: &self.health.tls_warning,
             backup_warning: &self.health.backup_warning,
@@ -85,7 +98,9 @@ impl Cell {
             duplicate_node: self.health.duplicate_node,
             is_commit_stalled: self.raft.is_stalled(Stall::Commit),
             is_disk_stalled: self.raft.is_stalled(Stall::Disk),
-            wal_write_ms: u32::try_from(self.health.wal_write.ms()).unwrap_or(u32::MAX),
+            wal_write_ms: u32::try_from(self.health.wal.last.ms()).unwrap_or(u32::MAX),
+            wal_latency_us: u32::try_from(self.health.wal.typical.0 / 1_000).unwrap_or(u32::MAX),
+            is_disk_slow: self.health.wal.is_slow,
             election_ms_max: u32::try_from(self.config.election_max.ms()).unwrap_or(u32::MAX),
             policy: self.table.policy_id(),
             access_checksum: self.access.checksum(),
@@ -119,5 +134,14 @@ impl Cell {
     pub fn limit_caches(&mut self, limits: CacheBytes) {
         self.raft.limit_cache(limits.log.min(self.config.cache_bytes_max));
         self.watches.limit_history(limits.history.min(self.config.watch_limits.history_bytes_max));
+    }
+}
+
+/// The software version, with the commit if the build set `LOCKSTEP_REVISION`.
+fn version() -> String {
+    let release = env!("CARGO_PKG_VERSION");
+    match option_env!("LOCKSTEP_REVISION") {
+        None | Some("") => release.to_owned(),
+        Some(revision) => format!("{release}+{revision:.12}"),
     }
 }

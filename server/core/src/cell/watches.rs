@@ -160,6 +160,7 @@ impl Cell {
             subject,
             kind: kind::WATCH,
             class: lockstep_flow::Class::Read,
+            namespace: None,
             since: RequestTime::Unsolicited,
             arrival: 0,
         };

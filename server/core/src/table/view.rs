@@ -124,7 +124,7 @@ impl Table {
         }
     }
 
-    fn hold_at(&self, slot: HoldSlot) -> HoldRef<'_> {
+    pub(super) fn hold_at(&self, slot: HoldSlot) -> HoldRef<'_> {
         let hold = &self.holds[slot];
         HoldRef {
             session: hold.session_id,

@@ -26,6 +26,9 @@ spec:
         # Prometheus dials the pod's IP address, which no certificate has.
         serverName: {{ $host }}
         ca: {secret: {name: {{ include "lockstep.secret" (dict "root" $ "group" $group) | quote }}, key: ca.crt}}
+      {{- if and $monitoring.tokenSecret (eq $role "node") }}
+      authorization: {credentials: {name: {{ quote $monitoring.tokenSecret }}, key: token}}
+      {{- end }}
       {{- end }}
       # The alerts need these labels, and an instance that survives a change of address.
       relabelings:

@@ -284,6 +284,16 @@ fn rejected_connection_is_reported_with_its_cause() {
 }
 
 #[test]
+fn slow_disk_degrades_a_cell_that_has_a_leader() {
+    let slow = StatusInfo { wal_latency_us: 301_000, is_disk_slow: true, ..status(3, "follower") };
+    let replies = [status(1, "leader"), status(2, "follower"), slow];
+    let members = replies.into_iter().map(|it| (format!("n{}:1", it.node), Ok(it))).collect();
+    let expected =
+        "degraded: 1 cell available; disk slow\ncell 0: node 3 takes 301 ms per WAL write; check its disk";
+    assert_eq!(report(members, 1), expected);
+}
+
+#[test]
 fn slow_disks_are_named_when_they_prevent_an_election() {
     let leaderless = |write_ms: [u32; 3]| -> StatusReplies {
         let reply = |node, wal_write_ms| Ok(StatusInfo { wal_write_ms, ..status(node, "candidate") });

@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Run a node", &["check-host", "cert", "serve", "init", "proxy"]),
     (
         "Operate a cluster",
-        &["status", "health", "members", "cells", "transfer-leader", "namespace", "upgrade"],
+        &["top", "status", "health", "members", "cells", "transfer-leader", "namespace", "upgrade"],
     ),
     ("Control access", &["token", "policy", "whoami"]),
     ("Back up and recover", &["snapshot", "restore", "end-grace", "wal"]),

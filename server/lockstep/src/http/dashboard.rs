@@ -13,14 +13,14 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use lockstep_client::Error;
 use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
-use lockstep_client::{Client, Error};
+use lockstep_inspect::activity::{Activity, CellActivity};
 use lockstep_inspect::cluster::{Cluster, query_any_cell};
 use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
 use lockstep_inspect::{health, history};
 use lockstep_node::status::StatusHandle;
-use lockstep_wire::diagnosis::{Findings, Overview, Topic};
-use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::diagnosis::Overview;
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, NodeId, Status, routing_name};
 use serde_json::{Value, json};
@@ -50,6 +50,8 @@ const HISTORY_HOLDS: usize = 20;
 const HELD_LOCKS: usize = 50;
 /// Number of pages that are searched for them. Cells list locks by name, and have no index by age.
 const HELD_PAGES_MAX: usize = 8;
+/// Number of pages of partition workers that a refresh reads from each cell.
+const WORKER_PAGES_MAX: usize = 16;
 /// Time between health checks, each of which connects to every replica.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -165,7 +167,10 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
     let cells: Vec<CellId> = (0..dashboard.handle.cells).map(CellId).collect();
     for cell in cells.iter().copied() {
         let (client, path) = (viewer.client.clone(), path.clone());
-        queries.spawn(async move { (cell, read_cell(&client, cell, path).await) });
+        queries.spawn(async move {
+            let activity = CellActivity::read(&client, cell, &path, WORKER_PAGES_MAX);
+            (cell, tokio::try_join!(activity, client.status(cell)))
+        });
     }
     let who_am_i = |cell| {
         let client = viewer.client.clone();
@@ -182,9 +187,14 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         other => other.ok().map(|(_, identity)| identity),
     };
     let mut cells = Vec::new();
+    let mut activities = Vec::new();
     for (cell, reply) in replies {
         cells.push(match reply.map_err(Problem::from) {
-            Ok(json) => json,
+            Ok((activity, status)) => {
+                let json = cell_json(cell, &status, &activity.overview());
+                activities.push(activity);
+                json
+            }
             Err(Problem(StatusCode::SERVICE_UNAVAILABLE, error)) => json!({ "cell": cell.0, "error": error }),
             Err(problem) => return Err(problem),
         });
@@ -200,6 +210,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         "principal": principal.map(|principal| &principal.name),
         "health": dashboard.health(&viewer),
         "cells": cells,
+        "activity": Activity::of(&activities).as_json(),
     })))
 }
 
@@ -231,15 +242,6 @@ async fn holds(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Res
     })))
 }
 
-async fn read_cell(client: &Client, cell: CellId, path: String) -> Result<Value, Error> {
-    let mut pages = client.diagnose(cell, Topic::Overview { path });
-    let (page, status) = tokio::try_join!(pages.next_diagnosis(), client.status(cell))?;
-    match page.as_ref().map(|page| page.findings()) {
-        Some(Findings::Overview(overview)) => Ok(cell_json(cell, &status, &overview)),
-        _ => Ok(json!({ "cell": cell.0, "error": "the leader sent an unexpected reply" })),
-    }
-}
-
 fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Value {
     let members = status.members.iter().map(|member| {
         json!({
@@ -252,9 +254,6 @@ fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Valu
         })
     });
     let late = overview.late.iter().map(|row| session_json(&SessionSummary::from_wire(cell, row)));
-    let namespaces = overview.namespaces.iter();
-    let namespaces =
-        namespaces.map(|row| json!({ "name": row.namespace, "holds": row.holds, "waits": row.waits }));
     json!({
         "cell": cell.0,
         "leader": (status.leader != NodeId(0)).then_some(status.leader.0),
@@ -269,8 +268,6 @@ fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Valu
         "contended": overview.contended.iter().map(|row| blocked_json(cell, &row)).collect::<Value>(),
         "blocked": overview.blocked.iter().map(|row| blocked_json(cell, &row)).collect::<Value>(),
         "late": late.collect::<Value>(),
-        "namespaces": namespaces.collect::<Value>(),
-        "namespaces_truncated": overview.namespaces.len() == VIEW_ROWS_MAX,
     })
 }
 

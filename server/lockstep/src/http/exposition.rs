@@ -1,9 +1,12 @@
 //! Renders metrics in the OpenMetrics text format.
 //!
 //! Metrics use base units and low-cardinality labels, never lock names or client ids. Every counter and
-//! histogram series exists from startup, so that `increase()` sees its first event.
+//! histogram series exists from startup, so that `increase()` sees its first event. Those of a namespace appear
+//! when it is first used.
 
 #![allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
+
+mod namespaces;
 
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,7 +15,7 @@ use lockstep_core::hello::Port;
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Quota, Span};
 use lockstep_node::StatusReport;
 use lockstep_node::acceptor::Ingress;
-use lockstep_node::status::StatusHandle;
+use lockstep_node::status::{CellReport, StatusHandle};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Kind;
 use lockstep_wire::{CellId, Status};
@@ -34,13 +37,18 @@ const REVISION: &str = match option_env!("LOCKSTEP_REVISION") {
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Renders all of a node's metrics.
-pub(super) fn write(handle: &StatusHandle, statuses: &[Option<StatusReport>]) -> String {
+/// Renders all of a node's metrics. `namespaces` is `None` if the scrape's credentials are unusable.
+pub(super) fn write(
+    handle: &StatusHandle,
+    statuses: &[Option<StatusReport>],
+    namespaces: Option<Vec<CellReport>>,
+) -> String {
     let mut registry = process_registry(handle.started);
     registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector {
         handle: handle.clone(),
         responses: statuses.iter().map(Option::is_some).collect(),
         shards: statuses.iter().flatten().cloned().collect(),
+        namespaces,
     }));
     let mut page = String::new();
     text::encode(&mut page, &registry).expect("writing to a String cannot fail");
@@ -61,6 +69,7 @@ struct NodeCollector {
     /// Whether each of the node's shards responded.
     responses: Vec<bool>,
     shards: Vec<StatusReport>,
+    namespaces: Option<Vec<CellReport>>,
 }
 
 impl Collector for NodeCollector {
@@ -93,7 +102,8 @@ impl Collector for NodeCollector {
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
         encode_shards(out, &shards)?;
         encode_requests(out, &shards)?;
-        encode_cells(out, &self.shards)
+        encode_cells(out, &self.shards)?;
+        namespaces::encode(out, self.namespaces.as_deref())
     }
 }
 

@@ -140,8 +140,8 @@ export class Leases {
     return new Promise((resolve) => this.#pending.set(this.#correlation, resolve));
   }
 
-  acquire(name, owner) {
-    const terms = [u32(3_600_000), u16(1), u32(3_600_000), Buffer.alloc(12)];
+  acquire(name, owner, { ttlMs = 3_600_000, waitMs = 3_600_000 } = {}) {
+    const terms = [u32(ttlMs), u16(1), u32(waitMs), Buffer.alloc(12)];
     return this.#request(0x0116, text(name), text(owner.padEnd(16)), ...terms, text(owner), text(''));
   }
 }

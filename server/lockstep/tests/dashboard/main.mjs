@@ -1,6 +1,7 @@
 // Tests the dashboard in Chromium. Run it with `.ci/dashboard`.
 
 import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { after, test } from 'node:test';
@@ -110,6 +111,58 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await shows(page, '#holds tbody tr:only-child', /order\/7.*order-1/);
   await search(page, '/etc/shop/x');
   await shows(page, '#health', 'must start with /ls/');
+});
+
+async function firstScreenShows(page, selector, hasText) {
+  await shows(page, selector, hasText);
+  const { y, height } = await page.locator(selector, { hasText }).first().boundingBox();
+  assert.ok(y + height < DESKTOP.height, `${hasText} needs scrolling`);
+}
+
+test('the first screen names the incidents of tenants', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const url = await cluster.dev('--replicas 1 --cells 1');
+  await cluster.ready();
+  const leases = new Leases(t, cluster.env.LOCKSTEP_ENDPOINTS);
+  // More namespaces than the cell tracks by name.
+  for (let index = 0; index < 200; index++) await leases.acquire(`/ls/a${index}/x`, `idle-${index}`);
+  await leases.acquire('/ls/mail/send', 'sender');
+  let sent = 0;
+  const load = setInterval(() => {
+    for (let index = 0; index < 10; index++) leases.acquire(`/ls/bulk/${++sent}`, `bulk-${sent}`);
+    leases.acquire('/ls/mail/send', `spinner-${sent}`, { waitMs: 0 });
+    if (sent % 500 === 0) leases.acquire(`/ls/pay/${sent}`, `payer-${sent}`, { ttlMs: 1000 });
+  }, 20);
+  t.after(() => clearInterval(load));
+  const worker = (value) => cluster.start('lock /ls/shop/orders/members --shared --ttl 40s --value', value, ...HOLD);
+  const [, dead] = [worker('count=16 id=pod-0 stuck=4,5'), worker('count=16 id=pod-1')];
+  const page = await open(t, url);
+  await shows(page, '#partitions td:last-child', '2');
+  dead.kill('SIGSTOP');
+  for (const text of [/bulk: causes \d+%/, /mail: .*spins.*spinner/, /pay: \d+ holders expired/, /pod-0 .*stuck.*4-5/, /pod-1 .*silent/]) {
+    await firstScreenShows(page, '#incidents li', text);
+  }
+  await shows(page, '#namespaces tbody tr:first-child', 'bulk');
+  await screenshots(page, 'incidents');
+  await page.click('#incidents a');
+  await shows(page, '#workers', /pod-0.*stuck on 4, 5/);
+  await screenshots(page, 'workers');
+});
+
+test('slow disks are named and logged', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const nodes = await cluster.serve(8, () => "io = 'epoll'");
+  await cluster.init();
+  const page = await open(t, `http://${nodes[0].http}`);
+  await shows(page, '#nodes tbody tr:last-child', /^3\d+\.\d+.* ms$/);
+  const delay = ['-f', '-e', 'trace=pwritev2', '-e', 'inject=pwritev2:delay_enter=300ms'];
+  const tracers = nodes.slice(1).map((node) => spawn('strace', [...delay, '-p', node.process.pid], { stdio: 'ignore' }));
+  await firstScreenShows(page, '#health', /Degraded.*node 2 takes 3\d\d ms.*node 3 takes 3\d\d ms/);
+  assert.deepEqual(nodes.map((node) => node.process.errors.includes('WAL writes are slow')), [false, true, true]);
+  assert.match(await cluster.run('status'), /node 2 +version \S+ +disk latency 3\d\d ms \(slow\)/);
+  await screenshots(page, 'slow-disks');
+  tracers.forEach((tracer) => tracer.kill());
+  await shows(page, '#health', 'Healthy');
 });
 
 test('a namespace lists its oldest holds, and a long queue hides no other', OPTIONS, async (t) => {

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::cli::{Cli, expect_exit, number};
 use crate::cluster::Cluster;
+use crate::process::Signal;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const NAME: &str = "/ls/shop/orders";
@@ -14,7 +15,7 @@ async fn command_shows_owners_gaps_and_count_changes() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
     let show = format!("partitions {NAME}");
-    cli.prints(&show, "has no workers");
+    cli.expect(&show, 1, "has no workers");
     cli.fails("partitions orders", 2, "orders");
 
     let client = Client::connect(cluster.endpoints()[0].to_string()).await.unwrap();
@@ -31,9 +32,10 @@ async fn command_shows_owners_gaps_and_count_changes() {
 
     old.leave();
     guards.retain(|guard| guard.index() == 1);
-    cli.eventually(&show, 0, "leaving");
-    assert!(cli.eventually(&show, 0, "unowned: 0,2-5").contains("old:80"));
-    let group = cli.json(&show);
+    let output = cli.eventually(&show, 1, "unowned: 0,2-5");
+    assert!(output.contains("old:80") && output.contains("stuck: 1 on"));
+    let group = cli.run(&format!("{show} --json")).json();
+    assert_eq!(group["workers"][0]["state"], "stuck");
     assert_eq!(group["unowned"], json!([0, 2, 3, 4, 5]));
     assert_eq!(number(&group["workers"][0]["partitions"][0]["fence"]), fence.0);
     assert_eq!(group["workers"][1]["state"], "waiting");
@@ -59,12 +61,25 @@ async fn commands_show_duplicates_and_stuck_work() {
     let revoke =
         format!("revoke {NAME}/partitions {} --session {}", guard.token().unwrap(), guard.session().unwrap());
     cli.ok(&revoke);
-    cli.eventually(&show, 0, "stuck: 0 on");
+    cli.eventually(&show, 1, "stuck: 0 on");
+    cli.expect("top", 1, &format!("warning: {NAME}: worker pod-0 ({}) is stuck", client.id()));
     expect_exit(cli.spawn(&format!("{revoke} --force")), 0, "still stuck: 0");
-    cli.eventually(&show, 0, "no new work can start there");
-    assert_eq!(cli.json(&show)["workers"][0]["stuck"], json!([0]));
+    cli.eventually(&show, 1, "no new work can start there");
+    assert_eq!(cli.run(&format!("{show} --json")).json()["workers"][0]["stuck"], json!([0]));
     drop(guard);
     wait_until("the report is withdrawn", WAIT_TIMEOUT, || {
-        (cli.json(&show)["workers"][0]["stuck"] == json!([])).then_some(())
+        (cli.run(&format!("{show} --json")).json()["workers"][0]["stuck"] == json!([])).then_some(())
     });
+}
+
+#[test]
+fn dead_worker_is_named_before_and_after_it_expires() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let show = format!("partitions {NAME}");
+    let worker = cli.spawn(&format!("lock {NAME}/members --shared --value count=4 -- sleep 120"));
+    cli.eventually(&show, 0, "active");
+    worker.signal(Signal::STOP);
+    assert!(cli.eventually(&show, 1, "may be dead").contains("  silent  "));
+    cli.eventually("top", 1, &format!("of {NAME} expired"));
 }

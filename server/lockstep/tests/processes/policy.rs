@@ -15,6 +15,7 @@ use crate::cluster::{Cluster, free_port};
 use crate::connection::Connection;
 use crate::nodes::configure;
 use crate::process::{Process, Signal, layout};
+use crate::support::http::http_request;
 use crate::{WAIT_TIMEOUT, block_on, wait_until};
 
 /// Runs commands with the token in the file `name`.
@@ -23,7 +24,7 @@ pub(crate) fn user(cluster: &Cluster, name: &str) -> Cli {
 }
 
 /// Starts one node with the admin `root`, and applies `both.toml`. `pay.toml` omits the tenant `shop`.
-fn two_tenants() -> Cluster {
+fn two_tenants(extra_config: &str) -> Cluster {
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let cli = Cli::of(&cluster);
     let [root, shop, pay] = ["root", "shop", "pay"]
@@ -35,7 +36,7 @@ fn two_tenants() -> Cluster {
     };
     cli.write("pay.toml", &tenant("pay", &pay));
     cli.write("both.toml", &(tenant("pay", &pay) + &tenant("shop", &shop) + "max_locks = 1"));
-    configure(&cluster, 0, &format!("admins = ['{root}']"));
+    configure(&cluster, 0, &format!("admins = ['{root}']\n{extra_config}"));
     cluster.start_node(0);
     user(&cluster, "shop").expect("policy apply both.toml", 77, "no policy yet");
     user(&cluster, "root").prints("policy apply both.toml", "cells 0 and 1: applied policy version 1");
@@ -51,7 +52,7 @@ fn contains_token(path: &Path) -> bool {
 
 #[test]
 fn tenants_are_isolated_and_can_be_locked_out() {
-    let mut cluster = two_tenants();
+    let mut cluster = two_tenants("");
     let cli = Cli::of(&cluster);
     let [root, shop, pay] = ["root", "shop", "pay"].map(|name| user(&cluster, name));
     assert_eq!(cli.path("root").metadata().unwrap().permissions().mode() & 0o077, 0);
@@ -96,7 +97,7 @@ fn tenants_are_isolated_and_can_be_locked_out() {
 
 #[test]
 fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
-    let mut cluster = two_tenants();
+    let mut cluster = two_tenants("");
     let mut config = Config::from(cluster.nodes[0].client.to_string());
     config.credentials.load_token(Some(&cluster.directory.path().join("root"))).unwrap();
     block_on(async {
@@ -141,7 +142,7 @@ fn security_guide_works_as_written() {
 #[test]
 fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
     let Some(_files) = crate::support::reserve_files() else { return };
-    let mut cluster = two_tenants();
+    let mut cluster = two_tenants("");
     cluster.kill(0);
     cluster.start_limited(0, "-n 768");
     let directory = cluster.directory.path();
@@ -164,7 +165,7 @@ fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
 
 #[test]
 fn holder_keeps_its_lock_when_its_token_file_is_rotated() {
-    let cluster = two_tenants();
+    let cluster = two_tenants("");
     let cli = Cli::of(&cluster);
     let job = "echo held; until test -e gate; do sleep 0.05; done";
     let holder = user(&cluster, "shop").spawn(&format!("lock /ls/shop/job --ttl 4s -- sh -c {job}"));
@@ -176,4 +177,36 @@ fn holder_keeps_its_lock_when_its_token_file_is_rotated() {
     std::thread::sleep(std::time::Duration::from_secs(4));
     cli.write("gate", "");
     assert_eq!(expect_exit(holder, 0, "").stderr, "");
+}
+
+#[test]
+fn scrape_and_top_show_only_readable_namespaces() {
+    let http = free_port();
+    let cluster = two_tenants(&format!("listen.http = '{http}'"));
+    let [root, shop, pay] = ["root", "shop", "pay"].map(|name| user(&cluster, name));
+    shop.ok("lock /ls/shop/job -- true");
+    for number in 0..3 {
+        pay.ok(&format!("lease acquire /ls/pay/{number} --ttl 1s --key-file key{number}"));
+    }
+    root.eventually("top", 1, "warning: /ls/pay: 3 holders expired");
+    pay.expect("top pay", 1, "latest: a lease on /ls/pay/");
+    assert!(!shop.ok("top").contains("pay"));
+    shop.expect("top pay", 77, "lacks the `read` permission");
+
+    let scrape =
+        |headers: &str| http_request(http, &format!("GET /metrics HTTP/1.1\r\nHost: {http}{headers}")).1;
+    let bearer = |token: &str| format!("\r\nAuthorization: Bearer {}", token.trim());
+    let series =
+        [r#""shop",outcome="granted"} 1"#, r#""pay",holder="lease"} 3"#, r#""/other""#, "hidden{} 1"];
+    for (headers, expected) in [
+        (bearer(&root.read("root")), [true, true, true, false]),
+        (bearer(&root.read("shop")), [true, false, false, false]),
+        (bearer(&format!("lst_{}", "0".repeat(64))), [false, false, false, true]),
+        (bearer("malformed"), [false, false, false, true]),
+        (String::new(), [false, false, false, true]),
+    ] {
+        let page = scrape(&headers).replace("hidden 1", "hidden{} 1");
+        assert_eq!(series.map(|text| page.contains(text)), expected, "{headers}");
+        assert!(page.contains("lockstep_raft_has_leader"));
+    }
 }

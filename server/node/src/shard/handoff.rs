@@ -6,15 +6,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use lockstep_core::ConnectionId;
 use lockstep_core::hello::Port;
+use lockstep_core::{Cell, ConnectionId, NamespaceReport};
 use lockstep_ring::Waker;
 use lockstep_shard::ShardStatus;
 use lockstep_tls::Channel;
 use lockstep_wire::CellId;
+use lockstep_wire::policy::BearerToken;
 use lockstep_wire::transport::Transport;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::stream::Stream;
 
@@ -41,6 +42,33 @@ pub(crate) enum Handoff {
     BackupWarning(String),
     /// A step of a namespace move, for one of the shard's cells.
     Step { cell: CellId, step: Vec<u8> },
+    /// A scrape's query for the metrics of the namespaces.
+    Scrape { scraper: Scraper, reply: oneshot::Sender<Vec<CellReport>> },
+}
+
+/// The credentials of a scrape.
+#[derive(Clone, Debug)]
+pub struct Scraper {
+    /// Its connection, with the client certificate.
+    pub transport: Transport,
+    /// Its bearer token.
+    pub token: Option<BearerToken>,
+}
+
+impl Scraper {
+    pub(crate) fn read(&self, id: CellId, cell: &Cell) -> CellReport {
+        let token = self.token.as_ref().map_or("", BearerToken::expose);
+        CellReport { cell: id, namespaces: cell.report_namespaces(&self.transport, token.as_bytes()).ok() }
+    }
+}
+
+/// The namespaces of one cell that a scrape may read.
+#[derive(Debug)]
+pub struct CellReport {
+    /// The cell.
+    pub cell: CellId,
+    /// `None` if the cell rejected the credentials.
+    pub namespaces: Option<Vec<NamespaceReport>>,
 }
 
 /// A shard's inbox for other threads.

@@ -216,6 +216,13 @@ impl SystemHost<'_> {
             }
             Handoff::Step { cell, step } => shard.step(cell, lockstep_core::Input::Relayed(&step), self),
             Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
+            Handoff::Scrape { scraper, reply } => {
+                if !reply.is_closed() {
+                    let _ =
+                        reply.send(shard.cells().iter().map(|(id, cell)| scraper.read(*id, cell)).collect());
+                }
+                Ok(())
+            }
             Handoff::BackupWarning(_) if shard.is_stopping() => Ok(()),
             Handoff::BackupWarning(text) => shard.step_all(|_| Input::BackupWarning(&text), self),
         }

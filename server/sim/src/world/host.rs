@@ -300,6 +300,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             | LogEvent::SlowClient { .. }
             | LogEvent::LinkOverflow { .. }
             | LogEvent::PeerUnreachable { .. }
+            | LogEvent::DiskLatency(_)
             | LogEvent::PeerReachable { .. }
             | LogEvent::TimingMismatch { .. }
             | LogEvent::DuplicateNode { .. }

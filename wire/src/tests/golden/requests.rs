@@ -94,6 +94,7 @@ pub(super) fn requests() -> Vec<(&'static str, Message<'static>)> {
         ("list.blocked", diagnose(Topic::Blocked { path: "/ls/demo" })),
         ("list.history", diagnose(Topic::History { name: NAME })),
         ("list.overview", diagnose(Topic::Overview { path: "" })),
+        ("list.registrations", diagnose(Topic::Registrations { path: "" })),
         ("revoke", Request::Revoke { name: NAME, session: SESSION, acquire_id }),
         ("end-session", Request::EndSession { session: SESSION }),
         ("status", Request::Status),

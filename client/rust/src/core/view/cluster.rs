@@ -34,6 +34,8 @@ pub struct StatusInfo {
     pub role: String,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: String,
+    /// The node's software version.
+    pub version: String,
     /// The shard that runs the cell on this node.
     pub shard: ShardView,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
@@ -74,6 +76,10 @@ pub struct StatusInfo {
     pub is_disk_stalled: bool,
     /// How long the last completed WAL write took.
     pub wal_write_ms: u32,
+    /// The typical duration of the shard's recent WAL writes.
+    pub wal_latency_us: u32,
+    /// Whether that has been at least 100 ms for several seconds.
+    pub is_disk_slow: bool,
     /// The node's maximum election timeout.
     pub election_ms_max: u32,
     /// The policy that the node has applied.
@@ -202,6 +208,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             node: view.node,
             role: view.role.to_owned(),
             io_backend: view.io_backend.to_owned(),
+            version: view.version.to_owned(),
             shard: view.shard,
             tls_warning: view.tls_warning.to_owned(),
             backup_warning: view.backup_warning.to_owned(),
@@ -222,6 +229,8 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
             wal_write_ms: view.wal_write_ms,
+            wal_latency_us: view.wal_latency_us,
+            is_disk_slow: view.is_disk_slow,
             election_ms_max: view.election_ms_max,
             policy: view.policy,
             access_checksum: view.access_checksum,

@@ -388,6 +388,11 @@ impl<'a> Authorizer<'a> {
         self.resolve(self.access.connections.get(&connection))
     }
 
+    /// The current principal of a caller without a connection.
+    pub(crate) fn subject_of(&self, caller: &Credentials) -> Subject {
+        self.resolve(Some(caller)).0
+    }
+
     fn resolve<'c>(&self, caller: Option<&'c Credentials>) -> (Subject, &'c str)
     where
         'a: 'c,

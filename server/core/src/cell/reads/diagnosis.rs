@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::cursor::Writer;
 use lockstep_wire::diagnosis::{
-    BlockedRow, BucketRow, Findings, Overview, RANKING_ROWS_MAX, Topic, UsageRow,
+    BlockedRow, BucketRow, Findings, Overview, RANKING_ROWS_MAX, RegistrationRow, Topic, UsageRow,
 };
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page, SessionRow};
@@ -21,7 +21,7 @@ use super::view::Views;
 use crate::cell::access::authentication::Subject;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
-use crate::table::Table;
+use crate::table::{RegistrationKey, Table};
 use crate::time::Span;
 
 /// Number of scanned records after which a ranking or a page of waits ends.
@@ -87,6 +87,14 @@ impl Views<'_> {
                 );
                 page.scanned
             }
+            Topic::Registrations { .. } => {
+                let after = cursor.map(|(token, slot)| RegistrationKey {
+                    token,
+                    slot: u32::try_from(slot).unwrap_or(u32::MAX),
+                });
+                self.reply_registrations(call, filter, after, fx);
+                0
+            }
             Topic::Overview { .. } => {
                 self.reply_overview(call, filter, fx);
                 0
@@ -122,7 +130,7 @@ impl Views<'_> {
             count,
         };
         let commits: Vec<BucketRow> = self.counts.commits.buckets().map(bucket).collect();
-        let namespaces = namespaces(self.table, filter);
+        let namespaces = self.namespaces(filter);
         // Unless `contended` is full, it has every lock that `blocked` missed.
         let has_unseen_waits =
             more.is_some() && blocked.len() < RANKING_ROWS_MAX && contended.len() == RANKING_ROWS_MAX;
@@ -134,9 +142,85 @@ impl Views<'_> {
             contended: Rows::Slice(&contended),
             blocked: Rows::Slice(&blocked),
             late: Rows::Slice(&late),
+            window_ms: u32::try_from(self.activity.window(self.timers.last_step()).ms()).unwrap_or(u32::MAX),
             namespaces: Rows::Slice(&namespaces),
         };
         self.reply_findings(call, Findings::Overview(overview), None, fx);
+    }
+
+    fn reply_registrations(
+        &self,
+        call: Call,
+        filter: Filter<'_>,
+        after: Option<RegistrationKey>,
+        fx: &mut Effects,
+    ) {
+        let mut rows = Vec::new();
+        let mut next = None;
+        for (scanned, (key, row)) in (1..).zip(self.registrations(after)) {
+            rows.extend(row.filter(|row| filter.matches(row.lock)));
+            if rows.len() == VIEW_ROWS_MAX || scanned == SCANS_MAX {
+                next = Some((key.token, key.slot.into()));
+                break;
+            }
+        }
+        self.reply_findings(call, Findings::Registrations(Rows::Slice(&rows)), next, fx);
+    }
+
+    /// Iterates over the registrations after a cursor. The row is `None` if its session has ended.
+    pub(crate) fn registrations(
+        &self,
+        after: Option<RegistrationKey>,
+    ) -> impl Iterator<Item = (RegistrationKey, Option<RegistrationRow<'_>>)> {
+        self.table.registrations_after(after).map(|(key, hold)| {
+            let row = self.table.session(hold.session).ok().map(|session| RegistrationRow {
+                lock: hold.name,
+                session: hold.session,
+                client_id: session.client_id(),
+                value: hold.value,
+                ttl_ms: session.ttl_ms(),
+                silence_ms: self.timers.silence_ms(session.slot(), session.silence_ms()),
+            });
+            (key, row)
+        })
+    }
+
+    /// Lists the tracked namespaces first, so that idle ones cannot crowd them out.
+    fn namespaces<'a>(&'a self, filter: Filter<'a>) -> Vec<UsageRow<'a>> {
+        let mut tracked: Vec<&str> = self.activity.tracked().map(|it| &*it.name).collect();
+        tracked.sort_unstable();
+        let names: Vec<&str> = match filter.reader {
+            _ if !filter.path.is_empty() => vec![namespace_of(filter.path)],
+            Some(reader) => {
+                let readable = tracked.into_iter().filter(|name| reader.grants.contains_key(*name));
+                readable.chain(reader.grants.keys().take(SCANS_MAX).map(String::as_str)).collect()
+            }
+            None => tracked.into_iter().chain(self.table.namespaces_in_use().take(VIEW_ROWS_MAX)).collect(),
+        };
+        let mut seen = BTreeSet::new();
+        let rows = names.into_iter().filter(|name| seen.insert(*name)).map(|name| {
+            let usage = self.table.usage_of(name);
+            self.activity.get(name).map_or(usage, |activity| activity.fill(usage))
+        });
+        let is_used = |row: &UsageRow<'_>| {
+            row.holds + row.waits + row.expired_holders > 0 || row.recent != Default::default()
+        };
+        let mut rows: Vec<_> = rows.filter(is_used).take(VIEW_ROWS_MAX).collect();
+        if filter.path.is_empty() && filter.reader.is_none() {
+            let rest = self.usage_outside(rows.iter().map(|row| row.namespace));
+            rows.extend(Some(self.activity.untracked().fill(rest)).filter(is_used));
+        }
+        rows
+    }
+
+    /// Returns the holds and waits of all namespaces except `names`.
+    pub(crate) fn usage_outside<'n>(&self, names: impl Iterator<Item = &'n str>) -> UsageRow<'static> {
+        let mut rest = self.table.total_usage();
+        for usage in names.map(|name| self.table.usage_of(name)) {
+            rest.holds = rest.holds.saturating_sub(usage.holds);
+            rest.waits = rest.waits.saturating_sub(usage.waits);
+        }
+        rest
     }
 
     /// Returns the late sessions that are closest to expiry, and whether the budget ran out.
@@ -203,14 +287,4 @@ fn longest_queues<'t>(table: &'t Table, filter: Filter<'_>) -> (Vec<BlockedRow<'
         }
     }
     (rows, false)
-}
-
-fn namespaces<'a>(table: &'a Table, filter: Filter<'a>) -> Vec<UsageRow<'a>> {
-    let names: Vec<&str> = match filter.reader {
-        _ if !filter.path.is_empty() => vec![namespace_of(filter.path)],
-        Some(reader) => reader.grants.keys().take(SCANS_MAX).map(String::as_str).collect(),
-        None => table.namespaces_in_use().take(VIEW_ROWS_MAX).collect(),
-    };
-    let rows = names.into_iter().map(|namespace| table.usage_of(namespace));
-    rows.filter(|row| row.holds + row.waits > 0).take(VIEW_ROWS_MAX).collect()
 }

@@ -1,6 +1,6 @@
 //! Lists a cell's namespaces, with their routes and load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use lockstep_wire::Rows;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
@@ -13,23 +13,19 @@ use super::view::Views;
 use crate::cell::calls::Call;
 use crate::effect::Effects;
 
-/// The longest period over which grant rates are measured.
-const RATE_WINDOW_MS: u64 = 10_000;
-
 impl Views<'_> {
     /// Replies with one namespace's row. Returns the number of items visited.
     pub(crate) fn reply_namespace(&self, call: Call, namespace: &str, fx: &mut Effects) -> usize {
-        // Operators poll this during a move, so it leaves out the costly rate.
-        self.reply(call, &Reply::Namespaces(Rows::Slice(&[self.namespace_row(namespace, 0)])), fx);
+        self.reply(call, &Reply::Namespaces(Rows::Slice(&[self.namespace_row(namespace)])), fx);
         1
     }
 
     /// Replies with the page after a namespace. Returns the number of items visited.
     pub(crate) fn reply_namespaces(&self, call: Call, after: &str, fx: &mut Effects) -> usize {
-        let rates = self.grant_rates();
+        let active = self.activity.tracked().filter(|it| it.recent().grants > 0).map(|it| &*it.name);
         // Namespaces are ordered like their locks: `/ls/a-b/` sorts before `/ls/a/`.
         let key = |namespace: &str| format!("/ls/{namespace}/");
-        let known = self.table.routes().map(|(namespace, _)| namespace).chain(rates.keys().copied());
+        let known = self.table.routes().map(|(namespace, _)| namespace).chain(active);
         // `0` is the character after `/`.
         let next_used = |after: &&str| {
             let from = if after.is_empty() { String::new() } else { format!("/ls/{after}0") };
@@ -39,13 +35,12 @@ impl Views<'_> {
         let start = if after.is_empty() { String::new() } else { key(after) };
         let page: BTreeSet<String> = known.chain(used).map(key).filter(|key| *key > start).collect();
         let page = page.iter().take(VIEW_ROWS_MAX).map(|key| namespace_of(key));
-        let rows: Vec<_> =
-            page.map(|it| self.namespace_row(it, rates.get(it).copied().unwrap_or(0))).collect();
+        let rows: Vec<_> = page.map(|it| self.namespace_row(it)).collect();
         self.reply(call, &Reply::Namespaces(Rows::Slice(&rows)), fx);
         RECORDS_PER_PAGE
     }
 
-    fn namespace_row<'a>(&self, namespace: &'a str, grants_per_second: u32) -> NamespaceRow<&'a str> {
+    fn namespace_row<'a>(&self, namespace: &'a str) -> NamespaceRow<&'a str> {
         let route = self.table.newest_route(namespace, self.config.cells);
         let initial = if route.cell == self.config.cell { RouteState::Owned } else { RouteState::Foreign };
         let state = self.table.route(namespace).map_or(initial, |row| row.state);
@@ -54,23 +49,9 @@ impl Views<'_> {
             _ => 0,
         };
         let (holds, waits) = self.table.namespace_load(namespace);
+        let grants = self.activity.get(namespace).map_or(0, |it| it.recent().grants);
+        let rate = (grants * 1_000).div_ceil(self.activity.window(self.timers.last_step()).ms());
+        let grants_per_second = u32::try_from(rate).unwrap_or(u32::MAX);
         NamespaceRow { namespace, route, state, left_ms, holds, waits, grants_per_second }
-    }
-
-    /// Estimates grants per second from the watch history, so that the commit path counts nothing.
-    fn grant_rates(&self) -> BTreeMap<&str, u32> {
-        let mut counts = BTreeMap::<&str, u64>::new();
-        let mut window_ms = 0;
-        for (name, since_ms) in self.history.recent_grants(RECORDS_PER_PAGE) {
-            window_ms = self.wall_ms.saturating_sub(since_ms).min(RATE_WINDOW_MS);
-            if window_ms == RATE_WINDOW_MS {
-                break;
-            }
-            *counts.entry(namespace_of(name)).or_default() += 1;
-        }
-        // Grant times have a resolution of 100 ms.
-        let rate =
-            |count: u64| u32::try_from((count * 1_000).div_ceil(window_ms.max(100))).unwrap_or(u32::MAX);
-        counts.into_iter().map(|(namespace, count)| (namespace, rate(count))).collect()
     }
 }

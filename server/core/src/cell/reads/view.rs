@@ -1,11 +1,14 @@
 //! Builds the replies to lock, token and session reads. Rows are capped at `VIEW_ROWS_MAX`, and totals are
 //! included.
 
+use std::cell::Ref;
+
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::reply::{ClaimView, HolderView, LockView, Rejection, Reply, SessionView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Rows, SessionId, Status, Term};
 
+use crate::activity::Activity;
 use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
 use crate::cell::config::CellConfig;
@@ -26,8 +29,7 @@ pub(crate) struct Views<'a> {
     pub(super) term: Term,
     /// Number of requests that this replica has received.
     pub(super) requests: u64,
-    /// The current time in Unix milliseconds.
-    pub(super) wall_ms: u64,
+    pub(super) activity: Ref<'a, Activity>,
 }
 
 impl Views<'_> {

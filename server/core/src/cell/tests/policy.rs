@@ -1,5 +1,6 @@
 //! Authentication, and changes of the policy.
 
+mod activity;
 mod diagnosis;
 mod leases;
 mod matrix;

@@ -193,6 +193,10 @@ fn diagnosis(findings: &Findings<'_>) -> String {
                 None => format!(" +{}", row.acquire_id),
             })
             .collect(),
+        Findings::Registrations(rows) => rows
+            .iter()
+            .map(|row| format!(" {}{}", row.lock, if row.is_late() { ":late" } else { "" }))
+            .collect(),
         Findings::Overview(it) => format!(
             " contended{}, blocked{}, late{}, namespaces{}{}",
             waits(it.contended),

@@ -155,17 +155,6 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The lock name and time of each grant among the last `changes_max` changes, newest first.
-    pub(crate) fn recent_grants(&self, changes_max: usize) -> impl Iterator<Item = (&str, u64)> {
-        let records = (0..self.end()).rev().take(changes_max).map_while(|at| self.get(at));
-        records.filter_map(|record| match record.change() {
-            Change::Held { name, since_ms, token, .. } if token.0 == record.revision.0 => {
-                Some((name, since_ms))
-            }
-            Change::Held { .. } | Change::Ended { .. } => None,
-        })
-    }
-
     /// Continues at `revision` after a gap, which invalidates all earlier positions.
     pub(super) fn restart(&mut self, revision: Revision) {
         let first = self.end() + 1;

@@ -1,20 +1,42 @@
-//! Indexes that find the oldest waits, the longest queues and the silent sessions without a full scan.
+//! Indexes that find the oldest waits, the longest queues, the silent sessions and the registrations
+//! without a full scan.
 //!
-//! They are derived from the records and used only for display. An uncontended lock never touches them.
+//! They are derived from the records and used only for display. An uncontended exclusive lock never touches them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use lockstep_wire::LogIndex;
 use lockstep_wire::diagnosis::UsageRow;
+use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::WaiterView;
+use lockstep_wire::request::Mode;
+use lockstep_wire::{LogIndex, RequestId, SessionId};
 
+use crate::table::collections::slab::Slot;
 use crate::table::policy::key_of;
-use crate::table::record::{LockSlot, SessionSlot, WaitSlot};
+use crate::table::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot, WaitSlot};
 use crate::table::state::Table;
-use crate::table::view::SessionRef;
+use crate::table::view::{HoldRef, SessionRef};
+
+/// Orders the shared holds of sessions that have a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RegistrationKey {
+    pub(crate) token: u64,
+    /// The hold's slot, because one entry can grant several holds.
+    pub(crate) slot: u32,
+}
+
+impl RegistrationKey {
+    /// Returns `None` unless the hold is a registration.
+    pub(in crate::table) fn of(slot: HoldSlot, hold: &Hold) -> Option<RegistrationKey> {
+        let is_registration = hold.mode == Mode::Shared
+            && hold.acquire_id != RequestId::LEASE
+            && !hold.payload.value().is_empty();
+        is_registration.then(|| RegistrationKey { token: hold.token.0, slot: slot.number() })
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contention {
@@ -24,6 +46,7 @@ pub(crate) struct Contention {
     pub(in crate::table) queues: BTreeSet<(Reverse<u32>, LockSlot)>,
     /// The live sessions with logged silence.
     pub(in crate::table) silent: BTreeSet<SessionSlot>,
+    pub(in crate::table) registrations: BTreeSet<RegistrationKey>,
 }
 
 impl Contention {
@@ -61,6 +84,7 @@ impl Contention {
         self.waits.pop_first().is_some()
             | self.queues.pop_first().is_some()
             | self.silent.pop_first().is_some()
+            | self.registrations.pop_first().is_some()
     }
 }
 
@@ -111,6 +135,35 @@ impl Table {
     pub(crate) fn usage_of<'a>(&self, namespace: &'a str) -> UsageRow<'a> {
         self.locks.count_scan();
         let key = key_of(namespace);
-        UsageRow { namespace, holds: self.usage.holds.get(key), waits: self.usage.waits.get(key) }
+        UsageRow {
+            namespace,
+            holds: self.usage.holds.get(key),
+            waits: self.usage.waits.get(key),
+            ..UsageRow::default()
+        }
+    }
+
+    /// Like [`Table::usage_of`], for the whole cell.
+    pub(crate) fn total_usage(&self) -> UsageRow<'static> {
+        let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
+        UsageRow { holds: count(self.holds.len()), waits: count(self.waits.len()), ..UsageRow::default() }
+    }
+
+    /// Iterates over the registrations, oldest first. Those of ended sessions are included until they are reaped.
+    pub(crate) fn registrations_after(
+        &self,
+        after: Option<RegistrationKey>,
+    ) -> impl Iterator<Item = (RegistrationKey, HoldRef<'_>)> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let keys = self.contention.registrations.range((start, Bound::Unbounded));
+        keys.inspect(|_| self.holds.count_scan()).map(|key| (*key, self.hold_at(HoldSlot::new(key.slot))))
+    }
+
+    /// Returns how long an acquire has been queued by the cell's wall clock, or 0 if that is unknown.
+    pub(crate) fn waited_ms(&self, session: SessionId, acquire_id: RequestId) -> u64 {
+        let claim = self.live_session(session).ok().and_then(|slot| self.sessions[slot].claim(acquire_id));
+        let Some(ClaimState::Waiting(wait)) = claim.map(|claim| claim.state) else { return 0 };
+        let since_ms = self.waits[wait].since_ms;
+        if since_ms == 0 { 0 } else { self.wall_ms().saturating_sub(since_ms).min(WAIT_MS_MAX.into()) }
     }
 }

@@ -11,6 +11,7 @@ use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use super::Table;
 use crate::table::collections::list::{Links, List};
+use crate::table::locks::contention::RegistrationKey;
 use crate::table::locks::cost::WIDE_HOLDS_MIN;
 use crate::table::locks::terms::{Payload, Terms};
 use crate::table::record::{
@@ -160,6 +161,7 @@ impl Table {
         let hold = &self.holds[slot];
         self.digest.add(hold.fact(self.locks[hold.lock].name_hash));
         self.payload_bytes += hold.payload.bytes();
+        self.contention.registrations.extend(RegistrationKey::of(slot, hold));
         // Leases and delays always have a timer.
         let Some(timer) = hold.timer() else { return };
         self.timers.insert(self.namespace_key(hold.lock), timer, ClaimState::Holding(slot));
@@ -178,6 +180,9 @@ impl Table {
         let hold = &self.holds[slot];
         self.digest.remove(hold.fact(self.locks[hold.lock].name_hash));
         self.payload_bytes -= hold.payload.bytes();
+        if let Some(key) = RegistrationKey::of(slot, hold) {
+            self.contention.registrations.remove(&key);
+        }
         let Some(timer) = hold.timer() else { return };
         self.timers.remove(self.namespace_key(hold.lock), timer);
         if let Some(lease) = hold.payload.lease() {

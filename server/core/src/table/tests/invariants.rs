@@ -8,7 +8,7 @@ use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::table::Table;
-use crate::table::locks::contention::Contention;
+use crate::table::locks::contention::{Contention, RegistrationKey};
 use crate::table::locks::cost::WIDE_HOLDS_MIN;
 use crate::table::locks::promotion::Occupancy;
 use crate::table::policy::{Usage, namespace_key};
@@ -184,5 +184,10 @@ fn recomputed_contention(table: &Table) -> Contention {
         waits: table.waits.iter().map(|(slot, wait)| (wait.enqueue_index, slot)).collect(),
         queues: queues.map(|(slot, lock)| (Reverse(lock.waits.len()), slot)).collect(),
         silent: silent.map(|(slot, _)| slot).collect(),
+        registrations: table
+            .holds
+            .iter()
+            .filter_map(|(slot, hold)| RegistrationKey::of(slot, hold))
+            .collect(),
     }
 }

@@ -7,14 +7,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use lockstep_client::{BearerToken, Client, Config, Credentials, Tls, TokenSource};
 use lockstep_tls::ServerState;
 use lockstep_wire::policy::Delegation;
-use lockstep_wire::transport::{CertificateRole, Transport};
+use lockstep_wire::transport::Transport;
 use tokio::sync::Semaphore;
 
 use super::Problem;
+use crate::http::credentials;
 
 /// How long a call to a cell may take. A refresh shows the other cells if one is unavailable.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -29,23 +30,12 @@ pub(super) fn hello_token(
     headers: &HeaderMap,
     tls: Option<&ServerState>,
 ) -> Result<Option<BearerToken>, Problem> {
-    let reject = |detail: &str| Problem(StatusCode::UNAUTHORIZED, detail.to_owned());
-    let token = headers.get(header::AUTHORIZATION).map(|value| {
-        let (scheme, text) = value.to_str().ok().and_then(|value| value.split_once(' ')).unwrap_or_default();
-        if scheme.eq_ignore_ascii_case("bearer") { text } else { "" }.parse::<BearerToken>()
-    });
-    let token = token.transpose().map_err(reject)?;
-    let is_loopback = transport.remote.is_some_and(|remote| remote.ip().to_canonical().is_loopback());
-    if token.is_some() && !transport.is_encrypted && !is_loopback {
-        return Err(reject("a token was sent without TLS; replace the token and enable TLS"));
+    let token = credentials::check(transport, headers, tls)
+        .map_err(|detail| Problem(StatusCode::UNAUTHORIZED, detail.to_owned()))?;
+    if tls.is_none() {
+        return Ok(token);
     }
-    let Some(tls) = tls else { return Ok(token) };
-    let certificate = match &transport.certificate {
-        Some(identity) if identity.role == CertificateRole::Client => Some(&*identity.name),
-        Some(_) => return Err(reject("the certificate does not have the client role")),
-        None if tls.requires_client_cert => return Err(reject("a client certificate is required")),
-        None => None,
-    };
+    let certificate = transport.certificate.as_ref().map(|identity| &*identity.name);
     let token = token.as_ref().map_or("", BearerToken::expose);
     Ok(Some(Delegation { certificate, token }.encode()))
 }
@@ -132,6 +122,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::header;
+
     use super::*;
 
     fn plaintext(remote: &str) -> Transport {

@@ -3,13 +3,18 @@
 import { count, duration, h, plural, sum } from './dom.js';
 
 const RANKING_ROWS = 8;
-const NAMESPACE_ROWS = 20;
+const NAMESPACE_ROWS = 10;
+const WORKER_ROWS = 50;
+/** Many incidents of one kind must not push the others off the screen. */
+const INCIDENTS_PER_KIND = 3;
 /** Replication lag, in entries, that `lockstep health` still accepts. */
 const LAG_MAX = 4096;
 
 export const link = (parameters) => `#${new URLSearchParams(parameters)}`;
 const segments = (name) => name.split(/(?<=\/)/).map((segment) => [segment, h('wbr')]);
 const lockLink = (name) => h('a.name', { href: link({ lock: name }), title: name }, h('bdi', segments(name)));
+const pathLink = (path, text = path) => h('a.name', { href: link({ path }) }, h('bdi', text));
+const rate = (value) => value.toLocaleString('en-US', { maximumFractionDigits: value < 10 ? 1 : 0 });
 const badge = (tone, text) => h(`span.badge.${tone}`, text);
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 const localTime = (time) => (time ? new Date(time).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' }) : '–');
@@ -60,6 +65,26 @@ function problems(overview) {
   return element.matches('.warn, .bad') && element;
 }
 
+function groupBy(rows, field) {
+  const groups = new Map(rows.map((row) => [row[field], []]));
+  for (const row of rows) groups.get(row[field]).push(row);
+  return [...groups];
+}
+
+/** What `lockstep top` reports about the clients. */
+function incidents({ activity }) {
+  if (activity.incidents.length === 0) return false;
+  const hasWarning = activity.incidents.some((incident) => incident.warning);
+  const kinds = groupBy(activity.incidents, 'kind');
+  const item = ({ path, message }) => h('li', path ? pathLink(path) : 'Other namespaces', ': ', h('bdi', message));
+  return h(`section.banner.${hasWarning ? 'warn' : 'accent'}`, { id: 'incidents' },
+    h('p', h('strong', hasWarning ? 'Clients need attention' : 'Uneven load')),
+    h('ul', kinds.map(([kind, rows]) => [
+      rows.slice(0, INCIDENTS_PER_KIND).map(item),
+      rows.length > INCIDENTS_PER_KIND && h('li.note', `${kind}: ${rows.length - INCIDENTS_PER_KIND} more; run lockstep top`),
+    ])));
+}
+
 /** A holder or waiter, marked if its keep-alives are late. */
 function client(overview, { client_id: name, principal, session, lease }) {
   const late = !lease && gather(overview, 'late').find((row) => row.session === session);
@@ -77,9 +102,9 @@ function blocker(overview, row) {
 
 function tiles(overview, path) {
   const cells = available(overview);
-  const namespaces = gather(overview, 'namespaces');
+  const { namespaces } = overview.activity;
   const total = (rows, field) => count(sum(rows, (row) => row[field]));
-  const more = overview.cells.some((cell) => cell.error || cell.namespaces_truncated) ? '+' : '';
+  const more = overview.cells.some((cell) => cell.error) ? '+' : '';
   const [longest] = gather(overview, 'blocked').sort(byWait);
   const tile = (label, value) => h('div.card', h('dt', label), h('dd', value));
   return h('dl.tiles',
@@ -126,15 +151,60 @@ function holds(overview, { locks, locks_total: total, partial }) {
 }
 
 function namespaces(overview) {
-  const rows = gather(overview, 'namespaces').sort((a, b) => b.waits - a.waits || b.holds - a.holds);
-  const isTruncated = rows.length > NAMESPACE_ROWS || available(overview).some((cell) => cell.namespaces_truncated);
-  const note = missing(overview) || (isTruncated && 'not all are shown');
+  const rows = overview.activity.namespaces;
+  const note = missing(overview) || (rows.length > NAMESPACE_ROWS && 'the busiest; search for another, or run lockstep top');
   return card('namespaces', 'Namespaces', note, table(rows.slice(0, NAMESPACE_ROWS), [
-    ['Name', (row) => h('a.name', { href: link({ path: `/ls/${row.name}` }) }, h('bdi', row.name))],
-    ['Cell', (row) => row.cell, '.number'],
+    ['Name', (row) => (row.name ? pathLink(`/ls/${row.name}`, row.name) : h('span.note', 'all others in the cell'))],
+    ['Cell', (row) => row.cell, '.number.wide'],
+    ['Writes/s', (row) => rate(row.writes_per_second), '.number'],
+    ['Grants/s', (row) => rate(row.grants_per_second), '.number.wide'],
+    ['Failed/s', (row) => rate(row.failures_per_second), '.number.wide'],
+    ['Refused/s', (row) => rate(row.refusals_per_second), '.number.wide'],
+    ['Expired, 5 min', (row) => count(row.expired_holders), '.number.wide'],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Waiters', (row) => count(row.waits), '.number'],
-  ], 'No readable namespace has locks.'));
+  ], 'No readable namespace is in use.'));
+}
+
+const isFaulty = (worker) => worker.state !== 'ok';
+
+/** One row per group, those with faulty workers first. */
+function partitions({ activity }) {
+  const rows = groupBy(activity.workers, 'group').map(([name, all]) => ({ name, all, faulty: all.filter(isFaulty) }));
+  rows.sort((a, b) => b.faulty.length - a.faulty.length);
+  const note = (activity.workers_partial || rows.length > RANKING_ROWS) && 'not all are shown; run lockstep top';
+  const faults = (row) => groupBy(row.faulty, 'state').map(([state, { length }]) => badge('warn', `${length} ${state}`));
+  return (rows.length > 0 || note) && card('partitions', 'Partitions', note, table(rows.slice(0, RANKING_ROWS), [
+    ['Group', (row) => pathLink(row.name)],
+    ['State', (row) => (row.faulty.length > 0 ? faults(row) : badge('good', 'ok'))],
+    ['Partitions', (row) => count(row.all[0].count), '.number.wide'],
+    ['Workers', (row) => count(row.all.length), '.number'],
+  ]));
+}
+
+function workerState(worker) {
+  if (worker.state === 'silent') return badge('warn', `silent ${duration(worker.silence_ms)}`);
+  if (worker.state === 'stuck') return [badge('warn', 'stuck'), ` on ${worker.stuck.join(', ')}`];
+  return worker.leaving ? badge('neutral', 'leaving') : badge('good', 'ok');
+}
+
+function workers(all) {
+  const rows = [...all].sort((a, b) => isFaulty(b) - isFaulty(a)).slice(0, WORKER_ROWS);
+  const note = rows.length < all.length ? `${rows.length} of ${count(all.length)}` : 'lockstep partitions shows what each owns';
+  return rows.length > 0 && card('workers', 'Partition workers', note, table(rows, [
+    ['Group', (row) => pathLink(row.group), '.wide'],
+    ['Worker', (row) => [h('bdi', row.id ? `${row.id} (${row.client_id})` : row.client_id), ' ', h('span.id', `session ${row.session}`)]],
+    ['State', workerState],
+  ]));
+}
+
+function nodes({ health }) {
+  const latency = (row) => `${(row.wal_latency_us / 1000).toLocaleString('en-US', { maximumSignificantDigits: 3 })} ms`;
+  return card('nodes', 'Nodes', null, table(health?.nodes ?? [], [
+    ['Node', (row) => row.node],
+    ['Version', (row) => row.version],
+    ['Disk latency', (row) => (row.disk_slow ? badge('warn', latency(row)) : latency(row)), '.number'],
+  ], 'Waiting for the health check.'));
 }
 
 function lateSessions(overview) {
@@ -222,10 +292,14 @@ export function overviewPage(overview, path, held, samples) {
   return [
     path && title(path),
     path ? problems(overview) : health(overview),
+    incidents(overview),
     tiles(overview, path),
     !path && samples.charts(),
+    path && workers(overview.activity.workers),
     waits(overview),
-    h('div.columns', namespaces(overview), lateSessions(overview)),
+    namespaces(overview),
+    !path && partitions(overview),
+    path ? lateSessions(overview) : h('div.columns', nodes(overview), lateSessions(overview)),
     path && holds(overview, held),
     !path && cells(overview),
   ];
@@ -254,6 +328,7 @@ export function lockPage(overview, lock) {
     isUnused && banner('neutral', 'No recent use of this exact name', [
       'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'locks below this path'), '.',
     ]),
+    workers(overview.activity.workers.filter(({ group }) => [`${group}/members`, `${group}/partitions`].includes(lock.name))),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
       ['Client', holder],
       ['Token', (row) => row.token, '.number'],

@@ -31,7 +31,7 @@ fn overview_ranks_what_the_caller_may_read() {
         overview(&mut harness, "cert:ops", ""),
         format!(
             "contended 5@/ls/pay/a+2 1@{JOB}+1, blocked 5@/ls/pay/a+2 1@{JOB}+1, late {holder}, \
-             namespaces pay:1+2 shop-eu:1+0 shop:1+1"
+             namespaces pay:1+2 shop:1+1 shop-eu:1+0"
         )
     );
     let own = format!("contended 1@{JOB}+1, blocked 1@{JOB}+1, late, namespaces shop:1+1");

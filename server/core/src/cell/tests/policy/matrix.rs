@@ -89,6 +89,8 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         (READERS, list(ListTarget::Locks { path: "/ls/shop" })),
         (KNOWN, list(ListTarget::Diagnosis(Topic::Overview { path: "" }))),
         (READERS, list(ListTarget::Diagnosis(Topic::Overview { path: "/ls/shop" }))),
+        (KNOWN, list(ListTarget::Diagnosis(Topic::Registrations { path: "" }))),
+        (READERS, list(ListTarget::Diagnosis(Topic::Registrations { path: "/ls/shop" }))),
         (READERS, list(ListTarget::Diagnosis(Topic::Blocked { path: "/ls/shop" }))),
         (READERS, list(ListTarget::Diagnosis(Topic::History { name }))),
         (READERS, list(ListTarget::Holders { name })),

@@ -1,0 +1,79 @@
+//! `lockstep top`: the dashboard's first screen, as text.
+
+use clap::Args;
+use lockstep_client::{CellId, Error};
+use lockstep_inspect::activity::{Activity, CellActivity};
+use lockstep_inspect::cluster::query_cells;
+use lockstep_inspect::health::{self, HealthState};
+use lockstep_inspect::status::error_cause;
+use lockstep_inspect::text::group_by_message;
+
+use super::namespace::parse_namespace;
+use crate::connection::ClusterArgs;
+use crate::exit::{self, exit_code};
+use crate::output::{print, print_stderr};
+
+/// Show what needs attention, and the busiest namespaces.
+///
+/// Prints the cluster's health, and then names the namespaces that cause most writes, spin on a try-lock, are refused,
+/// lose holders by expiry, or have a stuck or silent partition worker. Rates cover the last 5 to 10 s.
+///
+/// Exit codes: 0 no warning; 1 a warning, or the cluster is not healthy; 69 a cell did not reply.
+#[derive(Args, Debug)]
+pub struct TopArgs {
+    /// Show only this namespace, such as shop (default: all readable ones).
+    #[arg(value_parser = parse_namespace)]
+    namespace: Option<String>,
+    /// Maximum number of rows in the table.
+    #[arg(long, short = 'n', default_value = "20", value_name = "COUNT")]
+    limit: usize,
+    /// Print JSON, with all namespaces and partition workers.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
+    let (health, results) = tokio::join!(health::check(&args.cluster, None), read(&args));
+    let health = health?;
+    if !args.json {
+        // This explains any error below.
+        print(&health.describe());
+    }
+    let (mut replies, mut errors) = (Vec::new(), Vec::new());
+    for (cell, result) in results? {
+        match result {
+            Ok(reply) => replies.push(reply),
+            // These do not depend on the cell.
+            Err(error @ (Error::Invalid { .. } | Error::Rejected { .. })) => return Err(error),
+            Err(error) => errors.push((cell, error)),
+        }
+    }
+    let activity = Activity::of(&replies);
+    if args.json {
+        let mut json = activity.as_json();
+        json["health"] = health.as_json();
+        print(&json.to_string());
+    } else if !replies.is_empty() {
+        print(&activity.describe(args.limit));
+    }
+    let causes = errors.iter().map(|(cell, error)| (*cell, error_cause(error)));
+    group_by_message(causes).iter().for_each(|line| print_stderr(&format!("cannot read {line}")));
+    Ok(match errors.first() {
+        Some((_, error)) => exit_code(error),
+        None if activity.has_warnings() || health.state() != HealthState::Healthy => exit::NEEDS_ATTENTION,
+        None => 0,
+    })
+}
+
+async fn read(args: &TopArgs) -> Result<Vec<(CellId, Result<CellActivity, Error>)>, Error> {
+    let client = args.cluster.connect().await?;
+    let cells: Vec<CellId> = (0..client.cells().await?).map(CellId).collect();
+    let path = args.namespace.as_ref().map(|name| format!("/ls/{name}")).unwrap_or_default();
+    let read_cell = |cell| {
+        let (client, path) = (client.clone(), path.clone());
+        async move { (cell, CellActivity::read(&client, cell, &path, usize::MAX).await) }
+    };
+    Ok(query_cells(&cells, read_cell).await)
+}

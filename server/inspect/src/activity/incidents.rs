@@ -1,0 +1,133 @@
+//! The rules that turn load and workers into incidents. `docs/ops/monitoring.md` lists them.
+
+use lockstep_client::format_label;
+use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example};
+use serde_json::{Value, json};
+
+use super::{Load, format_rate};
+use crate::workers::{self, Condition, Worker};
+
+/// Below this rate per second, writes and failed acquires are not worth reporting.
+const RATE_MIN: f64 = 10.0;
+const REFUSAL_RATE_MIN: f64 = 1.0;
+/// The share of all writes at which one namespace dominates.
+const WRITE_SHARE_MIN: f64 = 0.75;
+/// The share of a namespace's acquires that may fail through ordinary contention.
+const FAILURE_SHARE_MIN: f64 = 0.1;
+const EXPIRED_HOLDERS_MIN: u32 = 3;
+
+/// In order of decreasing urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    WorkerStuck,
+    WorkerSilent,
+    HoldersExpiring,
+    WorkerExpired,
+    WritesRefused,
+    AcquiresFailing,
+    MostWrites,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Kind::WorkerStuck => "worker stuck",
+            Kind::WorkerSilent => "worker silent",
+            Kind::HoldersExpiring => "holders expiring",
+            Kind::WorkerExpired => "worker expired",
+            Kind::WritesRefused => "writes refused",
+            Kind::AcquiresFailing => "acquires failing",
+            Kind::MostWrites => "most writes",
+        }
+    }
+
+    /// One large tenant can be a cluster's normal state.
+    pub(super) fn is_warning(self) -> bool {
+        self != Kind::MostWrites
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Incident {
+    pub(super) kind: Kind,
+    /// The namespace or group. `None` for a cell's unlisted namespaces.
+    path: Option<String>,
+    text: String,
+}
+
+impl Incident {
+    pub(super) fn describe(&self) -> String {
+        let severity = if self.kind.is_warning() { "warning" } else { "notice" };
+        let path = self.path.as_deref().unwrap_or("other namespaces");
+        format!("{severity}: {}: {}", path.escape_debug(), self.text)
+    }
+
+    pub(super) fn as_json(&self) -> Value {
+        json!({ "kind": self.kind.name(), "warning": self.kind.is_warning(), "path": self.path, "message": self.text })
+    }
+}
+
+/// Returns the incidents, most urgent first.
+pub(super) fn find(loads: &[Load<'_>], workers: &[&Worker]) -> Vec<Incident> {
+    let mut incidents: Vec<Incident> = workers.iter().filter_map(|worker| of_worker(worker)).collect();
+    let all_writes: f64 = loads.iter().map(|load| load.writes).sum();
+    for load in loads {
+        let path = load.name().map(|name| format!("/ls/{name}"));
+        let mut report = |kind, text| incidents.push(Incident { kind, path: path.clone(), text });
+        let row = &load.row;
+        if row.expired_holders >= EXPIRED_HOLDERS_MIN {
+            let (count, latest) = (row.expired_holders, describe_latest(row.latest_expiry));
+            report(
+                Kind::HoldersExpiring,
+                format!("{count} holders expired in the last {EXPIRY_WINDOW_MINUTES} minutes{latest}"),
+            );
+        } else if row.expired_holders > 0
+            && let Some(group) = workers::group_of(row.latest_expiry.lock)
+        {
+            let (worker, group) = (format_label(row.latest_expiry.client_id), group.escape_debug());
+            report(
+                Kind::WorkerExpired,
+                format!("worker {worker} of {group} expired in the last {EXPIRY_WINDOW_MINUTES} minutes"),
+            );
+        }
+        if load.refusals >= REFUSAL_RATE_MIN {
+            let rate = format_rate(load.refusals);
+            report(
+                Kind::WritesRefused,
+                format!("{rate} writes/s are refused by a permission, quota or limit"),
+            );
+        }
+        let is_spinning = load.failures >= RATE_MIN.max(FAILURE_SHARE_MIN * (load.failures + load.grants));
+        if is_spinning {
+            let (rate, latest) = (format_rate(load.failures), describe_latest(row.latest_busy));
+            report(
+                Kind::AcquiresFailing,
+                format!(
+                    "{rate} acquires/s find their lock taken, as when a client spins on a try-lock{latest}"
+                ),
+            );
+        }
+        if loads.len() > 1 && path.is_some() && load.writes >= RATE_MIN.max(WRITE_SHARE_MIN * all_writes) {
+            let percent = 100.0 * load.writes / all_writes;
+            report(
+                Kind::MostWrites,
+                format!("causes {percent:.0}% of the writes ({}/s)", format_rate(load.writes)),
+            );
+        }
+    }
+    incidents.sort_by_key(|incident| incident.kind);
+    incidents
+}
+
+fn of_worker(worker: &Worker) -> Option<Incident> {
+    let kind = if worker.condition == Condition::Stuck { Kind::WorkerStuck } else { Kind::WorkerSilent };
+    Some(Incident { kind, path: Some(worker.group.clone()), text: worker.describe_problem()? })
+}
+
+fn describe_latest(Example { lock, client_id }: Example<'_>) -> String {
+    match (lock, client_id) {
+        ("", _) => String::new(),
+        (_, "") => format!("; latest: a lease on {}", lock.escape_debug()),
+        (_, _) => format!("; latest: {} on {}", format_label(client_id), lock.escape_debug()),
+    }
+}

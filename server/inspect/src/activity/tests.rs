@@ -1,0 +1,70 @@
+use lockstep_wire::SessionId;
+use lockstep_wire::diagnosis::{Example, RecentCounts, RegistrationRow};
+
+use super::*;
+
+fn row(namespace: &str, grants: u64, failures: u64) -> UsageRow<'_> {
+    let recent = RecentCounts { writes: 2 * grants + failures, grants, failures, refusals: 0 };
+    UsageRow { namespace, recent, ..UsageRow::default() }
+}
+
+fn report(rows: &[UsageRow<'_>], workers: &[Worker]) -> Vec<String> {
+    let loads: Vec<_> = rows.iter().map(|row| Load::new(CellId(0), *row, 1_000)).collect();
+    incidents::find(&loads, &Vec::from_iter(workers)).iter().map(Incident::describe).collect()
+}
+
+#[test]
+fn ordinary_load_is_no_incident() {
+    let crashed = UsageRow { expired_holders: 2, ..row("b", 900, 20) };
+    for rows in [&[row("a", 500, 0), crashed][..], &[row("only", 500, 0)], &[row("a", 1, 5), row("b", 0, 0)]]
+    {
+        assert_eq!(report(rows, &[]), [""; 0]);
+    }
+}
+
+#[test]
+fn each_incident_names_its_namespace() {
+    let example = |lock| Example { lock, client_id: "web/7" };
+    let rows = [
+        row("bulk", 950, 0),
+        UsageRow { latest_busy: example("/ls/spin/a"), ..row("spin", 0, 100) },
+        UsageRow { expired_holders: 3, latest_expiry: example("/ls/pay/a"), ..row("pay", 0, 0) },
+        UsageRow { expired_holders: 1, latest_expiry: example("/ls/shop/g/members"), ..row("shop", 0, 0) },
+        UsageRow { recent: RecentCounts { refusals: 5, ..RecentCounts::default() }, ..row("", 0, 0) },
+    ];
+    let expected = [
+        "warning: /ls/pay: 3 holders expired in the last 5 minutes; latest: web/7 on /ls/pay/a",
+        "warning: /ls/shop: worker web/7 of /ls/shop/g expired in the last 5 minutes",
+        "warning: other namespaces: 5.0 writes/s are refused by a permission, quota or limit",
+        "warning: /ls/spin: 100 acquires/s find their lock taken, as when a client spins on a try-lock; latest: web/7 on /ls/spin/a",
+        "notice: /ls/bulk: causes 95% of the writes (1900/s)",
+    ];
+    assert_eq!(report(&rows, &[]), expected);
+}
+
+#[test]
+fn stuck_and_silent_workers_are_named() {
+    let registrations = [
+        ("/ls/a/g/members", "count=4", 4_999),
+        ("/ls/a/g/members", "count=4 stuck=1", 5_000),
+        ("/ls/a/g/members", "count=4 id=pod\x1b stuck=1,2", 0),
+        ("/ls/a/g/members", "10.0.0.1:80", 9_000),
+        ("/ls/a/g/readers", "count=4", 9_000),
+    ];
+    let workers = registrations.into_iter().filter_map(|(lock, value, silence_ms)| {
+        let row = RegistrationRow {
+            lock,
+            session: SessionId(1),
+            client_id: "web/7",
+            value: value.as_bytes(),
+            ttl_ms: 10_000,
+            silence_ms,
+        };
+        Worker::from_row(CellId(0), &row)
+    });
+    let expected = [
+        r"warning: /ls/a/g: worker pod\u{1b} (web/7) is stuck: its work on partitions 1-2 ignores the request to stop",
+        "warning: /ls/a/g: worker web/7 has been silent for 5 s, and may be dead; it loses its partitions in 5 s",
+    ];
+    assert_eq!(report(&[], &workers.collect::<Vec<_>>()), expected);
+}

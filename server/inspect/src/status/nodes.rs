@@ -1,0 +1,63 @@
+//! The version and disk latency of each node, from the replies of all its cells.
+
+use std::collections::BTreeMap;
+
+use lockstep_wire::{CellId, NodeId};
+use serde_json::{Value, json};
+
+use super::StatusReplies;
+use crate::table;
+
+/// A node that responded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    version: String,
+    /// The latency of its slowest shard.
+    wal_latency_us: u32,
+    pub(crate) is_disk_slow: bool,
+}
+
+impl Node {
+    pub(crate) fn all(cells: &[(CellId, StatusReplies)]) -> Vec<Node> {
+        let mut nodes = BTreeMap::new();
+        for status in cells.iter().flat_map(|(_, members)| members.values().flatten()) {
+            let node = nodes.entry(status.node).or_insert_with(|| Node {
+                id: status.node,
+                version: status.version.clone(),
+                wal_latency_us: 0,
+                is_disk_slow: false,
+            });
+            node.wal_latency_us = node.wal_latency_us.max(status.wal_latency_us);
+            node.is_disk_slow |= status.is_disk_slow;
+        }
+        nodes.into_values().collect()
+    }
+
+    pub(crate) fn latency(&self) -> String {
+        let ms = f64::from(self.wal_latency_us) / 1e3;
+        if ms < 10.0 { format!("{ms:.2} ms") } else { format!("{ms:.0} ms") }
+    }
+
+    pub(crate) fn as_json(&self) -> Value {
+        json!({
+            "node": self.id.0,
+            "version": self.version,
+            "wal_latency_us": self.wal_latency_us,
+            "disk_slow": self.is_disk_slow,
+        })
+    }
+}
+
+/// Lists the nodes that responded.
+pub fn describe(cells: &[(CellId, StatusReplies)]) -> String {
+    let rows = table::indented(Node::all(cells).iter().map(|node| {
+        let warning = if node.is_disk_slow { " (slow)" } else { "" };
+        [
+            format!("node {}", node.id),
+            format!("version {}", node.version),
+            format!("disk latency {}{warning}", node.latency()),
+        ]
+    }));
+    if rows.is_empty() { rows } else { format!("Nodes:\n{rows}") }
+}
