@@ -60,10 +60,14 @@ fn usage_error_and_outage_have_different_exit_codes() {
     assert_eq!(cli.fails("health --cell 1", 3, "cell 1 does not exist").stdout, "");
 }
 
-/// The names and labels of all samples, except the gauges that only a leader reports.
+/// The names and labels of all samples, except the gauges that only a leader reports, and those of
+/// namespaces, which appear at their first use.
 fn series(metrics: &str) -> Vec<&str> {
     let samples = metrics.lines().filter(|line| line.starts_with("lockstep_") && !line.contains("member="));
-    samples.filter_map(|line| line.split(' ').next()).collect()
+    samples
+        .filter(|line| !line.starts_with("lockstep_namespace_"))
+        .filter_map(|line| line.split(' ').next())
+        .collect()
 }
 
 #[test]

@@ -26,7 +26,8 @@ fn report(harness: &Harness, name: &str) -> NamespaceReport {
 #[test]
 fn outcomes_waits_refusals_and_expiries_are_counted_once() {
     let mut harness = Harness::with_policy(1, &tenants());
-harness.step(1, Input::WallClock { ms: 1_800_000_000_000 }); harness.advance(2_000);
+    harness.step(1, Input::WallClock { ms: 1_800_000_000_000 });
+    harness.advance(2_000);
     let (shop, session) = harness.session_of("token:shop", 1);
     for (id, wait_ms) in (1..).zip([0, 0, 0, 2_000, 60_000]) {
         harness.call(shop, acquire(session, id, JOB, wait_ms));
