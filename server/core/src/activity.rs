@@ -26,8 +26,6 @@ const IDLE_MAX: Span = Span::from_ms(3_600_000);
 const EVICTION_DIVISOR: usize = 8;
 /// Number of an expiring session's claims that are examined to name it in their namespaces.
 const NAMED_CLAIMS_MAX: usize = 8;
-/// Puts the last bound at about 17 minutes.
-const WAIT_FIRST_BOUND: Span = Span::from_ms(4);
 
 /// How an acquire ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +74,7 @@ impl Default for NamespaceStats {
             writes: 0,
             acquires: Default::default(),
             refusals: Default::default(),
-            waits: Histogram::with_first_bound(WAIT_FIRST_BOUND),
+            waits: Histogram::for_waits(),
             expired_session_holds: 0,
             expired_sessions: 0,
             expired_leases: 0,

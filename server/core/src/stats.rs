@@ -33,6 +33,11 @@ impl Histogram {
         Histogram { first_bound, counts: [0; BUCKETS + 1], sum: Span(0) }
     }
 
+    /// Creates a histogram for queue waits, with bounds from 4 ms to about 17 minutes.
+    pub fn for_waits() -> Histogram {
+        Histogram::with_first_bound(Span::from_ms(4))
+    }
+
     /// Records a duration.
     pub fn observe(&mut self, span: Span) {
         let bucket = (0..BUCKETS).find(|bucket| span.0 <= self.first_bound.0 << bucket).unwrap_or(BUCKETS);

@@ -25,7 +25,7 @@ impl Condition {
     /// All variants, in order.
     pub const ALL: [Condition; 3] = [Condition::Ok, Condition::Stuck, Condition::Silent];
 
-    /// Judges a worker by its value and its keep-alives.
+    /// Classifies a worker by its value and its keep-alives.
     pub fn of(value: &MemberValue, is_late: bool) -> Condition {
         if is_late {
             Condition::Silent

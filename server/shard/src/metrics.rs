@@ -8,8 +8,6 @@ use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
 use lockstep_wire::{CellId, FeatureLevel, LogIndex, NodeId, Status, Term};
 
-/// First bucket bound for queue waits, which puts the last at about 17 minutes.
-const WAIT_FIRST_BOUND: Span = Span::from_ms(4);
 /// The outcomes of a wait that have their own histogram.
 const WAIT_OUTCOMES: [Status; 4] = [Status::Ok, Status::TimedOut, Status::Cancelled, Status::SessionExpired];
 /// Stands for all unknown request kinds, so that clients cannot create series.
@@ -72,7 +70,7 @@ impl Default for RequestMetrics {
         let outcomes = WAIT_OUTCOMES.into_iter().map(Some).chain([None]);
         RequestMetrics {
             calls: kinds.map(|kind| (kind, CallMetrics::default())).collect(),
-            waits: outcomes.map(|outcome| (outcome, Histogram::with_first_bound(WAIT_FIRST_BOUND))).collect(),
+            waits: outcomes.map(|outcome| (outcome, Histogram::for_waits())).collect(),
         }
     }
 }

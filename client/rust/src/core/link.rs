@@ -69,6 +69,7 @@ pub enum LinkEvent<T> {
 
 /// A received frame.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most frames are replies, and a box would allocate for each")]
 pub enum Incoming<'f> {
     /// A reply. The request stays in flight until [`Link::finish`], because more replies may follow.
     Reply(Correlation, Reply<'f>),

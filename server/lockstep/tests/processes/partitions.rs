@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::cli::{Cli, expect_exit, number};
 use crate::cluster::Cluster;
-use crate::process::Signal;
+use crate::process::{Process, Signal};
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const NAME: &str = "/ls/shop/orders";
@@ -70,6 +70,7 @@ async fn commands_show_duplicates_and_stuck_work() {
     wait_until("the report is withdrawn", WAIT_TIMEOUT, || {
         (cli.run(&format!("{show} --json")).json()["workers"][0]["stuck"] == json!([])).then_some(())
     });
+    cli.ok(&show);
 }
 
 #[test]
@@ -77,8 +78,11 @@ fn dead_worker_is_named_before_and_after_it_expires() {
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
     let show = format!("partitions {NAME}");
-    let worker = cli.spawn(&format!("lock {NAME}/members --shared --value count=4 -- sleep 120"));
-    cli.eventually(&show, 0, "active");
+    let mut command = cli.command(lockstep_local::program());
+    command.args(["lock", &format!("{NAME}/members"), "--shared", "--value", "count=4 leaving"]);
+    command.args(["--endpoints", &cluster.endpoints()[0].to_string(), "--", "sleep", "120"]);
+    let worker = Process::spawn(command);
+    cli.eventually(&show, 0, "leaving");
     worker.signal(Signal::STOP);
     assert!(cli.eventually(&show, 1, "may be dead").contains("  silent  "));
     cli.eventually("top", 1, &format!("of {NAME} expired"));

@@ -4,6 +4,7 @@
 //! - A client's entry is authorized by the last policy before it in the log.
 //! - State is sent to a reader only if the policy at that revision permits it.
 //! - No reply reveals whether a session is live, except to its owner and to those who may read all sessions.
+//!   A lock's readers do see its holders, and how long those with a shared hold and a value have been silent.
 
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, Principal, PrincipalId, namespace_of};
