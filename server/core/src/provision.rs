@@ -52,7 +52,7 @@ pub fn authorize(
 /// What an empty node knows about the backups of earlier clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backups {
-    /// The first listing of the backup prefix has not finished.
+    /// The listing of the backup prefix has not finished.
     Unchecked,
     /// The node has no backup prefix, or it is empty.
     Absent,
@@ -141,7 +141,10 @@ pub fn validate<'a>(
         return Ok(());
     }
     match backups {
-        Backups::Unchecked => Err((Status::Overloaded, "the node is still listing its backup prefix")),
+        Backups::Unchecked => Err((
+            Status::Overloaded,
+            "the node is still listing its backup prefix; its log reports any error",
+        )),
         Backups::Possible(reason) => Err((Status::Invalid, reason)),
         Backups::Absent => Ok(()),
     }

@@ -295,7 +295,7 @@ impl Raft {
         let alone_without_state =
             missing_snapshot.filter(|_| is_alone && !config.is_joining).map(|missing| {
                 format!(
-                    "cell {}: snapshot {missing} is corrupt, and this node knows no other member to fetch \
+                    "cell {}: snapshot {missing} cannot be loaded, and this node knows no other member to fetch \
                  it from. If the cell has other members, list them in `cluster.members` and restart; \
                  otherwise restore the cell from a backup",
                     config.cell

@@ -18,6 +18,10 @@ use crate::text::{format_cells, pluralize};
 
 const WAITING_FOR_INIT: &str = "waiting for init";
 
+/// The next step for a group whose members are empty, for `health` and for their own logs.
+pub const LOST_GROUP_ADVICE: &str = "If most nodes of a group have lost their data for good, the whole cluster needs \
+     `lockstep restore`: follow \"Recover from quorum loss\" in docs/ops/restore.md";
+
 /// Cluster health, in order of increasing severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthState {
@@ -278,6 +282,15 @@ impl CellFindings {
         if !members.is_empty()
             && members.values().all(|reply| matches!(reply, Err(Error::Unavailable { .. })))
         {
+            let empty = members.iter().filter(|(_, reply)| is_empty_node(reply));
+            let empty: Vec<&str> = empty.map(|(address, _)| address.as_str()).collect();
+            if empty.len() > members.len() / 2 {
+                let text = format!(
+                    "the data directory is empty at {}; check the mounts. {LOST_GROUP_ADVICE}",
+                    empty.join(", ")
+                );
+                return self.unavailable("group state lost", text);
+            }
             let addresses = Vec::from_iter(members.keys().map(String::as_str)).join(", ");
             return self.unavailable("group down", format!("no member responded at {addresses}"));
         }

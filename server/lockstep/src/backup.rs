@@ -1,5 +1,6 @@
 //! Backups: their format, the files and stores that hold them, and their schedule (`docs/design/snapshots.md`).
 
+pub(crate) mod contents;
 mod directory;
 pub(crate) mod file;
 pub(crate) mod format;

@@ -6,23 +6,28 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use lockstep_core::table::{Limits, Table};
 use lockstep_ring::IoMode;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
+use lockstep_wire::{CellId, Epoch, NodeId, SnapshotId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{NodeAddress, NodeConfig, Timing};
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
-use crate::format::{FormatOptions, Sizing, choose_segment_bytes, format, random_cluster, space_error};
+use crate::format::{FormatOptions, Sizing, choose_segment_bytes, random_cluster, space_error};
 use crate::node::Node;
 use crate::ports::Ports;
 use crate::requirements::check_host;
+use crate::restore::{InitialState, restore};
 
 /// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const TOPOLOGY_FILE: &str = "dev.toml";
+/// Starts fences near 10^17, as a restore does, so that an application that keeps them in a float or in 32 bits fails
+/// during development.
+const EPOCH: Epoch = Epoch(356);
 
 /// The size of a development cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +156,11 @@ fn node_data(data: &Path, node: NodeId) -> PathBuf {
     data.join(format!("node-{node}"))
 }
 
+fn initial_state(cell: CellId) -> InitialState {
+    let table = Table::starting_in(EPOCH, Limits::default());
+    InitialState { cell, id: SnapshotId { index: table.applied(), term: Term(1) }, table }
+}
+
 /// Formats a new directory, or checks that an existing one has the requested topology.
 fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
@@ -188,8 +198,9 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
                         hosted: lockstep_wire::CellSet::all(topology.cells),
                         sizing: Sizing { shards: Some(1), segment_bytes: Some(segment_bytes), cpus: None },
                     };
+                    let mut states: Vec<InitialState> = plan.hosted.iter().map(initial_state).collect();
                     // Ignore the disk space warning, which each node logs on startup.
-                    format(&node_data(data, NodeId(id)), &plan, &[]).map(drop)
+                    restore(&node_data(data, NodeId(id)), &plan, &mut states).map(drop)
                 })
             })
             .collect();

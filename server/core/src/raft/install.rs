@@ -351,7 +351,7 @@ impl Raft {
         let Some(missing) = self.missing_snapshot else { return };
         let (cell, node) = (self.config.cell, self.config.node);
         let reason = format!(
-            "cell {cell}: snapshot {missing} of node {node} is corrupt, and no leader is reachable to \
+            "cell {cell}: snapshot {missing} of node {node} cannot be loaded, and no leader is reachable to \
              replace it; check that the other members are running. If none of them has the state, \
              restore the cell from a backup"
         );

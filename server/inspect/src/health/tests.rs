@@ -311,6 +311,16 @@ fn group_that_is_down_is_named() {
 }
 
 #[test]
+fn restore_is_advised_only_if_most_of_a_silent_group_is_empty() {
+    let empty = || Err(Error::Unavailable { operation: String::new(), last_error: WAITING.to_owned() });
+    for wiped in 0..=3 {
+        let reply = |node| if node <= wiped { empty() } else { no_response() };
+        let text = report((1..=3).map(|node| (format!("n{node}:1"), reply(node))).collect(), 2);
+        assert_eq!(text.contains("`lockstep restore`"), wiped >= 2, "{text}");
+    }
+}
+
+#[test]
 fn groups_are_compared_with_each_other() {
     let alone = |node: u16, address: &str, access_checksum| {
         let members = vec![MemberInfo { address: address.to_owned(), ..member(node) }];

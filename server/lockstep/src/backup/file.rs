@@ -220,7 +220,7 @@ mod tests {
     use lockstep_wire::{BootstrapId, ClusterId, Epoch, Lineage, LogIndex, Term};
 
     use super::*;
-    use crate::backup::format::{HEADER_BYTES, RECORD_BYTES, is_complete};
+    use crate::backup::format::{FOOTER_BYTES, HEADER_BYTES, RECORD_BYTES, decode_footer};
 
     fn header() -> BackupHeader {
         let lineages = (1..=8).map(|id| Lineage { epoch: Epoch(3), bootstrap_id: BootstrapId([id; 16]) });
@@ -282,14 +282,15 @@ mod tests {
             encoder.write(id(9), true, b"state").unwrap();
         }
         let valid = encoder.finish(&BTreeSet::from(["a:1".to_owned()])).unwrap();
-        let last = valid.len() - RECORD_BYTES;
-        let ends_well = |bytes: &[u8]| is_complete(&bytes[bytes.len() - RECORD_BYTES..], bytes.len() as u64);
-        assert!(ends_well(&valid));
-        assert!(!ends_well(&valid[..last]));
-        assert!(!ends_well(&[&valid[..HEADER_BYTES], &valid[last..]].concat()));
+        let last = valid.len() - FOOTER_BYTES - RECORD_BYTES;
+        let footer =
+            |bytes: &[u8]| decode_footer(&header(), &bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64);
+        assert_eq!(footer(&valid), Some([(CellId(0), id(9)), (CellId(1), id(9))].into()));
+        assert_eq!(footer(&valid[..last]), None);
+        assert_eq!(footer(&[&valid[..HEADER_BYTES], &valid[last..]].concat()), None);
         let address = last - RECORD_BYTES - "a:1".len();
         let second = HEADER_BYTES.midpoint(address);
-        for offset in [8, HEADER_BYTES, second, last]
+        for offset in [8, HEADER_BYTES, second, last, last + RECORD_BYTES, valid.len() - RECORD_BYTES]
             .into_iter()
             .flat_map(|start| start..start + RECORD_BYTES)
             .chain(address..last)

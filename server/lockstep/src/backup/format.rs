@@ -1,10 +1,11 @@
 //! The backup format, which is written and indexed in one forward pass.
 //!
 //! ```text
-//! backup = header (record chunk)* (record address)* record
+//! backup = header (record chunk)* (record address)* record footer
 //! header = magic, checksum u32, version u32, cluster id, cell count u16,
 //!          (epoch u16, bootstrap id) per cell, zero padding
 //! record = checksum u32, chunk length u32, chunk number u32, cell u16, is_last u16, index u64, term u64
+//! footer = checksum u32, (index u64, term u64) for each of 64 cells
 //! ```
 //!
 //! Chunks use the snapshot file format and have their own checksums. Chunk 0 starts a snapshot and abandons
@@ -13,6 +14,8 @@
 //!
 //! The addresses are the client addresses of the cluster's nodes. The record of each has cell 65535, and the address's
 //! checksum as its chunk number.
+//!
+//! The footer repeats the id of each snapshot, or has zeros, so that a listing can order backups without reading them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -23,11 +26,14 @@ use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Lineage, LogIndex, SnapshotId, Term};
 
 const MAGIC: &[u8; 8] = b"LSBACKUP";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// Length of the header.
 pub(crate) const HEADER_BYTES: usize = 4_096;
 /// Length of a record.
 pub(crate) const RECORD_BYTES: usize = 32;
+/// Length of the footer.
+pub(crate) const FOOTER_BYTES: usize = 4 + CELLS_MAX * SNAPSHOT_ID_BYTES;
+const SNAPSHOT_ID_BYTES: usize = 16;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
 /// Marks the record of an address.
 const NO_CELL: CellId = CellId(u16::MAX);
@@ -47,12 +53,12 @@ pub(crate) enum BackupError {
     /// The path is a directory, terminal or other device.
     #[error("not a regular file or a pipe")]
     NotARegularFile,
-    /// The final record is missing.
+    /// The final record or the footer is missing.
     #[error(
         "backup is incomplete: saving or copying it was interrupted; copy it again or use another backup"
     )]
     Truncated,
-    /// Data follows the final record.
+    /// Data follows the footer.
     #[error(
         "unexpected data after the end of the backup at offset {offset}; copy it again or use another backup"
     )]
@@ -151,6 +157,7 @@ pub(crate) struct BackupEncoder<W> {
     cell: CellId,
     next_chunk: u32,
     buffer: Vec<u8>,
+    finished: BTreeMap<CellId, SnapshotId>,
 }
 
 impl<W: Write> BackupEncoder<W> {
@@ -160,7 +167,14 @@ impl<W: Write> BackupEncoder<W> {
     pub(crate) fn new(mut out: W, header: &BackupHeader) -> io::Result<Self> {
         let buffer = header.encode();
         out.write_all(&buffer)?;
-        Ok(BackupEncoder { out, offset: HEADER_BYTES as u64, cell: CellId(0), next_chunk: 0, buffer })
+        Ok(BackupEncoder {
+            out,
+            offset: HEADER_BYTES as u64,
+            cell: CellId(0),
+            next_chunk: 0,
+            buffer,
+            finished: BTreeMap::new(),
+        })
     }
 
     /// Starts a cell's snapshot. An unfinished one stays in the output, but readers ignore it.
@@ -186,6 +200,9 @@ impl<W: Write> BackupEncoder<W> {
         ];
         self.out.write_all(&encode_record(self.offset, &fields.concat()))?;
         self.next_chunk += 1;
+        if is_last {
+            self.finished.insert(self.cell, id);
+        }
         self.offset += RECORD_BYTES as u64 + u64::from(length);
         self.out.write_all(&self.buffer)
     }
@@ -195,7 +212,7 @@ impl<W: Write> BackupEncoder<W> {
         &mut self.out
     }
 
-    /// Writes the addresses of `nodes` and the final record, which makes the backup valid. Returns the flushed output.
+    /// Writes the addresses of `nodes` and the footer, which makes the backup valid. Returns the flushed output.
     ///
     /// Fails if the write fails.
     pub(crate) fn finish(mut self, nodes: &BTreeSet<String>) -> io::Result<W> {
@@ -210,16 +227,37 @@ impl<W: Write> BackupEncoder<W> {
             self.offset += RECORD_BYTES as u64 + u64::from(length);
         }
         self.out.write_all(&encode_record(self.offset, &[0; RECORD_BYTES - 4]))?;
+        self.out.write_all(&encode_footer(self.offset + RECORD_BYTES as u64, &self.finished))?;
         self.out.flush()?;
         Ok(self.out)
     }
 }
 
-/// Returns whether `last_record` is the final record of a backup of `bytes` bytes. The chunks before it may
-/// still be corrupt.
-pub(crate) fn is_complete(last_record: &[u8], bytes: u64) -> bool {
-    let offset = bytes.checked_sub(RECORD_BYTES as u64);
-    offset.is_some_and(|offset| last_record == encode_record(offset, &[0; RECORD_BYTES - 4]))
+fn encode_footer(offset: u64, snapshots: &BTreeMap<CellId, SnapshotId>) -> Vec<u8> {
+    let mut fields = Vec::new();
+    for cell in (0..).map(CellId).take(CELLS_MAX) {
+        let id = snapshots.get(&cell).copied().unwrap_or_default();
+        fields.extend(id.index.0.to_le_bytes());
+        fields.extend(id.term.0.to_le_bytes());
+    }
+    encode_record(offset, &fields)
+}
+
+/// Decodes the last [`FOOTER_BYTES`] of a backup of `bytes` bytes. Returns `None` if the backup is incomplete. Otherwise
+/// its chunks may still be corrupt.
+pub(crate) fn decode_footer(
+    header: &BackupHeader,
+    footer: &[u8],
+    bytes: u64,
+) -> Option<BTreeMap<CellId, SnapshotId>> {
+    let offset = bytes.checked_sub(FOOTER_BYTES as u64)?;
+    let ids = footer.get(4..FOOTER_BYTES)?.chunks(SNAPSHOT_ID_BYTES).map(|id| SnapshotId {
+        index: LogIndex(u64::from_le_bytes(field(id, 0))),
+        term: Term(u64::from_le_bytes(field(id, 8))),
+    });
+    let cells = (0..header.cells()).map(CellId);
+    let snapshots = cells.zip(ids).filter(|(_, id)| *id != SnapshotId::default()).collect();
+    (encode_footer(offset, &snapshots) == footer).then_some(snapshots)
 }
 
 fn encode_record(offset: u64, fields: &[u8]) -> Vec<u8> {
@@ -284,11 +322,7 @@ impl Index {
             }
             let start = offset + RECORD_BYTES as u64;
             if length == 0 {
-                return if read(start, &mut [0])? {
-                    Err(BackupError::TrailingData { offset: start })
-                } else {
-                    Ok(index)
-                };
+                return index.check_footer(start, read).map(|()| index);
             }
             let number = u32::from_le_bytes(field(&record, 8));
             if cell == NO_CELL {
@@ -317,5 +351,23 @@ impl Index {
             }
             offset = start + length;
         }
+    }
+
+    /// Checks that the footer at `offset` matches the sections, and ends the input.
+    fn check_footer(
+        &self,
+        offset: u64,
+        mut read: impl FnMut(u64, &mut [u8]) -> io::Result<bool>,
+    ) -> Result<(), BackupError> {
+        let mut footer = [0; FOOTER_BYTES];
+        if !read(offset, &mut footer)? {
+            return Err(BackupError::Truncated);
+        }
+        let snapshots = self.sections.iter().map(|(cell, section)| (*cell, section.id)).collect();
+        if encode_footer(offset, &snapshots) != footer {
+            return Err(BackupError::CorruptRecord { offset });
+        }
+        let end = offset + FOOTER_BYTES as u64;
+        if read(end, &mut [0])? { Err(BackupError::TrailingData { offset: end }) } else { Ok(()) }
     }
 }

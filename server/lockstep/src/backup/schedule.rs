@@ -114,6 +114,17 @@ impl BackupConfig {
         &self.prefix
     }
 
+    /// Checks that the location can be listed, and that a directory is writable. The process must be `lockstep`.
+    pub(crate) async fn check(&self) -> Result<(), String> {
+        self.has_backups().await?;
+        if self.prefix.is_local() {
+            rustix::fs::access(&self.prefix.key, rustix::fs::Access::WRITE_OK).map_err(|error| {
+                format!("{}: {error}; make the directory writable for the server's user", self.prefix)
+            })?;
+        }
+        Ok(())
+    }
+
     /// Returns whether any cluster has backups below the prefix. The process must be `lockstep`.
     pub(crate) async fn has_backups(&self) -> Result<bool, String> {
         let arguments = ["snapshot", "list", &self.prefix.to_string(), "--json"].map(OsString::from);

@@ -3,13 +3,13 @@
 //! A backup is `PREFIX/CLUSTER/epoch-N/TIME.backup`. An empty `TIME.backup.verified` follows once it has been
 //! read back. Objects with other names are never touched.
 //!
-//! Retention starts from a verified backup and deletes only older names. Neither concurrent runs nor wrong
-//! clocks can therefore delete the last verified backup.
+//! Retention starts from a verified backup and deletes only those before it in the order of [`Entry`]. Neither
+//! concurrent runs nor wrong clocks can therefore delete the verified backup with the newest state.
 //!
 //! A series belongs to one lineage. A cluster that was reformatted under its old id, or restored with an old
 //! epoch, can neither add to it nor prune it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -53,6 +53,23 @@ pub(crate) async fn highest_epoch(
     let objects = store.list(&prefix.join(&directory)).await?;
     let keys = objects.iter().filter_map(|object| SeriesKey::parse(&object.url.key));
     Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
+}
+
+/// Returns the highest epoch of a cluster's backups in `prefix` that belong to no series, or 0.
+#[cfg(target_os = "linux")]
+pub(crate) async fn highest_epoch_outside_series(
+    store: &dyn Store,
+    prefix: &ObjectUrl,
+    cluster: ClusterId,
+) -> Result<Epoch, StoreError> {
+    let mut objects = store.list(prefix).await?;
+    objects.retain(|object| SeriesKey::parse(&object.url.key).is_none());
+    let headers = identify(store, &objects).await?.into_iter().map(|backup| backup.header);
+    Ok(headers
+        .filter(|header| header.cluster == cluster)
+        .map(|header| header.epoch())
+        .max()
+        .unwrap_or_default())
 }
 
 pub(crate) struct Series {
@@ -102,10 +119,17 @@ impl Series {
         if backups.iter().any(|backup| backup.header.conflicts_with(&self.header)) {
             return refuse("of that epoch with other bootstrap ids".to_owned());
         }
-        let keys: BTreeSet<&str> = objects.iter().map(|object| object.url.key.as_str()).collect();
+        let complete: BTreeMap<_, _> = backups.iter().map(|backup| (&backup.url.key, backup)).collect();
         let entries = objects.iter().filter_map(|object| {
             let entry = Entry::parse(object.url.key.strip_prefix(&self.directory.key)?)?;
-            Some(Entry { bytes: object.bytes, is_verified: keys.contains(&*self.marker(entry).key), ..entry })
+            // A marker does not make a truncated backup count.
+            let Some(backup) = complete.get(&object.url.key) else { return Some(entry) };
+            Some(Entry {
+                progress: backup.contents.progress(),
+                bytes: backup.bytes,
+                is_verified: backup.is_verified == Some(true),
+                ..entry
+            })
         });
         Ok(entries.collect())
     }
@@ -123,16 +147,16 @@ impl Series {
     }
 }
 
-/// Returns the newest verified backup that started within `interval` before `now_ms`. Ignores future times, so
-/// that a node with a fast clock cannot suspend the schedule.
+/// Returns the newest verified backup if it started within `interval` before `now_ms`. A future time does not count,
+/// so that a node with a fast clock cannot suspend the schedule.
 pub(crate) fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
-    let newest = entries.iter().rfind(|entry| entry.is_verified && entry.started_ms <= now_ms)?;
-    (Duration::from_millis(now_ms - newest.started_ms) < interval).then_some(*newest)
+    let newest = entries.iter().rfind(|entry| entry.is_verified)?;
+    (Duration::from_millis(now_ms.checked_sub(newest.started_ms)?) < interval).then_some(*newest)
 }
 
 /// Returns the backups that are older than the `keep` verified ones up to `newest`.
 fn expired(entries: &BTreeSet<Entry>, newest: Entry, keep: NonZeroUsize) -> Vec<Entry> {
-    let older = entries.iter().rev().filter(|entry| entry.started_ms < newest.started_ms);
+    let older = entries.range(..newest).rev().filter(|entry| entry.started_ms != newest.started_ms);
     let mut kept = 1;
     let is_kept = |entry: &&Entry| {
         let is_kept = kept < keep.get();
@@ -147,7 +171,7 @@ mod tests {
     use super::*;
 
     fn entry(started_ms: u64) -> Entry {
-        Entry { started_ms, bytes: 0, is_verified: started_ms.is_multiple_of(10) }
+        Entry { progress: 0, started_ms, bytes: 0, is_verified: started_ms.is_multiple_of(10) }
     }
 
     #[test]
@@ -173,6 +197,17 @@ mod tests {
         assert_eq!(expired(2), [10, 5].map(entry));
         assert_eq!(expired(4), []);
         let recent = |now_ms| recent(&entries, now_ms, Duration::from_millis(10));
-        assert_eq!([9, 39, 40].map(recent), [None, Some(entry(30)), None]);
+        assert_eq!([39, 899, 909, 910].map(recent), [None, None, Some(entry(900)), None]);
+    }
+
+    #[test]
+    fn old_state_with_a_later_name_expires_first_and_delays_no_backup() {
+        let [ahead, previous, newest, unverified] =
+            [(1, 900), (2, 20), (3, 30), (4, 35)].map(|(progress, ms)| Entry { progress, ..entry(ms) });
+        let entries = BTreeSet::from([ahead, previous, newest, unverified]);
+        assert_eq!(expired(&entries, newest, NonZeroUsize::new(2).unwrap()), [ahead]);
+        assert_eq!(expired(&entries, ahead, NonZeroUsize::MIN), []);
+        let recent = |now_ms| recent(&entries, now_ms, Duration::from_millis(10));
+        assert_eq!([9, 39, 40, 901].map(recent), [None, Some(newest), None, None]);
     }
 }

@@ -19,6 +19,9 @@ use crate::http;
 use crate::startup::proxy;
 
 /// Run a local development cluster in a single process.
+///
+/// Its fences start near 10^17, like those of a restored cluster. Never send them to a resource that another cluster
+/// protects: it would then reject that cluster's lower fences.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Replicas per cell: 1, 3, 5 or 7 (default: 5, or as in the existing data)

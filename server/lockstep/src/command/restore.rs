@@ -3,6 +3,7 @@
 //! The operator chooses one epoch for all cells. It cannot be derived from the backup, which does not record
 //! later grants. Each node is restored separately from the same files.
 
+mod location;
 mod source;
 mod survivors;
 
@@ -46,7 +47,7 @@ use crate::config::{self, LocalNode, NodeArgs, ServeConfig};
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
     /// Files or s3:// URLs written by `lockstep snapshot save`, or - for standard input. A directory or
-    /// s3://BUCKET/PREFIX/ means the newest verified backup of its highest epoch.
+    /// s3://BUCKET/PREFIX/ means the backups in it with the newest state, whatever their names.
     #[arg(value_name = "BACKUP", required = true)]
     backups: Vec<PathBuf>,
     /// The node's configuration file, as for `lockstep serve`.
@@ -108,12 +109,30 @@ fn format_ms(ms: u32) -> String {
 #[derive(Args, Debug)]
 #[group(multiple = false)]
 struct EpochArgs {
-    /// New epoch; must be greater than every epoch the cluster has used.
-    #[arg(long, value_name = "EPOCH", value_parser = clap::value_parser!(u16).range(1..i64::from(Epoch::LIMIT)))]
+    /// New epoch; must be greater than every epoch the cluster has used, and at most 30000.
+    #[arg(long, value_name = "EPOCH", value_parser = parse_epoch)]
     epoch: Option<u16>,
     /// Use the epoch after that of this token, which must be the highest one on record.
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
+}
+
+/// The highest epoch that an operator or the date may choose. Later restores use the rest one by one, with `--above-token`.
+const CHOSEN_EPOCH_MAX: u16 = 30_000;
+
+fn parse_epoch(text: &str) -> Result<u16, String> {
+    text.parse().ok().filter(|epoch| (1..=CHOSEN_EPOCH_MAX).contains(epoch)).ok_or_else(|| {
+        format!("expected 1 to {CHOSEN_EPOCH_MAX}, which leaves epochs for later restores; omit --epoch for a suggestion")
+    })
+}
+
+/// Returns the option that selects `epoch`.
+fn epoch_option(epoch: u16) -> String {
+    if epoch <= CHOSEN_EPOCH_MAX {
+        format!("--epoch {epoch}")
+    } else {
+        format!("--above-token {}", Epoch(epoch - 1).with_index(LogIndex(1)))
+    }
 }
 
 impl EpochArgs {
@@ -387,11 +406,11 @@ fn choose_epoch(
                 .to_owned(),
         ),
         Some(epoch) if epoch <= used.epoch => fail(format!(
-            "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use --epoch {} \
+            "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use {} \
              or higher",
             used.epoch,
             used.evidence,
-            suggest_epoch(SystemTime::now(), used.epoch)
+            epoch_option(suggest_epoch(SystemTime::now(), used.epoch))
         )),
         Some(epoch) => Ok(epoch),
     }
@@ -400,7 +419,7 @@ fn choose_epoch(
 impl RestoreArgs {
     /// Builds the command that every node must run.
     fn command_line(&self, epoch: Epoch, backups: &[PathBuf]) -> String {
-        let mut line = format!("lockstep restore --config {}", self.config.display());
+        let mut line = format!("lockstep restore --config {}", quote(&self.config));
         if self.name.is_some() {
             line += " --name NAME";
         }
@@ -408,7 +427,7 @@ impl RestoreArgs {
             Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
             Some(Grace::Safe) | None => "safe".to_owned(),
         };
-        line += &format!(" --epoch {epoch} --grace {grace}");
+        line += &format!(" {} --grace {grace}", epoch_option(epoch.0));
         line.extend(self.empty_cells.map(|cells| format!(" --empty-cells {cells}")));
         if self.drill {
             line += " --drill";
@@ -416,8 +435,18 @@ impl RestoreArgs {
         if self.ignore_running_nodes {
             line += " --ignore-running-nodes";
         }
-        line.extend(backups.iter().map(|backup| format!(" {}", backup.display())));
+        line.extend(backups.iter().map(|backup| format!(" {}", quote(backup))));
         line
+    }
+}
+
+/// Quotes a path for a shell, if necessary.
+fn quote(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text.chars().all(|it| it.is_ascii_alphanumeric() || "/.:_-".contains(it)) {
+        text
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 
@@ -428,7 +457,7 @@ const FIRST_DAY: Duration = Duration::from_secs(20_454 * 86_400);
 fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
     let since = today.duration_since(UNIX_EPOCH + FIRST_DAY).unwrap_or_default();
     let day = u16::try_from(since.as_secs() / 86_400 + 1).unwrap_or(u16::MAX);
-    day.max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
+    day.min(CHOSEN_EPOCH_MAX).max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
 }
 
 /// Returns the newest routes, and the grace period in milliseconds that is safe for all cells.
@@ -548,7 +577,22 @@ mod tests {
         assert_eq!([20_454, 20_810, 20_819].map(|it| suggest_epoch(day(it), Epoch(0))), [1, 357, 366]);
         assert_eq!(suggest_epoch(day(20_810), Epoch(400)), 401, "always above the backup's epoch");
         assert_eq!(suggest_epoch(day(0), Epoch(3)), 4, "an unset clock is harmless");
-        assert_eq!(suggest_epoch(day(99_999), Epoch(3)), Epoch::LIMIT - 1);
+        assert_eq!(suggest_epoch(day(99_999), Epoch(3)), CHOSEN_EPOCH_MAX);
+    }
+
+    #[test]
+    fn highest_chosen_epoch_has_a_successor() {
+        assert_eq!(parse_epoch("30000"), Ok(CHOSEN_EPOCH_MAX));
+        assert!(["0", "30001", "32767"].map(parse_epoch).iter().all(Result::is_err));
+        let option = epoch_option(suggest_epoch(UNIX_EPOCH, Epoch(CHOSEN_EPOCH_MAX)));
+        let above_token = option.strip_prefix("--above-token ").unwrap().parse().ok();
+        assert_eq!(EpochArgs { epoch: None, above_token }.epoch(), Some(Epoch(30_001)));
+    }
+
+    #[test]
+    fn printed_paths_are_safe_in_a_shell() {
+        assert_eq!(quote(Path::new("s3://b/epoch-1/a.backup")), "s3://b/epoch-1/a.backup");
+        assert_eq!(quote(Path::new("/b/it's $(old)")), r"'/b/it'\''s $(old)'");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_node::format::is_empty;
@@ -35,7 +35,7 @@ pub(crate) struct ServeArgs {
     config: PathBuf,
     #[command(flatten)]
     node: NodeArgs,
-    /// Validate the configuration, data directory, ports and host, then exit without starting. The node may be running
+    /// Validate the configuration, data directory, backup location, ports and host, then exit without starting. The node may be running
     #[arg(long)]
     check: bool,
     /// I/O backend: auto, uring or epoll (default: `io` in the configuration, or auto)
@@ -93,6 +93,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         .map_or_else(|| settings.local.placement(&settings.node.data), LockedDirectory::placement);
     let backend = check_requirements(arguments, &settings, placement)?;
     if arguments.check {
+        check_backup_location(&settings)?;
         let data = settings.node.data.display();
         if directory.is_none() {
             print(&format!(
@@ -165,6 +166,13 @@ fn check_requirements(
     check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), placement.shards)
 }
 
+/// Only `--check` requires the location. An outage of the store must not keep a node from starting.
+fn check_backup_location(settings: &ServeConfig) -> Result<()> {
+    let Some(backup) = &settings.backup else { return Ok(()) };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(backup.check()).map_err(|cause| anyhow!("`backup.url` is unusable: {cause}"))
+}
+
 /// A node's listen addresses.
 struct Addresses {
     client: SocketAddr,
@@ -230,6 +238,7 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, placement: Place
     proxy::embedded(settings)?;
     load_tls(settings, &addresses)?;
     check_requirements(arguments, settings, placement)?;
+    check_backup_location(settings)?;
     print("the configuration is valid, and the node appears to be running; restart it to apply any changes");
     for address in in_use {
         print(&format!("{address} is in use; make sure that no other process uses it"));

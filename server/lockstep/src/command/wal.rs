@@ -329,12 +329,17 @@ fn run_verify(args: &VerifyArgs) -> u8 {
             return fail(&message, json, exit::CORRUPT);
         }
         if let Some(InvalidSnapshot { cell, file, error }) = invalid {
+            let (problem, code) = if matches!(error, SnapshotFileError::Disk { .. }) {
+                ("cannot be read", exit::FAILED)
+            } else {
+                ("is invalid", exit::CORRUPT)
+            };
             let message = format!(
-                "shard {shard}: the latest snapshot of cell {cell} is invalid: {error}; on startup the \
+                "shard {shard}: the latest snapshot of cell {cell} {problem}: {error}; on startup the \
                  node falls back to an older snapshot or the leader's"
             );
             let json = json!({ "error": message, "shard": shard, "cell": cell.0, "file": file.to_string() });
-            return fail(&message, json, exit::CORRUPT);
+            return fail(&message, json, code);
         }
         segments += summary.inspection.segments.len() as u64;
         records += summary.inspection.segments.iter().map(|segment| segment.records).sum::<u64>();

@@ -5,9 +5,9 @@
 //! because the shared configuration names neither.
 
 mod advice;
+mod backups;
 mod listener;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lockstep_core::hello::Port;
-use lockstep_core::provision::{Backups, Peers};
+use lockstep_core::provision::Peers;
 use lockstep_node::acceptor::Ingress;
 use lockstep_node::format::{FormatOptions, JOIN_FILE};
 use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
@@ -26,12 +26,10 @@ use lockstep_wire::{CellSet, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use crate::backup::schedule::BackupConfig;
+use self::backups::BackupCheck;
 use crate::config::{LocalNode, NodeTable, ServeConfig, check_nodes};
 use crate::http::serve_empty;
 
-/// Time between listings of the backup prefix.
-const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between checks for a finished restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -114,14 +112,13 @@ pub(crate) async fn wait(
     let ingress = Ingress::without_shards(local.own.node, files, local.placement(&settings.node.data))
         .map_err(kernel)?;
     let (order_sender, order) = oneshot::channel();
-    let (backups_sender, backups) = watch::channel(Backups::Unchecked);
     let node = Arc::new(listener::Waiting {
         ingress: Arc::clone(&ingress),
         settings: local.clone(),
         members: settings.node.nodes.iter().map(|node| node.client.clone()).collect(),
         admins: settings.node.admins.clone(),
         nonce: random()?,
-        backups: backups.clone(),
+        backups: BackupCheck::new(settings.backup.clone()),
         peers: watch::Sender::new(Peers::default()),
         started_at: Instant::now(),
         order: Some(order_sender).into(),
@@ -131,11 +128,12 @@ pub(crate) async fn wait(
         let Some(listener) = http else { return std::future::pending().await };
         serve_empty(listener.try_clone()?, ingress, settings.http_hosts.clone(), advice).await
     };
+    let backups = node.backups.latest.subscribe();
     let format = async {
         let order = tokio::select! {
             order = order => order.expect("the listeners keep the sender"),
             error = advice::publish(settings, backups, node.peers.subscribe(), advice_sender) => return Err(error),
-            never = list_backups(settings.backup.as_ref(), backups_sender) => match never {},
+            never = node.backups.refresh() => match never {},
             () = restored(&settings.node.data) => return Ok(()),
         };
         let (data, local) = (settings.node.data.clone(), local.clone());
@@ -146,29 +144,6 @@ pub(crate) async fn wait(
         result = probes => result.map_err(kernel),
         result = listener::accept(&node, Port::Client, &ports.listeners.client) => result.map_err(kernel),
         result = listener::accept(&node, Port::Peer, &ports.listeners.peer) => result.map_err(kernel),
-    }
-}
-
-/// Keeps publishing whether the backup prefix shows an earlier cluster.
-async fn list_backups(config: Option<&BackupConfig>, backups: watch::Sender<Backups>) -> Infallible {
-    let Some(config) = config else {
-        backups.send_replace(Backups::Absent);
-        return std::future::pending().await;
-    };
-    let start_over = "If fencing tokens may start from zero, run `lockstep init --ignore-backups`";
-    loop {
-        backups.send_replace(match config.has_backups().await {
-            Ok(false) => Backups::Absent,
-            Ok(true) => Backups::Possible(format!(
-                "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every \
-                 member. {start_over}",
-                config.prefix()
-            )),
-            Err(error) => Backups::Possible(format!(
-                "the backup prefix cannot be listed, so it may have backups: {error}. {start_over}"
-            )),
-        });
-        tokio::time::sleep(LIST_INTERVAL).await;
     }
 }
 

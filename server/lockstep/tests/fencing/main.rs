@@ -179,7 +179,7 @@ fn check_moved_namespace(shell: &Shell<'_>) {
             "moved",
         );
         let (_hold, fence) = acquire(&endpoint, Duration::from_secs(2));
-        assert!(applied(other) * 10 < previous, "the target's log is not much shorter");
+        assert!(applied(other) * 10 < previous % (1 << 48), "the target's log is not much shorter");
         shell.run(fence, "balance=4; record && write").unwrap();
         shell.assert_fails(previous, "balance=99; write", "stale fence");
         previous = fence;
@@ -195,7 +195,7 @@ fn check_script_stops(shell: &Shell<'_>) {
 
 /// Uses adjacent fences that a comparison of plain strings or of floats gets wrong.
 fn check_comparison(shell: &Shell<'_>) {
-    for fence in [1_000_000, i64::MAX.cast_unsigned()] {
+    for fence in [10_u64.pow(18), i64::MAX.cast_unsigned()] {
         shell.run(fence - 1, "record").unwrap();
         shell.run(fence, "record").unwrap();
         shell.assert_fails(fence - 1, "balance=99; write", "stale fence");

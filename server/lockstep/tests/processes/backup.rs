@@ -298,7 +298,8 @@ fn invalid_restore_is_rejected_without_changes() {
     for (arguments, code, text) in [
         ("backup", 2, "nothing was changed: restore needs an epoch"),
         ("--epoch 1 --above-token 1 backup", 2, "cannot be used with"),
-        ("--epoch 0 backup", 2, "0 is not in 1..32768"),
+        ("--epoch 0 backup", 2, "expected 1 to 30000"),
+        ("--epoch 32767 backup", 2, "leaves epochs for later restores"),
         (&format!("--above-token {} backup", u64::MAX), 70, "no higher epoch exists"),
         (&format!("--above-token {} backup", u64::MAX >> 1), 70, "no higher epoch exists"),
         ("--epoch 1 node-1.toml", 65, "not a backup file"),

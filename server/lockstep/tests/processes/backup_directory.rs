@@ -1,12 +1,16 @@
 //! Backups in a directory, and the ways in which a restore or `init` could start a second history.
 
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::process::Command;
 
+use lockstep_wal::disk::FileName;
+use lockstep_wire::{CellId, LogIndex};
 use serde_json::Value;
 
-use crate::cli::{Cli, await_stderr, number};
+use crate::cli::{Cli, await_stderr, expect_exit, number};
 use crate::cluster::Cluster;
+use crate::process::Process;
+use crate::support::backups::{Location, check_missing_location};
 use crate::support::groups::Fleet;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -73,6 +77,51 @@ fn missing_directory_is_neither_created_nor_taken_for_an_empty_one() {
     cli.fails("snapshot save backups/", 70, "is mounted");
     cli.fails("snapshot list backups", 70, "is mounted");
     assert!(!cli.path("backups").exists());
+}
+
+#[test]
+fn check_and_init_fail_only_until_the_directory_exists() {
+    let fleet = Fleet::configure(1, 1, "backup.url = 'ROOT/backups'");
+    let path = fleet.offline().path("backups");
+    check_missing_location(fleet, || std::fs::create_dir(path).unwrap());
+}
+
+#[test]
+fn directory_keeps_and_restores_the_newest_state() {
+    let fleet = Fleet::start(1, 2);
+    let url = fleet.offline().path("backups/").display().to_string();
+    std::fs::create_dir(&url).unwrap();
+    Location { fleet, url, put: &|path, text| std::fs::write(path, text).unwrap() }.check();
+}
+
+#[test]
+fn unreadable_files_are_not_called_corrupt() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let index = LogIndex(number(&cli.json("snapshot save backup")["snapshots"][0]["index"]));
+    // A restored cell has no log that could replace its snapshot.
+    cluster.wipe();
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s backup");
+    let snapshot = cli.path(&format!("data-1/{}", FileName::Snapshot { cell: CellId(0), index }));
+    let readers = ["wal verify data-1", "snapshot verify data-1", "snapshot save --data data-1 copy"];
+    let servers = ["serve --config node-1.toml", "serve --check --config node-1.toml"];
+    for file in [&snapshot, &cli.path("data-1/superblock")] {
+        std::fs::set_permissions(file, PermissionsExt::from_mode(0o000)).unwrap();
+        for line in readers.iter().chain(&servers) {
+            let mut command = cli.command("setpriv");
+            if rustix::process::geteuid().is_root() {
+                command.arg("--bounding-set=-dac_override,-dac_read_search");
+            }
+            command.arg(lockstep_local::program()).args(line.split(' '));
+            expect_exit(Process::spawn(command), 70, "permission denied");
+        }
+        std::fs::set_permissions(file, PermissionsExt::from_mode(0o600)).unwrap();
+    }
+
+    // This link cannot be opened, and is reported as an I/O error.
+    std::fs::remove_file(&snapshot).unwrap();
+    std::os::unix::fs::symlink(&snapshot, &snapshot).unwrap();
+    cli.fails("wal verify data-1", 70, "cannot be read");
 }
 
 #[test]

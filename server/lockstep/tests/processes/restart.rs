@@ -6,6 +6,7 @@ use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
+use crate::cli::Cli;
 use crate::connection::leader;
 use crate::dev::start_dev;
 use crate::worker::Worker;
@@ -29,4 +30,17 @@ fn cluster_shuts_down_gracefully_and_restarts() {
     }
     let (_process, endpoints) = start_dev(&data, &["--replicas", "3"]);
     worker.verify(&mut leader(&endpoints, CELL, WAIT_TIMEOUT));
+}
+
+#[test]
+fn dev_grants_large_fences_at_once_and_after_a_restart() {
+    let directory = directory();
+    let mut previous: u64 = 1 << 53;
+    for _ in 0..2 {
+        let (_process, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
+        let cli = Cli::new(directory.path()).at(&endpoints);
+        let fence = cli.ok("lock --try /ls/demo/job -- printenv LOCKSTEP_FENCE").trim().parse().unwrap();
+        assert!(fence > previous, "{fence} after {previous}");
+        previous = fence;
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! Every wait must have a timeout.
 
+pub(crate) mod backups;
 pub(crate) mod cli;
 pub(crate) mod dev;
 pub(crate) mod filler;

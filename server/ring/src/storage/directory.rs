@@ -44,17 +44,7 @@ impl DataDirectory {
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty())?;
-        // Recovery would take an unreadable superblock for a damaged one.
-        let superblock = FileName::Superblock.to_string();
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        if let Err(Errno::ACCESS) = rustix::fs::openat(&directory, &superblock, flags, Mode::empty()) {
-            let owner = rustix::fs::statat(&directory, &superblock, AtFlags::empty())?.st_uid;
-            let message = format!(
-                "permission denied: the files belong to uid {owner}. If the server should run as the current user, \
-                 change their owner with `chown -R`"
-            );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
-        }
+        check_access(&directory, OFlags::RDWR)?;
         let bounce = AlignedBuf::zeroed(BOUNCE_BYTES);
         Ok(Self { path: path.to_owned(), directory, is_locked: false, files: BTreeMap::new(), bounce })
     }
@@ -86,6 +76,25 @@ impl DataDirectory {
         }
         Ok((&self.files[&file], &mut self.bounce))
     }
+}
+
+/// Fails if this user may not open every file with `access`. Recovery would take such a file for a damaged one.
+pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()> {
+    let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    for (file, _) in list(directory).map_err(io::Error::other)? {
+        let name = file.to_string();
+        if let Err(Errno::ACCESS) = rustix::fs::openat(directory, &name, flags, Mode::empty()) {
+            let stat = rustix::fs::statat(directory, &name, AtFlags::empty())?;
+            let message = format!(
+                "permission denied: files such as {name} belong to uid {}, with mode {:o}. Run this as the server's \
+                 user, who must own every file, with mode 600",
+                stat.st_uid,
+                stat.st_mode & 0o777
+            );
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        }
+    }
+    Ok(())
 }
 
 /// Creates `path`, then calls `sync` on its parent and on the parent of every other new directory.

@@ -20,7 +20,7 @@ use lockstep_wire::{CellId, LogIndex};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::fs::{Mode, OFlags};
 
-use super::directory::{BOUNCE_BYTES, assert_aligned, list, lock_with_retry, read_at, retry};
+use super::directory::{BOUNCE_BYTES, assert_aligned, check_access, list, lock_with_retry, read_at, retry};
 use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 
@@ -40,11 +40,13 @@ impl ReadOnlyDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if `path` is not an accessible directory.
+    /// Fails if `path` is not an accessible directory, or its files belong to another user.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = rustix::fs::open(path, flags, Mode::empty())?;
+        check_access(&directory, OFlags::RDONLY)?;
         Ok(Self {
-            directory: rustix::fs::open(path, flags, Mode::empty())?,
+            directory,
             bounce: AlignedBuf::zeroed(BOUNCE_BYTES),
             listing: None,
             sealed: BTreeMap::new(),

@@ -251,7 +251,7 @@ impl Machine {
         let parts = reason.strip_prefix("cell ").and_then(|rest| rest.split_once(": snapshot "));
         parts.is_some_and(|(cell, rest)| {
             cell.parse().is_ok_and(|cell| is_corrupt(CellId(cell)))
-                && rest.contains("is corrupt, and this node knows no other member")
+                && rest.contains("cannot be loaded, and this node knows no other member")
         })
     }
 

@@ -58,7 +58,7 @@ fn corrupt_snapshots_found(world: &World) -> u64 {
 
 #[test]
 fn single_node_survives_one_corrupt_snapshot_but_not_two() {
-    let errors = |world: &World| lines_with(world, "is corrupt, and this node knows no other member");
+    let errors = |world: &World| lines_with(world, "cannot be loaded, and this node knows no other member");
     let mut fallbacks = 0;
     // The fault picks one of two snapshots at random, and only the newer one causes a fallback.
     for seed in 5..=14 {
@@ -99,7 +99,11 @@ fn single_node_survives_restarts_after_snapshot_fallback() {
             advance(&mut world, 700);
         }
         fallbacks += corrupt_snapshots_found(&world);
-        assert_eq!(lines_with(&world, "is corrupt, and this node knows no other member"), 0, "seed {seed}");
+        assert_eq!(
+            lines_with(&world, "cannot be loaded, and this node knows no other member"),
+            0,
+            "seed {seed}"
+        );
         finish(world);
     }
     assert!(fallbacks > 0, "expected at least one fallback to the older snapshot");

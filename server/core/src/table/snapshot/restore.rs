@@ -139,6 +139,12 @@ impl Table {
             .map(|_| Table::with_grace_period(limits, epoch, LogIndex(1), grace_ms))
     }
 
+    /// Returns the initial table of a new cell that starts in `epoch`. It has no former holders, and so no grace period.
+    pub fn starting_in(epoch: Epoch, limits: Limits) -> Table {
+        // A snapshot needs a non-zero applied index.
+        Table::from_meta(limits, TableMeta { applied: LogIndex(1), ..TableMeta::new(epoch) })
+    }
+
     fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex, grace_ms: u32) -> Table {
         let meta = TableMeta { applied, grace_ends_ms: Some(deadline(0, grace_ms)), ..TableMeta::new(epoch) };
         Table::from_meta(limits, meta)

@@ -1,6 +1,5 @@
 //! Finds the backups to restore, and the highest epoch that the stores have seen.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,11 +9,12 @@ use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, SnapshotId};
 use tokio::runtime::Runtime;
 
 use super::fail;
+use super::location::{describe_conflict, resolve};
+use crate::backup::contents::Position;
 use crate::backup::file::BackupFile;
 use crate::backup::format::BackupHeader;
-use crate::backup::listing::{Backup, find};
 use crate::backup::open_store;
-use crate::backup::series::{highest_epoch, prefix_of};
+use crate::backup::series::{highest_epoch, highest_epoch_outside_series, prefix_of};
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 use crate::command::snapshot::open_backup;
@@ -52,15 +52,18 @@ impl Sources {
         runtime: &Runtime,
     ) -> Result<Sources, Failure> {
         let mut prefixes = Vec::from_iter(configured.cloned());
-        let mut backups = Vec::new();
+        let mut files: Vec<(PathBuf, Option<ObjectUrl>)> = Vec::new();
         for path in paths {
-            let (path, url) = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
+            match ObjectUrl::from_path(path).map_err(Failure::usage)? {
                 Some(url) => {
-                    let url = runtime.block_on(resolve(url))?;
-                    (url.to_string().into(), Some(url))
+                    let urls = runtime.block_on(resolve(url))?;
+                    files.extend(urls.into_iter().map(|url| (url.to_string().into(), Some(url))));
                 }
-                None => (path.clone(), ObjectUrl::local(path).ok()),
-            };
+                None => files.push((path.clone(), ObjectUrl::local(path).ok())),
+            }
+        }
+        let mut backups = Vec::new();
+        for (path, url) in files {
             prefixes.extend(url.as_ref().and_then(prefix_of).filter(|prefix| !prefixes.contains(prefix)));
             backups.push(Source { file: open_backup(&path)?, path });
         }
@@ -75,14 +78,14 @@ impl Sources {
                  Unless the new epoch is above all of them, fences will fall",
             );
         }
-        for prefix in prefixes {
-            // The node's clients may remember the fences of any cluster that has used its prefix.
-            let cluster = (configured != Some(&prefix)).then_some(backups[0].file.header().cluster);
-            match runtime.block_on(epoch_in(&prefix, cluster)) {
-                Ok(epoch) => used = used.max(UsedEpoch { epoch, evidence: prefix.to_string() }),
-                Err(cause) => print_stderr(&format!(
+        let cluster = backups[0].file.header().cluster;
+        for prefix in &prefixes {
+            if let Err(cause) =
+                runtime.block_on(raise_to_prefix(&mut used, prefix, cluster, configured == Some(prefix)))
+            {
+                print_stderr(&format!(
                     "warning: cannot check that the epoch is above those of later backups: {cause}"
-                )),
+                ));
             }
         }
         Ok(Sources { backups, used })
@@ -99,60 +102,14 @@ impl Sources {
         CellSet::all(self.header().cells()).without(saved.collect())
     }
 
-    /// Returns the backup with the cell's newest snapshot. Within an epoch, as in a Raft election, the highest
-    /// `(term, index)` includes every entry committed in the others.
+    /// Returns the backup with the cell's newest snapshot.
     pub(super) fn newest(&mut self, cell: CellId) -> Option<(&mut Source, SnapshotId)> {
         let candidates = self.backups.iter_mut().filter_map(|source| {
             let (_, id) = source.file.snapshots().find(|(other, _)| *other == cell)?;
             Some((source, id))
         });
-        candidates.max_by_key(|(source, id)| {
-            (source.file.header().lineages[usize::from(cell.0)].epoch, id.term, id.index)
-        })
+        candidates.max_by_key(|(source, id)| Position::new(source.file.header(), cell, *id))
     }
-}
-
-/// Replaces a prefix with the URL of the backup that it stands for.
-async fn resolve(url: ObjectUrl) -> Result<ObjectUrl, Failure> {
-    let store = open_store(&url)?;
-    // `backup.url` names a prefix with or without the final slash.
-    if !url.is_prefix() && store.exists(&url).await? {
-        return Ok(url);
-    }
-    let backups = find(&*store, &url).await?;
-    choose(&url, &backups).map(|backup| backup.url.clone()).map_err(Failure::new)
-}
-
-/// Returns the newest verified backup of the highest epoch. `backups` are ordered oldest first.
-fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<&'a Backup, String> {
-    let advice = format!("name one backup from `lockstep snapshot list {prefix}`");
-    let clusters: BTreeSet<String> = backups.iter().map(|it| it.header.cluster.to_string()).collect();
-    if clusters.len() > 1 {
-        let clusters = Vec::from_iter(clusters).join(", ");
-        return Err(format!(
-            "{prefix} has backups of several clusters ({clusters}); add the cluster id to the prefix, or {advice}"
-        ));
-    }
-    let Some(epoch) = backups.iter().map(|it| it.header.epoch()).max() else {
-        return Err(format!("{prefix}: no such backup, and no backups below this prefix"));
-    };
-    let candidates = || backups.iter().filter(|it| it.header.epoch() == epoch);
-    let Some(newest) = candidates().rfind(|it| it.is_verified == Some(true)) else {
-        return Err(format!("{prefix} has no verified backup of its highest epoch, {epoch}; {advice}"));
-    };
-    match candidates().find(|other| other.header.conflicts_with(&newest.header)) {
-        Some(other) => {
-            Err(format!("{}; {advice}", describe_conflict(&other.url.to_string(), &newest.url.to_string())))
-        }
-        None => Ok(newest),
-    }
-}
-
-fn describe_conflict(first: &str, second: &str) -> String {
-    format!(
-        "{first} and {second} have the same epoch but different bootstrap ids, so the cluster was reformatted or \
-         restored between them"
-    )
 }
 
 fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
@@ -181,50 +138,24 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn epoch_in(prefix: &ObjectUrl, cluster: Option<ClusterId>) -> Result<Epoch, String> {
-    let listing = async { highest_epoch(&*open_store(prefix)?, prefix, cluster).await };
+/// Raises `used` to the highest epoch in `prefix`. A failure keeps the result so far.
+async fn raise_to_prefix(
+    used: &mut UsedEpoch,
+    prefix: &ObjectUrl,
+    cluster: ClusterId,
+    is_configured: bool,
+) -> Result<(), String> {
+    let mut raise = |epoch| *used = UsedEpoch { epoch, evidence: prefix.to_string() }.max(used.clone());
+    let listing = async {
+        let store = open_store(prefix)?;
+        // The node's clients may remember the fences of any cluster that has used its prefix.
+        raise(highest_epoch(&*store, prefix, (!is_configured).then_some(cluster)).await?);
+        highest_epoch_outside_series(&*store, prefix, cluster).await.map(raise)
+    };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
-        Ok(epoch) => epoch.map_err(|error| error.message),
+        Ok(result) => result.map_err(|error| error.message),
         Err(_) => Err(format!(
             "{prefix}: no reply within {LIST_TIMEOUT:?}; check the mount, or the AWS_* variables"
         )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use lockstep_wire::{BootstrapId, Lineage};
-
-    use super::*;
-
-    /// Each word is a backup: its cluster, epoch and bootstrap id, and `v` if it is verified.
-    fn chosen(words: &str) -> Result<String, String> {
-        let backup = |word: &str| {
-            let &[cluster, epoch, id, ..] = word.as_bytes() else { panic!("{word}") };
-            let lineage =
-                Lineage { epoch: Epoch((epoch - b'0').into()), bootstrap_id: BootstrapId([id; 16]) };
-            Backup {
-                url: format!("s3://b/{word}").parse().unwrap(),
-                time_ms: 0,
-                bytes: 0,
-                header: BackupHeader { cluster: ClusterId([cluster; 16]), lineages: vec![lineage] },
-                is_verified: Some(word.contains('v')),
-            }
-        };
-        let backups: Vec<Backup> = words.split_whitespace().map(backup).collect();
-        choose(&"s3://b/".parse().unwrap(), &backups).map(|backup| backup.url.key.clone())
-    }
-
-    #[test]
-    fn prefix_means_the_newest_verified_backup_of_the_highest_epoch() {
-        assert_eq!(chosen("A1xv A2yv1 A2yv2 A2y A1xv").as_deref(), Ok("A2yv2"));
-        for (backups, reason) in [
-            ("", "no backups"),
-            ("A1xv B0yv", "several clusters"),
-            ("A1xv A2y", "no verified backup of its highest epoch, 2"),
-            ("A1xv A1yv", "different bootstrap ids"),
-        ] {
-            assert!(chosen(backups).unwrap_err().contains(reason), "{backups}");
-        }
     }
 }

@@ -14,7 +14,7 @@ use crate::backup::open_store;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 
-/// List the backups in a bucket or directory, oldest first.
+/// List the backups in a bucket or directory, oldest state first.
 ///
 /// Shows the objects that start and end like a complete backup; `lockstep snapshot verify` checks the rest.
 /// The AWS_* environment variables select the endpoint, region and credentials.
@@ -45,13 +45,17 @@ fn describe(backups: &[Backup]) -> String {
     if backups.is_empty() {
         return "no backups".to_owned();
     }
-    let rows = backups.iter().map(|Backup { url, time_ms, bytes, header, is_verified }| {
+    let rows = backups.iter().map(|Backup { url, time_ms, bytes, header, contents, is_verified }| {
         let note = if *is_verified == Some(false) { "  (unverified)" } else { "" };
+        let cells = match contents.cells().count() {
+            saved if saved < header.cells() => format!("{saved} of {}", header.cells()),
+            saved => saved.to_string(),
+        };
         [
             rfc3339(*time_ms),
             bytes.to_string(),
             header.cluster.to_string(),
-            header.cells().to_string(),
+            cells,
             header.epoch().to_string(),
             format!("{url}{note}"),
         ]
@@ -66,6 +70,7 @@ fn as_json(backups: &[Backup]) -> String {
         row["url"] = json!(backup.url.to_string());
         row["time"] = json!(rfc3339(backup.time_ms));
         row["bytes"] = json!(backup.bytes.to_string());
+        row["saved_cells"] = backup.contents.cells().iter().map(|cell| cell.0).collect();
         row["verified"] = json!(backup.is_verified);
         row
     });

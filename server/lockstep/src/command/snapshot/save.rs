@@ -26,8 +26,9 @@ use lockstep_wire::{CellId, Lineage, SnapshotId, Term};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::output::Output;
+use self::output::{Output, check_contents, check_lineage, find_replaced};
 use super::{SnapshotSummary, describe_header, header_json};
+use crate::backup::contents::Contents;
 use crate::backup::file::is_stream;
 use crate::backup::format::BackupHeader;
 use crate::backup::listing::Entry;
@@ -74,7 +75,7 @@ pub(super) struct SaveArgs {
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
-    /// Overwrite the file, unless it is a backup of another cluster or of a higher epoch.
+    /// Overwrite the file, unless it is a backup of another cluster, or has other cells or newer state.
     #[arg(long)]
     force: bool,
     /// Print JSON (64-bit integers as strings).
@@ -168,10 +169,10 @@ async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
     let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
-    let output = Output::create(args, url, &header).await?;
-    let (summaries, _) =
-        write_backup(output, &nodes, async |output| save_cells(&cluster, &header, &cells, output).await)
-            .await?;
+    let (summaries, _) = write_backup(args, url, &header, &nodes, async |output| {
+        save_cells(&cluster, &header, &cells, output).await
+    })
+    .await?;
     Ok(saved((header, summaries)))
 }
 
@@ -226,11 +227,12 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
         match args.scheduled.and_then(|interval| recent(&entries, next.started_ms, interval)) {
             Some(entry) => (entry, Vec::new()),
             None => {
-                let output = Output::create(args, Some(series.url(next)), &header).await?;
                 let write = async |output: &mut Output| save_cells(&cluster, &header, &cells, output).await;
-                let (summaries, bytes) = write_backup(output, &nodes, write).await?;
+                let (summaries, bytes) =
+                    write_backup(args, Some(series.url(next)), &header, &nodes, write).await?;
                 series.mark_verified(next).await?;
-                (Entry { bytes, ..next }, summaries)
+                let progress = contents(&header, &summaries).progress();
+                (Entry { progress, bytes, ..next }, summaries)
             }
         };
     let file = series.url(entry).to_string();
@@ -244,17 +246,35 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
     Ok(Saved { header, file, summaries, entry: Some(entry), deleted })
 }
 
-/// Runs `write` and completes the output, or discards it after an error or a signal. Also returns the size of
+fn contents(header: &BackupHeader, summaries: &[SnapshotSummary]) -> Contents {
+    Contents::new(header, summaries.iter().map(|summary| (summary.cell, summary.inspection.id)))
+}
+
+/// Runs `write` on a new output and completes that, or discards it after an error or a signal. Also returns the size of
 /// an uploaded object.
 async fn write_backup(
-    mut output: Output,
+    args: &SaveArgs,
+    url: Option<ObjectUrl>,
+    header: &BackupHeader,
     nodes: &BTreeSet<String>,
     write: impl AsyncFnOnce(&mut Output) -> Result<Vec<SnapshotSummary>, Failure>,
 ) -> Result<(Vec<SnapshotSummary>, u64), Failure> {
+    let replaced = find_replaced(args, url.clone()).await?;
+    if let Some(old) = &replaced {
+        check_lineage(old, header)?;
+    }
+    let mut output = Output::create(args, url, header).await?;
     // A write to a pipe blocks this thread, so only an upload can handle signals.
     let is_upload = output.is_upload();
+    let saving = async {
+        let summaries = write(&mut output).await?;
+        if let Some(old) = &replaced {
+            check_contents(old, &contents(header, &summaries))?;
+        }
+        Ok((summaries, output.finish(nodes).await?))
+    };
     let saved = tokio::select! {
-        saved = async { Ok((write(&mut output).await?, output.finish(nodes).await?)) } => saved,
+        saved = saving => saved,
         Ok(()) = interrupted(), if is_upload => {
             Err(Failure::new("interrupted; nothing was saved"))
         }

@@ -7,7 +7,7 @@ use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
 use lockstep_client::core::NodeInfo;
 use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::{Backups, Peers};
-use lockstep_inspect::health::advise_empty_member;
+use lockstep_inspect::health::{LOST_GROUP_ADVICE, advise_empty_member};
 use lockstep_node::{NodeAddress, NodeError};
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
@@ -81,13 +81,13 @@ async fn investigate(
         );
     }
     if let Some(stranger) = peers.borrow().describe_stranger(cluster) {
-        return format!("the data directory is empty, but {stranger}");
+        return format!("the data directory is empty, but {stranger}. {LOST_GROUP_ADVICE}");
     }
     let Some(group) = group else { return advise(own, replies, backups) };
     advise_member(own, &query_others(&group, own, credentials).await).unwrap_or_else(|| {
         format!(
             "the data directory is empty, but a member had this address, and no other node of its group confirms \
-             that; run `lockstep health --endpoints {}`",
+             that; run `lockstep health --endpoints {}`. {LOST_GROUP_ADVICE}",
             endpoints(replies)
         )
     })

@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use super::Order;
+use super::backups::BackupCheck;
 use crate::config::{LocalNode, NodeTable, check_nodes};
 
 /// Maximum lifetime of a connection after its Hello.
@@ -40,7 +41,7 @@ pub(super) struct Waiting {
     pub(super) members: Vec<String>,
     pub(super) admins: Vec<NodeAdmin>,
     pub(super) nonce: u64,
-    pub(super) backups: watch::Receiver<Backups>,
+    pub(super) backups: BackupCheck,
     pub(super) peers: watch::Sender<Peers>,
     pub(super) started_at: Instant,
     /// The first valid assignment takes this.
@@ -115,7 +116,11 @@ impl Waiting {
             cells: *cells,
             members: Rows::Slice(&members),
         };
-        let backups = self.backups.borrow().clone();
+        let backups = if access.is_ok() && self.depends_on_backups(&body) {
+            self.backups.list_now().await
+        } else {
+            Backups::Unchecked
+        };
         let peers = self.peers.borrow().clone();
         let reply = match access.and_then(|()| {
             if body.is_empty() { self.check_empty() } else { self.assign(&node, &backups, &peers, &body) }
@@ -134,6 +139,19 @@ impl Waiting {
         send(socket, &mut channel, output).await
     }
 
+    fn listened_ms(&self) -> u64 {
+        self.started_at.elapsed().as_millis().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether a request would create a cluster if the backup location is empty.
+    fn depends_on_backups(&self, body: &[u8]) -> bool {
+        Assignment::decode(body).is_ok_and(|assignment| {
+            assignment.contacts.iter().next().is_none()
+                && !assignment.ignores_backups
+                && self.peers.borrow().validate(&assignment, self.listened_ms()).is_ok()
+        })
+    }
+
     /// A node that has been assigned an id must not look empty, or a second command could give that id to another.
     fn check_empty(&self) -> Result<(), Rejection<'static>> {
         self.order.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(drop).ok_or(FORMATTING)
@@ -148,8 +166,8 @@ impl Waiting {
     ) -> Result<(), Rejection<'a>> {
         const MALFORMED: Rejection<'_> = (Status::Invalid, "the assignment is malformed");
         let assignment = Assignment::decode(body).map_err(|_| MALFORMED)?;
+        peers.validate(&assignment, self.listened_ms())?;
         validate(node, backups, &assignment)?;
-        peers.validate(&assignment, self.started_at.elapsed().as_millis().try_into().unwrap_or(u64::MAX))?;
         let contacts = assignment.contacts.iter().map(|contact| NodeTable {
             id: contact.node.0,
             client: contact.client_address.to_owned(),

@@ -1,13 +1,16 @@
 //! Mistaken recoveries, which must neither destroy a backup nor silently lower fences.
 
 use std::fs;
+use std::net::SocketAddr;
 
 use lockstep_wire::CellId;
 
 use super::Operator;
 use crate::s3;
+use crate::support::backups::{Location, check_missing_location};
 use crate::support::cluster::{Cluster, SEGMENT_MIB, config, free_port};
 use crate::support::directory;
+use crate::support::groups::Fleet;
 use crate::support::process::{SINGLE_CELL, format};
 
 const SCHEDULE: &str = "backup = { url = 's3://bank/prod/', interval = '1h', keep = 2 }";
@@ -137,4 +140,36 @@ fn init_refuses_while_the_prefix_may_have_backups() {
         }
         operator.expect(&init, 0, "initialized cluster");
     }
+}
+
+fn fleet_with_store(store: SocketAddr, settings: &str) -> Fleet {
+    let mut fleet = Fleet::configure(1, 2, settings);
+    fleet.variables = vec![
+        ("AWS_ENDPOINT_URL", format!("http://{store}")),
+        ("AWS_ACCESS_KEY_ID", "key-id".to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", "hunter2".to_owned()),
+    ];
+    fleet
+}
+
+#[test]
+fn bucket_keeps_and_restores_the_newest_state() {
+    let (files, address) = (directory(), free_port());
+    let (shell, _store) = s3::start(files.path(), address, &[]);
+    let put = |url: &str, text: &str| {
+        fs::write(files.path().join("upload"), text).unwrap();
+        shell.run(1, &format!("s3 -T upload {}", url.replace("s3://bank", "$BUCKET_URL"))).unwrap();
+    };
+    let mut fleet = fleet_with_store(address, "");
+    fleet.init(1);
+    Location { fleet, url: "s3://bank/prod/".to_owned(), put: &put }.check();
+}
+
+#[test]
+fn check_and_init_fail_only_until_the_bucket_exists() {
+    let (files, address) = (directory(), free_port());
+    let (shell, _store) = s3::start(files.path(), address, &[]);
+    check_missing_location(fleet_with_store(address, "backup.url = 's3://later/prod/'"), || {
+        shell.run(1, &format!("s3 -X PUT http://{address}/later")).unwrap();
+    });
 }

@@ -186,3 +186,15 @@ fn partial_and_retired_directories_are_inspected_and_restored() {
     fleet.cli(1).eventually("health", 0, "healthy");
     assert_eq!(epoch_of_grant(&fleet, 1, &moved, 1), 1);
 }
+
+#[test]
+fn wiped_group_is_told_to_restore() {
+    for (wiped, survivor) in [(1, 2), (2, 1)] {
+        let mut fleet = start_two_groups();
+        fleet.wipe(wiped);
+        fleet.start_nodes(&[wiped]);
+        let advice = "the whole cluster needs `lockstep restore`";
+        await_stderr(fleet.process(wiped), advice);
+        fleet.cli(survivor).expect("health", 2, advice);
+    }
+}

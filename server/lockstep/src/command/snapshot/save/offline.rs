@@ -10,7 +10,7 @@ use lockstep_core::table::{Limits, Table};
 use lockstep_core::{RecordHead, Restore};
 use lockstep_node::locations;
 use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{RecordKind, Superblock, inspect, load_snapshot};
+use lockstep_wal::{RecordKind, SnapshotFileError, Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, CellSet, Lineage, SnapshotId};
 
@@ -84,10 +84,9 @@ pub(super) async fn from_directory(
     for state in &states {
         header.lineages[usize::from(state.cell.0)] = state.lineage;
     }
-    let output = Output::create(args, url, &header).await?;
     let nodes = directory.all_members().map(|member| member.client_address.clone()).collect();
     let (summaries, _) =
-        write_backup(output, &nodes, async |output| write_states(states, output).await).await?;
+        write_backup(args, url, &header, &nodes, async |output| write_states(states, output).await).await?;
     Ok((header, summaries))
 }
 
@@ -147,16 +146,26 @@ fn last_states(
     restores.retain(|cell, _| with_state.contains(*cell));
     for (cell, mut restore) in restores {
         let candidates = inspection.snapshots.get(&cell).cloned().unwrap_or_default();
+        let mut unreadable = None;
         let warnings = restore.load(Limits::default(), candidates, |id, visit| {
-            load_snapshot(directory, cell, id, visit).map_err(|error| error.to_string())
+            let loaded = load_snapshot(directory, cell, id, visit);
+            if let Err(error @ SnapshotFileError::Disk { .. }) = loaded {
+                unreadable = Some(error);
+            }
+            loaded.map_err(|error| error.to_string())
         });
         for warning in warnings {
             print_stderr(&format!("{path}: cell {cell}: {warning}; skipped"));
         }
         let bootstrap_id = restore.bootstrap_id().unwrap_or_default();
-        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| Failure {
-            message: format!("{path}: cell {cell}: {message}; nothing was saved"),
-            code: exit::CORRUPT,
+        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| match unreadable {
+            Some(error) => Failure::new(format!(
+                "{path}: cannot read {error}; nothing was saved. Check the disk, and retry"
+            )),
+            None => Failure {
+                message: format!("{path}: cell {cell}: {message}; nothing was saved"),
+                code: exit::CORRUPT,
+            },
         })?;
         states.push(LastState { cell, id, lineage: Lineage { epoch: table.epoch(), bootstrap_id }, table });
     }

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lockstep_inspect::text::format_cells;
 use lockstep_wire::{CellId, SnapshotId};
 
 use super::SaveArgs;
+use crate::backup::contents::Contents;
 use crate::backup::file::{BackupWriter, is_stream};
 use crate::backup::format::{BackupEncoder, BackupHeader};
-use crate::backup::listing::identify;
+use crate::backup::listing::{Backup, identify};
 use crate::backup::open_store;
 use crate::backup::store::ErrorKind;
 use crate::backup::transfer::Upload;
@@ -32,11 +34,6 @@ impl Output {
         url: Option<ObjectUrl>,
         header: &BackupHeader,
     ) -> Result<Output, Failure> {
-        if args.force && !is_stream(&args.file) {
-            let existing =
-                url.clone().map_or_else(|| ObjectUrl::local(&args.file), Ok).map_err(Failure::usage)?;
-            check_replaceable(&existing, header).await?;
-        }
         let Some(url) = url else {
             let writer = BackupWriter::create(&args.file, header, args.force);
             return Ok(Output::Local(Some(writer.map_err(write_error(&args.file))?), args.file.clone()));
@@ -93,17 +90,41 @@ impl Output {
     }
 }
 
-/// Refuses to replace a complete backup that `header` does not continue. A job that runs against a recreated cluster
-/// would otherwise destroy the backup that should have been restored.
-async fn check_replaceable(url: &ObjectUrl, header: &BackupHeader) -> Result<(), Failure> {
-    let store = open_store(url)?;
-    let object = match store.head(url).await {
-        Err(error) if error.kind == ErrorKind::Gone => return Ok(()),
-        result => result?,
-    };
-    let Some(old) = identify(&*store, &[object]).await?.pop().map(|backup| backup.header) else {
+/// Returns the complete backup that `--force` would replace at `url`, or else at the path in `args`.
+pub(super) async fn find_replaced(
+    args: &SaveArgs,
+    url: Option<ObjectUrl>,
+) -> Result<Option<Backup>, Failure> {
+    if !args.force || is_stream(&args.file) {
+        return Ok(None);
+    }
+    let url = url.map_or_else(|| ObjectUrl::local(&args.file), Ok).map_err(Failure::usage)?;
+    let store = open_store(&url)?;
+    match store.head(&url).await {
+        Err(error) if error.kind == ErrorKind::Gone => Ok(None),
+        object => Ok(identify(&*store, &[object?]).await?.pop()),
+    }
+}
+
+/// Refuses to replace a backup with one that has fewer cells or older state.
+pub(super) fn check_contents(old: &Backup, new: &Contents) -> Result<(), Failure> {
+    let lost = old.contents.newer_than(new);
+    if lost.is_empty() {
         return Ok(());
-    };
+    }
+    Err(Failure::new(format!(
+        "nothing was saved: {} has state of {} that the new backup lacks; choose another name",
+        old.url,
+        format_cells(&Vec::from_iter(lost.iter()))
+    )))
+}
+
+/// Refuses to replace a backup that `header` does not continue. A job that runs against a recreated cluster would
+/// otherwise destroy the backup that should have been restored.
+pub(super) fn check_lineage(
+    Backup { url, header: old, .. }: &Backup,
+    header: &BackupHeader,
+) -> Result<(), Failure> {
     if old.cluster == header.cluster && old.epoch() <= header.epoch() && !old.conflicts_with(header) {
         return Ok(());
     }

@@ -1,0 +1,127 @@
+//! Scenarios that a backup directory and a bucket must both pass.
+
+use super::cli::Cli;
+use super::groups::Fleet;
+
+/// A name from a clock that was ahead.
+const FUTURE: &str = "2099-01-01T00-00-00.000Z.backup";
+
+/// An empty backup location, and a one-node cluster with two cells that has no schedule.
+pub(crate) struct Location<'a> {
+    pub(crate) fleet: Fleet,
+    /// Ends with a slash.
+    pub(crate) url: String,
+    /// Writes a text to a URL.
+    pub(crate) put: &'a dyn Fn(&str, &str),
+}
+
+impl Location<'_> {
+    /// Runs the scenarios. Each builds on the backups of the previous one.
+    pub(crate) fn check(mut self) {
+        self.content_outranks_names();
+        self.hand_named_backups_count();
+        self.force_loses_no_state();
+        self.hand_named_backup_records_its_epoch();
+    }
+
+    fn cli(&self) -> Cli {
+        self.fleet.cli(1)
+    }
+
+    /// Changes every cell, and the safe grace period.
+    fn set_max_lease(&self, duration: &str) {
+        let policy = format!("principals.anonymous.admin = true\n[namespaces.'*']\nmax_lease = '{duration}'");
+        self.cli().write("policy.toml", &policy);
+        self.cli().ok("policy apply policy.toml");
+    }
+
+    fn save(&self, name_and_options: &str) -> String {
+        let saved = self.cli().json(&format!("snapshot save {}{name_and_options}", self.url));
+        saved["file"].as_str().unwrap().to_owned()
+    }
+
+    fn list(&self) -> Vec<String> {
+        let json = self.cli().json(&format!("snapshot list {}", self.url));
+        json["backups"].as_array().unwrap().iter().map(|it| it["url"].as_str().unwrap().to_owned()).collect()
+    }
+
+    fn restore_line(&self, arguments: &str) -> String {
+        format!("restore --config config --name {} {arguments}", self.fleet.name(1))
+    }
+
+    /// Checks the backups and the safe grace period that `restore` suggests. Returns its stderr.
+    #[track_caller]
+    fn assert_suggests(&self, backups: &str, grace: &str) -> String {
+        let line = self.restore_line(&format!("--drill {}", self.url));
+        let output = self.cli().fails(&line, 2, &format!("--drill {backups}\n"));
+        assert!(output.contains(&format!("no lock is granted for {grace}:")), "{output:?}");
+        output.stderr
+    }
+
+    fn content_outranks_names(&self) {
+        let first = self.save("");
+        let ahead = format!("{}/{FUTURE}", first.rsplit_once('/').unwrap().0);
+        self.set_max_lease("2m");
+        self.cli().ok(&format!("snapshot save {ahead}"));
+        assert!(self.assert_suggests(&first, "1day 1m").contains(&format!("{ahead}: it has newer state")));
+        (self.put)(&format!("{ahead}.verified"), "");
+        self.assert_suggests(&ahead, "3m");
+
+        self.set_max_lease("1h");
+        let latest = self.save("");
+        assert!(!self.assert_suggests(&latest, "1h 1m").contains("skipped"));
+        assert_eq!(self.list(), [first, ahead, latest.clone()]);
+        let truncated = self.save("");
+        (self.put)(&truncated, "LSBACKUP");
+        let next = self.save(" --keep 2");
+        assert_eq!(self.list(), [latest, next]);
+    }
+
+    fn hand_named_backups_count(&self) {
+        self.set_max_lease("2h");
+        let full = self.save("full");
+        self.assert_suggests(&full, "2h 1m");
+        self.set_max_lease("3h");
+        let partial = self.save("partial --cell 1");
+        self.cli().prints(&format!("snapshot list {}", self.url), "1 of 2");
+        (self.put)(&format!("{full}.gz"), "compressed");
+        let stderr = self.assert_suggests(&format!("{full} {partial}"), "3h 1m");
+        assert!(stderr.contains(&format!("skipped {full}.gz")), "{stderr}");
+    }
+
+    fn force_loses_no_state(&mut self) {
+        let cli = self.cli();
+        self.fleet.kill(1);
+        assert!(cli.command("cp").args(["-a", &self.fleet.name(1), "stale"]).status().unwrap().success());
+        self.fleet.start_nodes(&[1]);
+        self.save("partial --cell 1 --force");
+        self.save("partial --force");
+        let full = self.save("full --force");
+        let before = cli.ok(&format!("snapshot inspect {full}"));
+        cli.fails(&format!("snapshot save {full} --force --cell 1"), 70, "has state of cell 0 that");
+        cli.fails(&format!("snapshot save {full} --force --data stale"), 70, "has state of cells 0 and 1");
+        assert_eq!(cli.ok(&format!("snapshot inspect {full}")), before);
+    }
+
+    fn hand_named_backup_records_its_epoch(&mut self) {
+        let old = self.save("");
+        self.fleet.wipe(1);
+        self.cli().ok(&self.restore_line(&format!("--epoch 7 --grace 0s {}", self.url)));
+        self.save(&format!("restored --data {}", self.fleet.name(1)));
+        self.fleet.wipe(1);
+        self.cli().fails(&self.restore_line(&format!("--epoch 7 --grace 0s {old}")), 70, "not above epoch 7");
+    }
+}
+
+/// Starts a node whose configured location is missing until `create` is called.
+pub(crate) fn check_missing_location(mut fleet: Fleet, create: impl FnOnce()) {
+    let cli = fleet.cli(1);
+    let check = format!("serve --check --config config --name {}", fleet.name(1));
+    assert_eq!(cli.fails(&check, 70, "`backup.url` is unusable").stdout, "");
+    fleet.start_nodes(&[1]);
+    assert!(!cli.fails("init --ignore-peers", 70, "cannot be listed").contains("--ignore-backups"));
+    cli.fails(&check, 70, "`backup.url` is unusable");
+    create();
+    cli.prints("init --ignore-peers", "initialized");
+    cli.prints(&check, "the configuration is valid");
+}
