@@ -52,6 +52,8 @@ async function screenshots(page, name) {
     await page.emulateMedia({ colorScheme });
     await page.screenshot({ path: `${WORK_DIRECTORY}/screenshots/${name}-${layout}.png`, fullPage: true });
     assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows`);
+    const isAnyClipped = (tables) => tables.some((it) => it.scrollWidth > it.clientWidth);
+    assert.ok(!(await page.locator('.scroll:has(td .id)').evaluateAll(isAnyClipped)), `an id clips a table of ${name}`);
     assert.ok((await page.locator('header').boundingBox()).height < 160, `the header of ${name} is squeezed`);
   }
 }
@@ -91,6 +93,9 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await screenshots(page, 'overview');
   await page.click('#waits a');
   await shows(page, '#holders', 'batch-1742');
+  const [{ token }] = JSON.parse(await cluster.run(`get ${name} --json`)).holders;
+  assert.ok(BigInt(token) > 2n ** 53n);
+  await shows(page, '#holders .number', token);
   await shows(page, '#queue', /importer-3.*importer-4/);
   await shows(page, '#history', /importer-2.*expired.*importer-1.*released/);
   await screenshots(page, 'lock');

@@ -67,6 +67,6 @@ fn s3_rejects_a_stale_holder() {
     shell.assert_fails(1, "LOCKSTEP_FENCE=; record", "invalid fence");
     check_paused_holder(&shell);
     check_script_stops(&shell);
-    assert_eq!(shell.run(100_000, STALE_NEIGHBOUR).unwrap(), "5");
+    assert_eq!(shell.run(1 << 58, STALE_NEIGHBOUR).unwrap(), "5");
     check_comparison(&shell);
 }

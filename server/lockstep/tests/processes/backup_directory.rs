@@ -88,7 +88,7 @@ fn check_and_init_fail_only_until_the_directory_exists() {
 
 #[test]
 fn directory_keeps_and_restores_the_newest_state() {
-    let fleet = Fleet::start(1, 2);
+    let fleet = Fleet::configure(1, 2, "");
     let url = fleet.offline().path("backups/").display().to_string();
     std::fs::create_dir(&url).unwrap();
     Location { fleet, url, put: &|path, text| std::fs::write(path, text).unwrap() }.check();

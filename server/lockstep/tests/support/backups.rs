@@ -6,7 +6,7 @@ use super::groups::Fleet;
 /// A name from a clock that was ahead.
 const FUTURE: &str = "2099-01-01T00-00-00.000Z.backup";
 
-/// An empty backup location, and a one-node cluster with two cells that has no schedule.
+/// An empty backup location, and an unstarted node with two cells and no schedule.
 pub(crate) struct Location<'a> {
     pub(crate) fleet: Fleet,
     /// Ends with a slash.
@@ -18,10 +18,19 @@ pub(crate) struct Location<'a> {
 impl Location<'_> {
     /// Runs the scenarios. Each builds on the backups of the previous one.
     pub(crate) fn check(mut self) {
+        self.start_with_admin();
         self.content_outranks_names();
         self.hand_named_backups_count();
         self.force_loses_no_state();
         self.hand_named_backup_records_its_epoch();
+    }
+
+    fn start_with_admin(&mut self) {
+        let cli = self.cli();
+        let hash = cli.ok("token create root");
+        cli.write("config", &format!("admins = ['{}']\n{}", hash.trim(), cli.read("config")));
+        self.fleet.variables.push(("LOCKSTEP_TOKEN_FILE", "root".to_owned()));
+        self.fleet.init(1);
     }
 
     fn cli(&self) -> Cli {
@@ -30,7 +39,7 @@ impl Location<'_> {
 
     /// Changes every cell, and the safe grace period.
     fn set_max_lease(&self, duration: &str) {
-        let policy = format!("principals.anonymous.admin = true\n[namespaces.'*']\nmax_lease = '{duration}'");
+        let policy = format!("[principals.anonymous]\n[namespaces.'*']\nmax_lease = '{duration}'");
         self.cli().write("policy.toml", &policy);
         self.cli().ok("policy apply policy.toml");
     }

@@ -387,7 +387,7 @@ fn single_member_with_corrupt_snapshot_halts() {
     harness.start(1);
     harness.advance(10);
     let halted = harness.halted(1).expect("the member halts without usable state");
-    assert!(halted.contains("corrupt") && halted.contains("backup"), "{halted}");
+    assert!(halted.contains("cannot be loaded") && halted.contains("backup"), "{halted}");
 }
 
 #[test]

@@ -160,8 +160,7 @@ fn bucket_keeps_and_restores_the_newest_state() {
         fs::write(files.path().join("upload"), text).unwrap();
         shell.run(1, &format!("s3 -T upload {}", url.replace("s3://bank", "$BUCKET_URL"))).unwrap();
     };
-    let mut fleet = fleet_with_store(address, "");
-    fleet.init(1);
+    let fleet = fleet_with_store(address, "");
     Location { fleet, url: "s3://bank/prod/".to_owned(), put: &put }.check();
 }
 
