@@ -229,7 +229,25 @@ structs! {
         pub is_low_on_space: bool,
         /// Set in a response if clients would reject the follower, so it should not lead.
         pub declines_leadership: bool,
+        /// [`Candidacy::NONE`], except in a response.
+        pub candidacy: Candidacy,
     }
+
+    /// A follower's report, by which the leader chooses the target of a transfer.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Candidacy {
+        /// The follower's `leader_priority`.
+        pub priority: u8,
+        /// The number of other voters that it is connected to.
+        pub connected_voters: u8,
+        /// How often it has recently lost leadership, or failed to take it over.
+        pub failures: u8,
+    }
+}
+
+impl Candidacy {
+    /// No report.
+    pub const NONE: Candidacy = Candidacy { priority: 0, connected_voters: 0, failures: 0 };
 }
 
 /// Maximum heartbeats per frame. One loop iteration can produce several for the same cell and peer.
@@ -311,8 +329,6 @@ variants! {
         TimeoutNow {
             /// The leader's term.
             term: Term,
-            /// An operator requested the transfer, so leader rebalancing must not undo it.
-            is_requested: bool,
         } = 0x0212 TIMEOUT_NOW,
         /// Relays an operator's transfer to the leader.
         Transfer(request: TransferRequest<'a>) = 0x0213 TRANSFER,

@@ -122,6 +122,8 @@ impl Options {
             ("heartbeat_ms", self.heartbeat_ms),
             ("election_ms_min", self.election_ms_min),
             ("election_ms_max", election_ms_max),
+            // Only a profile may move leaders during a measurement.
+            ("rebalance_delay_ms", Some(0)),
         ];
         keys.into_iter().filter_map(|(key, ms)| Some(format!("timing.{key} = {}\n", ms?))).collect()
     }
@@ -147,7 +149,6 @@ pub fn start(options: &Options) -> anyhow::Result<Cluster> {
         progress(&format!("Forming group {} of {}.", group + 1, options.groups()));
         groups::add(&mut cluster, options.cells_of(group), options)?;
     }
-    // Otherwise leader rebalancing would do this after 30 s, in the middle of the run.
     prepare(&mut cluster)?;
     Ok(cluster)
 }

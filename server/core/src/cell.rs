@@ -125,6 +125,7 @@ impl Cell {
                 inflight_bytes_max: INFLIGHT_BYTES_MAX,
                 round_interval: config.round_interval,
                 rebalance_delay: config.rebalance_delay,
+                leader_priority: config.leader_priority,
                 levels: config.levels,
             },
             restore.restored,

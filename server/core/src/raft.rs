@@ -8,7 +8,7 @@
 //!
 //! - `bootstrap`, `membership`: initial members and membership changes
 //! - `election`: terms, votes and roles
-//! - `transfer`, `rebalance`: leadership transfer
+//! - `transfer`, `rebalance`, `rank`: leadership transfer, and which voter should lead
 //! - `replication`: log replication, heartbeats and commit
 //! - `install`: snapshot transfer
 //! - `level`: feature levels
@@ -28,6 +28,7 @@ mod log;
 mod membership;
 mod origin;
 mod progress;
+mod rank;
 mod rebalance;
 mod replication;
 mod restore;
@@ -55,6 +56,7 @@ use self::heartbeat_gap::HeartbeatGap;
 use self::install::SnapshotTransfer;
 use self::log::Log;
 use self::progress::Progress;
+use self::rebalance::Failures;
 use self::round::Rounds;
 use self::transfer::Transfer;
 use crate::members::MembershipHistory;
@@ -97,6 +99,8 @@ pub struct RaftConfig {
     pub inflight_bytes_max: usize,
     /// How long the preferred leader must be healthy before it receives leadership. 0 disables rebalancing.
     pub rebalance_delay: Span,
+    /// Rebalancing prefers the healthy voters with the highest priority. Elections ignore it.
+    pub leader_priority: u8,
     /// Minimum interval between ReadIndex rounds that serve only keep-alives.
     pub round_interval: Span,
     /// The feature levels that this node supports.
@@ -184,9 +188,8 @@ struct Leadership {
     commit_progress_at: Time,
     /// Earliest time to transfer leadership because of low disk space.
     low_space_transfer_at: Time,
-    /// An operator requested this leader, so rebalancing is off.
-    is_requested: bool,
-    preferred_healthy_since: Time,
+    /// Earliest time to look for a more preferred leader.
+    rebalance_at: Time,
 }
 
 /// The Raft node of one cell.
@@ -220,8 +223,7 @@ pub struct Raft {
     is_fresh: bool,
     /// The current campaign was triggered by `TimeoutNow`.
     is_transfer_target: bool,
-    /// An operator requested that transfer.
-    is_transfer_requested: bool,
+    failures: Failures,
 
     log: Log,
     durability: Durability,
@@ -319,7 +321,7 @@ impl Raft {
             fast_retry_until: Time(0),
             is_fresh: true,
             is_transfer_target: false,
-            is_transfer_requested: false,
+            failures: Failures::default(),
             durability: Durability::new(restored.log.last_index(), Span(config.election_min.0 / 16)),
             log: restored.log,
             committed,
@@ -349,8 +351,7 @@ impl Raft {
                 snapshot_cursor: 0,
                 commit_progress_at: now,
                 low_space_transfer_at: now,
-                is_requested: false,
-                preferred_healthy_since: now,
+                rebalance_at: now,
             },
             stop: None,
             events: VecDeque::new(),
@@ -495,8 +496,8 @@ impl Raft {
             PeerMessage::VoteReply { vote_kind, term, is_granted } if is_accepted => {
                 self.on_vote_reply(from, *vote_kind, *term, *is_granted, now, fx);
             }
-            PeerMessage::TimeoutNow { term, is_requested } if is_accepted => {
-                self.on_timeout_now(from, *term, *is_requested, now, fx);
+            PeerMessage::TimeoutNow { term } if is_accepted => {
+                self.on_timeout_now(from, *term, now, fx);
             }
             PeerMessage::Append(append) if is_accepted => self.on_append(from, append, now, fx),
             PeerMessage::AppendReply { term, outcome } if is_accepted => {

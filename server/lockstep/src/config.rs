@@ -4,6 +4,7 @@
 
 mod cluster;
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
@@ -99,6 +100,7 @@ struct ConfigFile {
     #[serde(default)]
     admins: Vec<String>,
     cell_memory_mib: Option<u32>,
+    leader_priority: Option<LeaderPriority>,
     #[serde(default)]
     listen: Listen,
     #[serde(default)]
@@ -110,6 +112,17 @@ struct ConfigFile {
     backup: Option<toml::Table>,
     proxy: Option<ProxyTable>,
     cluster: ClusterTable,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "`leader_priority` must be an integer from 0 to 255, or a table of them by node name; quote names with dots"
+)]
+enum LeaderPriority {
+    Own(u8),
+    /// For a shared file. It may name nodes that joined later, which `cluster.members` does not list.
+    ByName(BTreeMap<String, u8>),
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -202,6 +215,10 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         Some(mib) => mib as usize * 1024 * 1024,
     };
     let admins: Result<_, &str> = file.admins.iter().map(|admin| admin.parse()).collect();
+    let leader_priority = file.leader_priority.and_then(|setting| match setting {
+        LeaderPriority::Own(priority) => Some(priority),
+        LeaderPriority::ByName(priorities) => priorities.get(&local.name).copied(),
+    });
     let node = NodeConfig {
         data: file.data,
         node: own.node,
@@ -212,6 +229,7 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,
+        leader_priority: leader_priority.unwrap_or(NodeConfig::DEFAULT_LEADER_PRIORITY),
     };
     if let Some(http) = &file.listen.http {
         split_address("listen.http", http)?;

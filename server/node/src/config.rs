@@ -85,6 +85,13 @@ pub struct NodeConfig {
     pub state_bytes_max: usize,
     /// Raft timing parameters.
     pub timing: Timing,
+    /// Leaders move to the healthy voters with the highest priority.
+    pub leader_priority: u8,
+}
+
+impl NodeConfig {
+    /// Above 0, so that one node can be ranked below the others without restarting them.
+    pub const DEFAULT_LEADER_PRIORITY: u8 = 1;
 }
 
 pub(crate) fn cell_configs(
@@ -130,6 +137,7 @@ pub(crate) fn cell_configs(
                 election_max: Span::from_ms(config.timing.election_ms_max),
                 round_interval: Span::from_ms(config.timing.read_index_interval_ms),
                 rebalance_delay: Span::from_ms(config.timing.rebalance_delay_ms),
+                leader_priority: config.leader_priority,
                 cache_bytes_max: CACHE_BYTES_MAX,
                 apply_per_iteration,
                 state_bytes_max: config.state_bytes_max,

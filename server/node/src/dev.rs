@@ -110,6 +110,7 @@ impl DevCluster {
             admins: Vec::new(),
             is_joining: false,
             has_proxy: false,
+            leader_priority: NodeConfig::DEFAULT_LEADER_PRIORITY,
             shard_cpus: None,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),

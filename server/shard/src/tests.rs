@@ -217,6 +217,7 @@ impl Harness {
             election_max: Span::from_ms(1_000),
             round_interval: Span::from_ms(3),
             rebalance_delay: Span::from_ms(0),
+            leader_priority: 1,
             cache_bytes_max: CACHE_BYTES_MAX,
             apply_per_iteration: APPLY_PER_ITERATION,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,

@@ -52,6 +52,8 @@ pub enum Purpose {
     Groups,
     /// The workers that divide partitions.
     Partitions,
+    /// Leader priorities.
+    Priorities,
 }
 
 impl RngStream {

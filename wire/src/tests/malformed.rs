@@ -9,7 +9,9 @@ use crate::frame::{HEADER_BYTES, Header};
 use crate::hello::{HelloReply, Timing};
 use crate::lease::HoldOptions;
 use crate::limit::*;
-use crate::peer::{self, EntryRow, HEARTBEATS_PER_FRAME_MAX, Heartbeat, HeartbeatKind, PeerMessage};
+use crate::peer::{
+    self, Candidacy, EntryRow, HEARTBEATS_PER_FRAME_MAX, Heartbeat, HeartbeatKind, PeerMessage,
+};
 use crate::reply::*;
 use crate::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
 use crate::*;
@@ -248,6 +250,7 @@ fn heartbeats_are_split_across_frames() {
         leader_commit: LogIndex(0),
         is_low_on_space: false,
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
     };
     let heartbeats: Vec<Heartbeat> = (0..).map(heartbeat).take(HEARTBEATS_PER_FRAME_MAX * 2 + 1).collect();
     let mut bytes = Vec::new();

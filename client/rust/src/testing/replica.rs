@@ -324,6 +324,7 @@ fn config() -> CellConfig {
         election_max: Span::from_ms(timing.election_ms_max.into()),
         round_interval: Span(0),
         rebalance_delay: Span(0),
+        leader_priority: 1,
         cache_bytes_max: 0,
         apply_per_iteration: APPLY_PER_ITERATION,
         state_bytes_max: lockstep_core::STATE_BYTES_MAX,

@@ -23,6 +23,8 @@ use crate::output::{print, print_stderr};
 ///
 /// If the leader is unreachable from here, another member relays the request. A node transfers its leadership
 /// automatically during graceful shutdown.
+///
+/// Rebalancing undoes a transfer, by default after 30 s. To move leaders permanently, set `leader_priority`.
 #[derive(Args, Debug)]
 pub struct TransferLeaderArgs {
     /// Id or name of the target node (default: the most up-to-date member).
@@ -78,6 +80,9 @@ pub(crate) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
         print(&json!({ "cells": transfers.iter().map(json).collect::<Vec<_>>() }).to_string());
     } else if !transfers.is_empty() {
         print(&group_by_message(transfers.iter().map(|it| (it.cell, describe(it)))).join("\n"));
+        print_stderr(
+            "rebalancing may move leaders again, by default after 30 s; to place them permanently, set `leader_priority`",
+        );
     }
     let is_other = |it: &&Transfer| to.is_some_and(|to| to != it.leader);
     if let Some(Transfer { cell, .. }) = transfers.iter().find(is_other) {

@@ -54,6 +54,8 @@ pub struct CellConfig {
     /// How long the preferred leader must be healthy before leadership moves to it. Zero disables
     /// rebalancing.
     pub rebalance_delay: Span,
+    /// Rebalancing prefers the healthy voters with the highest priority. Elections ignore it.
+    pub leader_priority: u8,
     /// Bytes of applied entries cached for followers. Older entries are read from disk.
     pub cache_bytes_max: usize,
     /// Apply budget per iteration, in the units of [`crate::APPLY_PER_ITERATION`]. Views have a separate budget of

@@ -45,9 +45,10 @@ impl Raft {
 
     /// This node's campaign delay, based on its rank among the voters other than the leader.
     fn stagger(&self) -> Span {
-        let voters = self.membership().voters().filter(|node| Some(*node) != self.leader);
-        let rank = voters.take_while(|node| *node != self.config.node).count() as u64;
-        Span(STAGGER_FIRST.0 + rank * STAGGER.0)
+        let rank = self.rank(self.config.node);
+        let is_behind_leader = self.leader.is_some_and(|leader| self.rank(leader) < rank);
+        let voters_ahead = rank - usize::from(is_behind_leader);
+        Span(STAGGER_FIRST.0 + voters_ahead as u64 * STAGGER.0)
     }
 
     /// Shortens the first election timeout after startup once a majority is reachable. An existing leader
@@ -104,6 +105,7 @@ impl Raft {
             self.election_at = self.election_at.min(now + retry_delay);
         }
         self.is_fresh = false;
+        self.abandon_campaign(now);
         self.role = Role::PreCandidate;
         self.clear_votes();
         self.send_vote_requests(VoteKind::PreVote, Term(self.term.0 + 1), fx);
@@ -149,7 +151,7 @@ impl Raft {
         }
         match self.role {
             Role::PreCandidate => {
-                (self.is_transfer_target, self.is_transfer_requested) = (false, false);
+                self.is_transfer_target = false;
                 self.campaign(now, fx);
             }
             // The node's own vote was durable before it requested any others.
@@ -176,13 +178,24 @@ impl Raft {
         if self.role == Role::Leader {
             let is_planned = self.stop.is_some() || self.has_sent_timeout_now();
             self.events.push_back(RaftEvent::SteppedDown { term: self.term, reason, is_planned });
+            if !is_planned {
+                self.on_failure_to_lead(now);
+            }
             self.leader = None;
             self.stop_leading();
         }
         self.become_follower(now);
     }
 
+    /// Records a failure if this node was campaigning to complete a transfer.
+    fn abandon_campaign(&mut self, now: Time) {
+        if self.role == Role::Candidate && self.is_transfer_target {
+            self.on_failure_to_lead(now);
+        }
+    }
+
     fn become_follower(&mut self, now: Time) {
+        self.abandon_campaign(now);
         self.role = Role::Follower;
         self.clear_votes();
         self.arm_election(now);
@@ -262,8 +275,8 @@ impl Raft {
             if is_granted {
                 // Let the candidate go first, so that slow disks do not cause split votes.
                 self.election_at = self.election_at.max(now + self.config.heartbeat);
-                // Of two simultaneous pre-candidates, the one with the higher id withdraws, or they would split the vote.
-                if self.role == Role::PreCandidate && from < self.config.node {
+                // Of two simultaneous pre-candidates, the later in rank order withdraws, or they would split the vote.
+                if self.role == Role::PreCandidate && self.rank(from) < self.rank(self.config.node) {
                     self.role = Role::Follower;
                     self.clear_votes();
                 }
@@ -343,18 +356,11 @@ impl Raft {
     }
 
     /// Campaigns immediately, without pre-vote, to complete a leadership transfer.
-    pub(super) fn on_timeout_now(
-        &mut self,
-        from: NodeId,
-        term: Term,
-        is_requested: bool,
-        now: Time,
-        fx: &mut Effects,
-    ) {
+    pub(super) fn on_timeout_now(&mut self, from: NodeId, term: Term, now: Time, fx: &mut Effects) {
         let is_from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
         let is_eligible = self.stop.is_none() && self.may_campaign() && !self.lacks_state();
         if is_from_leader && is_eligible && !self.is_disk_hung(now) {
-            (self.is_transfer_target, self.is_transfer_requested) = (true, is_requested);
+            self.is_transfer_target = true;
             self.campaign(now, fx);
         }
     }

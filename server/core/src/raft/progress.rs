@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use lockstep_wire::peer::Candidacy;
 use lockstep_wire::{LogIndex, RoundId, SnapshotId};
 
 use super::health::Watchdog;
@@ -25,6 +26,10 @@ pub(super) struct Progress {
     pub(super) is_low_on_space: bool,
     /// Whether the follower has asked not to lead.
     pub(super) declines_leadership: bool,
+    /// As last reported in this term.
+    pub(super) candidacy: Candidacy,
+    /// The start of its current period of health. Probing ends it, however briefly it lasts.
+    pub(super) healthy_since: Option<Time>,
     /// Earliest time for the next snapshot attempt.
     pub(super) snapshot_retry_at: Time,
     /// The minimum index that the snapshot must cover.
@@ -55,6 +60,7 @@ impl Progress {
         self.watchdog = Watchdog::default();
         self.is_low_on_space = false;
         self.declines_leadership = false;
+        self.candidacy = Candidacy::default();
         self.snapshot_retry_at = now;
         self.snapshot_index_min = LogIndex(0);
         self.last_snapshot_sent = None;
@@ -103,6 +109,7 @@ impl Progress {
     /// Treats in-flight messages as lost and starts probing.
     pub(super) fn probe(&mut self) {
         self.is_probing = true;
+        self.healthy_since = None;
         self.waiting_since = None;
         self.in_flight.clear();
         self.in_flight_bytes = 0;

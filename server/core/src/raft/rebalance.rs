@@ -1,57 +1,136 @@
-//! Leader rebalancing: spreads the leaders of cells evenly over the nodes, regardless of load
-//! (`docs/design/raft.md`).
+//! Leader rebalancing: spreads the leaders of cells over the healthy voters with the highest priority, regardless of
+//! load (`docs/design/raft.md`).
 //!
-//! Leadership is transferred to a cell's preferred leader once that node has been healthy for a while. A
-//! leader chosen by an operator is never rebalanced.
+//! Invariant: leadership moves only to a higher [`Preference`]. That order does not depend on health, so leaders that
+//! reach different members cannot pass a cell back and forth.
 
-use lockstep_wire::NodeId;
+use std::cmp::Reverse;
+
+use lockstep_wire::peer::Candidacy;
 
 use super::membership::LAG_MAX;
-use super::{Raft, Role};
+use super::{Peer, Raft};
 use crate::{Effect, Effects, Report, Span, Time};
 
+/// How many failures can double the rebalance delay.
+const DOUBLINGS_MAX: u8 = 5;
+/// Rebalance delays without a failure after which all are forgotten. Exceeds the longest backoff.
+const FAILURE_EXPIRY_DELAYS: u64 = 4 << DOUBLINGS_MAX;
+
+/// Orders the voters of a cell. The greatest should lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Preference {
+    priority: u8,
+    rank: Reverse<usize>,
+}
+
+/// Whether a follower is fit to lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Unfit,
+    /// Healthy, but not yet for the rebalance delay.
+    Recovering,
+    Steady,
+}
+
+/// Counts how often this node has lost leadership or failed to take it over. Some faults show only then.
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    count: u8,
+    expires_at: Time,
+}
+
+impl Failures {
+    fn count(&self, now: Time) -> u8 {
+        if now < self.expires_at { self.count } else { 0 }
+    }
+}
+
 impl Raft {
-    /// The voter that should lead this cell. Cells are assigned round-robin.
-    pub fn preferred_leader(&self) -> Option<NodeId> {
-        let voters = self.membership().voters().count();
-        self.membership().voters().nth(usize::from(self.config.cell.0) % voters.max(1))
+    pub(super) fn on_failure_to_lead(&mut self, now: Time) {
+        self.failures = Failures {
+            count: self.failures.count(now).saturating_add(1),
+            expires_at: now + Span(self.config.rebalance_delay.0 * FAILURE_EXPIRY_DELAYS),
+        };
     }
 
-    /// Transfers leadership once the preferred leader has been healthy for `rebalance_delay`.
-    pub(super) fn maybe_rebalance(&mut self, now: Time, fx: &mut Effects) {
-        let Some(to) = self.preferred_leader().filter(|to| self.can_rebalance_to(*to, now)) else {
-            self.leadership.preferred_healthy_since = now;
-            return;
-        };
-        let delay = self.config.rebalance_delay;
-        if delay > Span(0) && now.since(self.leadership.preferred_healthy_since) >= delay {
-            // If this attempt fails, wait the full delay again.
-            self.leadership.preferred_healthy_since = now;
-            if self.start_transfer(to, false, now, fx) {
-                fx.push(Effect::Report(Report::Rebalancing { to }));
-            }
+    /// This follower's report to its leader.
+    pub(super) fn candidacy(&self, now: Time) -> Candidacy {
+        let connected =
+            (0..self.peers.len()).filter(|index| self.peers[*index].is_voter && self.is_active(*index));
+        Candidacy {
+            priority: self.config.leader_priority,
+            connected_voters: u8::try_from(connected.count()).expect("a cell has few members"),
+            failures: self.failures.count(now),
         }
     }
 
-    /// Whether a transfer is allowed now and `node` is healthy and caught up.
-    fn can_rebalance_to(&self, node: NodeId, now: Time) -> bool {
-        let may_transfer = self.role == Role::Leader
-            && self.leadership.is_serving
-            && !self.leadership.is_requested
-            && !self.is_transferring()
-            && !self.is_membership_changing()
-            && self.stop.is_none();
-        let Some(peer_index) =
-            self.find_peer(node).filter(|peer_index| may_transfer && self.replicates_to(*peer_index))
-        else {
-            return false;
-        };
-        let progress = &self.peers[peer_index].progress;
-        now.since(progress.last_contact) <= self.config.election_min
+    /// Transfers leadership to the most preferred healthy voter, once its health is steady.
+    pub(super) fn maybe_rebalance(&mut self, now: Time, fx: &mut Effects) {
+        self.track_health(now);
+        let delay = self.config.rebalance_delay;
+        if !self.leadership.is_serving
+            || self.is_transferring()
+            || self.is_membership_changing()
+            || self.stop.is_some()
+        {
+            self.leadership.rebalance_at = now + delay;
+        }
+        if delay == Span(0) || now < self.leadership.rebalance_at {
+            return;
+        }
+        self.leadership.rebalance_at = now + self.config.heartbeat;
+        let own =
+            Preference { priority: self.config.leader_priority, rank: Reverse(self.rank(self.config.node)) };
+        // Waiting for a recovering voter saves a second transfer.
+        let target = self
+            .voters()
+            .filter(|peer| self.preference(peer) > own && self.health(peer, now) != Health::Unfit)
+            .max_by_key(|peer| self.preference(peer))
+            .filter(|peer| self.health(peer, now) == Health::Steady);
+        if let Some(to) = target.map(|peer| peer.node)
+            && self.transfer(to, now, fx)
+        {
+            // If this attempt fails, wait the full delay again.
+            self.leadership.rebalance_at = now + delay;
+            fx.push(Effect::Report(Report::Rebalancing { to }));
+        }
+    }
+
+    pub(super) fn preference(&self, peer: &Peer) -> Preference {
+        Preference { priority: peer.progress.candidacy.priority, rank: Reverse(self.rank(peer.node)) }
+    }
+
+    pub(super) fn health(&self, peer: &Peer, now: Time) -> Health {
+        let Some(since) = peer.progress.healthy_since else { return Health::Unfit };
+        let Candidacy { connected_voters, failures, .. } = peer.progress.candidacy;
+        let reachable_voters = self.voters().filter(|voter| self.is_reachable(voter.node, now)).count();
+        // The counts differ briefly whenever a third voter restarts, so this does not reset `healthy_since`.
+        if usize::from(connected_voters) < reachable_voters {
+            Health::Unfit
+        } else if now.since(since) < Span(self.config.rebalance_delay.0 << failures.min(DOUBLINGS_MAX)) {
+            Health::Recovering
+        } else {
+            Health::Steady
+        }
+    }
+
+    fn track_health(&mut self, now: Time) {
+        for peer_index in 0..self.peers.len() {
+            let is_healthy = self.is_healthy(peer_index, now);
+            let since = &mut self.peers[peer_index].progress.healthy_since;
+            *since = is_healthy.then_some(since.unwrap_or(now));
+        }
+    }
+
+    fn is_healthy(&self, peer_index: usize, now: Time) -> bool {
+        let Peer { node, progress, .. } = &self.peers[peer_index];
+        self.replicates_to(peer_index)
+            && now.since(progress.last_contact) <= self.config.election_min
             && progress.matched.0 + LAG_MAX >= self.log.last_index().0
-            // Heartbeats bypass the disk, so a hung disk shows only as unacknowledged entries.
+            // Heartbeats bypass the disk, so a slow or hung disk shows only as unacknowledged entries.
             && !progress.is_probing()
-            && !self.is_member_stalled(node)
+            && !self.is_member_stalled(*node)
             && !progress.waits_for_snapshot()
             && !progress.is_low_on_space
             && !progress.declines_leadership

@@ -10,7 +10,7 @@ use std::ops::Range;
 use lockstep_wire::limit::{APPEND_BYTES_MAX, MEMBERS_MAX};
 use lockstep_wire::mutant;
 use lockstep_wire::peer::{
-    Append, AppendOutcome, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
+    Append, AppendOutcome, Candidacy, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
 };
 use lockstep_wire::{DecodeError, FeatureLevel, LogIndex, Members, NodeId, RoundId, Rows, Term};
 
@@ -40,8 +40,7 @@ impl Raft {
         self.leadership.transfer = None;
         self.leadership.snapshot_transfer = None;
         self.leadership.is_serving = false;
-        self.leadership.is_requested = self.is_transfer_requested;
-        self.leadership.preferred_healthy_since = now;
+        self.leadership.rebalance_at = now + self.config.rebalance_delay;
         self.leadership.commit_progress_at = now;
         self.delay_low_space_transfer(now);
         let noop = std::mem::take(&mut self.config.noop_payload);
@@ -118,6 +117,7 @@ impl Raft {
                 leader_commit: self.commit_in_term().unwrap_or_default(),
                 is_low_on_space: false,
                 declines_leadership: false,
+                candidacy: Candidacy::NONE,
             };
             fx.push(Effect::Heartbeat { to: peer.node, heartbeat });
         }
@@ -182,6 +182,7 @@ impl Raft {
                 leader_commit: LogIndex(0),
                 is_low_on_space,
                 declines_leadership: self.declines_leadership || self.stop.is_some(),
+                candidacy: self.candidacy(now),
                 ..heartbeat
             };
             fx.push(Effect::Heartbeat { to: from, heartbeat: response });
@@ -198,6 +199,7 @@ impl Raft {
             leader_commit: LogIndex(0),
             is_low_on_space: false,
             declines_leadership: false,
+            candidacy: Candidacy::NONE,
         };
         fx.push(Effect::Heartbeat { to, heartbeat });
     }
@@ -214,6 +216,7 @@ impl Raft {
         progress.on_contact(now);
         progress.is_low_on_space = heartbeat.is_low_on_space;
         progress.declines_leadership = heartbeat.declines_leadership;
+        progress.candidacy = heartbeat.candidacy;
         progress.acked_round = progress.acked_round.max(heartbeat.round);
         self.confirm_rounds();
     }

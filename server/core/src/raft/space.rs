@@ -66,11 +66,11 @@ impl Raft {
         let candidates = self.peers_with_space(now).filter(|peer| !peer.progress.waits_for_snapshot());
         let successor = candidates
             .filter(|peer| self.is_low_on_space || !peer.progress.declines_leadership)
-            .max_by_key(|peer| (!peer.progress.declines_leadership, peer.progress.matched));
+            .max_by_key(|peer| (!peer.progress.declines_leadership, self.successor_key(peer, now)));
         if let Some(node) = successor.map(|peer| peer.node) {
             let retry_delay = Span(self.config.election_max.0 * TRANSFER_RETRY_TIMEOUTS);
             self.leadership.low_space_transfer_at = now + retry_delay;
-            self.start_transfer(node, false, now, fx);
+            self.transfer(node, now, fx);
         }
     }
 }

@@ -10,6 +10,7 @@ mod impostors;
 mod member;
 mod membership;
 mod oracle;
+mod rebalance;
 mod replication;
 mod safety;
 mod trace;

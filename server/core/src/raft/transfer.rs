@@ -2,11 +2,12 @@
 //!
 //! A transfer is aborted after one election timeout, and proposals resume.
 
-use lockstep_wire::NodeId;
 use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::{LogIndex, NodeId};
 
 use super::membership::LAG_MAX;
 use super::progress::Progress;
+use super::rebalance::{Health, Preference};
 use super::{Peer, Raft, Role};
 use crate::{Effect, Effects, Lane, Time};
 
@@ -14,7 +15,6 @@ use crate::{Effect, Effects, Lane, Time};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
-    is_requested: bool,
     deadline: Time,
     is_timeout_now_sent: bool,
 }
@@ -33,26 +33,15 @@ pub(super) struct Stop {
 }
 
 impl Raft {
-    /// Starts an operator-requested transfer, which rebalancing will not undo. Returns `false` if this node
-    /// is not the leader, a transfer is in progress, or `to` is stalled or not a reachable voter.
+    /// Starts a transfer. Returns `false` if this node is not the leader, a transfer is in progress, or `to` is
+    /// stalled or not a reachable voter.
     pub fn transfer(&mut self, to: NodeId, now: Time, fx: &mut Effects) -> bool {
-        self.start_transfer(to, true, now, fx)
-    }
-
-    pub(super) fn start_transfer(
-        &mut self,
-        to: NodeId,
-        is_requested: bool,
-        now: Time,
-        fx: &mut Effects,
-    ) -> bool {
         let is_possible = self.role == Role::Leader
             && self.leadership.transfer.is_none()
             && self.find_peer(to).is_some_and(|peer_index| self.can_transfer_to(peer_index, now));
         if is_possible {
             let deadline = now + self.config.election_max;
-            self.leadership.transfer =
-                Some(Transfer { to, is_requested, deadline, is_timeout_now_sent: false });
+            self.leadership.transfer = Some(Transfer { to, deadline, is_timeout_now_sent: false });
             self.maybe_send_timeout_now(fx);
         }
         is_possible
@@ -69,7 +58,7 @@ impl Raft {
             self.leadership.transfer = None;
             match self.successor(now) {
                 Some(node) => {
-                    self.start_transfer(node, false, now, fx);
+                    self.transfer(node, now, fx);
                 }
                 None => self.step_down("this node is shutting down", now),
             }
@@ -107,18 +96,25 @@ impl Raft {
         let ranked = self.transfer_candidates(now).map(|peer| {
             let progress = &peer.progress;
             let fitness = (is_caught_up(progress), !progress.is_low_on_space);
-            (fitness, (!progress.declines_leadership, progress.matched), peer.node)
+            (fitness, (!progress.declines_leadership, self.successor_key(peer, now)), peer.node)
         });
         let best = ranked.max_by_key(|(fitness, preference, _)| (*fitness, *preference));
         best.filter(|(fitness, ..)| must_transfer || *fitness == (true, true)).map(|(.., node)| node)
     }
 
+    /// Orders transfer targets. Priority only breaks ties, so that it never delays a handover.
+    pub(super) fn successor_key(&self, peer: &Peer, now: Time) -> (LogIndex, Health, Preference) {
+        (peer.progress.matched, self.health(peer, now), self.preference(peer))
+    }
+
     /// Steps down and sends `TimeoutNow` to the best follower, which saves an election timeout.
     pub(super) fn step_down_with_successor(&mut self, reason: &'static str, now: Time, fx: &mut Effects) {
         // There is no time to catch up, so the longest log comes first.
-        let key = |peer: &&Peer| (peer.progress.matched, !peer.progress.is_low_on_space);
+        let key = |peer: &&Peer| {
+            (peer.progress.matched, !peer.progress.is_low_on_space, self.successor_key(peer, now))
+        };
         if let Some(node) = self.transfer_candidates(now).max_by_key(key).map(|peer| peer.node) {
-            let message = PeerMessage::TimeoutNow { term: self.term, is_requested: false };
+            let message = PeerMessage::TimeoutNow { term: self.term };
             fx.send(node, Lane::Control, self.config.cell, &message);
         }
         self.step_down(reason, now);
@@ -131,7 +127,7 @@ impl Raft {
         };
         let Some(peer_index) = self.find_peer(transfer.to) else { return };
         if self.peers[peer_index].progress.matched == self.log.last_index() {
-            let message = PeerMessage::TimeoutNow { term: self.term, is_requested: transfer.is_requested };
+            let message = PeerMessage::TimeoutNow { term: self.term };
             fx.send(transfer.to, Lane::Control, self.config.cell, &message);
             self.leadership.transfer = Some(Transfer { is_timeout_now_sent: true, ..transfer });
         }

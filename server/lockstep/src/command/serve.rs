@@ -130,6 +130,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let (node, has_tls) = (settings.node.node, tls.is_some());
     let (cells, shards) = (directory.cells(), directory.placement().shards);
     let is_drill = directory.cluster().is_drill();
+    let leader_priority = settings.node.leader_priority;
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -150,7 +151,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
     let proxy = proxy.transpose().context("cannot start the proxy")?;
     let url = proxy.as_ref().map(|proxy| proxy.url());
-    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, shards, tls = has_tls, "serving");
+    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, shards, tls = has_tls, leader_priority, "serving");
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())

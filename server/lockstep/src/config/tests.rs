@@ -104,6 +104,18 @@ fn node_is_identified_by_its_name() {
 }
 
 #[test]
+fn leader_priority_is_a_number_or_a_table_by_name() {
+    let text = |value: &str| format!("leader_priority = {value}\n{SHARED}");
+    let priority = |name, value| parse_on(name, &text(value)).unwrap().node.leader_priority;
+    assert_eq!(parse_on("db-1", SHARED).unwrap().node.leader_priority, 1);
+    assert_eq!(priority("db-1", "255"), 255);
+    assert_eq!(["db-0", "db-1", "db-7"].map(|name| priority(name, "{ db-0 = 0, db-7 = 2 }")), [0, 1, 2]);
+    for value in ["256", "-1", "'high'", "{ db-0 = 256 }", "{ db.example = 2 }"] {
+        assert!(error_message(&text(value)).contains("`leader_priority` must be"), "{value}");
+    }
+}
+
+#[test]
 fn backup_errors_name_the_key_but_no_secret() {
     for (table, key) in [
         ("url = '/var/lib/lockstep/backups'", "`backup.url`"),
@@ -143,7 +155,7 @@ fn options_override_an_entry_which_overrides_the_template() {
 
 /// Returns the keys of a table, which serde lists when it rejects another one.
 fn keys_of(prefix: &str) -> Vec<String> {
-    let message = error_message(&format!("{prefix}_ = 0\ndata = 'd'\ncluster.members = ['a']"));
+    let message = error_message(&format!("{prefix}_ = false\ndata = 'd'\ncluster.members = ['a']"));
     let Some((_, expected)) = message.split_once("unknown field `_`") else { return Vec::new() };
     expected.split('`').skip(1).step_by(2).map(|key| format!("{prefix}{key}")).collect()
 }

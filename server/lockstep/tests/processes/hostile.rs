@@ -479,7 +479,7 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
         let (last_index, last_term) = (LogIndex(1 << 40), Term(1 << 40));
         for message in [
             PeerMessage::Vote { vote_kind: VoteKind::Vote, term: Term(1 << 40), last_index, last_term },
-            PeerMessage::TimeoutNow { term: Term(before.term), is_requested: true },
+            PeerMessage::TimeoutNow { term: Term(before.term) },
         ] {
             for cell in [CELL, CellId(63)] {
                 let mut bytes = Vec::new();

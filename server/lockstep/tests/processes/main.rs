@@ -30,6 +30,7 @@ mod partitions;
 mod pause;
 mod pipes;
 mod policy;
+mod priority;
 mod proxy;
 mod restart;
 mod shards;

@@ -472,6 +472,13 @@ impl Plan {
         }
     }
 
+    /// In a third of the runs, all priorities are equal. In the others, each start of a node draws a new one.
+    fn leader_priority(&self, index: usize, process_incarnation: u64) -> u8 {
+        let stream = |number| RngStream::new(self.seed, Purpose::Priorities, number);
+        let choices: &[u8] = stream(u64::MAX).one_of(&[&[1][..], &[1, 2], &[0, 1, 2, u8::MAX]]);
+        stream((index as u64) << 40 | process_incarnation).one_of(choices)
+    }
+
     pub(super) fn cell_configs(
         &self,
         index: usize,
@@ -508,6 +515,7 @@ impl Plan {
                     election_max: span(election_ms_max),
                     round_interval: Span::from_ms(3),
                     rebalance_delay: Span::from_ms(if self.faults.transfers { 4_000 } else { 0 }),
+                    leader_priority: self.leader_priority(index, process_incarnation),
                     cache_bytes_max: self.cache_bytes_max,
                     apply_per_iteration: self.apply_per_iteration,
                     state_bytes_max: lockstep_core::STATE_BYTES_MAX,

@@ -1,6 +1,7 @@
 //! Samples of the messages between peers.
 
 use super::*;
+use crate::peer::Candidacy;
 use crate::directory::{DirectoryView, ExchangeMessage, LocationRow};
 use crate::provision::Contact;
 use crate::route::MoveStep;
@@ -60,7 +61,7 @@ pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
             "peer.vote-reply",
             PeerMessage::VoteReply { vote_kind: VoteKind::Vote, term: Term(5), is_granted: true },
         ),
-        ("peer.timeout-now", PeerMessage::TimeoutNow { term, is_requested: true }),
+        ("peer.timeout-now", PeerMessage::TimeoutNow { term }),
         ("peer.append", PeerMessage::Append(append)),
         (
             "peer.append-reply.durable",
@@ -104,6 +105,7 @@ pub(super) const HEARTBEATS: &[Heartbeat] = &[
         leader_commit: LogIndex(98),
         is_low_on_space: false,
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
     },
     Heartbeat {
         cell: CellId(1),
@@ -114,6 +116,7 @@ pub(super) const HEARTBEATS: &[Heartbeat] = &[
         leader_commit: LogIndex(0),
         is_low_on_space: true,
         declines_leadership: true,
+        candidacy: Candidacy { priority: 7, connected_voters: 4, failures: 2 },
     },
     Heartbeat {
         cell: CellId(2),
@@ -124,5 +127,6 @@ pub(super) const HEARTBEATS: &[Heartbeat] = &[
         leader_commit: LogIndex(0),
         is_low_on_space: false,
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
     },
 ];

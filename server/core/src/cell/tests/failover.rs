@@ -1,6 +1,6 @@
 //! Leader changes and halted replicas.
 
-use lockstep_wire::peer::{Heartbeat, HeartbeatKind, PeerMessage};
+use lockstep_wire::peer::{Candidacy, Heartbeat, HeartbeatKind, PeerMessage};
 use lockstep_wire::request::Request;
 use lockstep_wire::{FencingToken, LogIndex, NodeId, RoundId};
 
@@ -328,6 +328,7 @@ fn replica_halted_by_raft_stops_replying() {
     let (round, committed) = (RoundId(0), LogIndex(0));
     let heartbeat = Heartbeat {
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
         cell: CELL,
         kind: HeartbeatKind::Request,
         term,

@@ -274,6 +274,7 @@ impl Harness {
             election_max: Span::from_ms(1_000),
             round_interval: Span::from_ms(3),
             rebalance_delay: Span(0),
+            leader_priority: 1,
             cache_bytes_max,
             apply_per_iteration,
             state_bytes_max,

@@ -170,6 +170,7 @@ impl Cluster {
             inflight_bytes_max: 64 * 1024,
             round_interval: Span::from_ms(3),
             rebalance_delay,
+            leader_priority: member.leader_priority,
         };
         member.applied = 0;
         member.rounds.clear();

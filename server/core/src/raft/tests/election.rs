@@ -1,7 +1,7 @@
 //! Tests of elections and leadership transfer under crashes, partitions and hung disks.
 
 use expect_test::expect;
-use lockstep_wire::peer::{Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
+use lockstep_wire::peer::{Candidacy, Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
 use lockstep_wire::{CellId, LogIndex, NodeId, RoundId, Term};
 
 use super::cluster::{Cluster, ELECTION_MAX, ELECTION_MIN, SECOND};
@@ -290,71 +290,6 @@ fn transfer_to_an_unreachable_member_ends_and_writes_resume() {
     assert_eq!(cluster.serving_leader(), Some(to));
 }
 
-/// Cell 7 prefers voter `7 % 3`, the second one.
-const PREFERRED: NodeId = NodeId(2);
-
-fn with_rebalancing(seed: u64) -> Cluster {
-    let mut cluster = Cluster::new(3, seed);
-    cluster.rebalance_delay = Span::from_ms(5_000);
-    cluster.start_all();
-    cluster.run_until_serving(SECOND);
-    cluster
-}
-
-#[test]
-fn rebalances_to_healthy_preferred_leader() {
-    let mut cluster = with_rebalancing(21);
-    assert_eq!(cluster.raft(1).preferred_leader(), Some(PREFERRED));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the coordinator is elected first");
-    cluster.run_for(Span::from_ms(4_000));
-    cluster.crash(PREFERRED);
-    cluster.run_for(Span::from_ms(2_000));
-    cluster.start(PREFERRED);
-    cluster.run_for(Span::from_ms(4_500));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "a restart resets the delay");
-    cluster.run_for(Span::from_ms(1_000));
-    assert_eq!(cluster.serving_leader(), Some(PREFERRED));
-    let term = cluster.raft(1).term();
-    cluster.run_for(Span::from_ms(30_000));
-    assert_eq!((cluster.serving_leader(), cluster.raft(1).term()), (Some(PREFERRED), term));
-}
-
-#[test]
-fn requested_leader_is_not_rebalanced() {
-    let mut cluster = with_rebalancing(22);
-    cluster.run_for(Span::from_ms(6_000));
-    assert_eq!(cluster.serving_leader(), Some(PREFERRED));
-    let to = NodeId(3);
-    assert!(cluster.transfer(PREFERRED, to));
-    cluster.run_for(Span::from_ms(60_000));
-    assert_eq!(cluster.serving_leader(), Some(to));
-    // Rebalancing resumes once that leader fails.
-    cluster.crash(to);
-    cluster.run_for(Span::from_ms(8_000));
-    assert_eq!(cluster.serving_leader(), Some(PREFERRED));
-}
-
-#[test]
-fn does_not_rebalance_to_isolated_member() {
-    let mut cluster = with_rebalancing(23);
-    cluster.isolate(PREFERRED);
-    cluster.run_for(Span::from_ms(60_000));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
-    assert!(!cluster.raft(1).is_transferring());
-}
-
-#[test]
-fn does_not_rebalance_to_member_with_hung_disk() {
-    let mut cluster = with_rebalancing(24);
-    cluster.member(PREFERRED.0).is_disk_stuck = true;
-    let rejected = (0..400).filter(|_| {
-        cluster.run_for(Span::from_ms(100));
-        cluster.propose(NodeId(1), b"ten a second, so that it lags little").is_none()
-    });
-    assert_eq!(rejected.count(), 0, "no transfer may block proposals");
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
-}
-
 #[test]
 fn graceful_stop_transfers_leadership() {
     let mut cluster = Cluster::serving(3, 9);
@@ -493,6 +428,7 @@ fn one_message_cannot_exhaust_terms() {
         leader_commit: LogIndex(0),
         is_low_on_space: false,
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
     };
     for kind in [HeartbeatKind::HigherTerm, HeartbeatKind::Request, HeartbeatKind::Response] {
         cluster.step(leader, |raft, now, fx| raft.on_heartbeat(adversary, heartbeat(kind), now, fx));

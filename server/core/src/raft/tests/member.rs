@@ -12,6 +12,8 @@ pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) raft: Option<Raft>,
     pub(super) incarnation: Incarnation,
+    /// Applies from the next start.
+    pub(super) leader_priority: u8,
     pub(super) disk_delay: Span,
     pub(super) is_disk_stuck: bool,
     pub(super) reports: BTreeSet<String>,
@@ -35,6 +37,7 @@ impl Member {
             node: NodeId(node),
             raft: None,
             incarnation: Incarnation([u8::try_from(node).unwrap(); 16]),
+            leader_priority: 1,
             disk_delay: Span(100_000),
             is_disk_stuck: false,
             reports: BTreeSet::new(),

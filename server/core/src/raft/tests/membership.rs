@@ -1,7 +1,8 @@
 //! Tests of adding, promoting, removing and replacing members.
 
 use lockstep_wire::peer::{
-    Append, CellHello, EntryRow, Heartbeat, HeartbeatKind, Manifest, MemberIncarnation, PeerMessage,
+    Append, Candidacy, CellHello, EntryRow, Heartbeat, HeartbeatKind, Manifest, MemberIncarnation,
+    PeerMessage,
 };
 use lockstep_wire::{
     BootstrapId, Field, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term,
@@ -437,6 +438,7 @@ fn learner_without_progress_is_not_promoted() {
         leader_commit: LogIndex(0),
         is_low_on_space: false,
         declines_leadership: false,
+        candidacy: Candidacy::NONE,
     };
     cluster.step(leader, |raft, now, fx| raft.on_heartbeat(node, heartbeat, now, fx));
     assert_eq!(change(&mut cluster, &promotion), Err(MembershipError::ProgressUnknown(node)));
@@ -493,6 +495,7 @@ fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) 
         cache_bytes_max: 0,
         inflight_bytes_max: 0,
         rebalance_delay: Span(0),
+        leader_priority: 1,
         round_interval: Span::from_ms(3),
     };
     let (mut raft, mut fx) = (Raft::new(config, restored, Time(0)), Effects::new());

@@ -47,7 +47,7 @@ pub(super) fn describe(message: &PeerMessage<'_>) -> String {
         PeerMessage::VoteReply { vote_kind, term, is_granted } => {
             format!("vote {} {vote_kind:?} term {term}", if *is_granted { "yes" } else { "no" })
         }
-        PeerMessage::TimeoutNow { term, .. } => format!("timeout now term {term}"),
+        PeerMessage::TimeoutNow { term } => format!("timeout now term {term}"),
         PeerMessage::Append(append) => {
             let first = append.prev_index.next();
             let count = append.entries.len() as u64;
