@@ -1,8 +1,8 @@
 //! Samples of the messages between peers.
 
 use super::*;
-use crate::peer::Candidacy;
 use crate::directory::{DirectoryView, ExchangeMessage, LocationRow};
+use crate::peer::Candidacy;
 use crate::provision::Contact;
 use crate::route::MoveStep;
 

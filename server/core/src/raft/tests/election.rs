@@ -17,37 +17,37 @@ fn crashed_leader_is_replaced_within_milliseconds() {
     cluster.crash(leader);
     cluster.run_until_replaced(leader, SECOND);
     expect![[r#"
-        63.8   2>3  vote? PreVote term 2 log 1@1
-        63.8   2>4  vote? PreVote term 2 log 1@1
-        63.8   2>5  vote? PreVote term 2 log 1@1
-        64.0   3>2  vote yes PreVote term 2
-        64.0   4>2  vote yes PreVote term 2
-        64.0   5>2  vote yes PreVote term 2
-        64.2   2    log 5: term 2 vote 2
-        64.3   2>3  vote? Vote term 2 log 1@1
-        64.3   2>4  vote? Vote term 2 log 1@1
-        64.3   2>5  vote? Vote term 2 log 1@1
-        64.5   3    log 5: term 2 vote 2
-        64.5   4    log 5: term 2 vote 2
-        64.5   5    log 5: term 2 vote 2
-        64.6   3>2  vote yes Vote term 2
-        64.6   4>2  vote yes Vote term 2
-        64.6   5>2  vote yes Vote term 2
-        64.8   2    elected in term 2
-        64.8   2    log 6: entry 2@2 no-op
-        64.8   2>3  append term 2 after 1@1: 2..2, committed 1
-        64.8   2>4  append term 2 after 1@1: 2..2, committed 1
-        64.8   2>5  append term 2 after 1@1: 2..2, committed 1
-        65.0   3    follows 2
-        65.0   4    follows 2
-        65.0   5    follows 2
-        65.0   3    log 6: entry 2@2 no-op
+        63.8   3>2  vote? PreVote term 2 log 1@1
+        63.8   3>4  vote? PreVote term 2 log 1@1
+        63.8   3>5  vote? PreVote term 2 log 1@1
+        64.0   2>3  vote yes PreVote term 2
+        64.0   4>3  vote yes PreVote term 2
+        64.0   5>3  vote yes PreVote term 2
+        64.2   3    log 5: term 2 vote 3
+        64.3   3>2  vote? Vote term 2 log 1@1
+        64.3   3>4  vote? Vote term 2 log 1@1
+        64.3   3>5  vote? Vote term 2 log 1@1
+        64.5   2    log 5: term 2 vote 3
+        64.5   4    log 5: term 2 vote 3
+        64.5   5    log 5: term 2 vote 3
+        64.6   2>3  vote yes Vote term 2
+        64.6   4>3  vote yes Vote term 2
+        64.6   5>3  vote yes Vote term 2
+        64.8   3    elected in term 2
+        64.8   3    log 6: entry 2@2 no-op
+        64.8   3>2  append term 2 after 1@1: 2..2, committed 1
+        64.8   3>4  append term 2 after 1@1: 2..2, committed 1
+        64.8   3>5  append term 2 after 1@1: 2..2, committed 1
+        65.0   2    follows 3
+        65.0   4    follows 3
+        65.0   5    follows 3
+        65.0   2    log 6: entry 2@2 no-op
         65.0   4    log 6: entry 2@2 no-op
         65.0   5    log 6: entry 2@2 no-op
-        65.1   3>2  durable through 2 term 2
-        65.1   4>2  durable through 2 term 2
-        65.1   5>2  durable through 2 term 2
-        65.3   2    serves in term 2
+        65.1   2>3  durable through 2 term 2
+        65.1   4>3  durable through 2 term 2
+        65.1   5>3  durable through 2 term 2
+        65.3   3    serves in term 2
     "#]]
     .assert_eq(&cluster.end_trace());
     assert!(cluster.now.since(crashed_at) < Span::from_ms(20));

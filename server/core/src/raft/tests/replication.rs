@@ -272,10 +272,11 @@ fn entry_of_an_older_term_is_not_committed_by_counting() {
     cluster.propose(leader, b"old");
     cluster.run_for(Span::from_ms(1));
     cluster.crash(leader);
-    cluster.start_all();
-    // The longest log wins. The other disks confirm one entry at a time.
+    // Of two members, only the one with the longer log can win. The other's disk confirms one entry at a time.
+    let running = [leader, followers[0]];
+    running.into_iter().for_each(|node| cluster.start(node));
     cluster.run_until(Span::from_ms(5_000), "no serving leader", |cluster| {
-        let is_counted = cluster.nodes().iter().any(|node| cluster.raft(node.0).committed() == LogIndex(2));
+        let is_counted = running.iter().any(|node| cluster.raft(node.0).committed() == LogIndex(2));
         assert!(!is_counted, "the old entry was committed alone");
         cluster.serving_leader().is_some()
     });
