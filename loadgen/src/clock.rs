@@ -2,7 +2,7 @@
 //!
 //! It keeps running during suspend and is independent of the wall clock. See `docs/design/client.md`.
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reads `CLOCK_BOOTTIME`.

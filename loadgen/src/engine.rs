@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, bail};
 use glommio::{LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
 
 use self::fleet::Fleet;

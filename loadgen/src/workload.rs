@@ -13,7 +13,7 @@ pub(crate) mod pairs;
 pub(crate) mod rollout;
 pub(crate) mod soak;
 
-use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
+use lockstep_client_core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
 use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
 

@@ -9,6 +9,11 @@ mod revoke;
 
 use std::collections::BTreeSet;
 
+pub use lockstep_client_core::{
+    ChunkInfo, Diagnosis, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange,
+    NodeInfo, PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
+};
+use lockstep_client_core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use lockstep_wire::diagnosis::Topic;
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
 use lockstep_wire::request::AdminRequest;
@@ -22,11 +27,6 @@ pub use self::provision::{EmptyNodeInfo, provision};
 use crate::api::client::Client;
 use crate::api::route::Redirects;
 use crate::api::session::{ClosedSessionInfo, unexpected_outcome};
-pub use crate::core::{
-    ChunkInfo, Diagnosis, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange,
-    NodeInfo, PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
-};
-use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;
 
 /// A paginated list from one cell. Pages are fetched on demand.

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use lockstep_client_core::{Failure, LockInfo, LossReason, NodeInfo};
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
-
-use crate::core::{Failure, LockInfo, LossReason, NodeInfo};
 
 /// An error from a client operation. Use [`Error::kind`] to decide how to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

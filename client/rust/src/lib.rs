@@ -23,8 +23,7 @@
 //! - [`Client::observe`] follows the current leader.
 //! - [`Client::partitions`] divides fenced work among a pool of workers.
 //!
-//! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] and the sans-io [`core`]
-//! are the lower layers, and [`runtime`] has the I/O for driving the core.
+//! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] is the layer below.
 //!
 //! # Features
 //!
@@ -49,7 +48,6 @@
 #[cfg(feature = "admin")]
 pub mod admin;
 mod api;
-pub mod core;
 mod error;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
@@ -61,14 +59,10 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use crate::core::partition::{Assignment, WorkerInfo, WorkerState};
-pub use crate::core::{
-    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, TokenSource, WaiterInfo,
-};
 pub use api::client::{Client, Config, is_endpoint};
 pub use api::election::{Campaign, Leadership, Shutdown};
 pub use api::guard::{LockGuard, LockHandle};
-pub use api::lease::{Lease, LeaseBuilder, LeaseStatus};
+pub use api::lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
 pub use api::listener::Listener;
 pub use api::lock::Lock;
 pub use api::name::escape_segment;
@@ -79,6 +73,10 @@ pub use api::{blocking, session};
 pub use error::{Error, ErrorKind};
 #[doc(hidden)]
 pub use error::{abbreviate, describe_obstacle, format_label};
+pub use lockstep_client_core::partition::{Assignment, WorkerInfo, WorkerState};
+pub use lockstep_client_core::{
+    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo,
+};
 pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
@@ -90,3 +88,4 @@ pub use runtime::credentials::Credentials;
 pub use runtime::tls::Tls;
 #[cfg(feature = "tls")]
 pub use runtime::tls::TlsOptions;
+pub use runtime::token_source::TokenSource;

@@ -38,14 +38,12 @@
 //! # }
 //! ```
 
-#[cfg(test)]
-pub(crate) mod faulty;
 mod network;
-mod replica;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::testing::replica;
 use lockstep_wire::{Name, SessionId};
 use tokio::runtime::Handle;
 
@@ -111,7 +109,7 @@ impl Cell {
         client
     }
 
-    /// Returns a machine called `name`, for a custom driver of the [core](crate::core). Its connections lead to
+    /// Returns a machine called `name`, for a custom driver of the [core](lockstep_client_core). Its connections lead to
     /// this cell.
     pub fn host(&self, name: &str) -> Arc<dyn Host> {
         self.0.host_of(name)

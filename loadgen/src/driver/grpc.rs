@@ -10,7 +10,7 @@ mod client;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_client::core::{Event, Outcome, Time};
+use lockstep_client_core::{Event, Outcome, Time};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 

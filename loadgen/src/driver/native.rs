@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use glommio::timer::Timer;
-use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Failure, Outcome, Time};
+use lockstep_client_core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Failure, Outcome, Time};
 use lockstep_wire::CellId;
 use lockstep_wire::route::Route;
 
@@ -37,7 +37,7 @@ pub(crate) async fn run(endpoints: &[String], prefer_leader: bool, connections: 
     for (load, mut connection) in connections {
         let seed = connection.rng.next_u64();
         let config = ClientConfig::new(CellId(connection.cell()), endpoints.to_vec(), CLIENT_ID, seed);
-        let config = ClientConfig { token: credentials().token, prefer_leader, ..config };
+        let config = ClientConfig { token: credentials().shared_token(), prefer_leader, ..config };
         let monitor = Arc::clone(&connection.recorder.monitor);
         let driver =
             Driver::new(connection.number, config, load.over_core(connection, clock::now()), monitor);

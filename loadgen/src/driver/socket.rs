@@ -13,7 +13,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::FutureExt;
 use glommio::net::TcpStream;
 use glommio_socket2::{Domain, Type};
-use lockstep_client::core::ConnectionId;
+use lockstep_client_core::ConnectionId;
 use lockstep_tls::Channel;
 use rustix::io::Errno;
 

@@ -1,7 +1,7 @@
 //! The options that every profile shares: the target cluster and the number of clients.
 
 use anyhow::ensure;
-use lockstep_client::core::SESSIONS_MAX;
+use lockstep_client_core::SESSIONS_MAX;
 use lockstep_proxy::Memory;
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use rustix::process::{Resource, getrlimit};

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_wire::FencingToken;
 
 /// Later handoffs are not checked for order.

@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_wire::FencingToken;
 use serde::Serialize;
 

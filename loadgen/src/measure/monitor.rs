@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 
 use super::recent::RecentLatencies;
 use super::recovery::Recovery;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use hdrhistogram::Histogram;
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_local::cleanup::is_interrupted;
 
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! The progress of a storm. A connection or a client adds at most one entry to each list, which bounds them.
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 
 /// When clients came back, and what they lost.
 #[derive(Clone, Debug, Default)]

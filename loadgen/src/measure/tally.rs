@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hdrhistogram::Histogram;
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 
 use super::latency::LATENCY_US_MAX;
 use super::monitor::Monitor;

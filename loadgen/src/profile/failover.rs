@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use lockstep_client::Config;
 use lockstep_client::blocking::Client;
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::process::Signal;

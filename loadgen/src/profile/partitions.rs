@@ -10,8 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_client::core::Time;
-use lockstep_client::core::partition::PARTITIONS_MAX;
+use lockstep_client_core::Time;
+use lockstep_client_core::partition::PARTITIONS_MAX;
 use lockstep_local::WAIT_TIMEOUT;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;

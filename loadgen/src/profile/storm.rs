@@ -12,7 +12,7 @@ mod results;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 

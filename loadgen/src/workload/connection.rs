@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_client_core::{CallId, Condition, Event, Outcome, SessionKey, Time};
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
@@ -214,7 +214,7 @@ impl Connection {
 pub(super) mod testing {
     use std::sync::atomic::Ordering;
 
-    use lockstep_client::core::{ClientConfig, ClientCore, Failure, LossReason};
+    use lockstep_client_core::{ClientConfig, ClientCore, Failure, LossReason};
     use lockstep_wire::reply::{EndReason, Grant};
     use lockstep_wire::{CellId, FencingToken};
 

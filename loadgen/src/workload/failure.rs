@@ -1,6 +1,6 @@
 //! Maps failed calls to a small, fixed set of error labels.
 
-use lockstep_client::core::{Failure, Outcome};
+use lockstep_client_core::{Failure, Outcome};
 
 /// Returns the label and the detail message of a failure.
 pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {

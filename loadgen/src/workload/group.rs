@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Arc, RwLock};
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 
 use super::Storm;
 use crate::measure::{GrantChecker, Phase, ScheduledPhase};

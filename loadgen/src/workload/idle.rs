@@ -7,7 +7,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use lockstep_client::core::{CallId, Condition, Event, LossReason, Outcome, SessionKey, Time};
+use lockstep_client_core::{CallId, Condition, Event, LossReason, Outcome, SessionKey, Time};
 
 use super::connection::{Connection, SessionChange};
 use super::{Outage, Sessions, Workload, exclusive};

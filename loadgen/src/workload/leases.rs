@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use lockstep_client::core::{
+use lockstep_client_core::{
     CallId, ClientCore, Event, LeaseCall, LeaseOperation, LeaseOptions, Outcome, Time,
 };
 use lockstep_wire::lease::HoldOptions;

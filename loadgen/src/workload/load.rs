@@ -1,6 +1,6 @@
 //! The workloads that a profile can choose from.
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 
 use super::connection::Connection;
 use super::idle::IdleClients;

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use lockstep_client::core::{CallId, ClientCore, Event, Outcome, Query, SessionKey, Time};
+use lockstep_client_core::{CallId, ClientCore, Event, Outcome, Query, SessionKey, Time};
 use lockstep_local::cleanup::is_interrupted;
 
 use super::connection::{Connection, SessionChange};

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lockstep_client::core::{CallId, Event, LossReason, Outcome, SessionKey, Time};
+use lockstep_client_core::{CallId, Event, LossReason, Outcome, SessionKey, Time};
 use lockstep_wire::FencingToken;
 
 use super::connection::{Connection, SessionChange};

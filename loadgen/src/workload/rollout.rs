@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use lockstep_client::core::{CallId, ClientCore, Condition, Event, LossReason, Outcome, SessionKey, Time};
+use lockstep_client_core::{CallId, ClientCore, Condition, Event, LossReason, Outcome, SessionKey, Time};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::EndReason;

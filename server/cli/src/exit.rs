@@ -1,7 +1,6 @@
 //! Exit codes. As in a shell, `128 + N` means that signal N killed the command.
 
-use lockstep_client::Error;
-use lockstep_client::core::LossReason;
+use lockstep_client::{Error, LossReason};
 use lockstep_wire::Status;
 
 /// `health`: usage error, since 2 means that the cluster is unavailable.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lockstep_client::Error;
-use lockstep_client::core::{MemberInfo, StatusInfo};
+use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};

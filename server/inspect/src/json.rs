@@ -1,6 +1,7 @@
 //! The JSON form of locks and sessions. 64-bit integers are strings, because JavaScript would round them.
 
-use lockstep_client::core::{DelayInfo, LockInfo, LockSummary, SessionSummary};
+use lockstep_client::admin::{LockSummary, SessionSummary};
+use lockstep_client::{DelayInfo, LockInfo};
 use lockstep_wire::diagnosis::BlockedRow;
 use lockstep_wire::{CellId, RequestId, SessionName};
 use serde_json::{Value, json};

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
-use lockstep_client::admin::{cluster_at, status_of};
-use lockstep_client::core::StatusInfo;
+use lockstep_client::admin::{StatusInfo, cluster_at, status_of};
 use lockstep_wire::{CellId, Name, NodeId, Status};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -1,7 +1,7 @@
 //! Conversions between the API's messages and the client's types.
 
-use lockstep_client::core::{ClaimInfo, LockSummary};
 use lockstep_client::{Change, EndReason, HolderInfo, LockInfo, Mode, WaiterInfo};
+use lockstep_client_core::{ClaimInfo, LockSummary};
 use lockstep_relay::{Acquired, LockRequest, Validity, WatchUpdate};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::Grant;

@@ -10,19 +10,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_client::core::{CallId, SessionInfo};
 use lockstep_client::runtime::{self, Host};
-use lockstep_client::{Credentials, LeaseKey, LockInfo, Tls, is_endpoint};
+use lockstep_client::{Credentials, LockInfo, Tls, is_endpoint};
+use lockstep_client_core::{CallId, SessionInfo};
 use lockstep_relay::{
-    Acquired, Caller, Checked, Closed, Cursor, Error, LeaseRelease, LeaseRenewal, LockPage, LockRequest,
-    Opened, Operation, Relay, RelayConfig, Renewed, Response, SessionHandle, Stats,
+    Acquired, Caller, Checked, Closed, Cursor, Error, LeaseKey, LeaseRelease, LeaseRenewal, LockPage,
+    LockRequest, Opened, Operation, Relay, RelayConfig, Renewed, Response, SessionHandle, Stats,
 };
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionName, Status};
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::driver::{Pending, WatchStream};
-
 use self::driver::{Command, Driver, Sink, Ticket, lock};
+pub use self::driver::{Pending, WatchStream};
 
 /// Configuration of an [`Upstream`].
 #[derive(Clone, Debug)]

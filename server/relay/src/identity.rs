@@ -6,7 +6,7 @@ use std::fmt::{self, Write};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use lockstep_client::core::ProxiedCaller;
+use lockstep_client_core::ProxiedCaller;
 use lockstep_flow::Flow;
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;

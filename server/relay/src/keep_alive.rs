@@ -1,6 +1,6 @@
 //! Batches keep-alives. Each call gets a row of its own, and is answered only from that row.
 
-use lockstep_client::core::{CallId, ProxiedCaller, Time};
+use lockstep_client_core::{CallId, ProxiedCaller, Time};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, TTL_MS_MIN};
 use lockstep_wire::proxy::{KeepAliveRow, RenewedRow};
 use lockstep_wire::reply::Rejection;

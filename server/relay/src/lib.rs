@@ -18,9 +18,9 @@ mod watch;
 
 use std::collections::VecDeque;
 
-use lockstep_client::core::link::{AddressBook, Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
-use lockstep_client::core::retry::{Attempts, Sender};
-use lockstep_client::core::{
+use lockstep_client_core::link::{AddressBook, Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client_core::retry::{Attempts, Sender};
+use lockstep_client_core::{
     Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
     WatchId, Watches,
 };
@@ -33,7 +33,7 @@ use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
 use smallvec::smallvec;
 
 pub use self::identity::{Caller, Credentials, Cursor, PageToken, SessionHandle};
-pub use self::operation::{LockRequest, Operation};
+pub use self::operation::{LeaseKey, LockRequest, Operation};
 pub use self::response::{
     Acquired, Checked, Closed, Error, LeaseRelease, LeaseRenewal, LockPage, Opened, Renewed, Response, Stats,
     Validity, WatchUpdate,
@@ -222,7 +222,7 @@ impl Relay {
         }
     }
 
-    /// Records that the caller took a watch's batch of [`Batch::size_bytes`](lockstep_client::core::Batch::size_bytes).
+    /// Records that the caller took a watch's batch of [`Batch::size_bytes`](lockstep_client_core::Batch::size_bytes).
     pub fn on_consumed(&mut self, id: CallId, bytes: usize) {
         if let Some(&Call { cell, state: State::Watching, .. }) = self.calls.get(&id) {
             self.links(cell).watches.on_consumed(WatchId(id.0), bytes);

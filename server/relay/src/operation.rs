@@ -2,8 +2,11 @@
 //!
 //! A valid operation always encodes to a well-formed frame, so no input can close a shared connection.
 
-use lockstep_client::core::LeaseKey;
-use lockstep_client::core::retry::Effect;
+use std::fmt;
+use std::str::FromStr;
+
+use lockstep_client_core::LeaseCall;
+use lockstep_client_core::retry::Effect;
 use lockstep_wire::lease::{self, AcquireLease, HoldOptions, Lease, LeaseAction};
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
@@ -28,6 +31,31 @@ pub struct LockRequest {
     pub options: HoldOptions,
     /// Opaque bytes visible to readers and watchers of the lock.
     pub value: Vec<u8>,
+}
+
+/// The secret of a lease, of a valid length.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LeaseKey(String);
+
+impl LeaseKey {
+    /// Returns the secret text. Do not log it.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for LeaseKey {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<LeaseKey, String> {
+        LeaseCall::validate_key(text.as_bytes()).map(|()| LeaseKey(text.to_owned()))
+    }
+}
+
+impl fmt::Debug for LeaseKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LeaseKey(..)")
+    }
 }
 
 /// A call. The proxy's `Upstream` has a method for each, which documents the fields.

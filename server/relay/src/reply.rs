@@ -1,7 +1,7 @@
 //! Turns a leader's replies into results, further requests or retries.
 
-use lockstep_client::core::retry::Decision;
-use lockstep_client::core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, WatchId};
+use lockstep_client_core::retry::Decision;
+use lockstep_client_core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, WatchId};
 use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{CellId, Correlation, FencingToken, Revision, Rows, SessionName, Status, mutant};

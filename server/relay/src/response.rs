@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use lockstep_client::core::{Batch, LockInfo, LockSummary, SessionInfo, Time};
+use lockstep_client_core::{Batch, LockInfo, LockSummary, SessionInfo, Time};
 use lockstep_wire::reply::{EndReason, Grant, Rejection};
 use lockstep_wire::{FencingToken, SessionName, Status};
 

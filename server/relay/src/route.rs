@@ -2,8 +2,8 @@
 //!
 //! A session stays in its cell, which its handle names. Other calls go to the newest known route.
 
-use lockstep_client::core::retry::{Attempts, Effect, Sender};
-use lockstep_client::core::{CallId, Time};
+use lockstep_client_core::retry::{Attempts, Effect, Sender};
+use lockstep_client_core::{CallId, Time};
 use lockstep_wire::route::Route;
 use lockstep_wire::{CellId, Status};
 

@@ -3,8 +3,8 @@
 //! The unanswered requests stay within a window that the leader never closes a connection for. The other calls
 //! wait here, and flows take turns, so a flood delays mostly its own sender.
 
-use lockstep_client::core::link::{KnownCell, Link, ReadBuffer, Target};
-use lockstep_client::core::{CallId, ClientConfig, Time};
+use lockstep_client_core::link::{KnownCell, Link, ReadBuffer, Target};
+use lockstep_client_core::{CallId, ClientConfig, Time};
 use lockstep_flow::{FairQueue, Flow};
 use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;

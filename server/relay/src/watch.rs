@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::{CallId, Failure, Time, WatchEvent, WatchId};
+use lockstep_client_core::{CallId, Failure, Time, WatchEvent, WatchId};
 use lockstep_wire::{CellId, Status};
 
 use crate::{Cursor, Error, Relay, Response, WatchUpdate};

@@ -1,12 +1,12 @@
 //! Reads for diagnosing contention: a lock's past holders, the oldest waits, and a summary of a cell.
 
+use lockstep_client_core::Diagnosis;
 use lockstep_wire::diagnosis::{Findings, Topic};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{CellId, FencingToken, RequestId, SessionName};
 
 use crate::admin::{Listing, PageRows, Pages};
 use crate::api::client::Client;
-use crate::core::Diagnosis;
 use crate::error::Error;
 
 /// A hold that has ended.

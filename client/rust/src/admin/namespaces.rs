@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use lockstep_client_core::{Outcome, Query};
 use lockstep_wire::CellId;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 
 use crate::api::client::Client;
 use crate::api::session::unexpected_outcome;
-use crate::core::{Outcome, Query};
 use crate::error::Error;
 
 impl Client {

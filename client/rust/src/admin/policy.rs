@@ -1,11 +1,11 @@
 //! Reads and replaces the access policy (`docs/ops/security.md`).
 
+use lockstep_client_core::{LockSummary, Outcome, PageInfo, PageRows, PolicyInfo, PolicyQuery, Query};
 use lockstep_wire::CellId;
 use lockstep_wire::policy::{Policy, PolicyPart};
 
 use crate::api::client::Client;
 use crate::api::session::unexpected_outcome;
-use crate::core::{LockSummary, Outcome, PageInfo, PageRows, PolicyInfo, PolicyQuery, Query};
 use crate::error::Error;
 
 impl Client {

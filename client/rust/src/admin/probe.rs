@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use lockstep_client_core::{
+    ChunkInfo, ClientConfig, MembersInfo, MembershipChange, NodeInfo, Outcome, Query, StatusInfo,
+};
 use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
 use crate::api::discovery::{Finder, pinned_config};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
-use crate::core::{
-    ChunkInfo, ClientConfig, MembersInfo, MembershipChange, NodeInfo, Outcome, Query, StatusInfo,
-};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::system;

@@ -1,10 +1,10 @@
 //! Ends the holds of other clients, or asks for their release.
 
+use lockstep_client_core::{Outcome, Query};
 use lockstep_wire::{FencingToken, RequestId, SessionName};
 
 use crate::api::client::Client;
 use crate::api::session::unexpected_outcome;
-use crate::core::{Outcome, Query};
 use crate::error::Error;
 
 impl Client {

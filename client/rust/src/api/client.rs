@@ -6,6 +6,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lockstep_client_core::link::AddressBook;
+use lockstep_client_core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time, truncate_utf8};
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name};
 use tokio::sync::{Mutex, watch};
@@ -19,8 +21,6 @@ use crate::api::lock::{BACKOFF_MAX, Lock};
 use crate::api::route::{Router, SharedRoutes};
 use crate::api::session::{Session, unexpected_outcome};
 use crate::api::watch::{Observer, Watch};
-use crate::core::link::AddressBook;
-use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time, truncate_utf8};
 use crate::error::{Error, ErrorKind};
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{self, Host};

@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use lockstep_client_core::{ClientConfig, NodeInfo, Outcome, Query, Time};
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellId, ClusterId, NamespaceHash, Status};
 
 use crate::api::client::{call_timeout_ms, random_seed};
 use crate::api::driver::{Command, Handle, start};
 use crate::api::session::unexpected_outcome;
-use crate::core::{ClientConfig, NodeInfo, Outcome, Query, Time};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::Host;

@@ -11,6 +11,10 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use lockstep_client_core::{
+    Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
+    Outcome, SessionKey, Time,
+};
 use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,14 +26,11 @@ use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
 use crate::api::session::{Session, SessionState};
 use crate::api::watch::Publishers;
-use crate::core::{
-    Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
-    Outcome, SessionKey, Time, TokenSource,
-};
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{Connecting, Host};
 use crate::runtime::socket::{SocketEvent, Sockets};
+use crate::runtime::token_source::TokenSource;
 
 /// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
@@ -54,7 +55,7 @@ pub(crate) fn start(
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
         let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), reporter.cloned());
-        let config = ClientConfig { token: credentials.token.clone(), ..config };
+        let config = ClientConfig { token: credentials.shared_token(), ..config };
         let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());
         handle

@@ -4,11 +4,11 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
+use lockstep_client_core::Time;
 use tokio::sync::watch;
 
 use crate::api::guard::{LockGuard, LockHandle};
 use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock, while_held};
-use crate::core::Time;
 use crate::error::Error;
 
 /// How long work may keep running after a resignation or handover.

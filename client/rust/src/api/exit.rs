@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
+use lockstep_client_core::Outcome;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self, Receiver};
 
 use crate::api::driver::ReplySender;
 use crate::api::operation::Operation;
-use crate::core::Outcome;
 use crate::error::{Error, ErrorKind};
 use crate::runtime::process::Process;
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use lockstep_client_core::{CallId, Condition, LossReason, Outcome, Time};
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::{EndReason, Grant};
 use tokio::sync::Notify;
@@ -16,7 +17,6 @@ use crate::api::exit;
 use crate::api::listener::HoldTimer;
 use crate::api::operation::Operation;
 use crate::api::session::{Session, loss_of, unexpected_outcome};
-use crate::core::{CallId, Condition, LossReason, Outcome, Time};
 use crate::error::Error;
 use crate::runtime::host::Host;
 

@@ -1,51 +1,30 @@
 //! Leases: locks with their own TTL, which need no running process (see `docs/guide/leases.md`).
 
+mod key;
+
 use std::fmt;
-use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use lockstep_client_core::{
+    AcquireOptions, LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions, Outcome, Time,
+};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{FencingToken, Status};
 
-use crate::api::client::{Client, fill_random};
+pub use self::key::LeaseKey;
+use crate::api::client::Client;
 use crate::api::driver::{Command, Handle};
 use crate::api::election::unless;
 use crate::api::listener::AcquireTimer;
 use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock};
 use crate::api::route::Redirects;
 use crate::api::session::{TICKETS, unexpected_outcome};
-use crate::core::{
-    AcquireOptions, LeaseCall, LeaseGrant, LeaseKey, LeaseOperation, LeaseOptions, Outcome, Time,
-};
 use crate::error::{Error, ErrorKind};
 
 /// How long after the end of its wait an acquire may still get its reply, which settles whether it was granted.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
 const UNDO_ADVICE: &str = "any lease is being released, or expires with its TTL";
-
-impl LeaseKey {
-    /// Generates a key with 128 random bits.
-    ///
-    /// # Errors
-    /// Fails if the operating system provides no random bytes.
-    pub fn generate() -> Result<LeaseKey, Error> {
-        let mut bytes = [0; 16];
-        fill_random(&mut bytes)?;
-        Ok(LeaseKey(format!("{:032x}", u128::from_le_bytes(bytes))))
-    }
-}
-
-impl FromStr for LeaseKey {
-    type Err = Error;
-
-    /// Accepts 16 to 128 bytes of random text, such as a version 4 UUID.
-    fn from_str(text: &str) -> Result<LeaseKey, Error> {
-        LeaseCall::validate_key(text.as_bytes())
-            .map_err(|detail| Error::Invalid { operation: "parsing a lease key".to_owned(), detail })?;
-        Ok(LeaseKey(text.to_owned()))
-    }
-}
 
 impl Lock {
     /// Returns a builder that acquires this lock as a [`Lease`] with a TTL of 1 s to 24 h. The lock's other
@@ -404,7 +383,7 @@ impl Client {
 }
 
 fn lease_call(name: &str, key: &LeaseKey, operation: LeaseOperation) -> Box<LeaseCall> {
-    Box::new(LeaseCall { name: name.to_owned(), key: key.0.clone().into_bytes(), operation })
+    Box::new(LeaseCall { name: name.to_owned(), key: key.expose().into(), operation })
 }
 
 fn ttl_ms(name: &str, ttl: Duration) -> Result<u32, Error> {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::core::Time;
+use lockstep_client_core::Time;
+
 use crate::error::Error;
 use crate::runtime::host::Host;
 

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use lockstep_client_core::{AcquireOptions, Time, describe_ms};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
@@ -22,7 +23,6 @@ use crate::api::hold::HoldState;
 use crate::api::listener::AcquireTimer;
 use crate::api::route::Redirects;
 use crate::api::session::{Hold, Session};
-use crate::core::{AcquireOptions, Time, describe_ms};
 use crate::error::{Error, ErrorKind};
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);

@@ -13,6 +13,7 @@ use std::pin::pin;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use lockstep_client_core::partition::{Group, ID_BYTES_MAX, PARTITIONS_MAX, index_of};
 use lockstep_wire::limit::VALUE_BYTES_MAX;
 use tokio::sync::oneshot;
 
@@ -22,7 +23,6 @@ pub use self::worker::Worker;
 use crate::api::client::{Client, parse_name};
 use crate::api::election::with_cleanup;
 use crate::api::guard::LockHandle;
-use crate::core::partition::{Group, ID_BYTES_MAX, PARTITIONS_MAX, index_of};
 use crate::error::Error;
 
 impl Client {

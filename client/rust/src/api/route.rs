@@ -3,13 +3,13 @@
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use lockstep_client_core::{Outcome, Query, Routes, Time};
 use lockstep_wire::route::Route;
 use lockstep_wire::{CellId, routing_name};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::api::client::Client;
 use crate::api::driver::Command;
-use crate::core::{Outcome, Query, Routes, Time};
 use crate::error::Error;
 use crate::runtime::host::Host;
 

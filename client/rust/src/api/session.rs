@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lockstep_client_core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
+pub use lockstep_client_core::{ClaimInfo, Condition, SessionInfo, Time};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
@@ -26,8 +28,6 @@ pub use crate::api::hold::Hold;
 use crate::api::hold::HoldState;
 use crate::api::listener::AcquireTimer;
 use crate::api::operation::Operation;
-use crate::core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
-pub use crate::core::{ClaimInfo, Condition, SessionInfo, Time};
 use crate::error::Error;
 
 /// Pending acquires per shared session before another is opened. Below the cell's request window.

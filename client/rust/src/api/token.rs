@@ -3,12 +3,12 @@
 //! Shared and semaphore holds that one log entry grants have the same token, so a hold is identified by its
 //! token and session.
 
+use lockstep_client_core::{Outcome, Query};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, SessionId, SessionName};
 
 use crate::api::client::Client;
 use crate::api::session::unexpected_outcome;
-use crate::core::{Outcome, Query};
 use crate::error::Error;
 
 /// The result of [`Client::check`].

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use lockstep_client_core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
 use lockstep_wire::Name;
 use lockstep_wire::route::Route;
 use tokio::sync::{mpsc, watch};
@@ -23,7 +24,6 @@ use crate::api::client::Client;
 use crate::api::driver::Command;
 use crate::api::election::unless;
 use crate::api::route::{Redirects, Router};
-use crate::core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
 use crate::error::Error;
 use crate::runtime::host::Host;
 

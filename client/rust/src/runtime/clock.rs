@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
+pub use lockstep_client_core::Time;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::core::Time;
 
 /// Apple's monotonic clock includes suspend time; Linux needs `CLOCK_BOOTTIME`.
 #[cfg(target_vendor = "apple")]

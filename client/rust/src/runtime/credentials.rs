@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lockstep_client_core::SharedToken;
 use tokio::task::JoinHandle;
 
-use crate::core::TokenSource;
 use crate::error::Error;
 use crate::runtime::tls::{self, Tls};
+use crate::runtime::token_source::TokenSource;
 
 /// How long a connection waits for a credential file to be read again before it uses the previous contents.
 pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
@@ -60,6 +61,12 @@ impl Credentials {
         };
         self.token = Some(token.map_err(invalid)?);
         Ok(())
+    }
+
+    /// Returns the token for a core, which sees every reload.
+    #[doc(hidden)]
+    pub fn shared_token(&self) -> Option<SharedToken> {
+        self.token.as_ref().map(|source| source.token.clone())
     }
 
     /// Starts reading the token file again, if there is one. A stalled file system must not block the thread

@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use lockstep_client_core::Time;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::runtime::{Builder, Handle};
 use tokio::time::Sleep;
 
-use crate::core::Time;
 use crate::error::Error;
 use crate::runtime::clock;
 use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};

@@ -6,9 +6,9 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
+use lockstep_client_core::ConnectionId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::core::ConnectionId;
 use crate::runtime::host::{Connecting, Stream};
 use crate::runtime::tls;
 

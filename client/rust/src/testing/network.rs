@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use lockstep_core::ConnectionId;
+use lockstep_client_core::Time;
+use lockstep_client_core::testing::replica::{ConnectionId, Output, Replica};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -17,8 +18,6 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Sleep};
 
-use super::replica::{Output, Replica};
-use crate::core::Time;
 use crate::runtime::host::{Connecting, Host, Stream};
 
 /// Buffer size of each direction of a connection.
@@ -151,9 +150,10 @@ impl Host for TestHost {
     fn connect(&self, _endpoint: String, _: &crate::Credentials) -> Connecting {
         let (network, client_id) = (Arc::clone(&self.network), self.client_id.clone());
         Box::pin(async move {
-            let accepted = network.with(|replica| replica.accept(client_id));
-            let (id, outputs) =
-                accepted.ok_or_else(|| io::Error::other("client is partitioned by the test"))?;
+            let (sender, outputs) = mpsc::unbounded_channel();
+            let send = move |output| drop(sender.send(output));
+            let accepted = network.with(|replica| replica.accept(client_id, send));
+            let id = accepted.ok_or_else(|| io::Error::other("client is partitioned by the test"))?;
             let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
             tokio::spawn(async move { network.serve(id, server_end, outputs).await });
             Ok(Box::new(client_end) as Box<dyn Stream>)

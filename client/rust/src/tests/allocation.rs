@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use lockstep_client_core::Time;
 use tokio::runtime::{Builder, Handle};
 
 use super::NAME;
 use super::tcp::Server;
-use crate::core::Time;
 use crate::runtime::host::{self, Connecting, Host};
 use crate::{Client, Config};
 

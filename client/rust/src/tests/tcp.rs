@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
+use lockstep_client_core::Condition;
+use lockstep_client_core::testing::faulty::{FaultyCell, Port};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{NAME, OTHER, TTL, hold};
-use crate::core::Condition;
 use crate::latency::latency_limit;
-use crate::testing::faulty::{FaultyCell, Port};
 use crate::{Client, Config, Error, ErrorKind, admin, blocking};
 
 struct Shared {
@@ -44,7 +44,7 @@ impl Server {
     pub(super) async fn start() -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let shared = Shared { cell: FaultyCell::new(), ports: BTreeMap::new(), last: 0 };
+        let shared = Shared { cell: FaultyCell::serving(), ports: BTreeMap::new(), last: 0 };
         let server = Server { shared: Arc::new(Mutex::new(shared)), address };
         let shared = Arc::clone(&server.shared);
         tokio::spawn(async move {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockstep_client::core::{Failure, LossReason, Outcome};
+use lockstep_client_core::{Failure, LossReason, Outcome};
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_proxy::v1::{self, AcquireRequest, CancelRequest, ReleaseRequest};
 use lockstep_wire::FencingToken;

@@ -147,7 +147,7 @@ impl Target {
 mod tests {
     use std::sync::atomic::Ordering;
 
-    use lockstep_client::core::Time;
+    use lockstep_client_core::Time;
     use tokio::net::TcpListener;
     use tokio::task::LocalSet;
 

@@ -10,7 +10,7 @@ use std::task::Poll;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, FuturesUnordered, LocalBoxStream};
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use lockstep_client::core::{
+use lockstep_client_core::{
     AcquireOptions, CallId, Condition, Event, Failure, LossReason, Outcome, SessionKey, Time,
 };
 use lockstep_proxy::v1::{

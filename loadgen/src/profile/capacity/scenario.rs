@@ -201,7 +201,7 @@ impl fmt::Display for Contradiction {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::Time;
+    use lockstep_client_core::Time;
 
     use super::*;
     use crate::measure::{Phase, ScheduledPhase};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use serde::{Deserialize, Serialize};
 
 use super::Stage;

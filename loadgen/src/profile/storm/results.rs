@@ -1,6 +1,6 @@
 //! The results of a storm: its checks, and its chart of returned clients over time.
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use serde::Serialize;
 
 use super::handshake_rate::HandshakeRate;

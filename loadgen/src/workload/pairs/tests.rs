@@ -1,6 +1,6 @@
 //! Tests the workload with injected events, using a real client core but no server.
 
-use lockstep_client::core::ClientCore;
+use lockstep_client_core::ClientCore;
 use lockstep_wire::reply::EndReason;
 
 use super::*;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use lockstep_client::Error;
-use lockstep_client::core::MembershipChange;
+use lockstep_client::admin::MembershipChange;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_wire::{CellId, CellSet, NodeId};
@@ -28,6 +28,7 @@ use serde_json::json;
 use self::apply::apply_to_cell;
 use self::disposal::{Disposal, Subject};
 use self::name::Listed;
+pub(crate) use self::name::NodeArg;
 use self::plan::Plan;
 use self::survey::Survey;
 use self::target::{Target, assign_ids, format_empty};
@@ -36,8 +37,6 @@ use self::view::CellView;
 use crate::connection::{ClusterArgs, parse_address, parse_endpoint};
 use crate::exit::{self, exit_code};
 use crate::output::{print, print_stderr};
-
-pub(crate) use self::name::NodeArg;
 
 /// List or change cluster members.
 #[derive(Args, Debug)]

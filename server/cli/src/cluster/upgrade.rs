@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::MembersInfo;
+use lockstep_client::admin::MembersInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::text::group_by_message;
 use lockstep_inspect::{status, table};

@@ -1,8 +1,8 @@
 //! `lockstep get`: prints a lock's holders and waiters, and the revision at which they were read.
 
 use clap::Args;
-use lockstep_client::Error;
-use lockstep_client::core::{HolderInfo, Listing, LockInfo, PageRows};
+use lockstep_client::admin::{Listing, PageRows};
+use lockstep_client::{Error, HolderInfo, LockInfo};
 use lockstep_inspect::json::lock_json;
 use lockstep_inspect::status::diagnose;
 use lockstep_inspect::timestamp::{ago, left, rfc3339};
@@ -153,7 +153,7 @@ fn omitted_line(total: u32, listed: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::WaiterInfo;
+    use lockstep_client::WaiterInfo;
     use lockstep_wire::{CellId, FencingToken, RequestId, Revision, SessionId, SessionName};
     use serde_json::Value;
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockstep_client::core::Time;
+use lockstep_client::clock::Time;
 use lockstep_client::{Client, EndReason, Error, ErrorKind, FencingToken, Lease, LeaseKey, LeaseStatus};
 use lockstep_inspect::status::diagnose;
 use lockstep_wire::limit::{LEASE_MS_MAX, LEASE_MS_MIN};

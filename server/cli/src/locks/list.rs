@@ -6,8 +6,7 @@ use std::collections::VecDeque;
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::admin::Pages;
-use lockstep_client::core::{Listing, LockSummary, PageRows};
+use lockstep_client::admin::{Listing, LockSummary, PageRows, Pages};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::json::lock_summary_json;
 use lockstep_inspect::status::diagnose_cell;

@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use lockstep_client::core::{Condition, LossReason, Time};
-use lockstep_client::session::{Hold, Session};
-use lockstep_client::{Client, EndReason, Error, ErrorKind, clock};
+use lockstep_client::clock::Time;
+use lockstep_client::session::{Condition, Hold, Session};
+use lockstep_client::{Client, EndReason, Error, ErrorKind, LossReason, clock};
 use lockstep_inspect::status::diagnose;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;

@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use lockstep_client::core::Time;
+use lockstep_client::clock::Time;
 use lockstep_client::{Client, Error, LockInfo, clock};
 use tokio::time::{Instant, sleep, timeout};
 

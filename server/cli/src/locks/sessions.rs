@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockstep_client::core::{ClaimInfo, Listing, PageRows, SessionSummary};
+use lockstep_client::admin::{Listing, PageRows, SessionSummary};
+use lockstep_client::session::ClaimInfo;
 use lockstep_client::{CellId, Client, Error, SessionName};
 use lockstep_inspect::json::session_json;
 use lockstep_inspect::status::diagnose_cell;

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::core::Time;
+use lockstep_client::clock::Time;
 use lockstep_client::{Change, Client, Error, HoldInfo, LockInfo, Observer, Watch};
 use lockstep_inspect::timestamp::left;
 use lockstep_wire::request::Mode;

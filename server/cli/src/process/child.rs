@@ -13,7 +13,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use lockstep_client::core::{LossReason, Time};
+use lockstep_client::LossReason;
+use lockstep_client::clock::Time;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getpid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};

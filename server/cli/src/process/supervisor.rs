@@ -18,7 +18,7 @@ use std::{fmt, io};
 
 use clap::Args;
 use lockstep_client::clock;
-use lockstep_client::core::Time;
+use lockstep_client::clock::Time;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, kill_process_group, test_kill_process_group,

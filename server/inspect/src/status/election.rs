@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::StatusInfo;
+use lockstep_client::admin::StatusInfo;
 use lockstep_wire::NodeId;
 
 use super::{StatusReplies, has_seen_bootstrap};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
-use lockstep_client::core::StatusInfo;
+use lockstep_client::admin::StatusInfo;
 use lockstep_wire::{CellId, LogIndex, NodeId, ShardView};
 use serde_json::{Value, json};
 

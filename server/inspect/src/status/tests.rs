@@ -1,6 +1,6 @@
 //! Tests of the status output and of leader discovery.
 
-use lockstep_client::core::MemberInfo;
+use lockstep_client::admin::MemberInfo;
 use lockstep_wire::{LogIndex, Term};
 
 use super::report::{as_json, describe};

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lockstep_client::Credentials;
-use lockstep_client::admin::change_members;
-use lockstep_client::core::MembershipChange;
+use lockstep_client::admin::{MembershipChange, change_members};
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::{CellId, ClusterId, NodeId};
 

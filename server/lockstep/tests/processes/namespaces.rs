@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockstep_client::admin::{Policy, RouteState};
-use lockstep_client::{Client, Error, LeaseKey};
+use lockstep_client::{Client, Error};
 use lockstep_proxy::upstream::{Upstream, UpstreamConfig};
 use lockstep_relay::{Acquired, Caller, LeaseRelease, LockRequest};
 use lockstep_wire::lease::HoldOptions;
@@ -187,8 +187,8 @@ async fn proxies_follow_a_move() {
     let first = token(proxy.acquire(caller, &old, RequestId(1), lock()).await.unwrap());
     let mut watch = proxy.watch(caller, JOB, false, None);
     let cursor = watch.next().await.unwrap().unwrap().cursor;
-    let (key, waiting) = (LeaseKey::generate().unwrap(), proxy.acquire(caller, &old, RequestId(2), lock()));
-    let (ended, other) = (LeaseKey::generate().unwrap(), LockRequest { name: format!("{JOB}2"), ..lock() });
+    let (key, waiting) = ("a".repeat(32).parse().unwrap(), proxy.acquire(caller, &old, RequestId(2), lock()));
+    let (ended, other) = ("b".repeat(32).parse().unwrap(), LockRequest { name: format!("{JOB}2"), ..lock() });
     let reuse = || proxy.acquire_lease(caller, &ended, "test", 60_000, other.clone());
     let before = token(reuse().await.unwrap());
     proxy.release_lease(caller, &other.name, &ended).await.unwrap();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use lockstep_client::{Client, core::LossReason};
+use lockstep_client::{Client, LossReason};
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::Request;

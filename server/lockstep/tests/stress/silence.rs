@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use lockstep_client::Client;
-use lockstep_client::core::Condition;
-use lockstep_client::session::Session;
+use lockstep_client::session::{Condition, Session};
 use lockstep_local::latency::latency_limit;
 use lockstep_local::skip;
 use lockstep_node::Timing;

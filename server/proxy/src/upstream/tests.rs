@@ -154,7 +154,7 @@ async fn keep_alives_are_batched_and_never_invented() {
 #[tokio::test(start_paused = true)]
 async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
     let (cell, [a, b], _) = start(60_000).await;
-    let (occupied, keys) = (cell.occupy(NAME), [(); 2].map(|()| LeaseKey::generate().unwrap()));
+    let (occupied, keys) = (cell.occupy(NAME), ["a", "b"].map(|it| it.repeat(32).parse().unwrap()));
     let live = a.acquire_lease(ME, &keys[0], "live", 2_000, exclusive(NAME, 60_000));
     sleep(Duration::from_secs(1)).await;
     let dead = a.acquire_lease(ME, &keys[1], "dead", 3_600_000, exclusive(NAME, 60_000));
@@ -173,7 +173,7 @@ async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
 async fn vanished_caller_gets_the_whole_ttl_only_during_its_last_poll() {
     for (granted_after_s, blocked_until_s) in [(9, 3_609), (11, 30)] {
         let (cell, [a, _], _) = start(60_000).await;
-        let (occupied, key) = (cell.occupy(NAME), LeaseKey::generate().unwrap());
+        let (occupied, key) = (cell.occupy(NAME), "a".repeat(32).parse().unwrap());
         let _never_read = a.acquire_lease(ME, &key, "dead", 3_600_000, exclusive(NAME, 60_000));
         sleep(Duration::from_secs(granted_after_s)).await;
         drop(occupied);
@@ -286,7 +286,7 @@ impl Host for LossyHost {
         self.inner.runtime()
     }
 
-    fn now(&self) -> lockstep_client::core::Time {
+    fn now(&self) -> lockstep_client_core::Time {
         self.inner.now()
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_client::core::{
+use lockstep_client_core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, ConnectionId, Event, LeaseCall, LeaseOperation,
     LeaseOptions, Outcome, Query, Time,
 };

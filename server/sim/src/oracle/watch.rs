@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::{Batch, Change, HoldInfo};
+use lockstep_client_core::{Batch, Change, HoldInfo};
 use lockstep_core::table::{Outcome, Response, Table};
 use lockstep_wire::{CellId, Epoch, FencingToken, Revision, SessionName};
 

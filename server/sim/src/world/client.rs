@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_client::core::{Action, CallId, ClientConfig, ClientCore, ConnectionId, SessionKey, Time};
+use lockstep_client_core::{Action, CallId, ClientConfig, ClientCore, ConnectionId, SessionKey, Time};
 use lockstep_wire::{CellId, SessionId};
 
 use super::checker::Checkers;

@@ -2,7 +2,7 @@
 //!
 //! `observation` checks the replies themselves.
 
-use lockstep_client::core::{CallId, Condition, Event, LossReason, Outcome, SessionKey};
+use lockstep_client_core::{CallId, Condition, Event, LossReason, Outcome, SessionKey};
 use lockstep_wire::reply::{EndReason, Grant};
 
 use super::client::{Client, ClientEnv};

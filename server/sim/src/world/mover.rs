@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::{
+use lockstep_client_core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure,
     LeaseCall, LeaseOperation, LeaseOptions, Outcome, Query, Routes, SessionKey, Time, WatchEvent, WatchId,
 };

@@ -3,7 +3,7 @@
 //! Each reply is checked against the committed log, earlier replies, and the state observed when its request
 //! was sent.
 
-use lockstep_client::core::Listing;
+use lockstep_client_core::Listing;
 use lockstep_core::table::Response;
 use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::policy::PrincipalId;

@@ -6,10 +6,10 @@ mod liveness;
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::partition::{
+use lockstep_client_core::partition::{
     Backoff, Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState,
 };
-use lockstep_client::core::{
+use lockstep_client_core::{
     AcquireOptions, CallId, ClientCore, Condition, Event, Outcome, Query, SessionKey, Time, WatchEvent,
     WatchId,
 };

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use lockstep_client::core::{AcquireOptions, Outcome, Query, SessionKey};
+use lockstep_client_core::{AcquireOptions, Outcome, Query, SessionKey};
 use lockstep_wire::CellId;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;

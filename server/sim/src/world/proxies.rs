@@ -7,7 +7,7 @@ mod caller;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_client::core::{Action, CallId, ConnectionId, Time};
+use lockstep_client_core::{Action, CallId, ConnectionId, Time};
 use lockstep_relay::{Caller, Cursor, Error, Operation, Relay, RelayConfig, Response};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_client::core::Listing;
+use lockstep_client_core::Listing;
 use lockstep_wire::entry::{self, AdminCommand, Command, SessionCommand};
 use lockstep_wire::frame::{Assembler, Frame};
 use lockstep_wire::hello::HelloReply;

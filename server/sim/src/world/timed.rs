@@ -3,7 +3,7 @@
 //! A lease task renews, replays, releases or abandons its lease. Its key survives a crash, like a key file.
 //! Requests of finished tasks are sent again later, as delayed duplicates.
 
-use lockstep_client::core::{
+use lockstep_client_core::{
     CallId, LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions, LockInfo, Outcome, Query, Time,
 };
 use lockstep_wire::lease::{HoldOptions, LeaseKey};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Time, WatchEvent, WatchId};
+use lockstep_client_core::{Action, ClientConfig, ClientCore, ConnectionId, Time, WatchEvent, WatchId};
 use lockstep_wire::{CellId, Revision};
 
 use super::client::{ClientArrival, ClientEnv};

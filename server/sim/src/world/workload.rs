@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_client::core::{AcquireOptions, CallId, LeaseCall, Listing, LockInfo, Query, SessionKey};
+use lockstep_client_core::{AcquireOptions, CallId, LeaseCall, Listing, LockInfo, Query, SessionKey};
 use lockstep_wire::limit::{VALUE_BYTES_MAX, WAIT_MS_MAX};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, SessionId};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
+use lockstep_client_core::{AcquireOptions, CallId, LeaseCall, Outcome, Query, SessionKey, Time, WatchId};
 use lockstep_wire::Nonce;
 use lockstep_wire::policy::BearerToken;
 use tokio::sync::{mpsc, oneshot};
@@ -15,7 +16,6 @@ use crate::api::operation::Operation;
 use crate::api::route::SharedRoutes;
 use crate::api::session::Session;
 use crate::api::watch::WatchCommand;
-use crate::core::{AcquireOptions, CallId, LeaseCall, Outcome, Query, SessionKey, Time, WatchId};
 use crate::error::Error;
 use crate::runtime::host::{Host, Stream};
 use crate::runtime::process::Process;

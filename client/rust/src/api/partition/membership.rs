@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
+use lockstep_client_core::{AcquireOptions, Batch, Time};
 use lockstep_wire::Status;
 use lockstep_wire::request::Mode;
 use tokio::sync::watch;
@@ -21,8 +23,6 @@ use crate::api::guard::LockGuard;
 use crate::api::lock::{BACKOFF_MAX, RELEASE_TIMEOUT};
 use crate::api::session::{Hold, Session};
 use crate::api::watch::Watch;
-use crate::core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
-use crate::core::{AcquireOptions, Batch, Time};
 use crate::error::{Error, ErrorKind};
 
 /// The result of one of the membership's tasks.

@@ -5,12 +5,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use lockstep_client_core::Time;
+use lockstep_client_core::partition::{Assignment, Group};
 use tokio::sync::watch;
 
 use crate::api::client::{Client, parse_name};
 use crate::api::watch::{Watch, unless_closed};
-use crate::core::Time;
-use crate::core::partition::{Assignment, Group};
 use crate::error::Error;
 
 impl Client {

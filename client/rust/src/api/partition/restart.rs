@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lockstep_client_core::Time;
+use lockstep_client_core::partition::Backoff;
+
 use super::{Partition, Partitions};
 use crate::api::election::unless;
-use crate::core::Time;
-use crate::core::partition::Backoff;
 use crate::runtime::host::Host;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::Outcome;
+use lockstep_client_core::partition::Backoff;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{Mutex, mpsc};
 
@@ -12,8 +14,6 @@ use super::{PartitionGuard, Partitions};
 use crate::api::driver::ReplySender;
 use crate::api::election::{Shutdown, unless};
 use crate::api::exit;
-use crate::core::Outcome;
-use crate::core::partition::Backoff;
 use crate::error::Error;
 use crate::runtime::host::Host;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_client_core::{Batch, ClientCore, Time, WatchEvent, WatchId};
 use tokio::sync::{mpsc, watch};
 
-use crate::core::{Batch, ClientCore, Time, WatchEvent, WatchId};
 use crate::error::Error;
 
 pub(crate) enum WatchCommand {

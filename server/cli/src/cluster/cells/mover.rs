@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::MemberDetailInfo;
+use lockstep_client::admin::MemberDetailInfo;
 use lockstep_core::planner::Leaving;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::text::{group_by_message, pluralize};

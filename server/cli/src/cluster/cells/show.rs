@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
-use lockstep_client::admin::status_of;
-use lockstep_client::core::MemberDetailInfo;
+use lockstep_client::admin::{MemberDetailInfo, status_of};
 use lockstep_inspect::cluster::{Cluster, query_cells};
 use lockstep_inspect::groups::{Group, group_cells};
 use lockstep_inspect::table;

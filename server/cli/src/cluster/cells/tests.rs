@@ -1,6 +1,6 @@
 //! Tests for the plan of a move, and for the checks that need unusual member lists.
 
-use lockstep_client::core::{MembersInfo, MembershipChange};
+use lockstep_client::admin::{MembersInfo, MembershipChange};
 use lockstep_core::MembershipError;
 use lockstep_core::planner::Leaving;
 use lockstep_wire::{CellSet, NodeId};

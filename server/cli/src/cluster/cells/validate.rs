@@ -1,6 +1,6 @@
 //! Checks a move before any node is formatted or any cell is changed.
 
-use lockstep_client::core::MemberDetailInfo;
+use lockstep_client::admin::MemberDetailInfo;
 use lockstep_core::planner::Leaving;
 use lockstep_wire::{CellSet, NodeId};
 

@@ -3,8 +3,7 @@
 use std::time::Instant;
 
 use lockstep_client::Error;
-use lockstep_client::admin::{change_members, transfer_leader};
-use lockstep_client::core::{MemberInfo, MembersInfo, MembershipChange};
+use lockstep_client::admin::{MemberInfo, MembersInfo, MembershipChange, change_members, transfer_leader};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status;
 use lockstep_wire::{NodeId, Status};

@@ -4,8 +4,7 @@
 //! that all its replicas have retired. Followers' lists and the directory can be stale, so they are no evidence.
 
 use lockstep_client::Error;
-use lockstep_client::admin::members_of;
-use lockstep_client::core::MemberDetailInfo;
+use lockstep_client::admin::{MemberDetailInfo, members_of};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::SETTLE_TIME;
 use lockstep_wire::{CellId, CellSet, Incarnation, NodeId};

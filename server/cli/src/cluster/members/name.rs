@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use lockstep_client::Error;
-use lockstep_client::core::MemberDetailInfo;
+use lockstep_client::admin::MemberDetailInfo;
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::SETTLE_TIME;
 use lockstep_wire::{CellSet, NodeId};

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use lockstep_client::Error;
-use lockstep_client::core::MembershipChange;
+use lockstep_client::admin::MembershipChange;
 use lockstep_core::MembershipError;
 use lockstep_core::planner::{CellState, Leaving, Phase, Step, Wanted, home_cell};
 use lockstep_inspect::cluster::Cluster;

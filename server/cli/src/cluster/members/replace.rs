@@ -137,7 +137,7 @@ fn validate(survey: &Survey, cells: &[CellView], old: NodeId, targets: &[Target;
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::MembersInfo;
+    use lockstep_client::admin::MembersInfo;
 
     use super::super::plan::describe;
     use super::super::tests::{apply, cell, empty, member, survey, view};

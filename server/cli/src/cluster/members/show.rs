@@ -1,6 +1,6 @@
 //! Output of `lockstep members`: membership and replication lag. Cells with identical membership are grouped.
 
-use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_client::admin::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::query_cells;
 use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_inspect::{status, table};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
-use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_client::admin::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::{Cluster, query_cells};
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{CellId, CellSet};

@@ -4,8 +4,7 @@
 use std::time::Instant;
 
 use lockstep_client::Error;
-use lockstep_client::admin::{members_of, provision, status_of};
-use lockstep_client::core::{MembersInfo, NodeInfo};
+use lockstep_client::admin::{MembersInfo, NodeInfo, members_of, provision, status_of};
 use lockstep_core::MemberInfo;
 use lockstep_core::planner::next_id;
 use lockstep_inspect::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Tests for the local validation and output of `lockstep members`.
 
-use lockstep_client::core::{MemberDetailInfo, MembersInfo};
+use lockstep_client::admin::{MemberDetailInfo, MembersInfo};
 use lockstep_core::MembershipError;
 use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex};
 

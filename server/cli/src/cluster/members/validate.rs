@@ -1,7 +1,6 @@
 //! Checks a membership change before any cell is changed.
 
-use lockstep_client::admin::cluster_at;
-use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
+use lockstep_client::admin::{MemberDetailInfo, MembersInfo, MembershipChange, cluster_at};
 use lockstep_client::is_endpoint;
 use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_inspect::cluster::Cluster;

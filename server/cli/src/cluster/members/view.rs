@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
-use lockstep_client::admin::members_of;
-use lockstep_client::core::{MemberDetailInfo, MembersInfo, StatusInfo};
+use lockstep_client::admin::{MemberDetailInfo, MembersInfo, StatusInfo, members_of};
 use lockstep_core::planner::CellState;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;

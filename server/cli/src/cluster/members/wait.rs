@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::admin::{cluster_at, status_of};
-use lockstep_client::core::MembersInfo;
+use lockstep_client::admin::{MembersInfo, cluster_at, status_of};
 use lockstep_core::planner::home_cell;
 use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT, query_cells};
 use lockstep_inspect::status;
@@ -227,7 +226,7 @@ fn describe(progress: &[(CellId, Progress)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::MemberDetailInfo;
+    use lockstep_client::admin::MemberDetailInfo;
 
     use super::super::tests::{cell, member};
     use super::*;

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
-use lockstep_client::core::NodeInfo;
+use lockstep_client::admin::{NodeInfo, StatusInfo, members_of, provision, status_of};
 use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::{Backups, Peers};
 use lockstep_inspect::health::advise_empty_member;

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_client::core::{Condition, LossReason};
-use lockstep_client::session::{Hold, Session};
-use lockstep_client::{Client, Error, clock};
+use lockstep_client::session::{Condition, Hold, Session};
+use lockstep_client::{Client, Error, LossReason, clock};
 use lockstep_sim::oracle::history::{Event, Tag};
 use lockstep_sim::random::{Purpose, RngStream};
 use lockstep_wire::request::Mode;

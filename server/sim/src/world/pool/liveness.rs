@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_client::core::Time;
+use lockstep_client_core::Time;
 use lockstep_core::WatchLimits;
 use lockstep_core::table::Limits;
 use lockstep_wire::CellId;

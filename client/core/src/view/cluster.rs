@@ -1,0 +1,280 @@
+//! Owned copies of the views that administrators read: status, members, snapshot chunks and the policy.
+
+use lockstep_wire::policy::{Policy, PolicyId};
+use lockstep_wire::reply;
+use lockstep_wire::{
+    BackupChunk, CellSet, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
+    SnapshotId, Term,
+};
+
+/// A member in [`StatusInfo`], as seen by the responding node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberInfo {
+    /// The node.
+    pub node: NodeId,
+    /// `true` for a voter, `false` for a learner.
+    pub is_voter: bool,
+    /// Whether the member is the responding node or is connected to it. A leader also requires contact in its
+    /// term, within an election timeout.
+    pub is_reachable: bool,
+    /// Whether the member has stopped acknowledging entries. Known only to the leader.
+    pub is_stalled: bool,
+    /// Raft match index. Known only to the leader.
+    pub matched: LogIndex,
+    /// Address for client connections.
+    pub address: String,
+}
+
+/// A cell's status, as seen by the responding node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StatusInfo {
+    /// The responding node.
+    pub node: NodeId,
+    /// Its role, such as `leader`, `follower`, `learner`, `candidate`, `joining` or `removed`.
+    pub role: String,
+    /// The node's I/O backend: `uring` or `epoll`.
+    pub io_backend: String,
+    /// The shard that runs the cell on this node.
+    pub shard: ShardView,
+    /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
+    pub tls_warning: String,
+    /// Why this node's last scheduled backup failed. Empty if it did not.
+    pub backup_warning: String,
+    /// The cell's epoch and bootstrap id on this node.
+    pub lineage: Lineage,
+    /// Its term.
+    pub term: Term,
+    /// The known leader, or 0.
+    pub leader: NodeId,
+    /// The leader's client address; empty if unknown.
+    pub leader_address: String,
+    /// Commit index.
+    pub committed: LogIndex,
+    /// Last applied index.
+    pub applied: LogIndex,
+    /// Last index that is durable on this node.
+    pub durable: LogIndex,
+    /// Number of live sessions.
+    pub sessions: u64,
+    /// Number of lock records.
+    pub locks: u64,
+    /// The digest of its replicated state at `applied`.
+    pub digest: u64,
+    /// The disk lacks space for another WAL segment.
+    pub is_low_on_space: bool,
+    /// The cell is in its post-restore grace period and grants no locks.
+    pub in_grace_period: bool,
+    /// Remaining grace period. Accurate to about 1 s.
+    pub grace_left_ms: u32,
+    /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
+    pub duplicate_node: NodeId,
+    /// Whether the node's commit index has stopped advancing while it has pending entries or no leader.
+    pub is_commit_stalled: bool,
+    /// Whether a WAL write on the node is overdue.
+    pub is_disk_stalled: bool,
+    /// How long the last completed WAL write took.
+    pub wal_write_ms: u32,
+    /// The node's maximum election timeout.
+    pub election_ms_max: u32,
+    /// The policy that the node has applied.
+    pub policy: PolicyId,
+    /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
+    pub access_checksum: u64,
+    /// The cell's members.
+    pub members: Vec<MemberInfo>,
+}
+
+/// A member in [`MembersInfo`], with its configuration and replication progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberDetailInfo {
+    /// The node.
+    pub node: NodeId,
+    /// Incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// `true` for a voter, `false` for a learner.
+    pub is_voter: bool,
+    /// The member that this voter was promoted to replace, or 0.
+    pub replaces: NodeId,
+    /// Address for peer connections.
+    pub peer_address: String,
+    /// Address for client connections.
+    pub client_address: String,
+    /// See [`MemberInfo::is_reachable`].
+    pub is_reachable: bool,
+    /// Raft match index. 0 unless the responding node is the leader.
+    pub matched: LogIndex,
+    /// The feature levels that it supports, or `None` if it is not connected to the responding node.
+    pub levels: Option<Levels>,
+}
+
+/// What any node says about itself, whichever cells it hosts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeInfo {
+    /// The node's cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// Number of cells in the cluster.
+    pub cells: u16,
+    /// The cells that the node hosts. Empty if it has retired them all.
+    pub hosted: CellSet,
+    /// Client addresses of the last known members of the cell that was asked for.
+    pub members: Vec<String>,
+}
+
+impl From<MembersInfo> for NodeInfo {
+    fn from(MembersInfo { cluster, node, cells, hosted, members, .. }: MembersInfo) -> NodeInfo {
+        let members = members.into_iter().map(|member| member.client_address).filter(|it| !it.is_empty());
+        NodeInfo { cluster, node, cells, hosted, members: members.collect() }
+    }
+}
+
+/// A cell's membership, as seen by the responding node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MembersInfo {
+    /// The responding node's cluster.
+    pub cluster: ClusterId,
+    /// The responding node.
+    pub node: NodeId,
+    /// Incarnation of its data directory, which is needed to add it as a member.
+    pub incarnation: Incarnation,
+    /// Its configured peer address.
+    pub peer_address: String,
+    /// Its configured client address.
+    pub client_address: String,
+    /// Number of cells in the cluster.
+    pub cells: u16,
+    /// The cells that the responding node hosts.
+    pub hosted: CellSet,
+    /// The known leader, or 0.
+    pub leader: NodeId,
+    /// The leader's client address; empty if unknown.
+    pub leader_address: String,
+    /// The node's last log index.
+    pub last: LogIndex,
+    /// The latest membership change is not known to be committed.
+    pub is_changing: bool,
+    /// The highest node id ever used.
+    pub node_max: NodeId,
+    /// The cell's feature level at the node's applied index.
+    pub level: FeatureLevel,
+    /// The feature levels that the responding node supports.
+    pub levels: Levels,
+    /// Members ordered by id. Empty if the node has not joined yet.
+    pub members: Vec<MemberDetailInfo>,
+}
+
+/// A chunk of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkInfo {
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// Chunk index, starting at 0.
+    pub chunk: u32,
+    /// Whether this is the final chunk.
+    pub is_last: bool,
+    /// The chunk's contents.
+    pub bytes: Vec<u8>,
+}
+
+/// A cell's policy, or an excerpt of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolicyInfo {
+    /// The policy in effect. Version 0 means that there is none.
+    pub id: PolicyId,
+    /// Whether the caller is one of the leader's configured `admins`.
+    pub is_node_admin: bool,
+    /// The contents.
+    pub policy: Policy,
+}
+
+impl From<reply::StatusView<'_>> for StatusInfo {
+    fn from(view: reply::StatusView<'_>) -> StatusInfo {
+        let members = view.members.iter().map(|row| MemberInfo {
+            node: row.node,
+            is_voter: row.is_voter,
+            is_reachable: row.is_reachable,
+            is_stalled: row.is_stalled,
+            matched: row.matched,
+            address: row.address.to_owned(),
+        });
+        StatusInfo {
+            node: view.node,
+            role: view.role.to_owned(),
+            io_backend: view.io_backend.to_owned(),
+            shard: view.shard,
+            tls_warning: view.tls_warning.to_owned(),
+            backup_warning: view.backup_warning.to_owned(),
+            lineage: view.lineage,
+            term: view.term,
+            leader: view.leader,
+            leader_address: view.leader_address.to_owned(),
+            committed: view.committed,
+            applied: view.applied,
+            durable: view.durable,
+            sessions: view.sessions,
+            locks: view.locks,
+            digest: view.digest,
+            is_low_on_space: view.is_low_on_space,
+            in_grace_period: view.in_grace_period,
+            grace_left_ms: view.grace_left_ms,
+            duplicate_node: view.duplicate_node,
+            is_commit_stalled: view.is_commit_stalled,
+            is_disk_stalled: view.is_disk_stalled,
+            wal_write_ms: view.wal_write_ms,
+            election_ms_max: view.election_ms_max,
+            policy: view.policy,
+            access_checksum: view.access_checksum,
+            members: members.collect(),
+        }
+    }
+}
+
+impl From<reply::MemberProgress<'_>> for MemberDetailInfo {
+    fn from(row: reply::MemberProgress<'_>) -> MemberDetailInfo {
+        MemberDetailInfo {
+            node: row.member.node,
+            incarnation: row.member.incarnation,
+            is_voter: row.member.is_voter,
+            replaces: row.member.replaces,
+            peer_address: row.member.peer_address.to_owned(),
+            client_address: row.member.client_address.to_owned(),
+            is_reachable: row.is_reachable,
+            matched: row.matched,
+            levels: row.levels,
+        }
+    }
+}
+
+impl MembersInfo {
+    pub(crate) fn from_wire(
+        cluster: ClusterId,
+        hosted: CellSet,
+        view: reply::MembersView<'_>,
+    ) -> MembersInfo {
+        MembersInfo {
+            hosted,
+            cluster,
+            node: view.node,
+            incarnation: view.incarnation,
+            peer_address: view.peer_address.to_owned(),
+            client_address: view.client_address.to_owned(),
+            cells: view.cells,
+            leader: view.leader,
+            leader_address: view.leader_address.to_owned(),
+            last: view.last,
+            is_changing: view.is_changing,
+            node_max: view.node_max,
+            level: view.level,
+            levels: view.levels,
+            members: view.members.iter().map(MemberDetailInfo::from).collect(),
+        }
+    }
+}
+
+impl From<BackupChunk<'_>> for ChunkInfo {
+    fn from(chunk: BackupChunk<'_>) -> ChunkInfo {
+        let BackupChunk { snapshot, chunk, is_last, bytes } = chunk;
+        ChunkInfo { snapshot, chunk, is_last, bytes: bytes.to_vec() }
+    }
+}

@@ -1,0 +1,84 @@
+//! Reads a bearer token from a file, and reads it again after a rotation.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::{Arc, Mutex};
+
+use lockstep_client_core::SharedToken;
+use lockstep_wire::policy::BearerToken;
+
+/// A fixed bearer token, or the one last read from a file. Clones share reloads.
+#[derive(Clone, Debug)]
+pub struct TokenSource {
+    pub(crate) token: SharedToken,
+    /// Locked during a reload. `None` for a fixed token.
+    pub(crate) file: Option<Arc<Mutex<PathBuf>>>,
+}
+
+impl TokenSource {
+    /// The token from the last successful read.
+    pub fn current(&self) -> BearerToken {
+        self.token.current()
+    }
+
+    /// Reads a token from a file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable or the token is malformed.
+    pub fn from_file(path: &Path) -> io::Result<TokenSource> {
+        let mut source = TokenSource::from(read(path)?);
+        // A pipe can be read only once, and the process may change its working directory.
+        if path.is_file() {
+            source.file = Some(Arc::new(Mutex::new(std::path::absolute(path)?)));
+        }
+        Ok(source)
+    }
+
+    /// Reads the file again, unless another thread is doing so. Blocks on the file system. If the file is
+    /// unreadable or malformed, logs a warning and keeps the previous token.
+    pub fn reload(&self) {
+        let Some(Ok(path)) = self.file.as_deref().map(Mutex::try_lock) else { return };
+        match read(&path) {
+            Ok(token) => self.token.replace(token),
+            Err(error) => tracing::warn!(%error, "cannot reload the token file; using the previous token"),
+        }
+    }
+}
+
+impl From<BearerToken> for TokenSource {
+    fn from(token: BearerToken) -> TokenSource {
+        TokenSource { token: token.into(), file: None }
+    }
+}
+
+impl FromStr for TokenSource {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<TokenSource, &'static str> {
+        text.parse::<BearerToken>().map(TokenSource::from)
+    }
+}
+
+fn read(path: &Path) -> io::Result<BearerToken> {
+    std::fs::read_to_string(path)?.trim_start_matches('\u{feff}').parse().map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broken_file_keeps_the_previous_token() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let [old, new] = [1, 2].map(|byte| BearerToken::from_random([byte; 32]));
+        std::fs::write(&file, old.expose()).unwrap();
+        let source = TokenSource::from_file(file.path()).unwrap();
+        for (text, expected) in [("", &old), (new.expose(), &new)] {
+            std::fs::write(&file, text).unwrap();
+            source.clone().reload();
+            assert_eq!(&source.current(), expected);
+        }
+    }
+}
