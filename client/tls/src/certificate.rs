@@ -1,9 +1,11 @@
 //! The fields of an X.509 certificate that Lockstep uses. Parsing does not verify the certificate.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use lockstep_wire::transport::KeyPrefix;
@@ -48,6 +50,9 @@ impl FromStr for Fingerprint {
         Ok(Fingerprint(std::array::from_fn(byte)))
     }
 }
+
+/// The fingerprints of the certificates that may not connect.
+pub type DenyList = Arc<BTreeSet<Fingerprint>>;
 
 /// A parsed certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -24,12 +24,9 @@ use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
-use crate::{Certificate, ClientOptions, Error, Fingerprint, format_time};
+use crate::{Certificate, ClientOptions, DenyList, Error, Fingerprint, format_time};
 
 const DEFAULT_EXPIRY_WARNING_DAYS: u16 = 30;
-
-/// The fingerprints of the certificates that may not connect.
-pub type DenyList = Arc<BTreeSet<Fingerprint>>;
 
 /// The `[tls]` table of a node's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,13 +7,16 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+#[cfg(any(feature = "server", test))]
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+#[cfg(any(feature = "server", test))]
+use rustls::server::{NoServerSessionStorage, ServerConfig, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, PeerIncompatible,
-    RootCertStore, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, PeerIncompatible, RootCertStore,
+    SignatureScheme,
 };
 
 use crate::roles::{Roles, role_name};
@@ -34,6 +37,7 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 
 /// What the remote end must present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(any(feature = "server", test)), expect(dead_code, reason = "a client only dials nodes"))]
 pub(crate) enum Required {
     /// A node certificate that is valid for the dialed host.
     NodeAtHost,
@@ -50,6 +54,7 @@ pub(crate) enum Required {
 #[derive(Clone, Debug)]
 pub(crate) struct Verifier {
     roots: Arc<RootCertStore>,
+    #[cfg(any(feature = "server", test))]
     client_chains: Arc<dyn ClientCertVerifier>,
     pub(crate) roles: Roles,
     denied: DenyList,
@@ -58,11 +63,22 @@ pub(crate) struct Verifier {
 
 impl Verifier {
     pub(crate) fn new(roots: Arc<RootCertStore>, roles: Roles, required: Required) -> Verifier {
-        let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&PROVIDER));
-        let client_chains = builder.build().expect("a CA bundle is never empty");
-        Verifier { roots, client_chains, roles, denied: DenyList::default(), required }
+        Verifier {
+            #[cfg(any(feature = "server", test))]
+            client_chains: WebPkiClientVerifier::builder_with_provider(
+                Arc::clone(&roots),
+                Arc::clone(&PROVIDER),
+            )
+            .build()
+            .expect("a CA bundle is never empty"),
+            roots,
+            roles,
+            denied: DenyList::default(),
+            required,
+        }
     }
 
+    #[cfg(any(feature = "server", test))]
     pub(crate) fn with(&self, denied: &DenyList, required: Required) -> Verifier {
         Verifier { denied: denied.clone(), required, ..self.clone() }
     }
@@ -81,6 +97,7 @@ impl Verifier {
         Arc::new(config)
     }
 
+    #[cfg(any(feature = "server", test))]
     pub(crate) fn into_server_config(self, own: Arc<CertifiedKey>) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])
@@ -173,12 +190,13 @@ impl ServerCertVerifier for Verifier {
     signature_methods!();
 }
 
+#[cfg(any(feature = "server", test))]
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
         self.required != Required::Optional
     }
 
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+    fn root_hint_subjects(&self) -> &[rustls::DistinguishedName] {
         self.client_chains.root_hint_subjects()
     }
 
