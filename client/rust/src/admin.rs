@@ -24,10 +24,10 @@ pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
 pub use self::diagnosis::{LockHistory, PastHold};
 pub use self::probe::*;
 pub use self::provision::{EmptyNodeInfo, provision};
+use crate::api::backoff::Redirects;
 use crate::api::client::Client;
-use crate::api::route::Redirects;
-use crate::api::session::{ClosedSessionInfo, unexpected_outcome};
-use crate::error::Error;
+use crate::api::session::ClosedSessionInfo;
+use crate::error::{Error, unexpected_outcome};
 
 /// A paginated list from one cell. Pages are fetched on demand.
 #[derive(Debug)]

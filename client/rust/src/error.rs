@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockstep_client_core::{Failure, LockInfo, LossReason, NodeInfo};
+use lockstep_client_core::{Failure, LockInfo, LossReason, NodeInfo, Outcome};
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
@@ -369,6 +369,12 @@ impl Error {
             | Error::Stopped { .. } => ErrorKind::Invalid,
         }
     }
+}
+
+/// Builds the error for an outcome that does not match its call, which the core should never produce.
+pub(crate) fn unexpected_outcome(operation: &str, outcome: &Outcome) -> Error {
+    let last_error = format!("unexpected outcome: {outcome:?}");
+    Error::from_failure(operation, Failure::OutcomeUnknown { last_error })
 }
 
 #[cfg(test)]

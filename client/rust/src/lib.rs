@@ -48,31 +48,36 @@
 #[cfg(feature = "admin")]
 pub mod admin;
 mod api;
+mod driver;
 mod error;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../../loadgen/local/src/latency.rs"]
 mod latency;
+mod listener;
 pub mod runtime;
+pub mod session;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use api::client::{Client, Config, is_endpoint};
-pub use api::election::{Campaign, Leadership, Shutdown};
+pub use api::blocking;
+pub use api::client::Client;
+pub use api::config::{Config, is_endpoint};
+pub use api::election::{Campaign, Leadership};
 pub use api::guard::{LockGuard, LockHandle};
 pub use api::lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
-pub use api::listener::Listener;
 pub use api::lock::Lock;
 pub use api::name::escape_segment;
 pub use api::partition::{Partition, PartitionGuard, PartitionObserver, Partitions, Worker, partition_of};
+pub use api::shutdown::Shutdown;
 pub use api::token::TokenInfo;
 pub use api::watch::{Observer, Watch};
-pub use api::{blocking, session};
 pub use error::{Error, ErrorKind};
 #[doc(hidden)]
 pub use error::{abbreviate, describe_obstacle, format_label};
+pub use listener::Listener;
 pub use lockstep_client_core::partition::{Assignment, WorkerInfo, WorkerState};
 pub use lockstep_client_core::{
     Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo,

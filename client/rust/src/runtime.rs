@@ -6,6 +6,7 @@ pub mod clock;
 pub(crate) mod credentials;
 pub(crate) mod host;
 pub(crate) mod process;
+pub(crate) mod random;
 pub(crate) mod socket;
 #[cfg_attr(not(feature = "tls"), path = "runtime/no_tls.rs")]
 pub(crate) mod tls;

@@ -48,8 +48,9 @@ use lockstep_wire::{Name, SessionId};
 use tokio::runtime::Handle;
 
 use self::network::Network;
-use crate::api::client::{Client, Config, Discovery};
-use crate::api::listener::Listener;
+use crate::api::client::{Client, Discovery};
+use crate::api::config::Config;
+use crate::listener::Listener;
 use crate::runtime::host::{self, Host};
 
 /// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.

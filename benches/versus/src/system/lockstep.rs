@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
-use lockstep_client::session::{Condition, Session, Time};
+use lockstep_client::clock::Time;
+use lockstep_client::session::{Condition, Session};
 use lockstep_client::{Client as Api, Config};
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::process::{Process, layout};

@@ -8,8 +8,7 @@ use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 
 use crate::api::client::Client;
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::error::{Error, unexpected_outcome};
 
 impl Client {
     /// Lists the namespaces that have locks, recent grants or a route row in `cell`.

@@ -5,8 +5,7 @@ use lockstep_wire::CellId;
 use lockstep_wire::policy::{Policy, PolicyPart};
 
 use crate::api::client::Client;
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::error::{Error, unexpected_outcome};
 
 impl Client {
     /// Returns an excerpt of a cell's policy whose only principal is this client's.

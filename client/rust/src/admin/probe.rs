@@ -11,9 +11,9 @@ use lockstep_client_core::{
 use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
 use crate::api::discovery::{Finder, pinned_config};
-use crate::api::driver::{Command, Handle, start};
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::driver::handle::{Command, Handle};
+use crate::driver::start;
+use crate::error::{Error, unexpected_outcome};
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::system;
 

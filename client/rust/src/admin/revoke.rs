@@ -4,8 +4,7 @@ use lockstep_client_core::{Outcome, Query};
 use lockstep_wire::{FencingToken, RequestId, SessionName};
 
 use crate::api::client::Client;
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::error::{Error, unexpected_outcome};
 
 impl Client {
     /// Forcibly ends every hold that `session` has on the lock with `token`, and returns whether there was

@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 
 pub use self::lease::{Lease, LeaseBuilder};
 pub use self::partition::{PartitionObserver, Partitions};
-use crate::api::election::unless;
+use crate::api::shutdown::unless;
 use crate::runtime::host;
 use crate::{
     Batch, Config, Error, FencingToken, HoldInfo, LockHandle, LockInfo, SessionName, Shutdown, TokenInfo,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::api::client::Client;
-use crate::api::election::unless;
+use crate::api::shutdown::unless;
 use crate::error::Error;
 
 /// How long a failed acquire waits for the read that names the holder.

@@ -7,134 +7,27 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockstep_client_core::link::AddressBook;
-use lockstep_client_core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time, truncate_utf8};
-use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use lockstep_client_core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time};
 use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 
+use crate::api::backoff::{BACKOFF_MAX, Redirects};
 use crate::api::claim::Owners;
+use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
-use crate::api::driver::{Command, Handle, Spare, start};
-use crate::api::election::{Shutdown, unless};
-use crate::api::listener::{Listener, Reporter};
-use crate::api::lock::{BACKOFF_MAX, Lock};
-use crate::api::route::{Router, SharedRoutes};
-use crate::api::session::{Session, unexpected_outcome};
-use crate::api::watch::{Observer, Watch};
-use crate::error::{Error, ErrorKind};
-use crate::runtime::credentials::Credentials;
+use crate::api::name::parse_name;
+use crate::api::session::Session;
+use crate::api::shutdown::{Shutdown, unless};
+use crate::driver::handle::{Command, Handle, Spare};
+use crate::driver::start;
+use crate::driver::state::SharedRoutes;
+use crate::error::{Error, ErrorKind, unexpected_outcome};
+use crate::listener::Reporter;
 use crate::runtime::host::{self, Host};
+use crate::runtime::random::{fill_random, random_seed};
 
 /// How long `Client::close` waits for confirmation.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
-
-/// Client configuration.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Addresses of members or of a TCP load balancer, as `host:port`. One reachable member is enough.
-    pub endpoints: Vec<String>,
-    /// Human-readable name shown on this client's holds.
-    pub client_id: String,
-    /// TTL of the shared sessions: how long the cell keeps them without a keep-alive.
-    pub ttl: Duration,
-    /// Timeout for a call, excluding the time an acquire may wait in the queue.
-    pub call_timeout: Duration,
-    /// How long a session may stay in jeopardy before the client abandons it.
-    pub grace: Duration,
-    /// Move each connection to its cell's leader in the background. That saves a hop per call, but every election then
-    /// sends this client to one node for a handshake. Use it for a few busy clients, not for a fleet.
-    pub prefer_leader: bool,
-    /// Encryption and authentication.
-    pub credentials: Credentials,
-    /// Receives wait times, hold times, losses and retries.
-    pub listener: Option<Arc<dyn Listener>>,
-}
-
-impl Config {
-    /// Creates a configuration with defaults: a TTL of 10 s and the client id `<hostname>/<pid>`.
-    pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Config {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let mut client_id = format!("{host}/{}", std::process::id());
-        truncate_utf8(&mut client_id, CLIENT_ID_BYTES_MAX);
-        Config {
-            endpoints: endpoints.into_iter().map(Into::into).collect(),
-            client_id,
-            ttl: Duration::from_secs(10),
-            call_timeout: Duration::from_secs(10),
-            grace: Duration::from_secs(45),
-            prefer_leader: false,
-            credentials: Credentials::default(),
-            listener: None,
-        }
-    }
-
-    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`, and [`Credentials::from_env`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the variable is unset or not valid Unicode, or the credentials are invalid.
-    pub fn from_env() -> Result<Config, Error> {
-        let endpoints = std::env::var(ENDPOINTS_VAR).map_err(|_| Error::Invalid {
-            operation: "connecting".to_owned(),
-            detail: format!(
-                "{ENDPOINTS_VAR} is not set; set it to member addresses such as db1:7400,db2:7400"
-            ),
-        })?;
-        Ok(Config { credentials: Credentials::from_env()?, ..Config::from(&*endpoints) })
-    }
-
-    fn validate(&self) -> Result<(), Error> {
-        let invalid = |detail: &str| {
-            Err(Error::Invalid { operation: "connecting".to_owned(), detail: detail.to_owned() })
-        };
-        if self.endpoints.is_empty() {
-            return invalid("at least one endpoint (host:port) is required");
-        }
-        if let Some(endpoint) = self.endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-            return invalid(&format!(
-                "invalid endpoint {endpoint}: expected host:port without a scheme or path"
-            ));
-        }
-        if self.client_id.is_empty() || self.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return invalid(&format!("client id must be 1 to 128 bytes, got {} bytes", self.client_id.len()));
-        }
-        if self.client_id.chars().any(char::is_control) {
-            return invalid("client id must not contain control characters");
-        }
-        ttl_ms(self.ttl).map(|_| ())
-    }
-}
-
-impl From<&str> for Config {
-    /// Parses comma-separated endpoints and uses defaults for the rest.
-    fn from(endpoints: &str) -> Config {
-        Config::new(endpoints.split(',').map(str::trim))
-    }
-}
-
-impl From<&String> for Config {
-    fn from(endpoints: &String) -> Config {
-        Config::from(&**endpoints)
-    }
-}
-
-impl From<String> for Config {
-    fn from(endpoints: String) -> Config {
-        Config::from(&*endpoints)
-    }
-}
-
-/// Returns whether `text` has the form `host:port`. Does not resolve or connect.
-pub fn is_endpoint(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| {
-        let is_ipv6 = host.starts_with('[') && host.ends_with(']');
-        !host.is_empty()
-            && !host.contains(|c: char| c == '/' || c.is_whitespace())
-            && (is_ipv6 || !host.contains(':'))
-            && port.parse::<u16>().is_ok_and(|port| port != 0)
-    })
-}
 
 /// A client for a Lockstep cluster. Clones share the same connections and sessions.
 #[derive(Clone, Debug)]
@@ -171,6 +64,9 @@ struct Shared {
     first_namespace: OnceLock<Option<NamespaceHash>>,
     closed: Shutdown,
 }
+
+/// What a watch needs to move to another cell's driver. It is empty until the cluster is discovered.
+pub(crate) type Router = Arc<OnceLock<(SharedRoutes, Vec<mpsc::UnboundedSender<Command>>)>>;
 
 /// Per-cell client state.
 #[derive(Debug)]
@@ -364,52 +260,6 @@ impl Client {
         &self.0.config.client_id
     }
 
-    /// Returns a builder for acquiring a lock such as `/ls/shop/worker`. Nothing is sent until [`Lock::run`],
-    /// [`Lock::lead`] or [`Lock::acquire`] is called.
-    pub fn lock(&self, name: impl Into<String>) -> Lock {
-        self.locks([name])
-    }
-
-    /// Returns a builder for acquiring several locks, all or none.
-    ///
-    /// The locks are always acquired in name order, which prevents deadlocks. Each has its own fence: see
-    /// [`LockHandle::fence_of`](crate::LockHandle::fence_of).
-    pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
-        Lock::new(self.clone(), names.into_iter().map(Into::into).collect())
-    }
-
-    /// Watches a lock's holders: the initial state, then every change. Any member can serve a watch, so
-    /// watches scale to thousands of clients.
-    pub fn watch(&self, name: &str) -> Watch {
-        self.watch_path(name, false)
-    }
-
-    /// Watches the lock at `path` and all locks below it. For example, `/ls/shop/workers` matches
-    /// `/ls/shop/workers/1`.
-    pub fn watch_prefix(&self, path: &str) -> Watch {
-        self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
-    }
-
-    /// Observes the holder of an exclusive lock, such as an elected leader.
-    #[doc(alias = "holder", alias = "leader")]
-    pub fn observe(&self, name: &str) -> Observer {
-        Observer::new(self.watch(name))
-    }
-
-    fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
-        let routing_name = routing_name(path);
-        let name = if is_prefix {
-            parse_name(&routing_name).map_err(|_| Error::Invalid {
-                operation: format!("watching prefix {path:?}"),
-                detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
-                    .to_owned(),
-            })
-        } else {
-            parse_name(path)
-        };
-        Watch::start(self, name, path, is_prefix)
-    }
-
     /// Returns the driver of the cell that owns `name`, or `None` before the cluster is discovered.
     pub(crate) fn driver_of(&self, name: Name<'_>) -> Option<&Handle> {
         self.0.cells.get().map(|cells| &owner_of(name, cells).handle)
@@ -539,6 +389,62 @@ impl Client {
         Ok(route(name, self.connected_for(name).await?))
     }
 
+    /// Learns from a redirect and waits until the call may be repeated. Returns any other error.
+    pub(crate) async fn follow(
+        &self,
+        path: &str,
+        error: Error,
+        redirects: &mut Redirects,
+    ) -> Result<(), Error> {
+        let Error::Moved { operation, route } = error else { return Err(error) };
+        let (routes, _) = self.router().get().expect("a cell has replied");
+        routes.learn(path, route);
+        let (delay, elapsed) = redirects.next(&**self.host());
+        if elapsed >= self.call_timeout() {
+            let last_error = "the namespace is still being moved".to_owned();
+            return Err(Error::Unavailable { operation, last_error });
+        }
+        if !delay.is_zero() {
+            self.host().sleep(delay).await;
+        }
+        Ok(())
+    }
+
+    /// Queries the cell that owns `name`, and returns that cell too.
+    pub(crate) async fn query(
+        &self,
+        name: &str,
+        query: Query,
+        operation: &str,
+    ) -> Result<(CellId, Outcome), Error> {
+        let mut redirects = Redirects::default();
+        loop {
+            let cell = self.cell(name).await?;
+            match self.query_cell(cell, query.clone(), operation).await {
+                Ok(outcome) => return Ok((cell, outcome)),
+                Err(error) => self.follow(name, error, &mut redirects).await?,
+            }
+        }
+    }
+
+    /// Asks the cluster which cell owns a lock name, or a path such as `/ls/shop`.
+    ///
+    /// # Errors
+    /// Fails if the path is invalid, the caller may not read it, or a cell on the way is unavailable.
+    pub async fn locate(&self, path: &str) -> Result<CellId, Error> {
+        self.locate_for(&routing_name(path), &format!("locating {path}")).await
+    }
+
+    async fn locate_for(&self, name: &str, operation: &str) -> Result<CellId, Error> {
+        let cell = self.cell(name).await?;
+        if self.cells().await? == 1 {
+            return Ok(cell);
+        }
+        // Only the owner answers a read. Any other cell redirects it.
+        let query = Query::Lock { name: name.to_owned() };
+        Ok(self.query(name, query, operation).await?.0)
+    }
+
     pub(crate) async fn query_cell(
         &self,
         cell: CellId,
@@ -582,12 +488,7 @@ async fn open_session(handle: &Handle, ttl_ms: u32) -> Result<Session, Error> {
     let mut nonce = [0; 16];
     fill_random(&mut nonce)?;
     let nonce = Nonce(nonce);
-    handle.request("opening a session", |reply| Command::Open { ttl_ms, nonce, reply }).await
-}
-
-pub(crate) fn parse_name(name: &str) -> Result<Name<'_>, Error> {
-    Name::parse(name)
-        .map_err(|error| Error::Invalid { operation: format!("{name:?}"), detail: error.to_string() })
+    handle.request("opening a session", |reply| Command::Open { ttl_ms, nonce, reply }).await.map(Session)
 }
 
 fn owner_of<'a>(name: Name<'_>, cells: &'a [Cell]) -> &'a Cell {
@@ -600,29 +501,4 @@ fn route(name: Name<'_>, cells: &[Cell]) -> CellId {
 
 fn count(cells: &[Cell]) -> u16 {
     u16::try_from(cells.len()).expect("cell count fits in u16")
-}
-
-fn ttl_ms(ttl: Duration) -> Result<u32, Error> {
-    let ms = u32::try_from(ttl.as_millis()).ok().filter(|ms| (TTL_MS_MIN..=TTL_MS_MAX).contains(ms));
-    ms.ok_or_else(|| Error::Invalid {
-        operation: "opening a session".to_owned(),
-        detail: format!("TTL must be between 1s and 60s, got {ttl:?}; a lease can last longer"),
-    })
-}
-
-pub(crate) fn call_timeout_ms(timeout: Duration) -> u64 {
-    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), Error> {
-    getrandom::fill(bytes).map_err(|error| Error::Invalid {
-        operation: "starting the client".to_owned(),
-        detail: format!("failed to get random bytes ({error})"),
-    })
-}
-
-pub(crate) fn random_seed() -> Result<u64, Error> {
-    let mut bytes = [0; 8];
-    fill_random(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
 }

@@ -14,12 +14,13 @@ use lockstep_client_core::{ClientConfig, NodeInfo, Outcome, Query, Time};
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellId, ClusterId, NamespaceHash, Status};
 
-use crate::api::client::{call_timeout_ms, random_seed};
-use crate::api::driver::{Command, Handle, start};
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::api::config::call_timeout_ms;
+use crate::driver::handle::{Command, Handle};
+use crate::driver::start;
+use crate::error::{Error, unexpected_outcome};
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::Host;
+use crate::runtime::random::random_seed;
 use crate::runtime::tls;
 
 /// Exists in every cluster.

@@ -14,8 +14,8 @@ use std::time::Duration;
 use lockstep_wire::{FencingToken, SessionName};
 
 use crate::api::claim::Claim;
-use crate::api::election::{Shutdown, unless};
 use crate::api::hold::Hold;
+use crate::api::shutdown::{Shutdown, unless};
 use crate::error::Error;
 use crate::runtime::host::Host;
 

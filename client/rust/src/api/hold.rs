@@ -3,65 +3,94 @@
 //! [`Hold::is_held`], [`Hold::token`] and [`Hold::fence`] read the clock on every call, so they are correct
 //! even if the process was starved or suspended.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_client_core::{CallId, Condition, LossReason, Outcome, Time};
+use lockstep_client_core::{AcquireOptions, Condition, LossReason, Outcome, Time};
 use lockstep_wire::FencingToken;
-use lockstep_wire::reply::{EndReason, Grant};
-use tokio::sync::Notify;
+use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::limit::WAIT_MS_MAX;
+use lockstep_wire::reply::Grant;
+use lockstep_wire::request::Mode;
 
-use crate::api::driver::Command;
-use crate::api::exit;
-use crate::api::listener::HoldTimer;
-use crate::api::operation::Operation;
-use crate::api::session::{Session, loss_of, unexpected_outcome};
-use crate::error::Error;
+use crate::api::session::Session;
+use crate::driver::handle::{Command, Granted, TICKETS};
+use crate::driver::operation::Operation;
+use crate::driver::state::{HoldState, log_loss};
+use crate::error::{Error, unexpected_outcome};
+use crate::listener::{AcquireTimer, HoldTimer};
 use crate::runtime::host::Host;
+
+impl Session {
+    /// Acquires an exclusive lock, waiting for up to one day. For other options, use
+    /// [`Lock::acquire_in`](crate::Lock::acquire_in).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or in another cell, the wait times out, the session ends, or the cell is
+    /// unavailable.
+    pub async fn acquire(&self, name: &str) -> Result<Hold, Error> {
+        let options = AcquireOptions {
+            name: name.to_owned(),
+            mode: Mode::Exclusive,
+            wait_ms: WAIT_MS_MAX,
+            value: Vec::new(),
+            timing: HoldOptions::NONE,
+        };
+        self.acquire_here(options).await
+    }
+
+    /// Acquires a lock in this session's cell. After a redirect, the client's next session opens in the new one.
+    pub(crate) async fn acquire_here(&self, options: AcquireOptions) -> Result<Hold, Error> {
+        let state = HoldState::new(&options.name);
+        let timer = AcquireTimer::start(self.handle().reporter(), &state.name);
+        let result = match (self.acquire_with(options, Arc::clone(&state)).await, self.handle().routes()) {
+            (Err(Error::Moved { route, .. }), Some(routes)) => {
+                routes.learn(&state.name, route);
+                Err(Error::WrongCell { name: state.name.clone() })
+            }
+            (result, _) => result,
+        };
+        timer.finish(result).inspect(Hold::start_timer)
+    }
+
+    /// Acquires a lock and reports its progress in `state`.
+    pub(crate) async fn acquire_with(
+        &self,
+        options: AcquireOptions,
+        state: Arc<HoldState>,
+    ) -> Result<Hold, Error> {
+        let operation = Operation::Acquire(Arc::clone(&state));
+
+        if let Condition::Ended(reason) = self.condition() {
+            return Err(Error::SessionEnded { operation: operation.to_string(), reason });
+        }
+        let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
+        let mut cancel_on_drop = CancelOnDrop::new(self.clone(), ticket);
+        let command =
+            |reply| Command::Acquire { session: Arc::clone(&self.0), options, ticket, state, reply };
+        let granted = self.handle().request(&operation, command).await;
+        cancel_on_drop.ticket = None;
+        Ok(Hold { session: self.clone(), granted: granted?, expiry_check: Mutex::new(()) })
+    }
+}
 
 /// A lock that a session holds. Dropping it releases the lock in the background.
 #[derive(Debug)]
 #[must_use = "the lock is released when the hold is dropped"]
 pub struct Hold {
     session: Session,
-    call: CallId,
-    state: Arc<HoldState>,
-    grant: Grant,
-    /// The local max-hold deadline.
-    ends_at: Time,
-    /// Set when the release starts.
-    is_released: AtomicBool,
+    granted: Granted,
     /// Makes the expiry check and release in `remaining` atomic, so that no thread sees time left after
     /// another saw zero.
     expiry_check: Mutex<()>,
 }
 
 impl Hold {
-    pub(crate) fn new(
-        session: Session,
-        call: CallId,
-        state: Arc<HoldState>,
-        grant: Grant,
-        ends_at: Time,
-    ) -> (Hold, LossNotifier) {
-        let notifier = LossNotifier { state: Arc::clone(&state), fence: grant.fence };
-        session.holds().fetch_add(1, Ordering::Relaxed);
-        let hold = Hold {
-            session,
-            call,
-            state,
-            grant,
-            ends_at,
-            is_released: AtomicBool::new(false),
-            expiry_check: Mutex::new(()),
-        };
-        (hold, notifier)
-    }
-
     /// Returns the lock name.
     pub fn name(&self) -> &str {
-        &self.state.name
+        &self.granted.state.name
     }
 
     /// Returns the session that holds the lock.
@@ -80,8 +109,8 @@ impl Hold {
     /// Fails unless the lock [is held](Hold::is_held).
     pub fn token(&self) -> Result<FencingToken, Error> {
         self.is_held()
-            .then_some(self.grant.token)
-            .ok_or_else(|| Error::NotHeld { name: self.state.name.clone() })
+            .then_some(self.granted.grant.token)
+            .ok_or_else(|| Error::NotHeld { name: self.name().to_owned() })
     }
 
     /// Returns the [fence](crate::LockHandle::fence) to send with every write.
@@ -89,35 +118,36 @@ impl Hold {
     /// # Errors
     /// Fails unless the lock [is held](Hold::is_held).
     pub fn fence(&self) -> Result<FencingToken, Error> {
-        self.token().map(|_| self.grant.fence)
+        self.token().map(|_| self.granted.grant.fence)
     }
 
     /// Returns the zero-based semaphore slot, or 0 for other locks. The resource must track one fence per
     /// slot.
     pub fn slot(&self) -> u16 {
-        self.grant.slot
+        self.granted.grant.slot
     }
 
     /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
     /// keep-alive extends it, up to the max-hold deadline.
     pub fn safe_until(&self) -> Time {
-        let has_ended = self.is_released.load(Ordering::Acquire) || self.state.loss().is_some();
-        if has_ended { Time(0) } else { self.session.safe_until().min(self.ends_at) }
+        let has_ended =
+            self.granted.is_released.load(Ordering::Acquire) || self.granted.state.loss().is_some();
+        if has_ended { Time(0) } else { self.session.safe_until().min(self.granted.ends_at) }
     }
 
     /// Returns the local [max-hold](crate::Lock::max_hold) deadline, or [`Time::NEVER`].
     pub fn max_hold_deadline(&self) -> Time {
-        self.ends_at
+        self.granted.ends_at
     }
 
     /// Returns whether an operator has asked the holder to release.
     pub fn is_release_requested(&self) -> bool {
-        self.state.is_release_requested.load(Ordering::Acquire)
+        self.granted.state.is_release_requested.load(Ordering::Acquire)
     }
 
     /// Resolves when an operator asks the holder to release. The lock stays held.
     pub async fn release_requested(&self) {
-        let requested = self.state.release_requested.notified();
+        let requested = self.granted.state.release_requested.notified();
         if !self.is_release_requested() {
             requested.await;
         }
@@ -126,8 +156,8 @@ impl Hold {
     /// Gives up the lock after its work was interrupted. Unlike a release, this keeps the lock unavailable
     /// for its [lock-delay](crate::Lock::lock_delay).
     pub fn abandon(&self) {
-        if !self.is_released.load(Ordering::Acquire) {
-            self.session.handle().notify(Command::Expire { call: self.call });
+        if !self.granted.is_released.load(Ordering::Acquire) {
+            self.session.handle().notify(Command::Expire { call: self.granted.call });
             self.release_in_background();
         }
     }
@@ -135,13 +165,13 @@ impl Hold {
     /// Starts reporting to the listener. A grant that never reaches its caller is not reported.
     pub(crate) fn start_timer(&self) {
         if let Some(reporter) = self.session.handle().reporter() {
-            self.state.timer.get_or_init(|| HoldTimer::start(reporter));
-            self.state.report_end();
+            self.granted.state.timer.get_or_init(|| HoldTimer::start(reporter));
+            self.granted.state.report_end();
         }
     }
 
     pub(crate) fn grant(&self) -> &Grant {
-        &self.grant
+        &self.granted.grant
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
@@ -175,11 +205,14 @@ impl Hold {
     /// Work must stop earlier, at [`Hold::safe_until`].
     pub async fn lost(&self) -> LossReason {
         // Created before the check, so that a concurrent notification is not missed.
-        let ended = self.state.ended.notified();
-        if self.state.end.get().is_none() {
+        let ended = self.granted.state.ended.notified();
+        if self.granted.state.end.get().is_none() {
             ended.await;
         }
-        self.state.loss().or_else(|| loss_of(self.session.condition())).unwrap_or(LossReason::Unknown)
+        match (self.granted.state.loss(), self.session.condition()) {
+            (Some(loss), _) | (None, Condition::Ended(loss)) => loss,
+            (None, _) => LossReason::Unknown,
+        }
     }
 
     /// Resolves as soon as the lock is lost or its lease deadline passes. If the session recovers from
@@ -198,8 +231,8 @@ impl Hold {
     ///
     /// Fails if the value is too large, the lock is lost, or the cell is unavailable.
     pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
-        let operation = format!("setting the value of {}", self.state.name);
-        let (call, value) = (self.call, value.into());
+        let operation = format!("setting the value of {}", self.granted.state.name);
+        let (call, value) = (self.granted.call, value.into());
         let request = self.session.handle().request(&operation, |reply| Command::SetValue {
             call,
             value,
@@ -208,7 +241,7 @@ impl Hold {
         });
         match request.await? {
             Outcome::ValueSet => Ok(()),
-            Outcome::StaleToken => Err(Error::NotHeld { name: self.state.name.clone() }),
+            Outcome::StaleToken => Err(Error::NotHeld { name: self.name().to_owned() }),
             other => Err(unexpected_outcome(&operation, &other)),
         }
     }
@@ -225,19 +258,19 @@ impl Hold {
 
     /// [`Hold::release`] through a shared reference.
     pub(crate) async fn release_and_wait(&self) -> Result<(), Error> {
-        if self.is_released.swap(true, Ordering::AcqRel) {
+        if self.granted.is_released.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        let operation = Operation::Release(Arc::clone(&self.state));
-        if self.state.loss().is_some() {
+        let operation = Operation::Release(Arc::clone(&self.granted.state));
+        if self.granted.state.loss().is_some() {
             return Err(match self.session.condition() {
                 Condition::Ended(reason) => Error::SessionEnded { operation: operation.to_string(), reason },
                 Condition::Opening | Condition::Safe | Condition::Jeopardy => {
-                    Error::Stale { name: self.state.name.clone(), token: self.grant.token }
+                    Error::Stale { name: self.name().to_owned(), token: self.granted.grant.token }
                 }
             });
         }
-        let call = self.call;
+        let call = self.granted.call;
         let request = self.session.handle().request(&operation, |reply| Command::Release {
             call,
             reply: Some(reply),
@@ -248,16 +281,16 @@ impl Hold {
         let has_ended =
             matches!(outcome, Ok(Outcome::StaleToken)) || outcome.as_ref().is_err_and(Error::is_loss);
         // The driver logs the losses that it saw before the release.
-        if has_ended && self.state.loss().is_none() {
-            log_loss(&self.state.name, self.grant.fence, "ended before its release");
-            if let Some(timer) = self.state.timer.get() {
+        if has_ended && self.granted.state.loss().is_none() {
+            log_loss(&self.granted.state.name, self.granted.grant.fence, "ended before its release");
+            if let Some(timer) = self.granted.state.timer.get() {
                 timer.finish(self.name(), true);
             }
         }
         match outcome? {
             Outcome::Released => Ok(()),
             Outcome::StaleToken => {
-                Err(Error::Stale { name: self.state.name.clone(), token: self.grant.token })
+                Err(Error::Stale { name: self.name().to_owned(), token: self.granted.grant.token })
             }
             other => Err(unexpected_outcome(&operation.to_string(), &other)),
         }
@@ -265,81 +298,28 @@ impl Hold {
 
     /// Starts the release, unless it has already started.
     pub(crate) fn release_in_background(&self) {
-        if !self.is_released.swap(true, Ordering::AcqRel) {
-            let operation = Operation::Release(Arc::clone(&self.state));
-            let delays_exit = self.host().runs_on_other_thread() && self.session.is_safe();
-            let reply = delays_exit.then(|| exit::track_release(operation.clone())).flatten();
-            self.session.handle().notify(Command::Release { call: self.call, reply, operation });
-        }
+        self.granted.release_in_background();
     }
 }
 
-/// The state of an acquire and its hold, shared with the driver.
-#[derive(Debug, Default)]
-pub(crate) struct HoldState {
-    pub(crate) name: String,
-    /// Set once the acquire is in the cell's wait queue.
-    pub(crate) is_queued: AtomicBool,
-    /// Set when the driver stops tracking the hold. `None` means that it was released or the driver stopped.
-    end: OnceLock<Option<LossReason>>,
-    ended: Notify,
-    is_release_requested: AtomicBool,
-    release_requested: Notify,
-    timer: OnceLock<HoldTimer>,
+/// Cancels the acquire when its future is dropped.
+struct CancelOnDrop {
+    session: Session,
+    ticket: Option<u64>,
 }
 
-impl HoldState {
-    pub(crate) fn new(name: &str) -> Arc<HoldState> {
-        Arc::new(HoldState { name: name.to_owned(), ..HoldState::default() })
-    }
-
-    /// Called after setting `end` or `timer`. The fence ensures that one of the two callers sees both.
-    fn report_end(&self) {
-        std::sync::atomic::fence(Ordering::SeqCst);
-        if let (Some(timer), Some(end)) = (self.timer.get(), self.end.get()) {
-            timer.finish(&self.name, end.is_some_and(|loss| loss != LossReason::Ended(EndReason::Closed)));
-        }
-    }
-
-    fn loss(&self) -> Option<LossReason> {
-        *self.end.get()?
+impl CancelOnDrop {
+    fn new(session: Session, ticket: u64) -> CancelOnDrop {
+        session.0.acquires.fetch_add(1, Ordering::Relaxed);
+        CancelOnDrop { session, ticket: Some(ticket) }
     }
 }
 
-/// The driver's side of a [`Hold`]. Reporting a loss consumes it, so each loss is logged once.
-pub(crate) struct LossNotifier {
-    state: Arc<HoldState>,
-    fence: FencingToken,
-}
-
-impl LossNotifier {
-    pub(crate) fn request_release(&self) {
-        tracing::info!(lock = self.state.name, fence = self.fence.0, "release requested");
-        self.state.is_release_requested.store(true, Ordering::Release);
-        self.state.release_requested.notify_waiters();
-    }
-
-    pub(crate) fn notify(self, reason: LossReason) {
-        log_loss(&self.state.name, self.fence, &reason.to_string());
-        self.state.end.get_or_init(|| Some(reason));
-    }
-}
-
-impl Drop for LossNotifier {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.state.end.get_or_init(|| None);
-        self.state.report_end();
-        self.state.ended.notify_waiters();
-    }
-}
-
-fn log_loss(lock: &str, fence: FencingToken, reason: &str) {
-    tracing::warn!(lock, fence = fence.0, reason, "lock lost");
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        self.release_in_background();
-        self.session.holds().fetch_sub(1, Ordering::Relaxed);
+        self.session.0.acquires.fetch_sub(1, Ordering::Relaxed);
+        if let Some(ticket) = self.ticket {
+            self.session.handle().notify(Command::Cancel { ticket, undo: None });
+        }
     }
 }

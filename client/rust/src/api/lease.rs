@@ -13,14 +13,13 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::{FencingToken, Status};
 
 pub use self::key::LeaseKey;
+use crate::api::backoff::{BACKOFF_MAX, BACKOFF_MIN, Redirects};
 use crate::api::client::Client;
-use crate::api::driver::{Command, Handle};
-use crate::api::election::unless;
-use crate::api::listener::AcquireTimer;
-use crate::api::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock};
-use crate::api::route::Redirects;
-use crate::api::session::{TICKETS, unexpected_outcome};
-use crate::error::{Error, ErrorKind};
+use crate::api::lock::Lock;
+use crate::api::shutdown::unless;
+use crate::driver::handle::{Command, Handle, TICKETS};
+use crate::error::{Error, ErrorKind, unexpected_outcome};
+use crate::listener::AcquireTimer;
 
 /// How long after the end of its wait an acquire may still get its reply, which settles whether it was granted.
 const REPLY_GRACE: Duration = Duration::from_secs(2);

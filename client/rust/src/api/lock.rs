@@ -16,21 +16,37 @@ use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
+use crate::api::backoff::{BACKOFF_MAX, BACKOFF_MIN, Redirects};
 use crate::api::claim::Claim;
-use crate::api::client::{Client, parse_name};
+use crate::api::client::Client;
 use crate::api::guard::{LockGuard, LockHandle};
-use crate::api::hold::HoldState;
-use crate::api::listener::AcquireTimer;
-use crate::api::route::Redirects;
-use crate::api::session::{Hold, Session};
+use crate::api::hold::Hold;
+use crate::api::name::parse_name;
+use crate::api::session::Session;
+use crate::driver::state::HoldState;
 use crate::error::{Error, ErrorKind};
+use crate::listener::AcquireTimer;
 
-pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
-pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Allowed max-hold durations. A shorter hold could end before its grant arrives.
 const MAX_HOLD_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 /// How long finished work waits for its release, which then continues in the background.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Returns a builder for acquiring a lock such as `/ls/shop/worker`. Nothing is sent until [`Lock::run`],
+    /// [`Lock::lead`] or [`Lock::acquire`] is called.
+    pub fn lock(&self, name: impl Into<String>) -> Lock {
+        self.locks([name])
+    }
+
+    /// Returns a builder for acquiring several locks, all or none.
+    ///
+    /// The locks are always acquired in name order, which prevents deadlocks. Each has its own fence: see
+    /// [`LockHandle::fence_of`](crate::LockHandle::fence_of).
+    pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
+        Lock::new(self.clone(), names.into_iter().map(Into::into).collect())
+    }
+}
 
 /// A builder for acquiring one or more locks. Nothing is sent until [`Lock::run`], [`Lock::lead`] or
 /// [`Lock::acquire`] is called.
@@ -51,7 +67,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn new(client: Client, mut names: Vec<String>) -> Lock {
+    fn new(client: Client, mut names: Vec<String>) -> Lock {
         names.sort_unstable();
         names.dedup();
         Lock {

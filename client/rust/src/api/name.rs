@@ -1,4 +1,8 @@
-//! Building lock names from untrusted input.
+//! Building and parsing lock names.
+
+use lockstep_wire::Name;
+
+use crate::error::Error;
 
 /// Escapes arbitrary bytes into exactly one segment of a lock name. Distinct inputs give distinct segments.
 ///
@@ -21,11 +25,14 @@ pub fn escape_segment(segment: impl AsRef<[u8]>) -> String {
     if escaped.is_empty() { "%".to_owned() } else { escaped }
 }
 
+pub(crate) fn parse_name(name: &str) -> Result<Name<'_>, Error> {
+    Name::parse(name)
+        .map_err(|error| Error::Invalid { operation: format!("{name:?}"), detail: error.to_string() })
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-
-    use lockstep_wire::Name;
 
     use super::*;
 

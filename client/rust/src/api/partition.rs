@@ -1,28 +1,30 @@
 //! Partitions: running work for each slot that a worker owns, and following the owners.
 
+mod guard;
 mod membership;
 mod observer;
+mod options;
 mod restart;
 mod work;
 mod worker;
 
 use std::fmt::Display;
 use std::future::pending;
-use std::ops::Deref;
 use std::pin::pin;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use lockstep_client_core::partition::{Group, ID_BYTES_MAX, PARTITIONS_MAX, index_of};
 use lockstep_wire::limit::VALUE_BYTES_MAX;
-use tokio::sync::oneshot;
 
+pub use self::guard::{Partition, PartitionGuard};
 pub use self::observer::PartitionObserver;
+pub use self::options::Partitions;
 pub(crate) use self::restart::{FailureLogs, Restarts};
 pub use self::worker::Worker;
-use crate::api::client::{Client, parse_name};
+use crate::api::client::Client;
 use crate::api::election::with_cleanup;
-use crate::api::guard::LockHandle;
+use crate::api::name::parse_name;
 use crate::error::Error;
 
 impl Client {
@@ -69,38 +71,11 @@ fn validate_count(count: u32, operation: &str) -> Result<(), Error> {
     })
 }
 
-/// A builder for joining a group of workers. See [`Client::partitions`].
-#[derive(Clone, Debug)]
-#[must_use = "`Partitions` does nothing until you call `run` or `join`"]
-pub struct Partitions {
-    pub(crate) client: Client,
-    name: String,
-    count: u32,
-    address: Vec<u8>,
-    id: Option<String>,
-}
-
 impl Partitions {
-    /// Sets the value that [observers](Client::observe_partitions) see on this worker's partitions. At most 1 KiB.
-    pub fn address(mut self, address: impl Into<Vec<u8>>) -> Partitions {
-        self.address = address.into();
-        self
-    }
-
-    /// Sets an id that is unique in the group and that this worker keeps across restarts, such as its pod's name.
-    /// It has at most 255 printable ASCII characters, without spaces. An empty id is no id.
-    ///
-    /// A worker owns nothing while an earlier one has its id. Without an id, each crash of a worker leaves
-    /// another share of the partitions idle for a TTL.
-    pub fn id(mut self, id: impl Into<String>) -> Partitions {
-        self.id = Some(id.into()).filter(|id| !id.is_empty());
-        self
-    }
-
     /// Runs `work` for each partition that this worker owns, concurrently on the calling task. To use several
     /// threads, see [`Partitions::join`].
     ///
-    /// - When a partition must move, its work is [asked to stop](LockHandle::stop_requested). It has 2 s to save a
+    /// - When a partition must move, its work is [asked to stop](crate::LockHandle::stop_requested). It has 2 s to save a
     ///   checkpoint and return before it is cancelled, and only then does the next owner start.
     /// - When a partition is lost, its work is cancelled at its current `await`.
     /// - Work that fails or returns is logged and restarted after 50 ms, doubling up to 5 s.
@@ -201,63 +176,4 @@ async fn run_partition<E: Display>(
         }
     };
     with_cleanup(&guard, attempts, || logs.cancelled.record(guard.index, None)).await;
-}
-
-/// A partition that this worker owns. It dereferences to the [`LockHandle`] of its slot, which has its fence.
-#[derive(Clone, Debug)]
-pub struct Partition {
-    handle: LockHandle,
-    index: u32,
-    count: u32,
-}
-
-impl Partition {
-    /// Returns the partition's number, from 0.
-    pub fn index(&self) -> u32 {
-        self.index
-    }
-
-    /// Returns the number of partitions in the group.
-    pub fn count(&self) -> u32 {
-        self.count
-    }
-}
-
-impl Deref for Partition {
-    type Target = LockHandle;
-
-    fn deref(&self) -> &LockHandle {
-        &self.handle
-    }
-}
-
-/// Keeps a [`Partition`] from moving to another worker. Drop it when the work has
-/// [stopped](LockHandle::stop_requested), which invalidates the fence.
-#[derive(Debug)]
-#[must_use = "the partition is released when the guard is dropped"]
-pub struct PartitionGuard {
-    partition: Partition,
-    /// Dropping it reports that the work has returned.
-    _running: oneshot::Sender<()>,
-}
-
-impl PartitionGuard {
-    /// Returns a handle for use in other tasks. The guard still controls the release.
-    pub fn partition(&self) -> Partition {
-        self.partition.clone()
-    }
-}
-
-impl Deref for PartitionGuard {
-    type Target = Partition;
-
-    fn deref(&self) -> &Partition {
-        &self.partition
-    }
-}
-
-impl Drop for PartitionGuard {
-    fn drop(&mut self) {
-        self.partition.invalidate();
-    }
 }

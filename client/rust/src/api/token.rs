@@ -8,8 +8,7 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, SessionId, SessionName};
 
 use crate::api::client::Client;
-use crate::api::session::unexpected_outcome;
-use crate::error::Error;
+use crate::error::{Error, unexpected_outcome};
 
 /// The result of [`Client::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,6 @@
 //! Changes are delivered once and in order, even across failovers. After a gap, the full state is delivered
 //! again and flagged as such. Waiters are not reported; use [`Client::get`] for those.
 
-mod publisher;
-
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,18 +12,52 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use lockstep_client_core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
-use lockstep_wire::Name;
 use lockstep_wire::route::Route;
+use lockstep_wire::{Name, routing_name};
 use tokio::sync::{mpsc, watch};
 
-use self::publisher::Publisher;
-pub(crate) use self::publisher::{Publishers, WatchCommand};
-use crate::api::client::Client;
-use crate::api::driver::Command;
-use crate::api::election::unless;
-use crate::api::route::{Redirects, Router};
+use crate::api::backoff::Redirects;
+use crate::api::client::{Client, Router};
+use crate::api::name::parse_name;
+use crate::api::shutdown::unless;
+use crate::driver::handle::Command;
+use crate::driver::publisher::{Publisher, WatchCommand};
 use crate::error::Error;
 use crate::runtime::host::Host;
+
+impl Client {
+    /// Watches a lock's holders: the initial state, then every change. Any member can serve a watch, so
+    /// watches scale to thousands of clients.
+    pub fn watch(&self, name: &str) -> Watch {
+        self.watch_path(name, false)
+    }
+
+    /// Watches the lock at `path` and all locks below it. For example, `/ls/shop/workers` matches
+    /// `/ls/shop/workers/1`.
+    pub fn watch_prefix(&self, path: &str) -> Watch {
+        self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
+    }
+
+    /// Observes the holder of an exclusive lock, such as an elected leader.
+    #[doc(alias = "holder", alias = "leader")]
+    pub fn observe(&self, name: &str) -> Observer {
+        Observer::new(self.watch(name))
+    }
+
+    fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
+        let routing_name = routing_name(path);
+        let name = if is_prefix {
+            parse_name(&routing_name).map_err(|_| Error::Invalid {
+                operation: format!("watching prefix {path:?}"),
+                detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
+                    .to_owned(),
+            })
+        } else {
+            parse_name(path)
+        };
+        Watch::start(self, name, path, is_prefix)
+    }
+}
 
 /// A stream of lock changes. Dropping it cancels the watch.
 ///
@@ -227,7 +259,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    pub(crate) fn new(watch: Watch) -> Observer {
+    fn new(watch: Watch) -> Observer {
         Observer {
             watch,
             holds: HoldSet::default(),

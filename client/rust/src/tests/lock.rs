@@ -434,7 +434,7 @@ async fn exclusive_token_is_stale_if_a_reader_takes_over_during_the_check() {
     let writer = client.lock(NAME).acquire().await.unwrap();
     let mut check = std::pin::pin!(client.check(NAME, writer.token().unwrap(), None));
     // Poll once, so that only the first of its reads precedes the handoff.
-    assert!(crate::api::election::unless(check.as_mut(), async {}).await.is_some());
+    assert!(crate::api::shutdown::unless(check.as_mut(), async {}).await.is_some());
     sleep(Duration::from_secs(1)).await;
     writer.release().await.unwrap();
     let _reader = client.lock(NAME).shared().acquire().await.unwrap();

@@ -31,7 +31,7 @@ fn runbook_messages_exist_in_the_source() {
     let source_text = [
         "server/cli/src",
         "server/inspect/src",
-        "client/rust/src/api",
+        "client/rust/src",
         "server/lockstep/src",
         "server/node/src",
         "server/core/src",

@@ -6,8 +6,8 @@ use std::thread;
 use tokio::runtime::Handle;
 
 use super::Client;
-use crate::api::election::unless;
 use crate::api::partition::{FailureLogs, Restarts};
+use crate::api::shutdown::unless;
 use crate::{Assignment, Error, Partition, Shutdown, Worker};
 
 impl Client {

@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use lockstep_client_core::LeaseCall;
 
-use crate::api::client::fill_random;
 use crate::error::Error;
+use crate::runtime::random::fill_random;
 
 /// The random secret that identifies a lease. Any process that has it can renew or release the lease.
 ///

@@ -14,14 +14,17 @@ use lockstep_wire::request::Mode;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::guard::Partition;
+use super::options::Partitions;
 use super::work::WorkSet;
-use super::{Partition, Partitions};
+use crate::api::backoff::BACKOFF_MAX;
 use crate::api::claim::Claim;
-use crate::api::client::call_timeout_ms;
-use crate::api::election::{Shutdown, unless};
+use crate::api::config::call_timeout_ms;
 use crate::api::guard::LockGuard;
-use crate::api::lock::{BACKOFF_MAX, RELEASE_TIMEOUT};
-use crate::api::session::{Hold, Session};
+use crate::api::hold::Hold;
+use crate::api::lock::RELEASE_TIMEOUT;
+use crate::api::session::Session;
+use crate::api::shutdown::{Shutdown, unless};
 use crate::api::watch::Watch;
 use crate::error::{Error, ErrorKind};
 

@@ -9,7 +9,8 @@ use lockstep_client_core::Time;
 use lockstep_client_core::partition::{Assignment, Group};
 use tokio::sync::watch;
 
-use crate::api::client::{Client, parse_name};
+use crate::api::client::Client;
+use crate::api::name::parse_name;
 use crate::api::watch::{Watch, unless_closed};
 use crate::error::Error;
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use lockstep_client_core::Time;
 use lockstep_client_core::partition::Backoff;
 
-use super::{Partition, Partitions};
-use crate::api::election::unless;
+use super::guard::Partition;
+use super::options::Partitions;
+use crate::api::shutdown::unless;
 use crate::runtime::host::Host;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);

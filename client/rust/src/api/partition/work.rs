@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
-use super::{Partition, PartitionGuard, Partitions};
-use crate::api::election::{CLEANUP_TIMEOUT, unless};
+use super::guard::{Partition, PartitionGuard};
+use super::options::Partitions;
+use crate::api::election::CLEANUP_TIMEOUT;
+use crate::api::shutdown::unless;
 use crate::error::Error;
 use crate::runtime::host::Host;
 

@@ -8,12 +8,13 @@ use lockstep_client_core::partition::Backoff;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{Mutex, mpsc};
 
+use super::guard::PartitionGuard;
 use super::membership::{Membership, is_permanent};
+use super::options::Partitions;
 use super::work::WorkSet;
-use super::{PartitionGuard, Partitions};
-use crate::api::driver::ReplySender;
-use crate::api::election::{Shutdown, unless};
-use crate::api::exit;
+use crate::api::shutdown::{Shutdown, unless};
+use crate::driver::exit;
+use crate::driver::operation::ReplySender;
 use crate::error::Error;
 use crate::runtime::host::Host;
 

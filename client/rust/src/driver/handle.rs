@@ -1,29 +1,33 @@
 //! The commands that a driver accepts, and the handle that sends them.
+//!
+//! An [`OpenSession`] or [`Granted`] undoes itself on drop, so a reply that is never received leaks nothing.
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use lockstep_client_core::{AcquireOptions, CallId, LeaseCall, Outcome, Query, SessionKey, Time, WatchId};
 use lockstep_wire::Nonce;
 use lockstep_wire::policy::BearerToken;
+use lockstep_wire::reply::Grant;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::hold::{Hold, HoldState};
-use crate::api::listener::Reporter;
-use crate::api::operation::Operation;
-use crate::api::route::SharedRoutes;
-use crate::api::session::Session;
-use crate::api::watch::WatchCommand;
+use crate::driver::exit;
+use crate::driver::operation::{Operation, ReplySender};
+use crate::driver::publisher::WatchCommand;
+use crate::driver::state::{HoldState, SessionState, SharedRoutes};
 use crate::error::Error;
+use crate::listener::Reporter;
 use crate::runtime::host::{Host, Stream};
 use crate::runtime::process::Process;
 
 /// How long a drop blocks until pending releases are written to the socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
+/// Identifies acquires, so that one can be cancelled before the driver has assigned a `CallId`.
+pub(crate) static TICKETS: AtomicU64 = AtomicU64::new(1);
 
 /// An established connection that passes between two drivers of one cell, which saves a handshake.
 pub(crate) struct Spare {
@@ -40,14 +44,14 @@ pub(crate) enum Command {
     Open {
         ttl_ms: u32,
         nonce: Nonce,
-        reply: ReplySender<Session>,
+        reply: ReplySender<Arc<OpenSession>>,
     },
     Acquire {
-        session: Session,
+        session: Arc<OpenSession>,
         options: AcquireOptions,
         ticket: u64,
         state: Arc<HoldState>,
-        reply: ReplySender<Hold>,
+        reply: ReplySender<Granted>,
     },
     Lease {
         call: Box<LeaseCall>,
@@ -205,5 +209,72 @@ impl Handle {
             // A stopped driver has no sessions, so the command is moot.
             let _ = self.0.commands.send(command);
         }
+    }
+}
+
+/// Closes the session on drop.
+#[derive(Debug)]
+pub(crate) struct OpenSession {
+    pub(crate) state: Arc<SessionState>,
+    /// Number of pending acquires.
+    pub(crate) acquires: AtomicUsize,
+    /// Number of live [`Granted`] values.
+    pub(crate) holds: AtomicUsize,
+    pub(crate) handle: Handle,
+}
+
+impl OpenSession {
+    pub(super) fn new(state: Arc<SessionState>, handle: Handle) -> Arc<OpenSession> {
+        Arc::new(OpenSession { state, acquires: AtomicUsize::new(0), holds: AtomicUsize::new(0), handle })
+    }
+
+    pub(crate) fn safe_until(&self) -> Time {
+        if self.handle.is_forked() { Time(0) } else { self.state.safe_until() }
+    }
+
+    /// Whether the process should wait at its exit for this session's releases.
+    fn delays_exit(&self) -> bool {
+        let host = self.handle.host();
+        host.runs_on_other_thread() && self.safe_until() > host.now()
+    }
+}
+
+impl Drop for OpenSession {
+    fn drop(&mut self) {
+        let name = self.state.name();
+        let reply =
+            self.delays_exit().then(|| exit::track_close(format!("closing session {name}"))).flatten();
+        self.handle.notify(Command::Close { session: self.state.key(), reply });
+    }
+}
+
+/// Releases the hold on drop.
+#[derive(Debug)]
+pub(crate) struct Granted {
+    pub(super) session: Arc<OpenSession>,
+    pub(crate) call: CallId,
+    pub(crate) state: Arc<HoldState>,
+    pub(crate) grant: Grant,
+    /// The local max-hold deadline.
+    pub(crate) ends_at: Time,
+    /// Set when the release starts.
+    pub(crate) is_released: AtomicBool,
+}
+
+impl Granted {
+    /// Starts the release, unless it has already started.
+    pub(crate) fn release_in_background(&self) {
+        if !self.is_released.swap(true, Ordering::AcqRel) {
+            let operation = Operation::Release(Arc::clone(&self.state));
+            let reply = self.session.delays_exit().then(|| exit::track_release(operation.clone())).flatten();
+            self.session.handle.notify(Command::Release { call: self.call, reply, operation });
+        }
+    }
+}
+
+impl Drop for Granted {
+    fn drop(&mut self) {
+        self.release_in_background();
+        self.session.holds.fetch_sub(1, Ordering::Relaxed);
     }
 }

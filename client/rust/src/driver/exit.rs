@@ -12,8 +12,7 @@ use lockstep_client_core::Outcome;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 
-use crate::api::driver::ReplySender;
-use crate::api::operation::Operation;
+use crate::driver::operation::{Operation, ReplySender};
 use crate::error::{Error, ErrorKind};
 use crate::runtime::process::Process;
 

@@ -13,17 +13,17 @@ pub(crate) enum WatchCommand {
     Stop,
 }
 
-/// The sending side of a [`Watch`](super::Watch).
+/// The sending side of a [`Watch`](crate::Watch).
 pub(crate) struct Publisher {
-    pub(super) path: String,
-    pub(super) is_prefix: bool,
+    pub(crate) path: String,
+    pub(crate) is_prefix: bool,
     /// The core bounds this queue by pausing the watch.
-    pub(super) batches: mpsc::UnboundedSender<Result<Batch, Error>>,
-    pub(super) last_contact: watch::Sender<Time>,
+    pub(crate) batches: mpsc::UnboundedSender<Result<Batch, Error>>,
+    pub(crate) last_contact: watch::Sender<Time>,
 }
 
 impl Publisher {
-    pub(super) fn fail(self, error: impl FnOnce(String) -> Error) {
+    pub(crate) fn fail(self, error: impl FnOnce(String) -> Error) {
         let _ = self.batches.send(Err(error(format!("watching {}", self.path))));
     }
 }

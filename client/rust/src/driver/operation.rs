@@ -1,10 +1,15 @@
-//! Descriptions of operations for error messages.
+//! Descriptions of operations for error messages, and the channel for their results.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::api::hold::HoldState;
+use tokio::sync::oneshot;
+
+use crate::driver::state::HoldState;
+use crate::error::Error;
+
+pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
 /// An attempted operation. Acquires and releases are formatted only if they fail.
 #[derive(Clone)]

@@ -3,7 +3,11 @@
 //! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
 //! waits briefly until pending releases have been written to the socket.
 
-mod handle;
+pub(crate) mod exit;
+pub(crate) mod handle;
+pub(crate) mod operation;
+pub(crate) mod publisher;
+pub(crate) mod state;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,15 +22,12 @@ use lockstep_client_core::{
 use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot};
 
-use self::handle::HandleInner;
-pub(crate) use self::handle::{Command, Handle, ReplySender, Spare};
-use crate::api::hold::{Hold, HoldState, LossNotifier};
-use crate::api::listener::Reporter;
-use crate::api::operation::Operation;
-use crate::api::route::SharedRoutes;
-use crate::api::session::{Session, SessionState};
-use crate::api::watch::Publishers;
+use crate::driver::handle::{Command, Granted, Handle, HandleInner, OpenSession, Spare};
+use crate::driver::operation::{Operation, ReplySender};
+use crate::driver::publisher::Publishers;
+use crate::driver::state::{HoldState, LossNotifier, SessionState, SharedRoutes};
 use crate::error::Error;
+use crate::listener::Reporter;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{Connecting, Host};
 use crate::runtime::socket::{SocketEvent, Sockets};
@@ -40,7 +41,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// Maximum commands handled per iteration. Their requests are sent together.
 const COMMANDS_MAX: usize = 256;
 /// How long the driver keeps retrying releases after the last handle is dropped.
-const LINGER: Duration = crate::api::exit::STALL_TIMEOUT;
+const LINGER: Duration = exit::STALL_TIMEOUT;
 /// How long the connection of a discovery waits for a first call to its cell.
 const SPARE_MS: u64 = 1_000;
 
@@ -65,10 +66,16 @@ pub(crate) fn start(
 
 /// Where to deliver a call's outcome.
 enum PendingCall {
-    Open { state: Arc<SessionState>, reply: ReplySender<Session> },
-    Acquire { session: Session, wait_ms: u32, ticket: u64, state: Arc<HoldState>, reply: ReplySender<Hold> },
+    Open { state: Arc<SessionState>, reply: ReplySender<Arc<OpenSession>> },
+    Acquire { acquire: PendingAcquire, ticket: u64, reply: ReplySender<Granted> },
     Lease { ticket: u64, reply: ReplySender<Outcome> },
     Simple { reply: ReplySender<Outcome>, operation: Operation },
+}
+
+struct PendingAcquire {
+    session: Arc<OpenSession>,
+    state: Arc<HoldState>,
+    wait_ms: u32,
 }
 
 struct Driver {
@@ -217,9 +224,10 @@ impl Driver {
             }
             Command::Acquire { session, options, ticket, state, reply } => {
                 let wait_ms = options.wait_ms;
-                let call = self.core.acquire(session.key(), options, now);
+                let call = self.core.acquire(session.state.key(), options, now);
                 self.tickets.insert(ticket, call);
-                self.pending.insert(call, PendingCall::Acquire { session, wait_ms, ticket, state, reply });
+                let acquire = PendingAcquire { session, state, wait_ms };
+                self.pending.insert(call, PendingCall::Acquire { acquire, ticket, reply });
             }
             Command::Lease { call, ticket, reply } => {
                 let call = self.core.lease(*call, now);
@@ -363,8 +371,8 @@ impl Driver {
         match event {
             Event::Queued { call, position } => {
                 tracing::debug!(call = call.0, position, "acquire queued");
-                if let Some(PendingCall::Acquire { state, .. }) = self.pending.get(&call) {
-                    state.is_queued.store(true, Ordering::Relaxed);
+                if let Some(PendingCall::Acquire { acquire, .. }) = self.pending.get(&call) {
+                    acquire.state.is_queued.store(true, Ordering::Relaxed);
                 }
             }
             Event::SessionChanged { session, condition } => {
@@ -428,7 +436,7 @@ impl Driver {
                 let opened = match (outcome, self.inner.upgrade()) {
                     (Outcome::Opened { ttl_ms }, Some(inner)) => {
                         state.set_ttl(ttl_ms);
-                        Ok(Session::new(state, Handle(inner)))
+                        Ok(OpenSession::new(state, Handle(inner)))
                     }
                     (Outcome::Failed(failure), _) => Err(Error::from_failure(operation, failure)),
                     (_, _) => Err(Error::Stopped { operation: operation.to_owned() }),
@@ -440,9 +448,9 @@ impl Driver {
                 }
                 let _ = reply.send(opened);
             }
-            Some(PendingCall::Acquire { session, wait_ms, ticket, state, reply }) => {
+            Some(PendingCall::Acquire { acquire, ticket, reply }) => {
                 self.tickets.remove(&ticket);
-                let _ = reply.send(self.acquired(call, session, state, wait_ms, outcome));
+                let _ = reply.send(self.acquired(call, acquire, outcome));
             }
         }
     }
@@ -450,19 +458,18 @@ impl Driver {
     fn acquired(
         &mut self,
         call: CallId,
-        session: Session,
-        state: Arc<HoldState>,
-        wait_ms: u32,
+        acquire: PendingAcquire,
         outcome: Outcome,
-    ) -> Result<Hold, Error> {
+    ) -> Result<Granted, Error> {
+        let PendingAcquire { session, state, wait_ms } = acquire;
         if let Outcome::Granted(grant) = outcome {
             let ends_at = match grant.hold_left_ms {
                 0 => Time::NEVER,
                 _ => self.core.max_hold_deadline(call).unwrap_or_default(),
             };
-            let (hold, lost) = Hold::new(session, call, state, grant, ends_at);
-            self.holds.insert(call, lost);
-            return Ok(hold);
+            self.holds.insert(call, LossNotifier { state: Arc::clone(&state), fence: grant.fence });
+            session.holds.fetch_add(1, Ordering::Relaxed);
+            return Ok(Granted { session, call, state, grant, ends_at, is_released: false.into() });
         }
         let name = state.name.clone();
         match outcome {

@@ -1,0 +1,152 @@
+//! The state that a driver shares with sessions and holds.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+
+use lockstep_client_core::{Condition, LossReason, Routes, SessionKey, Time};
+use lockstep_wire::reply::EndReason;
+use lockstep_wire::route::Route;
+use lockstep_wire::{CellId, FencingToken, SessionId, SessionName};
+use tokio::sync::{Notify, watch};
+
+use crate::listener::HoldTimer;
+
+/// A client's route cache, shared with its sessions.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedRoutes(Arc<RwLock<Routes>>);
+
+impl SharedRoutes {
+    pub(crate) fn new(cells: u16) -> SharedRoutes {
+        SharedRoutes(Arc::new(RwLock::new(Routes::new(cells))))
+    }
+
+    pub(crate) fn cell(&self, path: &str) -> CellId {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).cell(path)
+    }
+
+    pub(crate) fn learn(&self, path: &str, route: Route) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).learn(path, route);
+    }
+}
+
+/// Session state that the driver publishes to guards.
+#[derive(Debug)]
+pub(crate) struct SessionState {
+    key: SessionKey,
+    cell: CellId,
+    id: AtomicU64,
+    pub(crate) ttl_ms: AtomicU32,
+    /// Lease deadline in nanoseconds, or 0 if there is no lease.
+    safe_until: AtomicU64,
+    pub(crate) condition: watch::Sender<Condition>,
+}
+
+impl SessionState {
+    pub(crate) fn new(key: SessionKey, cell: CellId) -> SessionState {
+        SessionState {
+            key,
+            cell,
+            id: AtomicU64::new(0),
+            ttl_ms: AtomicU32::new(0),
+            safe_until: AtomicU64::new(0),
+            condition: watch::Sender::new(Condition::Opening),
+        }
+    }
+
+    pub(crate) fn publish_lease(&self, safe_until: Option<Time>, id: Option<SessionId>) {
+        self.safe_until.store(safe_until.unwrap_or_default().0, Ordering::Release);
+        if let Some(id) = id {
+            self.id.store(id.0, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn set_ttl(&self, ttl_ms: u32) {
+        self.ttl_ms.store(ttl_ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_condition(&self, condition: Condition) {
+        if matches!(condition, Condition::Ended(_)) {
+            self.safe_until.store(0, Ordering::Release);
+        }
+        self.condition.send_replace(condition);
+    }
+
+    pub(crate) fn name(&self) -> SessionName {
+        SessionName { cell: self.cell, id: SessionId(self.id.load(Ordering::Relaxed)) }
+    }
+
+    pub(super) fn safe_until(&self) -> Time {
+        Time(self.safe_until.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn key(&self) -> SessionKey {
+        self.key
+    }
+
+    pub(crate) fn condition(&self) -> Condition {
+        *self.condition.borrow()
+    }
+}
+
+/// The state of an acquire and its hold, shared with the driver.
+#[derive(Debug, Default)]
+pub(crate) struct HoldState {
+    pub(crate) name: String,
+    /// Set once the acquire is in the cell's wait queue.
+    pub(crate) is_queued: AtomicBool,
+    /// Set when the driver stops tracking the hold. `None` means that it was released or the driver stopped.
+    pub(crate) end: OnceLock<Option<LossReason>>,
+    pub(crate) ended: Notify,
+    pub(crate) is_release_requested: AtomicBool,
+    pub(crate) release_requested: Notify,
+    pub(crate) timer: OnceLock<HoldTimer>,
+}
+
+impl HoldState {
+    pub(crate) fn new(name: &str) -> Arc<HoldState> {
+        Arc::new(HoldState { name: name.to_owned(), ..HoldState::default() })
+    }
+
+    /// Called after setting `end` or `timer`. The fence ensures that one of the two callers sees both.
+    pub(crate) fn report_end(&self) {
+        std::sync::atomic::fence(Ordering::SeqCst);
+        if let (Some(timer), Some(end)) = (self.timer.get(), self.end.get()) {
+            timer.finish(&self.name, end.is_some_and(|loss| loss != LossReason::Ended(EndReason::Closed)));
+        }
+    }
+
+    pub(crate) fn loss(&self) -> Option<LossReason> {
+        *self.end.get()?
+    }
+}
+
+/// The driver's side of a hold. Reporting a loss consumes it, so each loss is logged once.
+pub(crate) struct LossNotifier {
+    pub(super) state: Arc<HoldState>,
+    pub(super) fence: FencingToken,
+}
+
+impl LossNotifier {
+    pub(crate) fn request_release(&self) {
+        tracing::info!(lock = self.state.name, fence = self.fence.0, "release requested");
+        self.state.is_release_requested.store(true, Ordering::Release);
+        self.state.release_requested.notify_waiters();
+    }
+
+    pub(crate) fn notify(self, reason: LossReason) {
+        log_loss(&self.state.name, self.fence, &reason.to_string());
+        self.state.end.get_or_init(|| Some(reason));
+    }
+}
+
+impl Drop for LossNotifier {
+    fn drop(&mut self) {
+        self.state.end.get_or_init(|| None);
+        self.state.report_end();
+        self.state.ended.notify_waiters();
+    }
+}
+
+pub(crate) fn log_loss(lock: &str, fence: FencingToken, reason: &str) {
+    tracing::warn!(lock, fence = fence.0, reason, "lock lost");
+}
