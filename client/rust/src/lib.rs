@@ -50,10 +50,6 @@ pub mod admin;
 mod api;
 mod driver;
 mod error;
-#[cfg(test)]
-#[allow(unreachable_pub, reason = "shared with lockstep-local")]
-#[path = "../../../loadgen/local/src/latency.rs"]
-mod latency;
 mod listener;
 pub mod runtime;
 pub mod session;

@@ -1,6 +1,4 @@
 //! Wall-clock upper bounds in tests, which a busy machine cannot meet.
-//!
-//! This file uses only `std`. The client crates include it by path, because `lockstep-local` requires Linux.
 
 use std::time::Duration;
 

@@ -9,10 +9,6 @@
 mod cluster;
 mod connection;
 pub mod exit;
-#[cfg(test)]
-#[allow(unreachable_pub, reason = "shared with lockstep-local")]
-#[path = "../../../loadgen/local/src/latency.rs"]
-mod latency;
 mod locks;
 mod output;
 #[cfg(target_os = "linux")]

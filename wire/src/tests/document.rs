@@ -6,7 +6,8 @@ use crate::reply::DETAIL_BYTES_MAX;
 use crate::request::kind::REPLY;
 use crate::{DecodeError, FeatureLevel, Retry, Status, entry};
 
-const DOCUMENT: &str = include_str!("../../../docs/reference/protocol.md");
+/// A symbolic link, which `cargo package` replaces with the page.
+const DOCUMENT: &str = include_str!("protocol.link");
 const GOLDEN: &str = include_str!("../../golden.txt");
 
 fn with_commas(number: usize) -> String {

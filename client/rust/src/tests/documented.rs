@@ -35,16 +35,6 @@ async fn write_rows(database: Database, handle: Option<LockHandle>) -> Result<()
     Ok(())
 }
 
-#[test]
-fn documentation_shows_this_example() {
-    let (_, rest) = include_str!("documented.rs").split_once("\n{\n").unwrap();
-    let (body, _) = rest.split_once("\n}\n").unwrap();
-    let with_prefix =
-        |prefix: &str| body.lines().map(|line| format!("{prefix}{}\n", line.trim())).collect::<String>();
-    assert!(include_str!("../../../../docs/guide/rust.md").contains(&with_prefix("")));
-    assert!(include_str!("../testing.rs").contains(&with_prefix("//! ")));
-}
-
 #[tokio::test(start_paused = true)]
 async fn example_passes_a_correct_import() {
     example(async |client, database| {

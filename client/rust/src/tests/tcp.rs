@@ -14,8 +14,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{NAME, OTHER, TTL, hold};
-use crate::latency::latency_limit;
 use crate::{Client, Config, Error, ErrorKind, admin, blocking};
+
+/// A busy machine cannot meet a wall-clock bound, so only CI checks it.
+fn latency_limit(bound: Duration) -> Duration {
+    let is_checked = std::env::var_os("LOCKSTEP_CHECK_LATENCY").is_some_and(|value| value == "1");
+    if is_checked { bound } else { bound.max(Duration::from_secs(20)) }
+}
 
 struct Shared {
     cell: FaultyCell,

@@ -275,12 +275,12 @@ mod tests {
     use std::time::Instant;
 
     use lockstep_client::clock;
+    use lockstep_local::latency::{checks_latency, latency_limit};
     use lockstep_wire::reply::EndReason;
     use tokio::sync::watch;
 
     use super::super::supervisor::{SupervisorOptions, supervise};
     use super::*;
-    use crate::latency::{checks_latency, latency_limit};
 
     struct FakeLease {
         safe_until: AtomicU64,

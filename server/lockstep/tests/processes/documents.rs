@@ -52,3 +52,14 @@ fn runbook_messages_exist_in_the_source() {
     }
     assert!(quotes > 40, "{quotes} quotes");
 }
+
+#[test]
+fn rust_documentation_shows_the_tested_example() {
+    let (_, rest) =
+        include_str!("../../../../client/rust/src/tests/documented.rs").split_once("\n{\n").unwrap();
+    let (body, _) = rest.split_once("\n}\n").unwrap();
+    let with_prefix =
+        |prefix: &str| body.lines().map(|line| format!("{prefix}{}\n", line.trim())).collect::<String>();
+    assert!(include_str!("../../../../docs/guide/rust.md").contains(&with_prefix("")));
+    assert!(include_str!("../../../../client/rust/src/testing.rs").contains(&with_prefix("//! ")));
+}
