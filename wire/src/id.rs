@@ -71,7 +71,7 @@ number!(
 );
 
 /// A cluster-wide session name, written `CELL:ID`. Session ids are unique only within a cell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionName {
     /// The owning cell.
     pub cell: CellId,

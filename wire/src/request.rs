@@ -42,9 +42,10 @@ pub mod kind {
 }
 
 /// The lock mode, which limits the number of concurrent holders.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
     /// A single holder.
+    #[default]
     Exclusive,
     /// Any number of holders, all with the same fence.
     Shared,

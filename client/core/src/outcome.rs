@@ -113,6 +113,7 @@ pub enum Condition {
 
 /// Why a hold or session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum LossReason {
     /// The cell reported the end.
     Ended(EndReason),

@@ -7,7 +7,7 @@ use lockstep_wire::mutant;
 
 use crate::collections::IdMap;
 
-/// Nanoseconds since a driver-chosen origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
+/// Nanoseconds since an arbitrary origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
@@ -26,6 +26,7 @@ impl Time {
     }
 
     /// Returns the local deadline for a validity that the cell granted to a request sent at `self`.
+    #[doc(hidden)]
     pub fn plus_validity(self, ms: u32) -> Time {
         self.plus_ns(validity_ns(ms))
     }

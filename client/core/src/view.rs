@@ -15,7 +15,8 @@ pub use self::cluster::{
 };
 
 /// A holder of a lock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HolderInfo {
     /// The session, or the id of a lease.
     pub session: SessionName,
@@ -44,6 +45,7 @@ pub struct HolderInfo {
 
 /// An ended hold that still blocks grants, because of its lock-delay or min-hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DelayInfo {
     /// The former holder's session, or the id of its lease.
     pub session: SessionName,
@@ -60,7 +62,8 @@ pub struct DelayInfo {
 }
 
 /// A waiter for a lock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WaiterInfo {
     /// The session, or the id of a lease.
     pub session: SessionName,
@@ -79,7 +82,8 @@ pub struct WaiterInfo {
 }
 
 /// The state of a lock at one revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LockInfo {
     /// Revision of the read.
     pub revision: Revision,
@@ -107,6 +111,7 @@ pub struct LockInfo {
 
 /// A hold or wait of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClaimInfo {
     /// The request id of the acquire.
     pub acquire_id: RequestId,
@@ -126,6 +131,7 @@ pub struct ClaimInfo {
 
 /// The state of a session at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SessionInfo {
     /// Revision of the read.
     pub revision: Revision,
@@ -141,6 +147,7 @@ pub struct SessionInfo {
 
 /// Selects a list to read from a cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Listing {
     /// Locks at or below a path, ordered by name.
     Locks {
@@ -165,11 +172,13 @@ pub enum Listing {
         session: SessionId,
     },
     /// A diagnostic list.
+    #[doc(hidden)]
     Diagnosis(Topic<String>),
 }
 
 /// A lock in a list.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LockSummary {
     /// The lock.
     pub name: String,
@@ -197,6 +206,7 @@ pub struct LockSummary {
 
 /// A session in a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SessionSummary {
     /// The session.
     pub session: SessionName,
@@ -216,6 +226,7 @@ pub struct SessionSummary {
 
 /// The rows of a page, by kind of list.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PageRows {
     /// [`Listing::Locks`].
     Locks(Vec<LockSummary>),
@@ -228,6 +239,7 @@ pub enum PageRows {
     /// [`Listing::Claims`].
     Claims(Vec<ClaimInfo>),
     /// [`Listing::Diagnosis`].
+    #[doc(hidden)]
     Diagnosis(Diagnosis),
 }
 
@@ -250,6 +262,7 @@ impl Diagnosis {
 
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PageInfo {
     /// Revision of the read.
     pub revision: Revision,
@@ -261,6 +274,7 @@ pub struct PageInfo {
 
 impl LockInfo {
     /// Copies a reply of `cell`.
+    #[doc(hidden)]
     pub fn from_wire(cell: CellId, view: reply::LockView<'_>) -> LockInfo {
         LockInfo {
             revision: view.revision,
@@ -317,6 +331,7 @@ impl WaiterInfo {
     }
 }
 
+#[doc(hidden)]
 impl From<reply::ClaimView<'_>> for ClaimInfo {
     fn from(row: reply::ClaimView<'_>) -> ClaimInfo {
         ClaimInfo {
@@ -333,6 +348,7 @@ impl From<reply::ClaimView<'_>> for ClaimInfo {
 
 impl PageInfo {
     /// Copies a reply of `cell`.
+    #[doc(hidden)]
     pub fn from_wire(cell: CellId, page: list::Page<'_>) -> PageInfo {
         let rows = match page.rows {
             ListRows::Locks(rows) => {
@@ -374,6 +390,7 @@ impl LockSummary {
 
 impl SessionSummary {
     /// Copies a row of a cell's reply.
+    #[doc(hidden)]
     pub fn from_wire(cell: CellId, row: list::SessionRow<'_>) -> SessionSummary {
         SessionSummary {
             session: SessionName { cell, id: row.session },
@@ -387,6 +404,7 @@ impl SessionSummary {
     }
 }
 
+#[doc(hidden)]
 impl From<reply::SessionView<'_>> for SessionInfo {
     fn from(view: reply::SessionView<'_>) -> SessionInfo {
         let claims = view.claims.iter().map(ClaimInfo::from);

@@ -46,7 +46,14 @@ impl Settings {
     fn into_config(self) -> Result<Config> {
         let mut credentials = Credentials::with_tls(match self.tls {
             Some(Tls { ca, cert, key, server_name, cluster, node_names }) => {
-                TlsOptions { ca: Some(ca), cert, key, server_name, cluster, node_names }
+                let mut options = TlsOptions::default();
+                options.ca = Some(ca);
+                options.cert = cert;
+                options.key = key;
+                options.server_name = server_name;
+                options.cluster = cluster;
+                options.node_names = node_names;
+                options
             }
             None if self.trust_env => TlsOptions::from_env(),
             None => TlsOptions::default(),
@@ -56,16 +63,13 @@ impl Settings {
         } else if self.trust_env || self.token_file.is_some() {
             credentials.load_token(self.token_file.as_deref())?;
         }
-        let defaults = Config::new(self.endpoints);
-        let client_id = self.client_id.unwrap_or(defaults.client_id);
-        Ok(Config {
-            client_id,
-            ttl: self.ttl,
-            call_timeout: self.call_timeout,
-            prefer_leader: self.prefer_leader,
-            credentials,
-            ..defaults
-        })
+        let mut config = Config::new(self.endpoints);
+        config.client_id = self.client_id.unwrap_or(config.client_id);
+        config.ttl = self.ttl;
+        config.call_timeout = self.call_timeout;
+        config.prefer_leader = self.prefer_leader;
+        config.credentials = credentials;
+        Ok(config)
     }
 }
 

@@ -33,6 +33,7 @@ impl From<Exception> for PyErr {
             (_, ErrorKind::Unavailable) => "UnavailableError",
             (_, ErrorKind::OutcomeUnknown) => "OutcomeUnknownError",
             (_, ErrorKind::Invalid) => "InvalidRequestError",
+            _ => "LockstepError",
         };
         let message = match error {
             Error::Forked { .. } => {

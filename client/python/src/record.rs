@@ -111,7 +111,7 @@ conversions! { py;
     );
     change: Change => match change {
         Change::Held(hold) => Record(hold).into_pyobject(py)?,
-        Change::Ended { name, session, acquire_id, token, reason, delay_ms } => record!(py, "Ended",
+        Change::Ended { name, session, acquire_id, token, reason, delay_ms, .. } => record!(py, "Ended",
             name = name,
             hold_id = format!("{session}/{}", acquire_id.0),
             token = token.0,

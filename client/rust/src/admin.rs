@@ -1,4 +1,6 @@
-//! Cluster administration: lists, status, membership and backups. Requires the `admin` feature.
+//! Listing and revoking locks and sessions. Requires the `admin` feature.
+//!
+//! To manage the cluster itself, use the `lockstep` command. The hidden items behind it are not a stable API.
 
 mod diagnosis;
 mod namespaces;
@@ -9,20 +11,27 @@ mod revoke;
 
 use std::collections::BTreeSet;
 
+#[doc(hidden)]
 pub use lockstep_client_core::{
-    ChunkInfo, Diagnosis, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange,
-    NodeInfo, PageInfo, PageRows, PolicyInfo, SessionSummary, StatusInfo,
+    ChunkInfo, Diagnosis, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, NodeInfo, PolicyInfo,
+    StatusInfo,
 };
 use lockstep_client_core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
+pub use lockstep_client_core::{Listing, LockSummary, PageInfo, PageRows, SessionSummary};
 use lockstep_wire::diagnosis::Topic;
+#[doc(hidden)]
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
 use lockstep_wire::request::AdminRequest;
+#[doc(hidden)]
 pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
+#[doc(hidden)]
 pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
 
 pub use self::diagnosis::{LockHistory, PastHold};
+#[doc(hidden)]
 pub use self::probe::*;
+#[doc(hidden)]
 pub use self::provision::{EmptyNodeInfo, provision};
 use crate::api::backoff::Redirects;
 use crate::api::client::Client;
@@ -54,7 +63,7 @@ impl Pages {
                 | Listing::Holders { name: path }
                 | Listing::Waiters { name: path }
                 | Listing::Diagnosis(Topic::History { name: path }) => path,
-                Listing::Sessions | Listing::Claims { .. } | Listing::Diagnosis(_) => return result,
+                _ => return result,
             };
             let Err(error) = result else { return result };
             self.client.follow(path, error, &mut redirects).await?;
@@ -84,6 +93,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if the cell does not exist or is unavailable.
+    #[doc(hidden)]
     pub async fn status(&self, cell: CellId) -> Result<StatusInfo, Error> {
         let operation = format!("querying the status of cell {cell}");
         match self.query_cell(cell, Query::Status, &operation).await? {
@@ -136,6 +146,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the cell does not exist or is unavailable. Retrying is safe.
+    #[doc(hidden)]
     pub async fn end_grace_period(&self, cell: CellId) -> Result<(), Error> {
         let operation = format!("ending the grace period of cell {cell}");
         self.query_cell(cell, Query::Admin(AdminRequest::EndGracePeriod), &operation).await.map(drop)
@@ -146,6 +157,7 @@ impl Client {
     /// # Errors
     /// Fails if the cell is unavailable, or a member is unreachable or does not support the level. Retrying is
     /// safe.
+    #[doc(hidden)]
     pub async fn raise_level(&self, cell: CellId, level: FeatureLevel) -> Result<(), Error> {
         let operation = format!("raising cell {cell} to feature level {level}");
         self.query_cell(cell, Query::Admin(AdminRequest::RaiseLevel(level)), &operation).await.map(drop)

@@ -149,6 +149,7 @@ pub enum Error {
     },
     /// An admin request went to a node that does not host its cell.
     #[error("{operation}: node {} does not host this cell; `lockstep cells` shows which nodes do", node.node)]
+    #[doc(hidden)]
     NotHosted {
         /// The attempted operation.
         operation: String,
@@ -181,6 +182,7 @@ pub enum Error {
     /// The request named a cell that does not own the namespace. Calls that choose the cell themselves follow
     /// the redirect instead of returning this.
     #[error("{operation}: the namespace is in cell {}; not executed, safe to retry", route.cell)]
+    #[doc(hidden)]
     Moved {
         /// The attempted operation.
         operation: String,
@@ -222,6 +224,7 @@ pub enum Error {
 
 /// The category of an [`Error`](enum@Error).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ErrorKind {
     /// The lock is taken. Corresponds to HTTP 409.
     Busy,

@@ -30,7 +30,7 @@
 //! | Feature | Default | Adds |
 //! |---|---|---|
 //! | `tls` | yes | TLS, with rustls |
-//! | `admin` | no | The `admin` module, and the methods of [`Client`] that list, revoke and manage |
+//! | `admin` | no | The `admin` module, and the methods of [`Client`] that list and revoke |
 //! | `testing` | no | The `testing` module: an in-memory cell for application tests |
 //!
 //! Without `tls`, code that configures TLS does not compile, and [`Credentials::from_env`] fails if the
@@ -50,8 +50,10 @@ pub mod admin;
 mod api;
 mod driver;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 mod listener;
-pub mod runtime;
+mod runtime;
 pub mod session;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -60,7 +62,7 @@ mod tests;
 
 pub use api::blocking;
 pub use api::client::Client;
-pub use api::config::{Config, is_endpoint};
+pub use api::config::Config;
 pub use api::election::{Campaign, Leadership};
 pub use api::guard::{LockGuard, LockHandle};
 pub use api::lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
@@ -69,10 +71,8 @@ pub use api::name::escape_segment;
 pub use api::partition::{Partition, PartitionGuard, PartitionObserver, Partitions, Worker, partition_of};
 pub use api::shutdown::Shutdown;
 pub use api::token::TokenInfo;
-pub use api::watch::{Observer, Watch};
+pub use api::watch::{LastContact, Observer, Watch};
 pub use error::{Error, ErrorKind};
-#[doc(hidden)]
-pub use error::{abbreviate, describe_obstacle, format_label};
 pub use listener::Listener;
 pub use lockstep_client_core::partition::{Assignment, WorkerInfo, WorkerState};
 pub use lockstep_client_core::{

@@ -31,7 +31,8 @@ use crate::runtime::host::Host;
 ///     }
 /// }
 ///
-/// let config = Config { listener: Some(Arc::new(Losses::default())), ..Config::from("db1:7400") };
+/// let mut config = Config::from("db1:7400");
+/// config.listener = Some(Arc::new(Losses::default()));
 /// ```
 #[expect(unused_variables, reason = "the default methods ignore their event")]
 pub trait Listener: Debug + Send + Sync {

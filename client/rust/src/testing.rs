@@ -68,6 +68,7 @@ impl Default for Cell {
 
 impl Cell {
     /// The address of the only member.
+    #[doc(hidden)]
     pub const ENDPOINT: &str = replica::ENDPOINT;
 
     /// Creates an empty cell.
@@ -112,11 +113,13 @@ impl Cell {
 
     /// Returns a machine called `name`, for a custom driver of the [core](lockstep_client_core). Its connections lead to
     /// this cell.
+    #[doc(hidden)]
     pub fn host(&self, name: &str) -> Arc<dyn Host> {
         self.0.host_of(name)
     }
 
     /// Partitions a [host](Cell::host) from the cell.
+    #[doc(hidden)]
     pub fn partition_host(&self, name: &str) {
         self.0.with(|replica| replica.partition(name));
     }

@@ -16,6 +16,7 @@ use crate::{Error, describe};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
 #[cfg_attr(feature = "clap", command(mut_args(ignore_empty_variable)))]
+#[non_exhaustive]
 pub struct ClientOptions {
     /// PEM bundle of trusted CAs. Enables TLS.
     #[cfg_attr(feature = "clap", arg(long = "tls-ca", id = "tls-ca", env = "LOCKSTEP_TLS_CA"))]
@@ -81,6 +82,7 @@ impl ClientOptions {
     /// # Errors
     ///
     /// Fails if the options are incomplete, or a file is unreadable or invalid.
+    #[doc(hidden)]
     pub fn load(self) -> Result<Option<ClientTls>, Error> {
         if self == ClientOptions::default() {
             return Ok(None);
@@ -144,6 +146,7 @@ impl fmt::Debug for ClientTls {
 
 impl ClientTls {
     /// Wraps a configuration that has no files, and is never reloaded.
+    #[doc(hidden)]
     pub fn fixed(config: Arc<ClientConfig>) -> ClientTls {
         let (options, files) = Default::default();
         ClientTls(Arc::new(Shared { options, files, config: Mutex::new(config) }))
@@ -159,6 +162,7 @@ impl ClientTls {
     /// # Errors
     ///
     /// Fails if a file is unreadable or invalid. The previous files then stay in use.
+    #[doc(hidden)]
     pub fn reload(&self) -> Result<(), Error> {
         let Ok(mut loaded) = self.0.files.try_lock() else { return Ok(()) };
         let Some(loaded) = &mut *loaded else { return Ok(()) };
@@ -172,6 +176,7 @@ impl ClientTls {
     }
 
     /// The configuration from the last successful load.
+    #[doc(hidden)]
     pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0.config.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -181,6 +186,7 @@ impl ClientTls {
     /// # Errors
     ///
     /// Fails if the host is neither a DNS name nor an IP address.
+    #[doc(hidden)]
     pub fn server_name(&self, endpoint: &str) -> Result<ServerName<'static>, Error> {
         parse_host(self.0.options.server_name.as_deref().unwrap_or(host_of(endpoint)))
     }
@@ -190,6 +196,7 @@ impl ClientTls {
     /// # Errors
     ///
     /// Fails if the host is invalid or the system RNG is unavailable.
+    #[doc(hidden)]
     pub fn connect(&self, endpoint: &str) -> Result<ClientConnection, Error> {
         ClientConnection::new(self.config(), self.server_name(endpoint)?)
             .map_err(|error| Error(describe(&error)))

@@ -58,7 +58,11 @@ impl Cluster {
     /// Returns the options of a client that presents the certificate `name`.
     pub fn tls_options(&self, name: &str) -> ClientOptions {
         let [cert, key] = ["crt", "key"].map(|kind| Some(self.tls_file(&format!("{name}.{kind}"))));
-        ClientOptions { ca: Some(self.tls_file("bundle.crt")), cert, key, ..ClientOptions::default() }
+        let mut options = ClientOptions::default();
+        options.ca = Some(self.tls_file("bundle.crt"));
+        options.cert = cert;
+        options.key = key;
+        options
     }
 
     /// Like [`Cluster::tls_options`], as command-line flags. Empty for a plaintext cluster.

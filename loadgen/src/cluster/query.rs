@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use glommio::LocalExecutor;
+use lockstep_client::Credentials;
 use lockstep_client::admin::cluster_at;
-use lockstep_client::{Credentials, is_endpoint};
+use lockstep_client::internal::is_endpoint;
 use lockstep_local::connection::Connection;
 use lockstep_wire::policy::{Permission, Policy, PolicyRequest, Quotas, UNLIMITED};
 use lockstep_wire::reply::Reply;
@@ -107,6 +108,6 @@ pub(crate) fn policy_warning(endpoints: &[String]) -> Option<String> {
 
 /// Connects in turn to each reachable node that hosts the cell, following redirects.
 fn connections(endpoints: &[String], cell: CellId) -> impl Iterator<Item = Connection> {
-    let Credentials { tls, token } = credentials();
+    let Credentials { tls, token, .. } = credentials();
     Connection::open_each(endpoints, cell, tls, token.map(|token| token.current()))
 }

@@ -172,7 +172,9 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Re
 
 /// Starts one client of the library per cell. Returns their gaps.
 fn start_probes(endpoints: &[String], cells: u16) -> anyhow::Result<Vec<Arc<Gap>>> {
-    let client = Client::connect(Config { credentials: credentials(), ..endpoints.join(",").into() })?;
+    let mut config = Config::from(endpoints.join(","));
+    config.credentials = credentials();
+    let client = Client::connect(config)?;
     let gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
     for (cell, gap) in (0..).zip(&gaps) {
         let name = format!("/ls/{}/probe", namespace_in_cell(NAMESPACE, CellId(cell), cells));

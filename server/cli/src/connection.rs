@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use lockstep_client::{Credentials, TlsOptions, is_endpoint};
+use lockstep_client::internal::is_endpoint;
+use lockstep_client::{Credentials, TlsOptions};
 use lockstep_inspect::cluster::{Cluster, TIMEOUT_MIN};
 
 /// Cluster connection options.
@@ -95,7 +96,8 @@ impl FromArgMatches for CredentialArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let invalid = |error| clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n"));
         let tls = TlsOptions::from_arg_matches(matches)?.load().map_err(invalid)?;
-        let mut credentials = Credentials { tls, token: None };
+        let mut credentials = Credentials::default();
+        credentials.tls = tls;
         let file = matches.get_one::<PathBuf>("token-file").map(PathBuf::as_path);
         credentials
             .load_token(file)

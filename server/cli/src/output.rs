@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-pub(crate) use lockstep_client::format_label;
+pub(crate) use lockstep_client::internal::format_label;
 use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;

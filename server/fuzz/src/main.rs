@@ -186,7 +186,12 @@ fn routes() -> (Vec<Route>, Route) {
     fs::write(path("bundle"), [own, other].concat()).unwrap();
     let client = |own: Option<Paths>| {
         let ((cert, key), cluster) = (own.map(|own| (own.cert, own.key)).unzip(), Some("prod".to_owned()));
-        ClientOptions { ca: Some(path("bundle")), cert, key, cluster, ..Default::default() }.load().unwrap()
+        let mut options = ClientOptions::default();
+        options.ca = Some(path("bundle"));
+        options.cert = cert;
+        options.key = key;
+        options.cluster = cluster;
+        options.load().unwrap()
     };
     let issue = |ca, role, name| {
         Some(

@@ -115,11 +115,10 @@ impl Cluster {
     }
 
     fn config(&self) -> Config {
-        Config {
-            call_timeout: self.timeout,
-            credentials: self.credentials.clone(),
-            ..Config::new(self.endpoints.iter())
-        }
+        let mut config = Config::new(self.endpoints.iter());
+        config.call_timeout = self.timeout;
+        config.credentials = self.credentials.clone();
+        config
     }
 }
 

@@ -119,7 +119,7 @@ impl From<Change> for v1::Change {
                 };
                 v1::Change { name: hold.name, held: Some(held), ended: None }
             }
-            Change::Ended { name, session, acquire_id, token, reason, delay_ms } => {
+            Change::Ended { name, session, acquire_id, token, reason, delay_ms, .. } => {
                 let reason = match reason {
                     EndReason::Released => v1::EndReason::Released,
                     EndReason::Cancelled => v1::EndReason::Cancelled,

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_client::runtime::{self, Host};
-use lockstep_client::{Credentials, LockInfo, Tls, is_endpoint};
+use lockstep_client::internal::{Host, current_host, is_endpoint};
+use lockstep_client::{Credentials, LockInfo, Tls};
 use lockstep_client_core::{CallId, SessionInfo};
 use lockstep_relay::{
     Acquired, Caller, Checked, Closed, Cursor, Error, LeaseKey, LeaseRelease, LeaseRenewal, LockPage,
@@ -88,7 +88,7 @@ impl Upstream {
         if let Some(endpoint) = config.endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
             return Err(Error::invalid(format!("invalid endpoint {endpoint}: expected host:port")));
         }
-        let host = runtime::current_host().ok_or_else(|| Error::invalid("a proxy needs a tokio runtime"))?;
+        let host = current_host().ok_or_else(|| Error::invalid("a proxy needs a tokio runtime"))?;
         Ok(Upstream::start_on(host, config, getrandom::u64().map_err(no_randomness)?))
     }
 
@@ -103,7 +103,8 @@ impl Upstream {
             ..RelayConfig::new(config.endpoints, seed)
         });
         let ((commands, inbox), stats) = (mpsc::unbounded_channel(), Arc::default());
-        let credentials = Credentials { tls: config.tls, token: None };
+        let mut credentials = Credentials::default();
+        credentials.tls = config.tls;
         let driver = Driver::new(Arc::clone(&host), credentials, core, Arc::clone(&stats));
         host.runtime().spawn(driver.run(inbox));
         Upstream { commands, last_call: Arc::default(), stats }

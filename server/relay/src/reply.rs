@@ -174,7 +174,9 @@ impl Call {
             }
             (_, Reply::Lock(view)) => Response::Lock(LockInfo::from_wire(cell, view)),
             (_, Reply::Session(view)) if view.claims.len() < view.claims_total as usize => {
-                self.claims = Some(Box::new((SessionInfo { claims: Vec::new(), ..view.into() }, Vec::new())));
+                let mut session = SessionInfo::from(view);
+                session.claims = Vec::new();
+                self.claims = Some(Box::new((session, Vec::new())));
                 return None;
             }
             (_, Reply::Session(view)) => Response::Session(view.into()),
@@ -200,8 +202,8 @@ impl Call {
                             self.claims = Some(read);
                             return None;
                         }
-                        let claims_total = u32::try_from(read.0.claims.len()).unwrap_or(u32::MAX);
-                        Response::Session(SessionInfo { claims_total, ..read.0 })
+                        read.0.claims_total = u32::try_from(read.0.claims.len()).unwrap_or(u32::MAX);
+                        Response::Session(read.0)
                     }
                     _ => return Some(Err(unexpected_reply())),
                 }

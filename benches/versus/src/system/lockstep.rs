@@ -65,10 +65,9 @@ impl load::Servers for Lockstep {
 
     async fn connect(&self) -> anyhow::Result<Connection> {
         let member = self.cluster.endpoints()[self.next_member.fetch_add(1, Ordering::Relaxed) % NODES];
-        Ok(Connection(
-            Api::connect(Config { prefer_leader: self.prefer_leader, ..Config::new([member.to_string()]) })
-                .await?,
-        ))
+        let mut config = Config::new([member.to_string()]);
+        config.prefer_leader = self.prefer_leader;
+        Ok(Connection(Api::connect(config).await?))
     }
 }
 

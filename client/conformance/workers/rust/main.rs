@@ -84,7 +84,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ttl = millis(&std::env::var("LOCKSTEP_TTL_MS")?);
     let metrics = Arc::new(Metrics::default());
     let listener = Some(Arc::clone(&metrics) as Arc<dyn Listener>);
-    let client = Client::connect_lazy(Config { ttl, listener, ..Config::from_env()? })?;
+    let mut config = Config::from_env()?;
+    config.ttl = ttl;
+    config.listener = listener;
+    let client = Client::connect_lazy(config)?;
     let (line_sender, mut lines) = unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| line_sender.send(line)));
     let mut senders: HashMap<String, UnboundedSender<Command>> = HashMap::new();

@@ -64,6 +64,7 @@ impl MemberValue {
 
 /// A worker's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WorkerState {
     /// It has a share of the partitions.
     Active,
@@ -75,8 +76,21 @@ pub enum WorkerState {
     Leaving,
 }
 
+impl WorkerState {
+    /// Returns the state in lower case.
+    pub fn name(self) -> &'static str {
+        match self {
+            WorkerState::Active => "active",
+            WorkerState::Waiting => "waiting",
+            WorkerState::Duplicate => "duplicate",
+            WorkerState::Leaving => "leaving",
+        }
+    }
+}
+
 /// A worker, as other processes see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WorkerInfo {
     /// Its hold on `NAME/members`. It holds its partitions in the same session.
     pub hold: HoldInfo,

@@ -22,7 +22,8 @@ pub trait ProxiedCaller: std::fmt::Debug + Send + Sync {
 }
 
 /// A hold, as reported by a watch.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HoldInfo {
     /// The lock.
     pub name: String,
@@ -53,6 +54,7 @@ pub enum Change {
     /// A hold was granted, or its value changed.
     Held(HoldInfo),
     /// A hold ended.
+    #[non_exhaustive]
     Ended {
         /// The lock.
         name: String,
@@ -70,6 +72,18 @@ pub enum Change {
 }
 
 impl Change {
+    #[doc(hidden)]
+    pub fn ended(
+        name: String,
+        session: SessionName,
+        acquire_id: RequestId,
+        token: FencingToken,
+        reason: EndReason,
+        delay_ms: u32,
+    ) -> Change {
+        Change::Ended { name, session, acquire_id, token, reason, delay_ms }
+    }
+
     /// Returns the lock's name.
     pub fn name(&self) -> &str {
         match self {
@@ -80,6 +94,7 @@ impl Change {
 
 /// A group of changes up to one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Batch {
     /// The revision that the watcher has reached after applying this batch.
     pub revision: Revision,
@@ -92,6 +107,7 @@ pub struct Batch {
 
 impl Batch {
     /// Returns the approximate memory use.
+    #[doc(hidden)]
     pub fn size_bytes(&self) -> usize {
         size_of::<Batch>() + changes_bytes(&self.changes)
     }

@@ -11,6 +11,7 @@ use crate::error::Error;
 
 /// A hold that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PastHold {
     /// The holder's session, or the id of its lease.
     pub session: SessionName,
@@ -30,6 +31,7 @@ pub struct PastHold {
 
 /// The recently ended holds of a lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LockHistory {
     /// The most recently ended hold comes first.
     pub holds: Vec<PastHold>,
@@ -44,6 +46,7 @@ impl Pages {
     ///
     /// # Errors
     /// See [`Pages::next`].
+    #[doc(hidden)]
     pub async fn next_diagnosis(&mut self) -> Result<Option<Diagnosis>, Error> {
         Ok(self.next().await?.and_then(|page| match page.rows {
             PageRows::Diagnosis(diagnosis) => Some(diagnosis),
@@ -54,6 +57,7 @@ impl Pages {
 
 impl Client {
     /// Starts a diagnostic list of one cell.
+    #[doc(hidden)]
     pub fn diagnose(&self, cell: CellId, topic: Topic<String>) -> Pages {
         self.list(cell, Listing::Diagnosis(topic))
     }

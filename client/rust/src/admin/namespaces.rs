@@ -10,6 +10,7 @@ use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use crate::api::client::Client;
 use crate::error::{Error, unexpected_outcome};
 
+#[doc(hidden)]
 impl Client {
     /// Lists the namespaces that have locks, recent grants or a route row in `cell`.
     ///

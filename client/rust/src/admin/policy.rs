@@ -7,6 +7,7 @@ use lockstep_wire::policy::{Policy, PolicyPart};
 use crate::api::client::Client;
 use crate::error::{Error, unexpected_outcome};
 
+#[doc(hidden)]
 impl Client {
     /// Returns an excerpt of a cell's policy whose only principal is this client's.
     ///

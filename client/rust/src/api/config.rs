@@ -12,8 +12,9 @@ use crate::runtime::credentials::Credentials;
 
 const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
 
-/// Client configuration.
+/// Client configuration. Start from [`Config::new`] or [`Config::from_env`], and assign the fields to change.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// Addresses of members or of a TCP load balancer, as `host:port`. One reachable member is enough.
     pub endpoints: Vec<String>,

@@ -277,6 +277,7 @@ impl fmt::Debug for Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseStatus {
     /// The key holds the lock.
+    #[non_exhaustive]
     Held {
         /// The hold's token.
         token: FencingToken,

@@ -23,6 +23,7 @@ pub struct Session(pub(super) Arc<OpenSession>);
 
 /// The result of closing a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClosedSessionInfo {
     /// Number of holds released.
     pub released_total: u32,

@@ -11,7 +11,8 @@ use crate::api::client::Client;
 use crate::error::{Error, unexpected_outcome};
 
 /// The result of [`Client::check`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TokenInfo {
     /// Whether the token belongs to a current hold.
     pub is_current: bool,

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use lockstep_client_core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
@@ -71,11 +72,25 @@ pub struct Watch {
     /// Keeps the driver running. It is not a `Handle`, because dropping the last handle flushes releases.
     driver: Option<mpsc::UnboundedSender<Command>>,
     batches: mpsc::UnboundedReceiver<Result<Batch, Error>>,
-    last_contact: watch::Receiver<Time>,
+    last_contact: LastContact,
     /// The error that ended the watch.
     error: Option<Error>,
     /// `None` once the watch has ended.
     resume: Option<Resume>,
+}
+
+/// Follows the last message that a [`Watch`] received from a member, or its start.
+#[derive(Clone, Debug)]
+pub struct LastContact {
+    host: Arc<dyn Host>,
+    pub(crate) at: watch::Receiver<Time>,
+}
+
+impl LastContact {
+    /// Returns the time since then. Later changes may not have arrived yet. A healthy watch has contact every 5 s.
+    pub fn elapsed(&self) -> Duration {
+        Duration::from_nanos(self.host.now().0.saturating_sub(self.at.borrow().0))
+    }
 }
 
 /// What a watch needs to start again in another cell.
@@ -98,7 +113,8 @@ impl Watch {
     ) -> Watch {
         let id = next_id();
         let (sender, batches) = mpsc::unbounded_channel();
-        let (contact, last_contact) = watch::channel(client.host().now());
+        let (contact, at) = watch::channel(client.host().now());
+        let last_contact = LastContact { host: Arc::clone(client.host()), at };
         let resume = Resume {
             host: Arc::clone(client.host()),
             router: Arc::clone(client.router()),
@@ -128,9 +144,8 @@ impl Watch {
         watch
     }
 
-    /// Subscribes to the time of the last message from a member, initially the start of the watch. A healthy
-    /// watch updates it at least every 5 s. Changes since that time may not have arrived yet.
-    pub fn last_contact(&self) -> watch::Receiver<Time> {
+    /// Returns a handle that shows how stale this watch may be, even while [`Watch::next`] is waiting.
+    pub fn last_contact(&self) -> LastContact {
         self.last_contact.clone()
     }
 
@@ -270,7 +285,7 @@ impl Observer {
     }
 
     /// See [`Watch::last_contact`].
-    pub fn last_contact(&self) -> watch::Receiver<Time> {
+    pub fn last_contact(&self) -> LastContact {
         self.watch.last_contact()
     }
 

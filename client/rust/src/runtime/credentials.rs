@@ -17,6 +17,7 @@ pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A client's security settings. The default is anonymous plaintext.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Credentials {
     /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
     pub tls: Option<Tls>,
@@ -81,6 +82,7 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if a token would leave this host in plaintext.
+    #[doc(hidden)]
     pub fn check_destination(&self, address: SocketAddr) -> io::Result<()> {
         if self.token.is_some() && self.tls.is_none() && !address.ip().to_canonical().is_loopback() {
             return Err(io::Error::other("refusing to send a token without TLS; configure the cluster's CA"));

@@ -16,13 +16,12 @@ impl Credentials {
     ///
     /// ```no_run
     /// # use lockstep_client::{Config, Credentials, TlsOptions};
-    /// let credentials = Credentials::with_tls(TlsOptions {
-    ///     ca: Some("ca.crt".into()),
-    ///     cert: Some("shop.crt".into()),
-    ///     key: Some("shop.key".into()),
-    ///     ..TlsOptions::default()
-    /// })?;
-    /// let config = Config { credentials, ..Config::from("db1:7400") };
+    /// let mut options = TlsOptions::default();
+    /// options.ca = Some("ca.crt".into());
+    /// options.cert = Some("shop.crt".into());
+    /// options.key = Some("shop.key".into());
+    /// let mut config = Config::from("db1:7400");
+    /// config.credentials = Credentials::with_tls(options)?;
     /// # Ok::<(), lockstep_client::Error>(())
     /// ```
     ///

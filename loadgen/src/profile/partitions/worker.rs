@@ -36,8 +36,10 @@ impl Drop for Work {
 pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let ttl = Duration::from_millis(options.ttl_ms);
-    let client =
-        Client::connect_lazy(Config { ttl, credentials: credentials(), ..Config::from(&options.endpoints) })?;
+    let mut config = Config::from(&options.endpoints);
+    config.ttl = ttl;
+    config.credentials = credentials();
+    let client = Client::connect_lazy(config)?;
     let group = client.partitions(NAME, options.partitions);
     group
         .run_until(terminate.recv(), async |partition| {

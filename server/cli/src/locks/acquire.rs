@@ -4,7 +4,8 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::{Client, Lock, describe_obstacle};
+use lockstep_client::internal::describe_obstacle;
+use lockstep_client::{Client, Lock};
 
 use crate::output::print_stderr;
 

@@ -87,8 +87,9 @@ mod tests {
 
     #[test]
     fn check_result_is_one_line() {
-        let mut checked =
-            TokenInfo { is_current: true, latest_token: FencingToken(7), fence_floor: FencingToken(0) };
+        let mut checked = TokenInfo::default();
+        checked.is_current = true;
+        checked.latest_token = FencingToken(7);
         assert_eq!(describe("/ls/a/b", 7, None, &checked), "current: /ls/a/b is held with token 7");
         checked.is_current = false;
         assert_eq!(describe("/ls/a/b", 5, None, &checked), "stale: /ls/a/b is held with token 7, not 5");

@@ -160,39 +160,30 @@ mod tests {
     use super::*;
 
     fn lock() -> LockInfo {
-        LockInfo {
-            revision: Revision(40),
-            exists: true,
-            mode: Mode::Exclusive,
-            fence_floor: FencingToken(0),
-            in_grace_period: false,
-            holders_total: 1,
-            waiters_total: 3,
-            delays_total: 0,
-            delays: Vec::new(),
-            holders: vec![HolderInfo {
-                session: SessionName { cell: CellId(5), id: SessionId(12) },
-                acquire_id: RequestId(1),
-                token: FencingToken(1 << 60),
-                fence: FencingToken(1 << 60),
-                slot: 0,
-                since_ms: 0,
-                client_id: "alpha/77".to_owned(),
-                principal: "cert:shop".to_owned(),
-                value: b"here".to_vec(),
-                left_ms: 0,
-                is_release_requested: false,
-            }],
-            waiters: vec![WaiterInfo {
-                session: SessionName { cell: CellId(5), id: SessionId(15) },
-                acquire_id: RequestId(2),
-                mode: Mode::Shared,
-                position: 1,
-                since_ms: 0,
-                client_id: "beta/8".to_owned(),
-                principal: "anonymous".to_owned(),
-            }],
-        }
+        let mut holder = HolderInfo::default();
+        holder.session = SessionName { cell: CellId(5), id: SessionId(12) };
+        holder.acquire_id = RequestId(1);
+        holder.token = FencingToken(1 << 60);
+        holder.fence = FencingToken(1 << 60);
+        holder.client_id = "alpha/77".to_owned();
+        holder.principal = "cert:shop".to_owned();
+        holder.value = b"here".to_vec();
+        let mut waiter = WaiterInfo::default();
+        waiter.session = SessionName { cell: CellId(5), id: SessionId(15) };
+        waiter.acquire_id = RequestId(2);
+        waiter.mode = Mode::Shared;
+        waiter.position = 1;
+        waiter.client_id = "beta/8".to_owned();
+        waiter.principal = "anonymous".to_owned();
+        let mut lock = LockInfo::default();
+        lock.revision = Revision(40);
+        lock.exists = true;
+        lock.mode = Mode::Exclusive;
+        lock.holders_total = 1;
+        lock.waiters_total = 3;
+        lock.holders = vec![holder];
+        lock.waiters = vec![waiter];
+        lock
     }
 
     #[test]
@@ -211,15 +202,20 @@ mod tests {
   revision 40
 ";
         assert_eq!(text, expected);
-        let mut semaphore = LockInfo { mode: Mode::Permits(3), ..lock() };
+        let mut semaphore = lock();
+        semaphore.mode = Mode::Permits(3);
         semaphore.holders[0].slot = 2;
         let text = describe("/ls/a/b", &semaphore);
         assert!(text.starts_with("/ls/a/b is held (1 of 3 permits)\n"), "{text}");
         assert!(text.contains("  slot 2  "), "{text}");
-        let free =
-            LockInfo { holders_total: 0, holders: vec![], waiters_total: 0, waiters: vec![], ..lock() };
+        let mut free = lock();
+        free.holders_total = 0;
+        free.holders = vec![];
+        free.waiters_total = 0;
+        free.waiters = vec![];
         assert!(describe("/ls/a/b", &free).starts_with("/ls/a/b is free;"));
-        let restored = describe("/ls/a/b", &LockInfo { in_grace_period: true, ..free });
+        free.in_grace_period = true;
+        let restored = describe("/ls/a/b", &free);
         assert!(restored.contains("  cell is in its post-restore grace period"), "{restored}");
     }
 

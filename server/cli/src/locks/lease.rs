@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockstep_client::clock::Time;
+use lockstep_client::internal::abbreviate;
 use lockstep_client::{Client, EndReason, Error, ErrorKind, FencingToken, Lease, LeaseKey, LeaseStatus};
 use lockstep_inspect::status::diagnose;
 use lockstep_wire::limit::{LEASE_MS_MAX, LEASE_MS_MIN};
@@ -154,7 +154,7 @@ async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
     };
     let interrupted = async {
         let activity = format!("still waiting for {name}");
-        let outages = outage::report(&client, name, &activity, Time::default, drop);
+        let outages = outage::report(&client, name, &activity, || Duration::MAX, drop);
         tokio::select! {
             code = received(Signal::INT) => code,
             code = received(Signal::TERM) => code,
@@ -347,10 +347,7 @@ fn check_name(path: &Path, record: &Record, name: &str) -> Result<(), Error> {
     if record.name == name {
         Ok(())
     } else {
-        Err(file_error(
-            path,
-            &format!("it belongs to {}, not {}", escape(&record.name), lockstep_client::abbreviate(name)),
-        ))
+        Err(file_error(path, &format!("it belongs to {}, not {}", escape(&record.name), abbreviate(name))))
     }
 }
 

@@ -147,19 +147,16 @@ mod tests {
     use super::*;
 
     fn lock(name: &str, holders: u32, waiters: u32) -> LockSummary {
-        LockSummary {
-            name: name.to_owned(),
-            mode: if holders > 1 { Mode::Permits(5) } else { Mode::Exclusive },
-            holders,
-            waiters,
-            delays: 0,
-            is_lease: false,
-            session: SessionName { cell: CellId(5), id: SessionId(12) },
-            token: FencingToken(1 << 60),
-            since_ms: 0,
-            client_id: if holders > 0 { "alpha/77\n".to_owned() } else { String::new() },
-            principal: "cert:a".to_owned(),
-        }
+        let mut lock = LockSummary::default();
+        lock.name = name.to_owned();
+        lock.mode = if holders > 1 { Mode::Permits(5) } else { Mode::Exclusive };
+        lock.holders = holders;
+        lock.waiters = waiters;
+        lock.session = SessionName { cell: CellId(5), id: SessionId(12) };
+        lock.token = FencingToken(1 << 60);
+        lock.client_id = if holders > 0 { "alpha/77\n".to_owned() } else { String::new() };
+        lock.principal = "cert:a".to_owned();
+        lock
     }
 
     #[test]

@@ -348,9 +348,10 @@ async fn report_wait_status(client: &Client, name: &str, session: &Session) -> I
     // `safe_until - ttl` approximates the last acknowledged keep-alive. The safety margin is negligible here.
     let ttl_ns = u64::try_from(session.ttl().as_nanos()).unwrap_or(u64::MAX);
     let last_contact = || Time(session.safe_until().0.saturating_sub(ttl_ns));
+    let silence = || Duration::from_nanos(clock::now().0.saturating_sub(last_contact().0));
     let activity = format!("still waiting for {name}");
     let (never, ()) =
-        tokio::join!(outage::report(client, name, &activity, last_contact, drop), report_wait(client, name));
+        tokio::join!(outage::report(client, name, &activity, silence, drop), report_wait(client, name));
     match never {}
 }
 

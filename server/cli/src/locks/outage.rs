@@ -6,8 +6,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use lockstep_client::clock::Time;
-use lockstep_client::{Client, Error, LockInfo, clock};
+use lockstep_client::{Client, Error, LockInfo};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::exit;
@@ -25,10 +24,9 @@ pub(crate) async fn report(
     client: &Client,
     name: &str,
     activity: &str,
-    last_contact: impl Fn() -> Time,
+    silence: impl Fn() -> Duration,
     on_probe: impl Fn(LockInfo),
 ) -> Infallible {
-    let silence = || Duration::from_nanos(clock::now().0.saturating_sub(last_contact().0));
     let probe = async || {
         client.get(name).await.map(&on_probe).map_err(|error| match error {
             Error::Unavailable { last_error, .. } => format!("last error: {last_error}"),

@@ -84,15 +84,6 @@ fn unowned(group: &Assignment) -> Vec<u32> {
     (0..group.count().unwrap_or(0)).filter(|index| group.owner(*index).is_none()).collect()
 }
 
-fn state_name(state: WorkerState) -> &'static str {
-    match state {
-        WorkerState::Active => "active",
-        WorkerState::Waiting => "waiting",
-        WorkerState::Duplicate => "duplicate",
-        WorkerState::Leaving => "leaving",
-    }
-}
-
 fn describe(name: &str, group: &Assignment) -> String {
     let name = escape(name);
     let Some(count) = group.count() else { return format!("{name} has no workers") };
@@ -154,7 +145,7 @@ fn columns(worker: &WorkerInfo, group: &Assignment) -> [String; 9] {
         escape(worker.id.as_deref().unwrap_or_default()),
         worker.hold.session.to_string(),
         address.unwrap_or_default(),
-        state_name(worker.state).to_owned(),
+        worker.state.name().to_owned(),
         worker.count.to_string(),
         worker.quota.to_string(),
         slots.len().to_string(),
@@ -186,7 +177,7 @@ fn as_json(name: &str, group: &Assignment) -> Value {
             "session": worker.hold.session.to_string(),
             "token": worker.hold.token.to_string(),
             "id": worker.id,
-            "state": state_name(worker.state),
+            "state": worker.state.name(),
             "count": worker.count,
             "quota": worker.quota,
             "stuck": worker.stuck,

@@ -84,7 +84,7 @@ async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
 }
 
 fn describe(row: &SessionSummary) -> String {
-    let SessionSummary { session, ttl_ms, silence_ms, holds, waits, client_id, principal } = row;
+    let SessionSummary { session, ttl_ms, silence_ms, holds, waits, client_id, principal, .. } = row;
     let ttl = Duration::from_millis(u64::from(*ttl_ms));
     let last_seen = match silence_ms {
         0..1_000 => "last seen just now".to_owned(),

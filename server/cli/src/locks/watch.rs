@@ -7,15 +7,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::clock::Time;
-use lockstep_client::{Change, Client, Error, HoldInfo, LockInfo, Observer, Watch};
+use lockstep_client::{Change, Client, Error, HoldInfo, LastContact, LockInfo, Observer, Watch};
 use lockstep_inspect::timestamp::left;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{RequestId, Revision};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::sync::watch::Receiver;
 
 use super::outage;
 use crate::connection::ClusterArgs;
@@ -82,7 +80,7 @@ pub(crate) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
 async fn run_until_stdout_closes(
     client: &Client,
     (name, path): (&str, &str),
-    last_contact: Receiver<Time>,
+    last_contact: LastContact,
     printing: impl AsyncFnOnce(&Cell<u64>) -> Result<Infallible, Error>,
 ) -> Result<u8, Error> {
     let activity = format!("still watching {path}");
@@ -90,9 +88,9 @@ async fn run_until_stdout_closes(
     // A watch on a cell that lost its history stays silent, which causes a probe.
     // The read is compared with what had been seen before it began.
     let seen_at_silence = Cell::new(0);
-    let last_contact = || {
+    let silence = || {
         seen_at_silence.set(seen.get());
-        *last_contact.borrow()
+        last_contact.elapsed()
     };
     let on_probe = |lock: LockInfo| {
         if lock.revision.0 < seen_at_silence.get() {
@@ -101,7 +99,7 @@ async fn run_until_stdout_closes(
     };
     tokio::select! {
         failed = printing(&seen) => match failed? {},
-        never = outage::report(client, name, &activity, last_contact, on_probe) => match never {},
+        never = outage::report(client, name, &activity, silence, on_probe) => match never {},
         Some(revision) = reset.recv() => Ok(outage::report_reset(path, seen.get(), revision)),
         () = stdout_closed() => Ok(0),
     }
@@ -176,7 +174,7 @@ fn describe(change: &Change) -> String {
             let name = escape(name);
             format!("{name} is held ({mode}) by {client}{value}, token {token}, {id}\n")
         }
-        Change::Ended { name, token, reason, session, acquire_id, delay_ms } => {
+        Change::Ended { name, token, reason, session, acquire_id, delay_ms, .. } => {
             let id = format_claimant(*session, *acquire_id);
             let delay = if *delay_ms > 0 { format!("; delayed, {}", left(*delay_ms)) } else { String::new() };
             let name = escape(name);
@@ -211,7 +209,7 @@ fn holding_json(holding: &HoldInfo) -> Value {
 fn as_json(change: &Change, revision: Revision) -> Value {
     let (kind, mut event) = match change {
         Change::Held(holding) => ("held", holding_json(holding)),
-        Change::Ended { name, token, reason, session, acquire_id, delay_ms } => {
+        Change::Ended { name, token, reason, session, acquire_id, delay_ms, .. } => {
             let event = json!({
                 "name": name,
                 "session": session.to_string(),
@@ -238,20 +236,16 @@ mod tests {
     fn events_show_session_permits_and_revision() {
         let session = SessionName { cell: CellId(1), id: SessionId(2) };
         let (name, acquire_id, token) = ("/ls/a/b".to_owned(), RequestId(1), FencingToken(7));
-        let held = Change::Held(HoldInfo {
-            name: name.clone(),
-            session,
-            acquire_id,
-            mode: Mode::Permits(5),
-            slot: 0,
-            token,
-            fence: token,
-            since_ms: 0,
-            client_id: "a".to_owned(),
-            value: Vec::new(),
-        });
-        let ended =
-            Change::Ended { name, session, acquire_id, token, reason: EndReason::Expired, delay_ms: 0 };
+        let mut hold = HoldInfo::default();
+        hold.name = name.clone();
+        hold.session = session;
+        hold.acquire_id = acquire_id;
+        hold.mode = Mode::Permits(5);
+        hold.token = token;
+        hold.fence = token;
+        hold.client_id = "a".to_owned();
+        let held = Change::Held(hold);
+        let ended = Change::ended(name, session, acquire_id, token, EndReason::Expired, 0);
         assert_eq!(describe(&held), "/ls/a/b is held (semaphore, 5 permits) by a, token 7, session 1:2\n");
         assert_eq!(describe(&ended), "/ls/a/b hold ended: expired, token 7, session 1:2\n");
         let (held, ended) = (as_json(&held, Revision(9)), as_json(&ended, Revision(9)));

@@ -84,7 +84,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
 fn abbreviate_input(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(text)) = error.get(kind) {
-            error.insert(kind, ContextValue::String(lockstep_client::abbreviate(text)));
+            error.insert(kind, ContextValue::String(lockstep_client::internal::abbreviate(text)));
         }
     }
     error

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lockstep_client::Client;
-use lockstep_tls::ClientOptions;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Need, Request};
@@ -100,7 +99,8 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
     let open = |node: usize, name: &str| {
         let mut options = cluster.tls_options(name);
         if matches!(name, "anonymous" | "token") {
-            options = ClientOptions { cert: None, key: None, ..options };
+            options.cert = None;
+            options.key = None;
         }
         let (tls, token) = (options.load().unwrap(), Some(&token).filter(|_| name == "token"));
         Connection::open_as(cluster.nodes[node].client, CELL, tls.as_ref(), token)?.open_stream()

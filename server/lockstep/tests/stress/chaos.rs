@@ -135,11 +135,9 @@ fn runtime() -> Runtime {
 }
 
 fn try_connect(runtime: &Runtime, endpoints: &[String]) -> Option<Client> {
-    let config = Config {
-        call_timeout: Duration::from_secs(4),
-        grace: Duration::from_secs(8),
-        ..Config::new(endpoints.iter().map(String::as_str))
-    };
+    let mut config = Config::new(endpoints.iter().map(String::as_str));
+    config.call_timeout = Duration::from_secs(4);
+    config.grace = Duration::from_secs(8);
     runtime.block_on(Client::connect_on_new_thread(config)).ok()
 }
 

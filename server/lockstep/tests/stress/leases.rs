@@ -17,7 +17,8 @@ const SESSIONS: u64 = 20;
 #[tokio::test]
 async fn leases_that_expire_together_cost_no_election_or_session() {
     let (cluster, count) = (Cluster::start(3), env_number("LOCKSTEP_LEASES").unwrap_or(100_000));
-    let config = Config { ttl: Duration::from_secs(2), ..client_config(&cluster.endpoints()) };
+    let mut config = client_config(&cluster.endpoints());
+    config.ttl = Duration::from_secs(2);
     let client = Client::connect(config.clone()).await.expect("a client");
     let (expiry, mut tasks) = (Instant::now() + Duration::from_secs(30), JoinSet::new());
     for first in 0..TASKS as u64 {

@@ -22,7 +22,9 @@ const KEPT_MAX: usize = 12;
 const TASKS: usize = 8;
 
 pub(crate) fn client_config(endpoints: &[SocketAddr]) -> Config {
-    Config { ttl: Duration::from_secs(10), ..Config::new(endpoints.iter().map(SocketAddr::to_string)) }
+    let mut config = Config::new(endpoints.iter().map(SocketAddr::to_string));
+    config.ttl = Duration::from_secs(10);
+    config
 }
 
 /// A running background load.

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use futures_util::Stream;
 use lockstep_client::Credentials;
-use lockstep_client::runtime::{Host, SocketEvent, Sockets};
+use lockstep_client::internal::{Host, SocketEvent, Sockets};
 use lockstep_client_core::{Action, CallId, ConnectionId, IdMap, Time};
 use lockstep_relay::{Caller, Error, Operation, Relay, Response, Stats, WatchUpdate};
 use tokio::sync::{mpsc, oneshot};

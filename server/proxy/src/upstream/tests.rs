@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lockstep_client::runtime::Connecting;
+use lockstep_client::internal::Connecting;
 use lockstep_client::testing::Cell;
 use lockstep_client::{BearerToken, Change, EndReason, Mode};
 use lockstep_flow::Flow;

@@ -35,18 +35,18 @@ impl Changes {
         let held = |id, acquire_id| {
             let hold = leases.key(id).map_or_else(|| table.held(id, acquire_id), |key| table.leased(key));
             let hold = hold.expect("a new or updated hold exists");
-            Change::Held(HoldInfo {
-                name: hold.name.to_string(),
-                session: SessionName { cell, id },
-                acquire_id,
-                mode: hold.mode,
-                slot: hold.slot,
-                token: hold.token,
-                fence: hold.fence,
-                since_ms: hold.since_ms,
-                client_id: hold.client_id.to_owned(),
-                value: hold.value.to_vec(),
-            })
+            let mut info = HoldInfo::default();
+            info.name = hold.name.to_string();
+            info.session = SessionName { cell, id };
+            info.acquire_id = acquire_id;
+            info.mode = hold.mode;
+            info.slot = hold.slot;
+            info.token = hold.token;
+            info.fence = hold.fence;
+            info.since_ms = hold.since_ms;
+            info.client_id = hold.client_id.to_owned();
+            info.value = hold.value.to_vec();
+            Change::Held(info)
         };
         for outcome in outcomes {
             let change = match *outcome {
@@ -58,7 +58,7 @@ impl Changes {
                 Outcome::ValueChanged { session, acquire_id } => held(session, acquire_id),
                 Outcome::HoldEnded { session: id, acquire_id, ref name, token, reason, delay_ms, .. } => {
                     let session = SessionName { cell, id };
-                    Change::Ended { name: name.to_string(), session, acquire_id, token, reason, delay_ms }
+                    Change::ended(name.to_string(), session, acquire_id, token, reason, delay_ms)
                 }
                 _ => continue,
             };

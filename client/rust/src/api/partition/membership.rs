@@ -135,7 +135,7 @@ impl<'a> Membership<'a> {
                 },
                 () = host.sleep(timeout), if !was_leaving => {}
             }
-            self.balancer.on_contact(*last_contact.borrow());
+            self.balancer.on_contact(*last_contact.at.borrow());
             self.execute_steps().await;
             if !was_leaving {
                 self.log_departure();
@@ -169,7 +169,7 @@ impl<'a> Membership<'a> {
                     "waiting for an earlier worker with the same id to leave or expire"
                 );
             }
-            WorkerState::Active | WorkerState::Leaving => {}
+            _ => {}
         }
     }
 

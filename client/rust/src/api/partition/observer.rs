@@ -5,13 +5,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
-use lockstep_client_core::Time;
 use lockstep_client_core::partition::{Assignment, Group};
-use tokio::sync::watch;
 
 use crate::api::client::Client;
 use crate::api::name::parse_name;
-use crate::api::watch::{Watch, unless_closed};
+use crate::api::watch::{LastContact, Watch, unless_closed};
 use crate::error::Error;
 
 impl Client {
@@ -41,7 +39,7 @@ impl PartitionObserver {
     }
 
     /// See [`Watch::last_contact`].
-    pub fn last_contact(&self) -> watch::Receiver<Time> {
+    pub fn last_contact(&self) -> LastContact {
         self.watch.last_contact()
     }
 

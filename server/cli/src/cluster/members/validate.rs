@@ -1,7 +1,7 @@
 //! Checks a membership change before any cell is changed.
 
 use lockstep_client::admin::{MemberDetailInfo, MembersInfo, MembershipChange, cluster_at};
-use lockstep_client::is_endpoint;
+use lockstep_client::internal::is_endpoint;
 use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::SETTLE_TIME;

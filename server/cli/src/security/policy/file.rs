@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use lockstep_client::abbreviate;
+use lockstep_client::internal::abbreviate;
 use lockstep_wire::Name;
 use lockstep_wire::limit::{POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use lockstep_wire::policy::{

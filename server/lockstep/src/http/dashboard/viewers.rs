@@ -84,12 +84,12 @@ impl Viewers {
         }
         let _permit = self.sign_ins.acquire().await;
         let tls = tls.map(|tls| Tls::fixed(Arc::clone(&tls.dialing)));
-        let credentials = Credentials { tls, token: token.clone().map(TokenSource::from) };
-        let config = Config {
-            call_timeout: CALL_TIMEOUT,
-            credentials: credentials.clone(),
-            ..Config::from(&self.endpoint)
-        };
+        let mut credentials = Credentials::default();
+        credentials.tls = tls;
+        credentials.token = token.clone().map(TokenSource::from);
+        let mut config = Config::from(&self.endpoint);
+        config.call_timeout = CALL_TIMEOUT;
+        config.credentials = credentials.clone();
         let viewer = Arc::new(Viewer { client: Client::connect(config).await?, credentials });
         if let Some(viewer) = self.find(token.as_ref()) {
             return Ok(viewer);

@@ -27,8 +27,9 @@ pub(super) async fn publish(
     peers: watch::Receiver<Peers>,
     advice: watch::Sender<String>,
 ) -> NodeError {
-    let credentials = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
-        Ok(tls) => Credentials { tls: tls.flatten(), token: None },
+    let mut credentials = Credentials::default();
+    credentials.tls = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
+        Ok(tls) => tls.flatten(),
         Err(error) => return error.into(),
     };
     let own = &settings.local.own;

@@ -128,9 +128,8 @@ impl Actor {
     }
 
     fn record_end(&self, session: SessionId, loss: LossReason) {
-        match loss {
-            LossReason::Ended(_) => self.history.record(Event::Ended { session }),
-            LossReason::Unconfirmed | LossReason::Unknown | LossReason::ClusterChanged => {}
+        if let LossReason::Ended(_) = loss {
+            self.history.record(Event::Ended { session });
         }
     }
 
