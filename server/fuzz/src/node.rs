@@ -220,7 +220,7 @@ impl Observer<()> for MemoryHost {
         self.trace.is_past_hello = true;
     }
 
-    fn on_request(&mut self, _: &Cell, _: CellId, (): (), _: &Request<'_>) {
+    fn on_request(&mut self, _: &Cell, _: CellId, _: ConnectionId, _: &Request<'_>) {
         self.trace.is_past_hello = true;
     }
 }
