@@ -36,6 +36,7 @@ macro_rules! statuses {
             ///
             /// # Errors
             /// Fails if the code is unknown.
+            #[doc(hidden)]
             pub fn from_code(code: u8) -> DecodeResult<Status> {
                 match code {
                     $($code => Ok(Status::$name),)*
@@ -51,6 +52,7 @@ macro_rules! statuses {
             }
 
             /// Returns the retry class.
+            #[doc(hidden)]
             pub fn retry(self) -> Retry {
                 match self {
                     $(Status::$name => Retry::$retry,)*

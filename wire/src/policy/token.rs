@@ -28,6 +28,7 @@ impl BearerToken {
     }
 
     /// Returns the hash to list in a policy.
+    #[doc(hidden)]
     pub fn hash(&self) -> TokenHash {
         TokenHash::of(self.0.as_bytes())
     }
