@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use lockstep_client_core::{Failure, LockInfo, LossReason, NodeInfo, Outcome};
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
-
-use crate::core::{Failure, LockInfo, LossReason, NodeInfo};
 
 /// An error from a client operation. Use [`Error::kind`] to decide how to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -150,6 +149,7 @@ pub enum Error {
     },
     /// An admin request went to a node that does not host its cell.
     #[error("{operation}: node {} does not host this cell; `lockstep cells` shows which nodes do", node.node)]
+    #[doc(hidden)]
     NotHosted {
         /// The attempted operation.
         operation: String,
@@ -182,6 +182,7 @@ pub enum Error {
     /// The request named a cell that does not own the namespace. Calls that choose the cell themselves follow
     /// the redirect instead of returning this.
     #[error("{operation}: the namespace is in cell {}; not executed, safe to retry", route.cell)]
+    #[doc(hidden)]
     Moved {
         /// The attempted operation.
         operation: String,
@@ -223,6 +224,7 @@ pub enum Error {
 
 /// The category of an [`Error`](enum@Error).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ErrorKind {
     /// The lock is taken. Corresponds to HTTP 409.
     Busy,
@@ -370,6 +372,12 @@ impl Error {
             | Error::Stopped { .. } => ErrorKind::Invalid,
         }
     }
+}
+
+/// Builds the error for an outcome that does not match its call, which the core should never produce.
+pub(crate) fn unexpected_outcome(operation: &str, outcome: &Outcome) -> Error {
+    let last_error = format!("unexpected outcome: {outcome:?}");
+    Error::from_failure(operation, Failure::OutcomeUnknown { last_error })
 }
 
 #[cfg(test)]

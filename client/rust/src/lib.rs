@@ -23,15 +23,14 @@
 //! - [`Client::observe`] follows the current leader.
 //! - [`Client::partitions`] divides fenced work among a pool of workers.
 //!
-//! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] and the sans-io [`core`]
-//! are the lower layers, and [`runtime`] has the I/O for driving the core.
+//! The futures work on any executor, and [`blocking`] has a synchronous API. [`session`] is the layer below.
 //!
 //! # Features
 //!
 //! | Feature | Default | Adds |
 //! |---|---|---|
 //! | `tls` | yes | TLS, with rustls |
-//! | `admin` | no | The `admin` module, and the methods of [`Client`] that list, revoke and manage |
+//! | `admin` | no | The `admin` module, and the methods of [`Client`] that list and revoke |
 //! | `testing` | no | The `testing` module: an in-memory cell for application tests |
 //!
 //! Without `tls`, code that configures TLS does not compile, and [`Credentials::from_env`] fails if the
@@ -49,36 +48,36 @@
 #[cfg(feature = "admin")]
 pub mod admin;
 mod api;
-pub mod core;
+mod driver;
 mod error;
-#[cfg(test)]
-#[allow(unreachable_pub, reason = "shared with lockstep-local")]
-#[path = "../../../loadgen/local/src/latency.rs"]
-mod latency;
-pub mod runtime;
+#[doc(hidden)]
+pub mod internal;
+mod listener;
+mod runtime;
+pub mod session;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use crate::core::partition::{Assignment, WorkerInfo, WorkerState};
-pub use crate::core::{
-    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LeaseKey, LockInfo, LossReason, TokenSource, WaiterInfo,
-};
-pub use api::client::{Client, Config, is_endpoint};
-pub use api::election::{Campaign, Leadership, Shutdown};
+pub use api::blocking;
+pub use api::client::Client;
+pub use api::config::Config;
+pub use api::election::{Campaign, Leadership};
 pub use api::guard::{LockGuard, LockHandle};
-pub use api::lease::{Lease, LeaseBuilder, LeaseStatus};
-pub use api::listener::Listener;
+pub use api::lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
 pub use api::lock::Lock;
 pub use api::name::escape_segment;
 pub use api::partition::{Partition, PartitionGuard, PartitionObserver, Partitions, Worker, partition_of};
+pub use api::shutdown::Shutdown;
 pub use api::token::TokenInfo;
-pub use api::watch::{Observer, Watch};
-pub use api::{blocking, session};
+pub use api::watch::{LastContact, Observer, Watch};
 pub use error::{Error, ErrorKind};
-#[doc(hidden)]
-pub use error::{abbreviate, describe_obstacle, format_label};
+pub use listener::Listener;
+pub use lockstep_client_core::partition::{Assignment, WorkerInfo, WorkerState};
+pub use lockstep_client_core::{
+    Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo,
+};
 pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
@@ -90,3 +89,4 @@ pub use runtime::credentials::Credentials;
 pub use runtime::tls::Tls;
 #[cfg(feature = "tls")]
 pub use runtime::tls::TlsOptions;
+pub use runtime::token_source::TokenSource;

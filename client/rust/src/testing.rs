@@ -38,20 +38,19 @@
 //! # }
 //! ```
 
-#[cfg(test)]
-pub(crate) mod faulty;
 mod network;
-mod replica;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::testing::replica;
 use lockstep_wire::{Name, SessionId};
 use tokio::runtime::Handle;
 
 use self::network::Network;
-use crate::api::client::{Client, Config, Discovery};
-use crate::api::listener::Listener;
+use crate::api::client::{Client, Discovery};
+use crate::api::config::Config;
+use crate::listener::Listener;
 use crate::runtime::host::{self, Host};
 
 /// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.
@@ -69,6 +68,7 @@ impl Default for Cell {
 
 impl Cell {
     /// The address of the only member.
+    #[doc(hidden)]
     pub const ENDPOINT: &str = replica::ENDPOINT;
 
     /// Creates an empty cell.
@@ -111,13 +111,15 @@ impl Cell {
         client
     }
 
-    /// Returns a machine called `name`, for a custom driver of the [core](crate::core). Its connections lead to
+    /// Returns a machine called `name`, for a custom driver of the [core](lockstep_client_core). Its connections lead to
     /// this cell.
+    #[doc(hidden)]
     pub fn host(&self, name: &str) -> Arc<dyn Host> {
         self.0.host_of(name)
     }
 
     /// Partitions a [host](Cell::host) from the cell.
+    #[doc(hidden)]
     pub fn partition_host(&self, name: &str) {
         self.0.with(|replica| replica.partition(name));
     }

@@ -1,7 +1,7 @@
 //! Conversions between the API's messages and the client's types.
 
-use lockstep_client::core::{ClaimInfo, LockSummary};
 use lockstep_client::{Change, EndReason, HolderInfo, LockInfo, Mode, WaiterInfo};
+use lockstep_client_core::{ClaimInfo, LockSummary};
 use lockstep_relay::{Acquired, LockRequest, Validity, WatchUpdate};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::Grant;
@@ -119,7 +119,7 @@ impl From<Change> for v1::Change {
                 };
                 v1::Change { name: hold.name, held: Some(held), ended: None }
             }
-            Change::Ended { name, session, acquire_id, token, reason, delay_ms } => {
+            Change::Ended { name, session, acquire_id, token, reason, delay_ms, .. } => {
                 let reason = match reason {
                     EndReason::Released => v1::EndReason::Released,
                     EndReason::Cancelled => v1::EndReason::Cancelled,

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
-use lockstep_client::session::{Condition, Session, Time};
+use lockstep_client::clock::Time;
+use lockstep_client::session::{Condition, Session};
 use lockstep_client::{Client as Api, Config};
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::process::{Process, layout};
@@ -64,10 +65,9 @@ impl load::Servers for Lockstep {
 
     async fn connect(&self) -> anyhow::Result<Connection> {
         let member = self.cluster.endpoints()[self.next_member.fetch_add(1, Ordering::Relaxed) % NODES];
-        Ok(Connection(
-            Api::connect(Config { prefer_leader: self.prefer_leader, ..Config::new([member.to_string()]) })
-                .await?,
-        ))
+        let mut config = Config::new([member.to_string()]);
+        config.prefer_leader = self.prefer_leader;
+        Ok(Connection(Api::connect(config).await?))
     }
 }
 

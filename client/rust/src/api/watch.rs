@@ -3,29 +3,62 @@
 //! Changes are delivered once and in order, even across failovers. After a gap, the full state is delivered
 //! again and flagged as such. Waiters are not reported; use [`Client::get`] for those.
 
-mod publisher;
-
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
-use lockstep_wire::Name;
+use lockstep_client_core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
 use lockstep_wire::route::Route;
+use lockstep_wire::{Name, routing_name};
 use tokio::sync::{mpsc, watch};
 
-use self::publisher::Publisher;
-pub(crate) use self::publisher::{Publishers, WatchCommand};
-use crate::api::client::Client;
-use crate::api::driver::Command;
-use crate::api::election::unless;
-use crate::api::route::{Redirects, Router};
-use crate::core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
+use crate::api::backoff::Redirects;
+use crate::api::client::{Client, Router};
+use crate::api::name::parse_name;
+use crate::api::shutdown::unless;
+use crate::driver::handle::Command;
+use crate::driver::publisher::{Publisher, WatchCommand};
 use crate::error::Error;
 use crate::runtime::host::Host;
+
+impl Client {
+    /// Watches a lock's holders: the initial state, then every change. Any member can serve a watch, so
+    /// watches scale to thousands of clients.
+    pub fn watch(&self, name: &str) -> Watch {
+        self.watch_path(name, false)
+    }
+
+    /// Watches the lock at `path` and all locks below it. For example, `/ls/shop/workers` matches
+    /// `/ls/shop/workers/1`.
+    pub fn watch_prefix(&self, path: &str) -> Watch {
+        self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
+    }
+
+    /// Observes the holder of an exclusive lock, such as an elected leader.
+    #[doc(alias = "holder", alias = "leader")]
+    pub fn observe(&self, name: &str) -> Observer {
+        Observer::new(self.watch(name))
+    }
+
+    fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
+        let routing_name = routing_name(path);
+        let name = if is_prefix {
+            parse_name(&routing_name).map_err(|_| Error::Invalid {
+                operation: format!("watching prefix {path:?}"),
+                detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
+                    .to_owned(),
+            })
+        } else {
+            parse_name(path)
+        };
+        Watch::start(self, name, path, is_prefix)
+    }
+}
 
 /// A stream of lock changes. Dropping it cancels the watch.
 ///
@@ -39,11 +72,25 @@ pub struct Watch {
     /// Keeps the driver running. It is not a `Handle`, because dropping the last handle flushes releases.
     driver: Option<mpsc::UnboundedSender<Command>>,
     batches: mpsc::UnboundedReceiver<Result<Batch, Error>>,
-    last_contact: watch::Receiver<Time>,
+    last_contact: LastContact,
     /// The error that ended the watch.
     error: Option<Error>,
     /// `None` once the watch has ended.
     resume: Option<Resume>,
+}
+
+/// Follows the last message that a [`Watch`] received from a member, or its start.
+#[derive(Clone, Debug)]
+pub struct LastContact {
+    host: Arc<dyn Host>,
+    pub(crate) at: watch::Receiver<Time>,
+}
+
+impl LastContact {
+    /// Returns the time since then. Later changes may not have arrived yet. A healthy watch has contact every 5 s.
+    pub fn elapsed(&self) -> Duration {
+        Duration::from_nanos(self.host.now().0.saturating_sub(self.at.borrow().0))
+    }
 }
 
 /// What a watch needs to start again in another cell.
@@ -66,7 +113,8 @@ impl Watch {
     ) -> Watch {
         let id = next_id();
         let (sender, batches) = mpsc::unbounded_channel();
-        let (contact, last_contact) = watch::channel(client.host().now());
+        let (contact, at) = watch::channel(client.host().now());
+        let last_contact = LastContact { host: Arc::clone(client.host()), at };
         let resume = Resume {
             host: Arc::clone(client.host()),
             router: Arc::clone(client.router()),
@@ -96,9 +144,8 @@ impl Watch {
         watch
     }
 
-    /// Subscribes to the time of the last message from a member, initially the start of the watch. A healthy
-    /// watch updates it at least every 5 s. Changes since that time may not have arrived yet.
-    pub fn last_contact(&self) -> watch::Receiver<Time> {
+    /// Returns a handle that shows how stale this watch may be, even while [`Watch::next`] is waiting.
+    pub fn last_contact(&self) -> LastContact {
         self.last_contact.clone()
     }
 
@@ -227,7 +274,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    pub(crate) fn new(watch: Watch) -> Observer {
+    fn new(watch: Watch) -> Observer {
         Observer {
             watch,
             holds: HoldSet::default(),
@@ -238,7 +285,7 @@ impl Observer {
     }
 
     /// See [`Watch::last_contact`].
-    pub fn last_contact(&self) -> watch::Receiver<Time> {
+    pub fn last_contact(&self) -> LastContact {
         self.watch.last_contact()
     }
 

@@ -5,17 +5,19 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lockstep_client_core::SharedToken;
 use tokio::task::JoinHandle;
 
-use crate::core::TokenSource;
 use crate::error::Error;
 use crate::runtime::tls::{self, Tls};
+use crate::runtime::token_source::TokenSource;
 
 /// How long a connection waits for a credential file to be read again before it uses the previous contents.
 pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A client's security settings. The default is anonymous plaintext.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Credentials {
     /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
     pub tls: Option<Tls>,
@@ -62,6 +64,12 @@ impl Credentials {
         Ok(())
     }
 
+    /// Returns the token for a core, which sees every reload.
+    #[doc(hidden)]
+    pub fn shared_token(&self) -> Option<SharedToken> {
+        self.token.as_ref().map(|source| source.token.clone())
+    }
+
     /// Starts reading the token file again, if there is one. A stalled file system must not block the thread
     /// that sends keep-alives.
     pub(crate) fn reload_token(&self) -> Option<JoinHandle<()>> {
@@ -74,6 +82,7 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if a token would leave this host in plaintext.
+    #[doc(hidden)]
     pub fn check_destination(&self, address: SocketAddr) -> io::Result<()> {
         if self.token.is_some() && self.tls.is_none() && !address.ip().to_canonical().is_loopback() {
             return Err(io::Error::other("refusing to send a token without TLS; configure the cluster's CA"));

@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use lockstep_client::core::{Condition, LossReason, Time};
-use lockstep_client::session::{Hold, Session};
-use lockstep_client::{Client, EndReason, Error, ErrorKind, clock};
+use lockstep_client::clock::Time;
+use lockstep_client::session::{Condition, Hold, Session};
+use lockstep_client::{Client, EndReason, Error, ErrorKind, LossReason, clock};
 use lockstep_inspect::status::diagnose;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
@@ -348,9 +348,10 @@ async fn report_wait_status(client: &Client, name: &str, session: &Session) -> I
     // `safe_until - ttl` approximates the last acknowledged keep-alive. The safety margin is negligible here.
     let ttl_ns = u64::try_from(session.ttl().as_nanos()).unwrap_or(u64::MAX);
     let last_contact = || Time(session.safe_until().0.saturating_sub(ttl_ns));
+    let silence = || Duration::from_nanos(clock::now().0.saturating_sub(last_contact().0));
     let activity = format!("still waiting for {name}");
     let (never, ()) =
-        tokio::join!(outage::report(client, name, &activity, last_contact, drop), report_wait(client, name));
+        tokio::join!(outage::report(client, name, &activity, silence, drop), report_wait(client, name));
     match never {}
 }
 

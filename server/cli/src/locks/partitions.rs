@@ -99,13 +99,12 @@ fn unowned(group: &Assignment) -> Vec<u32> {
 }
 
 fn state_name(worker: &WorkerInfo, silent: &[Worker]) -> &'static str {
-    match worker.state {
-        _ if silent.iter().any(|it| it.session == worker.hold.session) => Condition::Silent.name(),
-        _ if !worker.stuck.is_empty() => Condition::Stuck.name(),
-        WorkerState::Active => "active",
-        WorkerState::Waiting => "waiting",
-        WorkerState::Duplicate => "duplicate",
-        WorkerState::Leaving => "leaving",
+    if silent.iter().any(|it| it.session == worker.hold.session) {
+        Condition::Silent.name()
+    } else if worker.stuck.is_empty() {
+        worker.state.name()
+    } else {
+        Condition::Stuck.name()
     }
 }
 

@@ -13,7 +13,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use lockstep_client::core::{LossReason, Time};
+use lockstep_client::LossReason;
+use lockstep_client::clock::Time;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getpid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
@@ -274,12 +275,12 @@ mod tests {
     use std::time::Instant;
 
     use lockstep_client::clock;
+    use lockstep_local::latency::{checks_latency, latency_limit};
     use lockstep_wire::reply::EndReason;
     use tokio::sync::watch;
 
     use super::super::supervisor::{SupervisorOptions, supervise};
     use super::*;
-    use crate::latency::{checks_latency, latency_limit};
 
     struct FakeLease {
         safe_until: AtomicU64,

@@ -7,22 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
+use lockstep_client_core::{AcquireOptions, Batch, Time};
 use lockstep_wire::Status;
 use lockstep_wire::request::Mode;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::guard::Partition;
+use super::options::Partitions;
 use super::work::WorkSet;
-use super::{Partition, Partitions};
+use crate::api::backoff::BACKOFF_MAX;
 use crate::api::claim::Claim;
-use crate::api::client::call_timeout_ms;
-use crate::api::election::{Shutdown, unless};
+use crate::api::config::call_timeout_ms;
 use crate::api::guard::LockGuard;
-use crate::api::lock::{BACKOFF_MAX, RELEASE_TIMEOUT};
-use crate::api::session::{Hold, Session};
+use crate::api::hold::Hold;
+use crate::api::lock::RELEASE_TIMEOUT;
+use crate::api::session::Session;
+use crate::api::shutdown::{Shutdown, unless};
 use crate::api::watch::Watch;
-use crate::core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
-use crate::core::{AcquireOptions, Batch, Time};
 use crate::error::{Error, ErrorKind};
 
 /// The result of one of the membership's tasks.
@@ -132,7 +135,7 @@ impl<'a> Membership<'a> {
                 },
                 () = host.sleep(timeout), if !was_leaving => {}
             }
-            self.balancer.on_contact(*last_contact.borrow());
+            self.balancer.on_contact(*last_contact.at.borrow());
             self.execute_steps().await;
             if !was_leaving {
                 self.log_departure();
@@ -166,7 +169,7 @@ impl<'a> Membership<'a> {
                     "waiting for an earlier worker with the same id to leave or expire"
                 );
             }
-            WorkerState::Active | WorkerState::Leaving => {}
+            _ => {}
         }
     }
 

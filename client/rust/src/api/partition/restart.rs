@@ -4,10 +4,12 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{Partition, Partitions};
-use crate::api::election::unless;
-use crate::core::Time;
-use crate::core::partition::Backoff;
+use lockstep_client_core::Time;
+use lockstep_client_core::partition::Backoff;
+
+use super::guard::Partition;
+use super::options::Partitions;
+use crate::api::shutdown::unless;
 use crate::runtime::host::Host;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_client_core::Outcome;
+use lockstep_client_core::partition::Backoff;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{Mutex, mpsc};
 
+use super::guard::PartitionGuard;
 use super::membership::{Membership, is_permanent};
+use super::options::Partitions;
 use super::work::WorkSet;
-use super::{PartitionGuard, Partitions};
-use crate::api::driver::ReplySender;
-use crate::api::election::{Shutdown, unless};
-use crate::api::exit;
-use crate::core::Outcome;
-use crate::core::partition::Backoff;
+use crate::api::shutdown::{Shutdown, unless};
+use crate::driver::exit;
+use crate::driver::operation::ReplySender;
 use crate::error::Error;
 use crate::runtime::host::Host;
 

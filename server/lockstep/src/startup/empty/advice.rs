@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
-use lockstep_client::core::NodeInfo;
+use lockstep_client::admin::{NodeInfo, StatusInfo, members_of, provision, status_of};
 use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::{Backups, Peers};
 use lockstep_inspect::health::{LOST_GROUP_ADVICE, advise_empty_member};
@@ -28,8 +27,9 @@ pub(super) async fn publish(
     peers: watch::Receiver<Peers>,
     advice: watch::Sender<String>,
 ) -> NodeError {
-    let credentials = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
-        Ok(tls) => Credentials { tls: tls.flatten(), token: None },
+    let mut credentials = Credentials::default();
+    credentials.tls = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
+        Ok(tls) => tls.flatten(),
         Err(error) => return error.into(),
     };
     let own = &settings.local.own;

@@ -1,0 +1,503 @@
+//! The task that connects one cell's core to sockets, a clock and the public API.
+//!
+//! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
+//! waits briefly until pending releases have been written to the socket.
+
+pub(crate) mod exit;
+pub(crate) mod handle;
+pub(crate) mod operation;
+pub(crate) mod publisher;
+pub(crate) mod state;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use lockstep_client_core::{
+    Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
+    Outcome, SessionKey, Time,
+};
+use lockstep_wire::reply::EndReason;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::driver::handle::{Command, Granted, Handle, HandleInner, OpenSession, Spare};
+use crate::driver::operation::{Operation, ReplySender};
+use crate::driver::publisher::Publishers;
+use crate::driver::state::{HoldState, LossNotifier, SessionState, SharedRoutes};
+use crate::error::Error;
+use crate::listener::Reporter;
+use crate::runtime::credentials::Credentials;
+use crate::runtime::host::{Connecting, Host};
+use crate::runtime::socket::{SocketEvent, Sockets};
+use crate::runtime::token_source::TokenSource;
+
+/// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
+const SLEEP_MAX: Duration = Duration::from_millis(500);
+/// Sleep duration when the core has no deadline.
+const IDLE_MAX: Duration = Duration::from_secs(3_600);
+const READ_BYTES: usize = 64 * 1024;
+/// Maximum commands handled per iteration. Their requests are sent together.
+const COMMANDS_MAX: usize = 256;
+/// How long the driver keeps retrying releases after the last handle is dropped.
+const LINGER: Duration = exit::STALL_TIMEOUT;
+/// How long the connection of a discovery waits for a first call to its cell.
+const SPARE_MS: u64 = 1_000;
+
+/// Spawns one driver per configuration. Each runs until its handles are dropped.
+pub(crate) fn start(
+    host: &Arc<dyn Host>,
+    configs: Vec<ClientConfig>,
+    routes: Option<&SharedRoutes>,
+    credentials: &Credentials,
+    reporter: Option<&Reporter>,
+) -> Vec<Handle> {
+    let spawn = |config| {
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), reporter.cloned());
+        let config = ClientConfig { token: credentials.shared_token(), ..config };
+        let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
+        host.runtime().spawn(driver.run());
+        handle
+    };
+    configs.into_iter().map(spawn).collect()
+}
+
+/// Where to deliver a call's outcome.
+enum PendingCall {
+    Open { state: Arc<SessionState>, reply: ReplySender<Arc<OpenSession>> },
+    Acquire { acquire: PendingAcquire, ticket: u64, reply: ReplySender<Granted> },
+    Lease { ticket: u64, reply: ReplySender<Outcome> },
+    Simple { reply: ReplySender<Outcome>, operation: Operation },
+}
+
+struct PendingAcquire {
+    session: Arc<OpenSession>,
+    state: Arc<HoldState>,
+    wait_ms: u32,
+}
+
+struct Driver {
+    host: Arc<dyn Host>,
+    credentials: Credentials,
+    reporter: Option<Reporter>,
+    core: ClientCore,
+    cell: lockstep_wire::CellId,
+    inbox: mpsc::UnboundedReceiver<Command>,
+    /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
+    inner: Weak<HandleInner>,
+    sockets: Sockets,
+    spare: Option<Spare>,
+    /// See [`Command::AwaitDisconnect`].
+    disconnected: Option<ReplySender<()>>,
+    watches: Publishers,
+    buffer: Vec<u8>,
+    /// Completion signal of a pending `Shutdown`.
+    flushed: Option<SyncSender<()>>,
+    is_closed: bool,
+    pending: IdMap<CallId, PendingCall>,
+    tickets: IdMap<u64, CallId>,
+    sessions: BTreeMap<SessionKey, Arc<SessionState>>,
+    holds: IdMap<CallId, LossNotifier>,
+}
+
+impl Driver {
+    fn new(
+        config: ClientConfig,
+        inbox: mpsc::UnboundedReceiver<Command>,
+        inner: &Arc<HandleInner>,
+        credentials: Credentials,
+    ) -> Driver {
+        Driver {
+            cell: config.cell,
+            host: Arc::clone(&inner.host),
+            credentials,
+            reporter: inner.reporter.clone(),
+            core: ClientCore::new(config, inner.host.now()),
+            inbox,
+            inner: Arc::downgrade(inner),
+            sockets: Sockets::default(),
+            spare: None,
+            disconnected: None,
+            watches: Publishers::default(),
+            buffer: vec![0; READ_BYTES],
+            flushed: None,
+            is_closed: false,
+            pending: IdMap::default(),
+            tickets: IdMap::default(),
+            sessions: BTreeMap::new(),
+            holds: IdMap::default(),
+        }
+    }
+
+    async fn run(mut self) {
+        let mut ends_at = None;
+        let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
+        let mut sleeps_until = Time::NEVER;
+        loop {
+            self.drain_core();
+            if self.flushed.is_some() && self.is_flushed() {
+                // The receiver may have timed out.
+                let _ = self.flushed.take().map(|flushed| flushed.try_send(()));
+            }
+            // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it on every
+            // reply.
+            let now = self.host.now();
+            let spare_deadline = self.spare.as_ref().map_or(Time::NEVER, |spare| spare.expires_at);
+            let deadline = self.core.deadline().unwrap_or(Time::NEVER).min(spare_deadline);
+            if deadline < sleeps_until || sleeps_until <= now {
+                let length =
+                    self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
+                sleeps_until = now.plus_ns(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX));
+                sleep.as_mut().reset(tokio::time::Instant::now() + length);
+            }
+            tokio::select! {
+                command = self.inbox.recv(), if ends_at.is_none() => match command {
+                    Some(command) => {
+                        self.on_command(command);
+                        for _ in 1..COMMANDS_MAX {
+                            let Ok(command) = self.inbox.try_recv() else { break };
+                            self.on_command(command);
+                        }
+                    }
+                    None => ends_at = Some(tokio::time::Instant::now() + LINGER),
+                },
+                (connection, event) = self.sockets.next(&mut self.buffer) => {
+                    on_socket_event(&mut self.core, connection, event, &self.buffer, self.host.now());
+                }
+                () = sleep.as_mut() => {
+                    sleeps_until = Time(0);
+                    self.on_timer().await;
+                }
+            }
+            let has_holds = self.core.has_sessions() || self.core.has_lease_calls();
+            if ends_at.is_some_and(|at| !has_holds || tokio::time::Instant::now() >= at) {
+                return self.drain_core();
+            }
+        }
+    }
+
+    async fn on_timer(&mut self) {
+        let handle =
+            |id, event, bytes: &[u8]| on_socket_event(&mut self.core, id, event, bytes, self.host.now());
+        self.sockets.drain(&mut self.buffer, handle).await;
+        let now = self.host.now();
+        self.spare.take_if(|spare| spare.expires_at <= now);
+        self.core.on_tick(now);
+    }
+
+    fn take_connection(&mut self, now: Time) -> Option<Spare> {
+        let token = self.credentials.token.as_ref().map(TokenSource::current);
+        let connection = self.core.idle_connection()?;
+        let endpoint = self.core.member_endpoint()?.to_owned();
+        self.core.on_disconnected(connection, "handed over", now);
+        let stream = self.sockets.take(connection)?;
+        Some(Spare { endpoint, stream, token, expires_at: now.plus_ms(SPARE_MS) })
+    }
+
+    fn connect(&mut self, endpoint: String) -> Connecting {
+        let token = self.credentials.token.as_ref().map(TokenSource::current);
+        match self.spare.take_if(|spare| spare.endpoint == endpoint && spare.token == token) {
+            Some(spare) => Box::pin(std::future::ready(Ok(spare.stream))),
+            None => self.host.connect(endpoint, &self.credentials),
+        }
+    }
+
+    /// Whether no release remains to be written.
+    fn is_flushed(&self) -> bool {
+        !self.core.has_lease_calls()
+            && (!self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed()))
+    }
+
+    fn on_command(&mut self, command: Command) {
+        let now = self.host.now();
+        match command {
+            Command::Open { reply, .. } if self.is_closed => {
+                let _ = reply.send(Err(Error::Closed { operation: "opening a session".to_owned() }));
+            }
+            Command::Open { ttl_ms, nonce, reply } => {
+                let (key, call) = self.core.open_session(ttl_ms, nonce, now);
+                let state = Arc::new(SessionState::new(key, self.cell));
+                self.sessions.insert(key, Arc::clone(&state));
+                self.pending.insert(call, PendingCall::Open { state, reply });
+            }
+            Command::Acquire { session, options, ticket, state, reply } => {
+                let wait_ms = options.wait_ms;
+                let call = self.core.acquire(session.state.key(), options, now);
+                self.tickets.insert(ticket, call);
+                let acquire = PendingAcquire { session, state, wait_ms };
+                self.pending.insert(call, PendingCall::Acquire { acquire, ticket, reply });
+            }
+            Command::Lease { call, ticket, reply } => {
+                let call = self.core.lease(*call, now);
+                self.tickets.insert(ticket, call);
+                self.pending.insert(call, PendingCall::Lease { ticket, reply });
+            }
+            Command::Cancel { ticket, undo } => {
+                if let Some(call) = self.tickets.remove(&ticket) {
+                    self.pending.remove(&call);
+                    self.core.cancel(call, now);
+                } else if let Some(undo) = undo {
+                    self.core.lease(*undo, now);
+                }
+            }
+            Command::Release { call, reply, operation } => {
+                self.holds.remove(&call);
+                let release = self.core.release(call, now);
+                self.register_reply(release, reply, operation);
+            }
+            Command::SetValue { call, value, reply, operation } => {
+                let call = self.core.set_value(call, value, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::Close { session, reply } => self.close(session, reply),
+            Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
+            Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
+            Command::AwaitDisconnect { reply } => self.disconnected = Some(reply),
+            Command::TakeConnection { reply } => drop(reply.send(Ok(self.take_connection(now)))),
+            Command::UseConnection(spare) => self.spare = Some(spare),
+            Command::CloseAll { reply } => {
+                self.watches.close(&mut self.core, now);
+                self.is_closed = true;
+                let mut outcomes = Vec::new();
+                for session in self.sessions.keys().copied().collect::<Vec<_>>() {
+                    let (reply, outcome) = oneshot::channel();
+                    self.close(session, Some(reply));
+                    outcomes.push(outcome);
+                }
+                let _ = reply.send(Ok(outcomes));
+            }
+            Command::Query { query, reply, operation } => {
+                let call = self.core.query(query, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::GetSession { session, reply, operation } => {
+                let call = self.core.get_session(session, now);
+                self.register_reply(call, Some(reply), operation);
+            }
+            Command::Expire { call } => {
+                self.core.abandon(call, now);
+                // Prefer the core's reason, if it has one.
+                self.drain_core();
+                if let Some(lost) = self.holds.remove(&call) {
+                    lost.notify(LossReason::Unconfirmed);
+                }
+            }
+            Command::Shutdown { flushed } => self.flushed = Some(flushed),
+        }
+    }
+
+    fn close(&mut self, session: SessionKey, reply: Option<ReplySender<Outcome>>) {
+        // Invalidate the guards before the cell can grant their locks to other clients.
+        if let Some(state) = self.sessions.get(&session) {
+            state.publish_lease(None, None);
+        }
+        let call = self.core.close_session(session, self.host.now());
+        self.register_reply(call, reply, "closing the session");
+    }
+
+    fn register_reply(
+        &mut self,
+        call: CallId,
+        reply: Option<ReplySender<Outcome>>,
+        operation: impl Into<Operation>,
+    ) {
+        if let Some(reply) = reply {
+            self.pending.insert(call, PendingCall::Simple { reply, operation: operation.into() });
+        }
+    }
+
+    /// Executes the core's actions and delivers its events.
+    fn drain_core(&mut self) {
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Connect { connection, endpoint } => {
+                    tracing::debug!(%endpoint, "connecting");
+                    let connecting = self.connect(endpoint);
+                    self.sockets.connect(connection, connecting);
+                }
+                Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
+                Action::Disconnect { connection } => {
+                    tracing::debug!(
+                        connection = connection.0,
+                        last_error = self.core.last_error(),
+                        "disconnecting from member"
+                    );
+                    self.sockets.disconnect(connection);
+                    self.disconnected = None;
+                }
+            }
+        }
+        if self.core.poll_retry() {
+            tracing::warn!(last_error = self.core.last_error(), "cannot reach the cluster; retrying");
+        }
+        self.report_retries();
+        if self.core.poll_denial() {
+            self.credentials.reload_token();
+        }
+        while let Some(event) = self.core.poll_watch_event() {
+            self.watches.deliver(event, self.host.now());
+        }
+        let mut is_published = false;
+        while let Some(event) = self.core.poll_event() {
+            // Only these events change deadlines, so the cost of a grant is independent of the session count.
+            if !is_published && matches!(event, Event::Confirmed { .. } | Event::SessionChanged { .. }) {
+                is_published = true;
+                for (key, state) in &self.sessions {
+                    state.publish_lease(self.core.session_safe_until(*key), self.core.session_id(*key));
+                }
+            }
+            self.deliver(event);
+        }
+    }
+
+    fn report_retries(&mut self) {
+        let Some(reporter) = &self.reporter else { return };
+        let report = |operation: &str, last_error: String| {
+            let error = Error::Unavailable { operation: operation.to_owned(), last_error };
+            reporter.report(|it| it.on_retry(operation, &error));
+        };
+        let counts = self.core.take_retry_counts();
+        for _ in 0..counts.connects {
+            report("connect", self.core.last_error());
+        }
+        for _ in 0..counts.requests {
+            report("request", "the leader asked for a retry".to_owned());
+        }
+    }
+
+    fn deliver(&mut self, event: Event) {
+        match event {
+            Event::Queued { call, position } => {
+                tracing::debug!(call = call.0, position, "acquire queued");
+                if let Some(PendingCall::Acquire { acquire, .. }) = self.pending.get(&call) {
+                    acquire.state.is_queued.store(true, Ordering::Relaxed);
+                }
+            }
+            Event::SessionChanged { session, condition } => {
+                if let Some(state) = self.sessions.get(&session) {
+                    self.log_condition(state, condition);
+                    state.set_condition(condition);
+                }
+                if matches!(condition, Condition::Ended(_)) {
+                    self.sessions.remove(&session);
+                }
+            }
+            Event::Confirmed { .. } => {}
+            Event::ReleaseRequested { acquire, .. } => {
+                if let Some(hold) = self.holds.get(&acquire) {
+                    hold.request_release();
+                }
+            }
+            Event::HoldLost { acquire, reason, .. } => {
+                if let Some(lost) = self.holds.remove(&acquire) {
+                    lost.notify(reason);
+                }
+            }
+            Event::Finished { call, outcome } => self.finish(call, outcome),
+        }
+    }
+
+    fn log_condition(&self, state: &SessionState, condition: Condition) {
+        let (cell, last_error) = (self.cell, self.core.last_error());
+        match (state.condition(), condition) {
+            (_, Condition::Jeopardy) => {
+                tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until the cluster responds");
+            }
+            (Condition::Jeopardy, Condition::Safe) => {
+                tracing::info!(%cell, "session recovered")
+            }
+            (_, Condition::Ended(loss)) if loss != LossReason::Ended(EndReason::Closed) => {
+                tracing::warn!(%cell, %loss, "session ended");
+            }
+            (_, _) => tracing::debug!(%cell, ?condition, "session condition changed"),
+        }
+    }
+
+    fn finish(&mut self, call: CallId, outcome: Outcome) {
+        // If the receiver was dropped, the undelivered session or hold is dropped too, which closes or
+        // releases it.
+        match self.pending.remove(&call) {
+            None => {}
+            Some(PendingCall::Simple { reply, operation }) => {
+                let _ = reply.send(match outcome {
+                    Outcome::Failed(failure) => Err(Error::from_failure(&operation.to_string(), failure)),
+                    outcome => Ok(outcome),
+                });
+            }
+            Some(PendingCall::Lease { ticket, reply }) => {
+                self.tickets.remove(&ticket);
+                let _ = reply.send(Ok(outcome));
+            }
+            Some(PendingCall::Open { state, reply }) => {
+                let key = state.key();
+                let operation = "opening a session";
+                let opened = match (outcome, self.inner.upgrade()) {
+                    (Outcome::Opened { ttl_ms }, Some(inner)) => {
+                        state.set_ttl(ttl_ms);
+                        Ok(OpenSession::new(state, Handle(inner)))
+                    }
+                    (Outcome::Failed(failure), _) => Err(Error::from_failure(operation, failure)),
+                    (_, _) => Err(Error::Stopped { operation: operation.to_owned() }),
+                };
+                if opened.is_err() {
+                    self.sessions.remove(&key);
+                    // A watch may keep the driver running, which would keep the session alive.
+                    self.close(key, None);
+                }
+                let _ = reply.send(opened);
+            }
+            Some(PendingCall::Acquire { acquire, ticket, reply }) => {
+                self.tickets.remove(&ticket);
+                let _ = reply.send(self.acquired(call, acquire, outcome));
+            }
+        }
+    }
+
+    fn acquired(
+        &mut self,
+        call: CallId,
+        acquire: PendingAcquire,
+        outcome: Outcome,
+    ) -> Result<Granted, Error> {
+        let PendingAcquire { session, state, wait_ms } = acquire;
+        if let Outcome::Granted(grant) = outcome {
+            let ends_at = match grant.hold_left_ms {
+                0 => Time::NEVER,
+                _ => self.core.max_hold_deadline(call).unwrap_or_default(),
+            };
+            self.holds.insert(call, LossNotifier { state: Arc::clone(&state), fence: grant.fence });
+            session.holds.fetch_add(1, Ordering::Relaxed);
+            return Ok(Granted { session, call, state, grant, ends_at, is_released: false.into() });
+        }
+        let name = state.name.clone();
+        match outcome {
+            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name, state: None }),
+            Outcome::TimedOut => {
+                Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)), state: None })
+            }
+            Outcome::Lost { token, reason } => Err(Error::Lost { name, token, reason }),
+            Outcome::Failed(failure) => Err(Error::from_acquire(&name, failure)),
+            _ => {
+                let last_error = "unexpected reply".to_owned();
+                Err(Error::from_acquire(&name, Failure::OutcomeUnknown { last_error }))
+            }
+        }
+    }
+}
+
+fn on_socket_event(
+    core: &mut ClientCore,
+    connection: ConnectionId,
+    event: SocketEvent,
+    buffer: &[u8],
+    now: Time,
+) {
+    match event {
+        SocketEvent::Connected => core.on_connected(connection, now),
+        SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
+        SocketEvent::TlsFailed(reason) => core.on_tls_failed(connection, &reason, now),
+        SocketEvent::Closed(reason) => core.on_disconnected(connection, &reason, now),
+    }
+}
