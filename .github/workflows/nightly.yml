@@ -15,3 +15,12 @@ jobs:
     with:
       commands: bash .ci/nightly
       timeout-minutes: 300
+
+  unprivileged:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: ulimit -n 1024 && cargo test --workspace --locked

@@ -38,12 +38,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - name: Install the tools that the scripts do not install
+      - name: Install the tools that all scripts expect
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          apt-get update
-          apt-get install -y --no-install-recommends e2fsprogs iproute2 jq podman python3-venv runc
+          .ci/setup base
       - name: Run
         env:
           COMMANDS: ${{ inputs.commands }}

@@ -93,7 +93,7 @@ fn root_leaves_no_files_that_the_service_cannot_read() {
     let mut cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
     std::fs::create_dir(cli.path("backups")).unwrap();
-    if chown(cli.path("backups"), Some(NOBODY), None).is_err() {
+    if !rustix::process::geteuid().is_root() || chown(cli.path("backups"), Some(NOBODY), None).is_err() {
         return lockstep_local::skip("needs root");
     }
     let saved = cli.json("snapshot save backups");

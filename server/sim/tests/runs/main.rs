@@ -1,4 +1,4 @@
-//! Full simulation runs of scripted failures and special plans. They need an optimized build, so `.ci/run` runs
+//! Full simulation runs of scripted failures and special plans. They need an optimized build, so `.ci/check` runs
 //! them and `cargo test` does not.
 //!
 //! All oracles are active in every run, in addition to each test's own assertions.

@@ -1,4 +1,4 @@
-//! Seeds outside the range that `.ci/run` searches.
+//! Seeds outside the range that `.ci/check` searches.
 
 use lockstep_sim::search::run;
 use lockstep_sim::world::trace::Trace;
