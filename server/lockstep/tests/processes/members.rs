@@ -13,6 +13,7 @@ use crate::cluster::{Cluster, free_port};
 use crate::load::Load;
 use crate::nodes::{configure, kill_all, reformat, start_cluster, stop_removed};
 use crate::process::{SINGLE_CELL, Signal, layout};
+use crate::support::tls::SLOW_ELECTIONS;
 use crate::{WAIT_TIMEOUT, block_on, wait_until};
 
 const CELL: CellId = CellId(0);
@@ -88,8 +89,11 @@ fn peer_port_is_recognized_among_the_endpoints() {
 /// One of the two required voters is frozen, and the leader has not noticed yet.
 #[test]
 fn timed_out_removal_reports_unknown_outcome() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
+    cluster.start_all();
     let cli = Cli::of(&cluster);
+    cli.eventually("lock /ls/a/b -- true", 0, "");
+    cluster.assert_converged(CELL);
     let leader = cluster.leader(CELL);
     let frozen = (leader + 1) % 3;
     let remove = format!("members remove {}", cluster.nodes[(leader + 2) % 3].id);
