@@ -1,12 +1,14 @@
 //! Finds and kills a command's processes using `/proc`.
 //!
-//! Only members of the command's process group and descendants in this session are ever signalled.
+//! Only the command's process group, its descendants in this session and the groups that they created are signalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use procfs::process as proc;
-use rustix::process::{Pid, Signal, child_subreaper, getpid, kill_process, set_child_subreaper};
+use rustix::process::{
+    Pid, Signal, child_subreaper, getpid, kill_process, kill_process_group, set_child_subreaper,
+};
 
 /// Polling interval while waiting for processes to exit.
 pub(crate) const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,24 +56,17 @@ impl ProcessTree {
     }
 
     /// Kills every process in the tree and returns whether none remain.
-    ///
-    /// A process that forks and exits in a loop can evade a full scan. Its orphans are reparented to this
-    /// process, so direct children are also killed in a tight loop.
     pub(crate) fn kill(self) -> bool {
         for _ in 0..SCANS_MAX {
             if self.is_subreaper {
-                let session = own_stat().map(|own| own.session);
-                for _ in 0..SCANS_MAX {
-                    let in_session = children().into_iter().filter(|child| session_of(*child) == session);
-                    in_session.for_each(|child| send_signal(child, Signal::KILL));
-                }
+                kill_orphans();
             }
             let before = children();
             let members = self.members(&processes().collect::<Vec<_>>());
             if members.is_empty() && self.new_child(&before).is_none() {
                 return true;
             }
-            members.iter().for_each(|(member, _)| send_signal(member.pid, Signal::KILL));
+            members.iter().for_each(|(member, _)| kill_with_group(member.pid));
         }
         false
     }
@@ -83,6 +78,25 @@ impl ProcessTree {
         let session = own_stat().map(|own| own.session);
         children().into_iter().filter(is_new).find(|child| self.is_subreaper && session_of(*child) == session)
     }
+}
+
+/// Kills this process's children in its session.
+///
+/// A process that forks and exits in a loop evades a scan of `/proc`, but each generation becomes a child of this
+/// process. The newest goes first, because the zombies of earlier ones would give it time to fork again.
+fn kill_orphans() {
+    let session = own_stat().map(|own| own.session);
+    let mut seen = BTreeSet::new();
+    for _ in 0..SCANS_MAX {
+        let new = children().into_iter().rev().filter(|child| seen.insert(*child));
+        new.filter(|child| session_of(*child) == session).for_each(kill_with_group);
+    }
+}
+
+/// Kills a process and the group that it created, if any. A signal to a group cannot race with a fork.
+fn kill_with_group(pid: i32) {
+    let _ = Pid::from_raw(pid).map(|group| kill_process_group(group, Signal::KILL));
+    send_signal(pid, Signal::KILL);
 }
 
 /// Returns this process's children, including zombies.
