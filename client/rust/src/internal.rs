@@ -1,5 +1,7 @@
 //! The parts that Lockstep's own programs share with the client. They are not a stable API.
 
+pub use lockstep_client_core::partition::MemberValue;
+
 pub use crate::api::config::is_endpoint;
 pub use crate::error::{abbreviate, describe_obstacle, format_label};
 pub use crate::runtime::host::{Connecting, Host, Stream, current_host};

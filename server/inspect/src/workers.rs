@@ -2,8 +2,8 @@
 //!
 //! The server knows nothing about partitions. The commands, the dashboard and the metrics all interpret them here.
 
-use lockstep_client::core::partition::MemberValue;
-use lockstep_client::{Client, Error, format_label};
+use lockstep_client::internal::{MemberValue, format_label};
+use lockstep_client::{Client, Error};
 use lockstep_wire::diagnosis::{Findings, RegistrationRow, Topic};
 use lockstep_wire::{CellId, SessionName};
 use serde_json::{Value, json};

@@ -204,6 +204,8 @@ structs! {
         pub wal_latency_us: u32,
         /// Whether that has been at least 100 ms for several seconds.
         pub is_disk_slow: bool,
+        /// Rebalancing prefers the voters with the highest value.
+        pub leader_priority: u8,
         /// The node's maximum election timeout.
         pub election_ms_max: u32,
         /// The policy that the node has applied.

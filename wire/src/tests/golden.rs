@@ -284,6 +284,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     wal_write_ms: 2,
     wal_latency_us: 1_500,
     is_disk_slow: false,
+    leader_priority: 1,
     election_ms_max: 1_000,
     policy: POLICY.id,
     access_checksum: 9,

@@ -80,6 +80,8 @@ pub struct StatusInfo {
     pub wal_latency_us: u32,
     /// Whether that has been at least 100 ms for several seconds.
     pub is_disk_slow: bool,
+    /// Rebalancing prefers the voters with the highest value.
+    pub leader_priority: u8,
     /// The node's maximum election timeout.
     pub election_ms_max: u32,
     /// The policy that the node has applied.
@@ -231,6 +233,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             wal_write_ms: view.wal_write_ms,
             wal_latency_us: view.wal_latency_us,
             is_disk_slow: view.is_disk_slow,
+            leader_priority: view.leader_priority,
             election_ms_max: view.election_ms_max,
             policy: view.policy,
             access_checksum: view.access_checksum,

@@ -101,6 +101,7 @@ impl Cell {
             wal_write_ms: u32::try_from(self.health.wal.last.ms()).unwrap_or(u32::MAX),
             wal_latency_us: u32::try_from(self.health.wal.typical.0 / 1_000).unwrap_or(u32::MAX),
             is_disk_slow: self.health.wal.is_slow,
+            leader_priority: self.config.leader_priority,
             election_ms_max: u32::try_from(self.config.election_max.ms()).unwrap_or(u32::MAX),
             policy: self.table.policy_id(),
             access_checksum: self.access.checksum(),

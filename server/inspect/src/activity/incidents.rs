@@ -1,6 +1,6 @@
 //! The rules that turn load and workers into incidents. `docs/ops/monitoring.md` lists them.
 
-use lockstep_client::format_label;
+use lockstep_client::internal::format_label;
 use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example};
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The version and disk latency of each node, from the replies of all its cells.
+//! The version, priority and disk latency of each node, from the replies of all its cells.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use crate::table;
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     version: String,
+    leader_priority: u8,
     /// The latency of its slowest shard.
     wal_latency_us: u32,
     pub(crate) is_disk_slow: bool,
@@ -25,6 +26,7 @@ impl Node {
             let node = nodes.entry(status.node).or_insert_with(|| Node {
                 id: status.node,
                 version: status.version.clone(),
+                leader_priority: status.leader_priority,
                 wal_latency_us: 0,
                 is_disk_slow: false,
             });
@@ -43,6 +45,7 @@ impl Node {
         json!({
             "node": self.id.0,
             "version": self.version,
+            "leader_priority": self.leader_priority,
             "wal_latency_us": self.wal_latency_us,
             "disk_slow": self.is_disk_slow,
         })
@@ -56,6 +59,7 @@ pub fn describe(cells: &[(CellId, StatusReplies)]) -> String {
         [
             format!("node {}", node.id),
             format!("version {}", node.version),
+            format!("leader priority {}", node.leader_priority),
             format!("disk latency {}{warning}", node.latency()),
         ]
     }));

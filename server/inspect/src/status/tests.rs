@@ -33,6 +33,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         wal_write_ms: 2,
         wal_latency_us: 1_500,
         is_disk_slow: false,
+        leader_priority: 1,
         version: "0.1.0".to_owned(),
         election_ms_max: 1_000,
         policy: Default::default(),

@@ -164,7 +164,7 @@ test('slow disks are named and logged', OPTIONS, async (t) => {
   const tracers = nodes.slice(1).map((node) => spawn('strace', [...delay, '-p', node.process.pid], { stdio: 'ignore' }));
   await firstScreenShows(page, '#health', /Degraded.*node 2 takes 3\d\d ms.*node 3 takes 3\d\d ms/);
   assert.deepEqual(nodes.map((node) => node.process.errors.includes('WAL writes are slow')), [false, true, true]);
-  assert.match(await cluster.run('status'), /node 2 +version \S+ +disk latency 3\d\d ms \(slow\)/);
+  assert.match(await cluster.run('status'), /node 2 +version \S+ +leader priority 1 +disk latency 3\d\d ms \(slow\)/);
   await screenshots(page, 'slow-disks');
   tracers.forEach((tracer) => tracer.kill());
   await shows(page, '#health', 'Healthy');

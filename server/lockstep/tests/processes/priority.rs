@@ -46,6 +46,7 @@ fn leaders_follow_priorities_across_transfers_and_restarts() {
     assert!(cluster.wait(1, WAIT_TIMEOUT).0.success());
     cluster.start_node(1);
     await_stderr(cluster.process(1), "leader_priority=0");
+    cli.eventually("status", 0, "leader priority 0");
     await_shares(&cluster, [0, 0, 4]);
     cli.eventually("health", 0, "healthy: all 4 cells");
     cluster.kill(2);
