@@ -255,12 +255,9 @@ def test_worker_leaves_if_it_cannot_watch(cluster, start, group):
     with cluster.amended_policy('principals."token:app".max_watches = 0'):
         # A quota ends no watch, but a rolling restart does.
         for server in a.worker.servers:
-            # Until a node has replayed its log, it would admit the watch under an earlier quota.
-            with paused(a.worker.process):
-                with cluster.killed(server):
-                    pass
-                cluster.await_health()
-                time.sleep(0.5)
+            with cluster.killed(server):
+                pass
+            cluster.await_health()
             # Lets the worker renew its session.
             time.sleep(1)
         group.await_values("count=2 leaving stuck=0,1", timeout=40)

@@ -27,6 +27,7 @@ use crate::limits::{WATCH_QUANTUM, WATCH_WINDOW_BYTES};
 use crate::quota::Quota;
 use crate::time::{Span, Time};
 
+use cursor::Cursor;
 use registry::{Key, Owner};
 use state::{SentSlice, UPKEEP_COST, Watches, send};
 
@@ -61,11 +62,8 @@ impl Cell {
         if !is_early && !self.check_owns_name(call, &name, fx) {
             return;
         }
-        if let Some(limit) = self.authorizer().principal(call.subject).map(|it| it.watches_max)
-            && self.watches.registry.owners.get(call.subject.id.0) >= limit
-        {
-            self.counts.quota_rejections[Quota::Watches as usize] += 1;
-            return self.reject_excess(call, &Excess { quota: Quota::Watches, limit, namespace: None }, fx);
+        if !self.check_watch_quota(call, 1, fx) {
+            return;
         }
         let key = (call.connection, call.correlation);
         let owner = Owner { subject: call.subject, flows: self.flows(call) };
@@ -74,6 +72,18 @@ impl Cell {
         {
             self.reply(call, &Reply::Rejected(rejection), fx);
         }
+    }
+
+    /// Returns whether the caller's registered watches and `new` more fit its quota, and rejects the call if not.
+    fn check_watch_quota(&mut self, call: Call, new: u32, fx: &mut Effects) -> bool {
+        if let Some(limit) = self.authorizer().principal(call.subject).map(|it| it.watches_max)
+            && self.watches.registry.owners.get(call.subject.id.0) + new > limit
+        {
+            self.counts.quota_rejections[Quota::Watches as usize] += 1;
+            self.reject_excess(call, &Excess { quota: Quota::Watches, limit, namespace: None }, fx);
+            return false;
+        }
+        true
     }
 
     pub(crate) fn on_unwatch(&mut self, call: Call, watch: Correlation, fx: &mut Effects) {
@@ -152,6 +162,11 @@ impl Cell {
         mutant!(DeniedWatchesRemain, { return true });
         let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
         let subject = self.authorizer().reidentify(connection, self.watches.registry.owner(key));
+        // The replica may have been behind when it registered the watch, so the policy at the first reply decides.
+        let has_started = !matches!(self.watches.registry.get(key).1, Cursor::Start { .. });
+        if !has_started {
+            self.watches.registry.set_owner(key, subject);
+        }
         let path = &self.watches.registry.get(key).0.path;
         let need = Need::On(Permission::Read, path);
         let call = Call {
@@ -175,7 +190,7 @@ impl Cell {
             self.reject_foreign(call, path, fx);
         } else if has_gap {
             send(self.config.cell, key, &Reply::Compacted, fx);
-        } else {
+        } else if has_started || self.check_watch_quota(call, 0, fx) {
             return true;
         }
         self.watches.registry.remove(key);

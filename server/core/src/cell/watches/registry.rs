@@ -423,6 +423,19 @@ impl Registry {
         self.watchers[&key].owner
     }
 
+    /// Counts a watcher against the principal that its caller has under a newer policy.
+    pub(super) fn set_owner(&mut self, key: Key, owner: Subject) {
+        let watcher = self.watcher_mut(key);
+        let old = std::mem::replace(&mut watcher.owner, owner);
+        let state = watcher.state;
+        if old.id != owner.id {
+            self.owners.remove(old.id.0);
+            self.owners.add(owner.id.0);
+            self.unindex(key, old.id, state);
+            self.index(key, owner.id, state);
+        }
+    }
+
     /// The position from which no history record matches a registered selector.
     pub(super) fn unchanged_from(&self, selector: &Selector) -> Position {
         self.topic(selector).unchanged_from

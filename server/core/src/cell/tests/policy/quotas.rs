@@ -14,6 +14,30 @@ pub(super) fn limited(quotas: Quotas) -> (Harness, ConnectionId, SessionId) {
 }
 
 #[test]
+fn lagging_replica_starts_watches_under_the_current_quota() {
+    for mut harness in [Harness::serving(3), Harness::with_policy(3, &tenants())] {
+        harness.advance(500);
+        let node = harness.follower();
+        let ops = harness.hello(node, "cert:ops").unwrap();
+        harness.isolate(node);
+        let mut policy = tenants();
+        policy.declare("cert:ops").watches_max = 1;
+        harness.apply_policy(&policy);
+        harness.advance(2_500);
+        harness.submit(ops, watch(JOB));
+        harness.submit(ops, watch(JOB));
+        harness.heal();
+        harness.advance(3_000);
+        let replies = harness.take_replies(ops).join("; ");
+        assert_eq!(
+            ["QUOTA_EXCEEDED", "state"].map(|reply| replies.matches(reply).count()),
+            [1, 1],
+            "{replies}"
+        );
+    }
+}
+
+#[test]
 fn sessions_and_watches_count_per_principal() {
     let (mut harness, first, session) = limited(Quotas::NONE);
     let second = harness.login("token:shop");
