@@ -46,21 +46,21 @@ impl Condition {
     }
 }
 
-/// Returns the group whose workers hold `lock`, if it is named like a group's shared lock.
-pub(crate) fn group_of(lock: &str) -> Option<&str> {
+/// Returns the pool whose workers hold `lock`, if it is named like a pool's shared lock.
+pub(crate) fn pool_of(lock: &str) -> Option<&str> {
     lock.strip_suffix("/members")
 }
 
-/// Returns the group and the decoded value of a registration, if it is a worker's.
+/// Returns the pool and the decoded value of a registration, if it is a worker's.
 pub fn parse<'a>(lock: &'a str, value: &[u8]) -> Option<(&'a str, MemberValue)> {
-    Some((group_of(lock)?, MemberValue::parse(value)?))
+    Some((pool_of(lock)?, MemberValue::parse(value)?))
 }
 
 /// A partition worker.
 #[derive(Clone, Debug)]
 pub struct Worker {
-    /// The name of its group.
-    pub group: String,
+    /// The name of its pool.
+    pub pool: String,
     /// Its session.
     pub session: SessionName,
     /// Whether it needs attention.
@@ -73,9 +73,9 @@ pub struct Worker {
 
 impl Worker {
     pub(crate) fn from_row(cell: CellId, row: &RegistrationRow<'_>) -> Option<Worker> {
-        let (group, value) = parse(row.lock, row.value)?;
+        let (pool, value) = parse(row.lock, row.value)?;
         Some(Worker {
-            group: group.to_owned(),
+            pool: pool.to_owned(),
             session: SessionName { cell, id: row.session },
             condition: Condition::of(&value, row.is_late()),
             client_id: row.client_id.to_owned(),
@@ -112,7 +112,7 @@ impl Worker {
 
     pub(crate) fn as_json(&self) -> Value {
         json!({
-            "group": self.group,
+            "pool": self.pool,
             "session": self.session.to_string(),
             "client_id": self.client_id,
             "id": self.value.id,

@@ -12,7 +12,7 @@ use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{escape, format_label, print};
 
-/// Show the workers of a group and their partitions.
+/// Show the workers of a pool and their partitions.
 ///
 /// An active worker's quota is the number of partitions that it should own. A worker with a new partition count waits
 /// until the earlier workers have left. A leaving worker keeps each partition until that partition's work returns.
@@ -20,10 +20,10 @@ use crate::output::{escape, format_label, print};
 /// A worker is silent after half of its TTL without a keep-alive. A duplicate waits for an earlier worker with its id.
 /// Work is stuck if it is still running 2 s after it was asked to stop. A worker reports up to 100 such partitions.
 ///
-/// Exits with 1 if a worker is stuck or silent, or the group has no workers.
+/// Exits with 1 if a worker is stuck or silent, or the pool has no workers.
 #[derive(Args, Debug)]
 pub struct PartitionsArgs {
-    /// Group name, as given to the library (/ls/<namespace>/...)
+    /// Worker pool name, as given to the library (/ls/<namespace>/...)
     name: String,
     /// Print JSON, with each partition's fence (64-bit integers as strings).
     #[arg(long)]

@@ -50,7 +50,7 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Incident {
     pub(super) kind: Kind,
-    /// The namespace or group. `None` for a cell's unlisted namespaces.
+    /// The namespace or pool. `None` for a cell's unlisted namespaces.
     path: Option<String>,
     text: String,
 }
@@ -82,12 +82,12 @@ pub(super) fn find(loads: &[Load<'_>], workers: &[&Worker]) -> Vec<Incident> {
                 format!("{count} holders expired in the last {EXPIRY_WINDOW_MINUTES} minutes{latest}"),
             );
         } else if row.expired_holders > 0
-            && let Some(group) = workers::group_of(row.latest_expiry.lock)
+            && let Some(pool) = workers::pool_of(row.latest_expiry.lock)
         {
-            let (worker, group) = (format_label(row.latest_expiry.client_id), group.escape_debug());
+            let (worker, pool) = (format_label(row.latest_expiry.client_id), pool.escape_debug());
             report(
                 Kind::WorkerExpired,
-                format!("worker {worker} of {group} expired in the last {EXPIRY_WINDOW_MINUTES} minutes"),
+                format!("worker {worker} of {pool} expired in the last {EXPIRY_WINDOW_MINUTES} minutes"),
             );
         }
         if load.refusals >= REFUSAL_RATE_MIN {
@@ -121,7 +121,7 @@ pub(super) fn find(loads: &[Load<'_>], workers: &[&Worker]) -> Vec<Incident> {
 
 fn of_worker(worker: &Worker) -> Option<Incident> {
     let kind = if worker.condition == Condition::Stuck { Kind::WorkerStuck } else { Kind::WorkerSilent };
-    Some(Incident { kind, path: Some(worker.group.clone()), text: worker.describe_problem()? })
+    Some(Incident { kind, path: Some(worker.pool.clone()), text: worker.describe_problem()? })
 }
 
 fn describe_latest(Example { lock, client_id }: Example<'_>) -> String {

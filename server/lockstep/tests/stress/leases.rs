@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep_client::{Client, Config};
+use lockstep_client::Client;
 use lockstep_wire::CellId;
 use tokio::task::JoinSet;
 

@@ -168,14 +168,14 @@ function namespaces(overview) {
 
 const isFaulty = (worker) => worker.state !== 'ok';
 
-/** One row per group, those with faulty workers first. */
+/** One row per pool, those with faulty workers first. */
 function partitions({ activity }) {
-  const rows = groupBy(activity.workers, 'group').map(([name, all]) => ({ name, all, faulty: all.filter(isFaulty) }));
+  const rows = groupBy(activity.workers, 'pool').map(([name, all]) => ({ name, all, faulty: all.filter(isFaulty) }));
   rows.sort((a, b) => b.faulty.length - a.faulty.length);
   const note = (activity.workers_partial || rows.length > RANKING_ROWS) && 'not all are shown; run lockstep top';
   const faults = (row) => groupBy(row.faulty, 'state').map(([state, { length }]) => badge('warn', `${length} ${state}`));
   return (rows.length > 0 || note) && card('partitions', 'Partitions', note, table(rows.slice(0, RANKING_ROWS), [
-    ['Group', (row) => pathLink(row.name)],
+    ['Pool', (row) => pathLink(row.name)],
     ['State', (row) => (row.faulty.length > 0 ? faults(row) : badge('good', 'ok'))],
     ['Partitions', (row) => count(row.all[0].count), '.number.wide'],
     ['Workers', (row) => count(row.all.length), '.number'],
@@ -192,7 +192,7 @@ function workers(all) {
   const rows = [...all].sort((a, b) => isFaulty(b) - isFaulty(a)).slice(0, WORKER_ROWS);
   const note = rows.length < all.length ? `${rows.length} of ${count(all.length)}` : 'lockstep partitions shows what each owns';
   return rows.length > 0 && card('workers', 'Partition workers', note, table(rows, [
-    ['Group', (row) => pathLink(row.group), '.wide'],
+    ['Pool', (row) => pathLink(row.pool), '.wide'],
     ['Worker', (row) => [h('bdi', row.id ? `${row.id} (${row.client_id})` : row.client_id), ' ', h('span.id', `session ${row.session}`)]],
     ['State', workerState],
   ]));
@@ -328,7 +328,7 @@ export function lockPage(overview, lock) {
     isUnused && banner('neutral', 'No recent use of this exact name', [
       'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'locks below this path'), '.',
     ]),
-    workers(overview.activity.workers.filter(({ group }) => [`${group}/members`, `${group}/partitions`].includes(lock.name))),
+    workers(overview.activity.workers.filter(({ pool }) => [`${pool}/members`, `${pool}/partitions`].includes(lock.name))),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
       ['Client', holder],
       ['Token', (row) => row.token, '.number'],
