@@ -170,6 +170,8 @@ structs! {
         pub latest_busy: Example<'a>,
         /// The latest holder that expired. A lease has no client name.
         pub latest_expiry: Example<'a>,
+        /// Time since that expiry, or 0 without one.
+        pub expiry_age_ms: u32,
     }
 
     /// A bucket of a latency histogram.

@@ -123,6 +123,7 @@ pub(crate) struct Namespace {
     last_expired_session: SessionId,
     latest_busy: Latest,
     latest_expiry: Latest,
+    expired_at: Option<Time>,
     idle_for: Span,
 }
 
@@ -176,12 +177,14 @@ impl Namespace {
     }
 
     /// Completes a row that has the namespace's name, holds and waits.
-    pub(crate) fn fill<'a>(&'a self, usage: UsageRow<'a>) -> UsageRow<'a> {
+    pub(crate) fn fill<'a>(&'a self, usage: UsageRow<'a>, now: Time) -> UsageRow<'a> {
+        let expiry_age_ms = self.expired_at.map_or(0, |at| now.since(at).ms());
         UsageRow {
             recent: self.recent(),
             expired_holders: self.expiries.iter().sum(),
             latest_busy: self.latest_busy.example(),
             latest_expiry: self.latest_expiry.example(),
+            expiry_age_ms: u32::try_from(expiry_age_ms).unwrap_or(u32::MAX),
             ..usage
         }
     }
@@ -269,9 +272,16 @@ impl Activity {
         }
     }
 
-    pub(crate) fn on_hold_expired(&mut self, lock: &str, session: SessionId, acquire_id: RequestId) {
+    pub(crate) fn on_hold_expired(
+        &mut self,
+        lock: &str,
+        session: SessionId,
+        acquire_id: RequestId,
+        now: Time,
+    ) {
         self.track(namespace_of(lock));
         let counts = self.counts_of_lock(lock);
+        counts.expired_at = Some(now);
         if acquire_id == RequestId::LEASE {
             counts.stats.expired_leases += 1;
             counts.expiries[0] += 1;
@@ -313,16 +323,16 @@ impl Activity {
             self.track(namespace);
         }
         if self.tracked.len() == self.tracked_max {
-            self.evict_quietest(table);
+            self.evict_quietest(table, now);
         }
     }
 
     /// Makes room if the untracked namespaces are busier. The next to write take it, which favours the busiest.
-    fn evict_quietest(&mut self, table: &Table) {
+    fn evict_quietest(&mut self, table: &Table, now: Time) {
         let is_quieter = |namespace: &Namespace| namespace.recent_requests() < self.untracked.recent().writes;
         let mut candidates: Vec<_> = self.tracked.iter().filter(|(_, it)| is_quieter(it)).collect();
         candidates.sort_by_cached_key(|(_, namespace)| {
-            let row = namespace.fill(table.usage_of(&namespace.name));
+            let row = namespace.fill(table.usage_of(&namespace.name), now);
             (row.expired_holders, namespace.recent_requests(), row.holds + row.waits)
         });
         candidates.truncate(self.tracked_max / EVICTION_DIVISOR);

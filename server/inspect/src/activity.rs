@@ -18,6 +18,7 @@ use crate::workers::{self, Worker, Workers};
 #[derive(Debug)]
 pub struct CellActivity {
     cell: CellId,
+    path: String,
     overview: Diagnosis,
     workers: Workers,
 }
@@ -41,7 +42,13 @@ impl CellActivity {
             operation: format!("reading the overview of cell {cell}"),
             last_error: "the leader sent an unexpected reply".to_owned(),
         })?;
-        Ok(CellActivity { cell, overview, workers })
+        Ok(CellActivity { cell, path: path.to_owned(), overview, workers })
+    }
+
+    /// Whether the reply lists every worker of a pool in this cell.
+    fn covers(&self, pool: &str) -> bool {
+        let rest = pool.strip_prefix(self.path.trim_end_matches('/'));
+        !self.workers.is_partial && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     /// Returns the cell's load and contention.
@@ -140,7 +147,8 @@ impl<'a> Activity<'a> {
             (b.writes + b.refusals).total_cmp(&(a.writes + a.refusals)).then(state(b).cmp(&state(a)))
         });
         let workers: Vec<&Worker> = cells.iter().flat_map(|reply| &reply.workers.list).collect();
-        let incidents = incidents::find(&loads, &workers);
+        let incidents =
+            incidents::find(&loads, &workers, |pool| cells.iter().all(|reply| reply.covers(pool)));
         let has_more_workers = cells.iter().any(|reply| reply.workers.is_partial);
         Activity { loads, workers, has_more_workers, incidents }
     }

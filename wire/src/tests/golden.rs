@@ -351,6 +351,7 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
             expired_holders: 3,
             latest_busy: Example { lock: "/ls/demo/a", client_id: "host-2/43" },
             latest_expiry: Example { lock: "/ls/demo/b", client_id: "" },
+            expiry_age_ms: 1_000,
         }]),
     };
     let registration = RegistrationRow {

@@ -227,7 +227,7 @@ impl Cell {
             Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason, delay_ms: _ } => {
                 self.counts.on_hold_ended(reason, since_ms, self.table.wall_ms());
                 if reason == EndReason::Expired {
-                    self.activity.get_mut().on_hold_expired(&name, session, acquire_id);
+                    self.activity.get_mut().on_hold_expired(&name, session, acquire_id, now);
                 }
                 match reason {
                     EndReason::Revoked | EndReason::MaxHold => {

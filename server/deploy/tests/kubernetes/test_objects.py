@@ -30,7 +30,7 @@ EVERYTHING = {
     "admins": ["cert:ops"],
     "backup": {"url": "s3://backups/prod/"},
     "initJob": True,
-    "monitoring": {"podMonitor": True, "rules": True, "labels": {"release": "prometheus"}},
+    "monitoring": {"podMonitor": True, "tokenSecret": "scraper", "rules": True, "labels": {"release": "prometheus"}},
     "networkPolicy": {"enabled": True, "clients": [{"namespaceSelector": {}}]},
     "groups": [{"name": "a"}, {"name": "2", "replicas": 5, "storage": {"className": "fast"}}],
     "node": POD_SETTINGS | {"seccompProfile": "lockstep.json", "serviceAccountName": "s3", "envFrom": [{"secretRef": {"name": "aws"}}]},
@@ -124,6 +124,8 @@ def main():
         validate({"insecure": True, "node": {"replicas": 1}, "proxy": {"replicas": 0}, "monitoring": {"podMonitor": True}})
         specs = validate(EVERYTHING)
         assert specs["PrometheusRule"] == [yaml.safe_load((DEPLOY / "monitoring/alerts.yml").read_text())]
+        tokens = [spec["podMetricsEndpoints"][0].get("authorization") for spec in specs["PodMonitor"]]
+        assert tokens == [{"credentials": {"name": "scraper", "key": "token"}}, None]
         print("ok: all objects match their schemas")
         for spec in specs["Certificate"]:
             issue(spec)

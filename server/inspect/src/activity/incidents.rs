@@ -1,7 +1,7 @@
 //! The rules that turn load and workers into incidents. `docs/ops/monitoring.md` lists them.
 
 use lockstep_client::internal::format_label;
-use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example};
+use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example, UsageRow};
 use serde_json::{Value, json};
 
 use super::{Load, format_rate};
@@ -53,6 +53,8 @@ pub(super) struct Incident {
     /// The namespace or pool. `None` for a cell's unlisted namespaces.
     path: Option<String>,
     text: String,
+    /// Time since it last happened, or 0 if it continues.
+    age_ms: u32,
 }
 
 impl Incident {
@@ -67,29 +69,22 @@ impl Incident {
     }
 }
 
-/// Returns the incidents, most urgent first.
-pub(super) fn find(loads: &[Load<'_>], workers: &[&Worker]) -> Vec<Incident> {
+/// Returns the incidents, most urgent first. `is_listed` says whether `workers` has all workers of a pool.
+pub(super) fn find(
+    loads: &[Load<'_>],
+    workers: &[&Worker],
+    is_listed: impl Fn(&str) -> bool,
+) -> Vec<Incident> {
     let mut incidents: Vec<Incident> = workers.iter().filter_map(|worker| of_worker(worker)).collect();
     let all_writes: f64 = loads.iter().map(|load| load.writes).sum();
     for load in loads {
         let path = load.name().map(|name| format!("/ls/{name}"));
-        let mut report = |kind, text| incidents.push(Incident { kind, path: path.clone(), text });
         let row = &load.row;
-        if row.expired_holders >= EXPIRED_HOLDERS_MIN {
-            let (count, latest) = (row.expired_holders, describe_latest(row.latest_expiry));
-            report(
-                Kind::HoldersExpiring,
-                format!("{count} holders expired in the last {EXPIRY_WINDOW_MINUTES} minutes{latest}"),
-            );
-        } else if row.expired_holders > 0
-            && let Some(pool) = workers::pool_of(row.latest_expiry.lock)
-        {
-            let (worker, pool) = (format_label(row.latest_expiry.client_id), pool.escape_debug());
-            report(
-                Kind::WorkerExpired,
-                format!("worker {worker} of {pool} expired in the last {EXPIRY_WINDOW_MINUTES} minutes"),
-            );
+        let is_empty = |pool: &str| is_listed(pool) && workers.iter().all(|worker| worker.pool != pool);
+        if let Some((kind, text)) = describe_expiries(row, is_empty) {
+            incidents.push(Incident { kind, path: path.clone(), text, age_ms: row.expiry_age_ms });
         }
+        let mut report = |kind, text| incidents.push(Incident { kind, path: path.clone(), text, age_ms: 0 });
         if load.refusals >= REFUSAL_RATE_MIN {
             let rate = format_rate(load.refusals);
             report(
@@ -115,13 +110,35 @@ pub(super) fn find(loads: &[Load<'_>], workers: &[&Worker]) -> Vec<Incident> {
             );
         }
     }
-    incidents.sort_by_key(|incident| incident.kind);
+    incidents.sort_by_key(|incident| (incident.kind, incident.age_ms));
     incidents
+}
+
+fn describe_expiries(row: &UsageRow<'_>, is_empty: impl Fn(&str) -> bool) -> Option<(Kind, String)> {
+    let count = row.expired_holders;
+    let age = row.expiry_age_ms / 1_000;
+    let pool = workers::pool_of(row.latest_expiry.lock);
+    let outage = if pool.is_some_and(is_empty) { "; that pool has no workers left" } else { "" };
+    match count {
+        0 => None,
+        1..EXPIRED_HOLDERS_MIN => {
+            let worker = format_label(row.latest_expiry.client_id);
+            let text = format!("worker {worker} of {} expired {age} s ago{outage}", pool?.escape_debug());
+            Some((Kind::WorkerExpired, text))
+        }
+        EXPIRED_HOLDERS_MIN.. => {
+            let latest = describe_latest(row.latest_expiry);
+            let text = format!(
+                "{count} holders expired in {EXPIRY_WINDOW_MINUTES} minutes, most recently {age} s ago"
+            );
+            Some((Kind::HoldersExpiring, format!("{text}{latest}{outage}")))
+        }
+    }
 }
 
 fn of_worker(worker: &Worker) -> Option<Incident> {
     let kind = if worker.condition == Condition::Stuck { Kind::WorkerStuck } else { Kind::WorkerSilent };
-    Some(Incident { kind, path: Some(worker.pool.clone()), text: worker.describe_problem()? })
+    Some(Incident { kind, path: Some(worker.pool.clone()), text: worker.describe_problem()?, age_ms: 0 })
 }
 
 fn describe_latest(Example { lock, client_id }: Example<'_>) -> String {

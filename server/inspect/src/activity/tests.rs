@@ -10,7 +10,10 @@ fn row(namespace: &str, grants: u64, failures: u64) -> UsageRow<'_> {
 
 fn report(rows: &[UsageRow<'_>], workers: &[Worker]) -> Vec<String> {
     let loads: Vec<_> = rows.iter().map(|row| Load::new(CellId(0), *row, 1_000)).collect();
-    incidents::find(&loads, &Vec::from_iter(workers)).iter().map(Incident::describe).collect()
+    incidents::find(&loads, &Vec::from_iter(workers), |pool| pool == "/ls/old/g")
+        .iter()
+        .map(Incident::describe)
+        .collect()
 }
 
 #[test]
@@ -28,13 +31,20 @@ fn each_incident_names_its_namespace() {
     let rows = [
         row("bulk", 950, 0),
         UsageRow { latest_busy: example("/ls/spin/a"), ..row("spin", 0, 100) },
+        UsageRow {
+            expired_holders: 9,
+            latest_expiry: example("/ls/old/g/members"),
+            expiry_age_ms: 90_000,
+            ..row("old", 0, 0)
+        },
         UsageRow { expired_holders: 3, latest_expiry: example("/ls/pay/a"), ..row("pay", 0, 0) },
         UsageRow { expired_holders: 1, latest_expiry: example("/ls/shop/g/members"), ..row("shop", 0, 0) },
         UsageRow { recent: RecentCounts { refusals: 5, ..RecentCounts::default() }, ..row("", 0, 0) },
     ];
     let expected = [
-        "warning: /ls/pay: 3 holders expired in the last 5 minutes; latest: web/7 on /ls/pay/a",
-        "warning: /ls/shop: worker web/7 of /ls/shop/g expired in the last 5 minutes",
+        "warning: /ls/pay: 3 holders expired in 5 minutes, most recently 0 s ago; latest: web/7 on /ls/pay/a",
+        "warning: /ls/old: 9 holders expired in 5 minutes, most recently 90 s ago; latest: web/7 on /ls/old/g/members; that pool has no workers left",
+        "warning: /ls/shop: worker web/7 of /ls/shop/g expired 0 s ago",
         "warning: other namespaces: 5.0 writes/s are refused by a permission, quota or limit",
         "warning: /ls/spin: 100 acquires/s find their lock taken, as when a client spins on a try-lock; latest: web/7 on /ls/spin/a",
         "notice: /ls/bulk: causes 95% of the writes (1900/s)",

@@ -200,7 +200,7 @@ impl Views<'_> {
         let mut seen = BTreeSet::new();
         let rows = names.into_iter().filter(|name| seen.insert(*name)).map(|name| {
             let usage = self.table.usage_of(name);
-            self.activity.get(name).map_or(usage, |activity| activity.fill(usage))
+            self.activity.get(name).map_or(usage, |activity| activity.fill(usage, self.timers.last_step()))
         });
         let is_used = |row: &UsageRow<'_>| {
             row.holds + row.waits + row.expired_holders > 0 || row.recent != Default::default()
@@ -208,7 +208,7 @@ impl Views<'_> {
         let mut rows: Vec<_> = rows.filter(is_used).take(VIEW_ROWS_MAX).collect();
         if filter.path.is_empty() && filter.reader.is_none() {
             let rest = self.usage_outside(rows.iter().map(|row| row.namespace));
-            rows.extend(Some(self.activity.untracked().fill(rest)).filter(is_used));
+            rows.extend(Some(self.activity.untracked().fill(rest, self.timers.last_step())).filter(is_used));
         }
         rows
     }
