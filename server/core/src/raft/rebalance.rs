@@ -80,21 +80,29 @@ impl Raft {
             return;
         }
         self.leadership.rebalance_at = now + self.config.heartbeat;
-        let own =
-            Preference { priority: self.config.leader_priority, rank: Reverse(self.rank(self.config.node)) };
-        // Waiting for a recovering voter saves a second transfer.
-        let target = self
-            .voters()
-            .filter(|peer| self.preference(peer) > own && self.health(peer, now) != Health::Unfit)
-            .max_by_key(|peer| self.preference(peer))
-            .filter(|peer| self.health(peer, now) == Health::Steady);
-        if let Some(to) = target.map(|peer| peer.node)
+        if let Some(to) = self.rebalance_target(now).map(|peer| peer.node)
             && self.transfer(to, now, fx)
         {
             // If this attempt fails, wait the full delay again.
             self.leadership.rebalance_at = now + delay;
             fx.push(Effect::Report(Report::Rebalancing { to }));
         }
+    }
+
+    fn rebalance_target(&self, now: Time) -> Option<&Peer> {
+        let own =
+            Preference { priority: self.config.leader_priority, rank: Reverse(self.rank(self.config.node)) };
+        let best_with = |health| {
+            self.voters()
+                .filter(|peer| self.preference(peer) > own && self.health(peer, now) >= health)
+                .max_by_key(|peer| self.preference(peer))
+        };
+        let steady = best_with(Health::Steady)?;
+        let best = best_with(Health::Recovering)?;
+        // Waiting for a recovering voter saves a second transfer, but its backoff is too long to stay at a low priority.
+        let cannot_wait =
+            best.progress.candidacy.failures > 0 && self.preference(steady).priority > own.priority;
+        (steady.node == best.node || cannot_wait).then_some(steady)
     }
 
     pub(super) fn preference(&self, peer: &Peer) -> Preference {

@@ -155,6 +155,16 @@ fn node_that_keeps_pausing_does_not_keep_taking_leadership() {
 }
 
 #[test]
+fn next_priority_leads_during_the_backoff_of_the_highest() {
+    let mut cluster = with_priorities(&[0, 1, 2], 8);
+    for _ in 0..3 {
+        cluster.step(NodeId(3), |raft, now, _| raft.on_failure_to_lead(now));
+    }
+    assert_eq!(elected_within(&mut cluster, 7), [2]);
+    assert_eq!(elected_within(&mut cluster, 45), [3]);
+}
+
+#[test]
 fn failed_takeovers_back_off() {
     let mut cluster = with_priorities(&[2, 1, 1, 1, 3], 7);
     // The links stay up, so only a campaign reveals the fault.
