@@ -53,6 +53,8 @@ pub(crate) enum ConfigError {
 pub(crate) struct ServeConfig {
     /// The node configuration.
     pub(crate) node: NodeConfig,
+    /// The names in `leader_priority` that are misspelled, or else belong to other nodes that joined later.
+    pub(crate) unknown_names: Vec<String>,
     /// The requested I/O backend.
     pub(crate) io: IoMode,
     /// Client listen address, as `host:port`.
@@ -215,10 +217,12 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         Some(mib) => mib as usize * 1024 * 1024,
     };
     let admins: Result<_, &str> = file.admins.iter().map(|admin| admin.parse()).collect();
-    let leader_priority = file.leader_priority.and_then(|setting| match setting {
-        LeaderPriority::Own(priority) => Some(priority),
-        LeaderPriority::ByName(priorities) => priorities.get(&local.name).copied(),
-    });
+    let (leader_priority, mut unknown_names) = match file.leader_priority {
+        None => (None, Vec::new()),
+        Some(LeaderPriority::Own(priority)) => (Some(priority), Vec::new()),
+        Some(LeaderPriority::ByName(mut table)) => (table.remove(&local.name), table.into_keys().collect()),
+    };
+    unknown_names.retain(|name| !file.cluster.has_member(name));
     let node = NodeConfig {
         data: file.data,
         node: own.node,
@@ -260,6 +264,7 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
     Ok(ServeConfig {
         backup,
         node,
+        unknown_names,
         io,
         client,
         peer,

@@ -53,6 +53,12 @@ pub(crate) fn run(arguments: &ServeArgs) -> u8 {
 
 fn serve(arguments: &ServeArgs) -> Result<()> {
     let mut settings = config::load(&arguments.config, &arguments.node)?;
+    if !settings.unknown_names.is_empty() {
+        tracing::warn!(
+            names = settings.unknown_names.join(","),
+            "`leader_priority` has names that are not in `cluster.members`; unless those nodes joined later, correct them"
+        );
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.

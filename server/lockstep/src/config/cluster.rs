@@ -117,6 +117,10 @@ impl ClusterTable {
         Ok((LocalNode { name: name.to_owned(), own, cells, sizing }, nodes))
     }
 
+    pub(super) fn has_member(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name() == name)
+    }
+
     fn expand(&self, id: u16, member: &Member) -> NodeTable {
         let (client, peer) = match member {
             Member::Name(_) => (None, None),

@@ -110,6 +110,7 @@ fn leader_priority_is_a_number_or_a_table_by_name() {
     assert_eq!(parse_on("db-1", SHARED).unwrap().node.leader_priority, 1);
     assert_eq!(priority("db-1", "255"), 255);
     assert_eq!(["db-0", "db-1", "db-7"].map(|name| priority(name, "{ db-0 = 0, db-7 = 2 }")), [0, 1, 2]);
+    assert_eq!(parse_on("db-7", &text("{ db-0 = 0, db-7 = 2, DB-1 = 2 }")).unwrap().unknown_names, ["DB-1"]);
     for value in ["256", "-1", "'high'", "{ db-0 = 256 }", "{ db.example = 2 }"] {
         assert!(error_message(&text(value)).contains("`leader_priority` must be"), "{value}");
     }
