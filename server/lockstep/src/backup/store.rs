@@ -35,7 +35,7 @@ impl StoreError {
 /// One version of an object.
 pub(crate) struct Object {
     pub(super) url: ObjectUrl,
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// Upload time in Unix milliseconds.
     pub(super) uploaded_ms: u64,
     pub(super) e_tag: Option<String>,

@@ -25,7 +25,7 @@ use sha2::{Digest, Sha256};
 
 use self::source::{Source, Sources, UsedEpoch};
 use self::survivors::Survivors;
-use super::snapshot::load;
+use super::snapshot::{load, open_backup};
 use crate::backup::format::BackupHeader;
 use crate::backup::schedule::BackupConfig;
 use crate::command::failure::Failure;
@@ -119,6 +119,8 @@ struct EpochArgs {
 
 /// The highest epoch that an operator or the date may choose. Later restores use the rest one by one, with `--above-token`.
 const CHOSEN_EPOCH_MAX: u16 = 30_000;
+/// Beyond that, a token may imply this many restores that left no backup. A mistaken one then cannot use up the epochs.
+const UNRECORDED_EPOCHS_MAX: u16 = 100;
 
 fn parse_epoch(text: &str) -> Result<u16, String> {
     text.parse().ok().filter(|epoch| (1..=CHOSEN_EPOCH_MAX).contains(epoch)).ok_or_else(|| {
@@ -201,6 +203,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     runtime.shutdown_background();
     let survivors = survivors?;
     let used = survivors.used_epoch(args.epoch_args.epoch()).max(sources.used.clone());
+    let safe_grace_ms = check_omitted(args, &mut sources, safe_grace_ms)?;
     let epoch = choose_epoch(args, &used, &backups, safe_grace_ms)?;
     let grace_ms = match args.grace {
         Some(Grace::Safe) => safe_grace_ms,
@@ -405,6 +408,12 @@ fn choose_epoch(
             "--above-token is out of range: no higher epoch exists; check where the token came from"
                 .to_owned(),
         ),
+        Some(epoch) if epoch.0 > used.epoch.0.max(CHOSEN_EPOCH_MAX).saturating_add(UNRECORDED_EPOCHS_MAX) => {
+            fail(format!(
+                "nothing was changed: --above-token selects epoch {epoch}, which leaves too few for later restores; \
+             check where the token came from"
+            ))
+        }
         Some(epoch) if epoch <= used.epoch => fail(format!(
             "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use {} \
              or higher",
@@ -472,6 +481,37 @@ fn survey(sources: &mut Sources) -> Result<(RestoredRoutes, u32), Failure> {
         safe_grace_ms = safe_grace_ms.max(table.safe_grace_ms());
     }
     Ok((routes, safe_grace_ms))
+}
+
+/// Names the newer backups that are left out, and returns the grace period that is also safe for their holders.
+///
+/// It refuses `--grace safe` instead of lengthening it, because the other nodes may not see those backups.
+fn check_omitted(args: &RestoreArgs, sources: &mut Sources, mut safe_grace_ms: u32) -> Result<u32, Failure> {
+    let restored_ms = safe_grace_ms;
+    for path in sources.omitted() {
+        print_stderr(&format!("warning: {} has newer state, and is not being restored", path.display()));
+        // A damaged backup may have permitted any lease.
+        let unlimited_ms = Table::new(Epoch(0), Limits::default()).safe_grace_ms();
+        safe_grace_ms = safe_grace_ms.max(safe_grace_of(path).unwrap_or(unlimited_ms));
+    }
+    if safe_grace_ms > restored_ms && !matches!(args.grace, Some(Grace::Millis(_))) {
+        return Err(Failure::usage(format!(
+            "nothing was changed: newer state may have holders that outlast a grace period of {}. If `lockstep \
+             snapshot verify` accepts the newer backup, add it to this command. Otherwise pass --grace {} on every node",
+            format_ms(restored_ms),
+            format_ms(safe_grace_ms).replace(' ', "")
+        )));
+    }
+    Ok(safe_grace_ms)
+}
+
+fn safe_grace_of(path: PathBuf) -> Result<u32, Failure> {
+    let mut source = Source { file: open_backup(&path)?, path };
+    let mut safe_grace_ms = 0;
+    for (cell, id) in Vec::from_iter(source.file.snapshots()) {
+        safe_grace_ms = safe_grace_ms.max(load_table(&mut source, cell, id)?.safe_grace_ms());
+    }
+    Ok(safe_grace_ms)
 }
 
 fn grace_advice(safe_grace_ms: u32) -> String {

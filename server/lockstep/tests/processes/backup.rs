@@ -302,6 +302,7 @@ fn invalid_restore_is_rejected_without_changes() {
         ("--epoch 32767 backup", 2, "leaves epochs for later restores"),
         (&format!("--above-token {} backup", u64::MAX), 70, "no higher epoch exists"),
         (&format!("--above-token {} backup", u64::MAX >> 1), 70, "no higher epoch exists"),
+        (&format!("--above-token {} backup", 32_766u64 << 48), 70, "leaves too few"),
         ("--epoch 1 node-1.toml", 65, "not a backup file"),
         ("--epoch 1 nowhere", 70, "No such file"),
     ] {

@@ -79,6 +79,8 @@ impl Location<'_> {
         self.set_max_lease("1h");
         let latest = self.save("");
         assert!(!self.assert_suggests(&latest, "1h 1m").contains("skipped"));
+        let stale = self.restore_line(&format!("--drill --epoch 1 --grace safe {ahead}"));
+        assert!(self.cli().fails(&stale, 2, "--grace 1h1m").contains(&format!("{latest} has newer state")));
         assert_eq!(self.list(), [first, ahead, latest.clone()]);
         let truncated = self.save("");
         (self.put)(&truncated, "LSBACKUP");
@@ -109,6 +111,7 @@ impl Location<'_> {
         let before = cli.ok(&format!("snapshot inspect {full}"));
         cli.fails(&format!("snapshot save {full} --force --cell 1"), 70, "has state of cell 0 that");
         cli.fails(&format!("snapshot save {full} --force --data stale"), 70, "has state of cells 0 and 1");
+        cli.fails(&format!("snapshot save {full}.gz --force --cell 1"), 70, "cannot be compared");
         assert_eq!(cli.ok(&format!("snapshot inspect {full}")), before);
     }
 

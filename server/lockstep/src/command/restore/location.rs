@@ -50,9 +50,7 @@ fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backu
     let clusters: BTreeSet<String> = backups.iter().map(|it| it.header.cluster.to_string()).collect();
     if clusters.len() > 1 {
         let clusters = Vec::from_iter(clusters).join(", ");
-        return Err(format!(
-            "{prefix} has backups of several clusters ({clusters}); add the cluster id to the prefix, or {advice}"
-        ));
+        return Err(format!("{prefix} has backups of several clusters ({clusters}); {advice}"));
     }
     let Some(header) = backups.iter().map(|it| &it.header).max_by_key(|header| header.epoch()) else {
         return Err(format!("{prefix}: no such backup, and no backups below this prefix"));

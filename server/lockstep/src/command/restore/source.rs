@@ -1,5 +1,6 @@
 //! Finds the backups to restore, and the highest epoch that the stores have seen.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,13 +14,14 @@ use super::location::{describe_conflict, resolve};
 use crate::backup::contents::Position;
 use crate::backup::file::BackupFile;
 use crate::backup::format::BackupHeader;
+use crate::backup::listing::{Backup, find};
 use crate::backup::open_store;
 use crate::backup::series::{highest_epoch, highest_epoch_outside_series, prefix_of};
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 use crate::command::snapshot::open_backup;
 
-/// Limits a listing that only guards against a reused epoch, so that a dead store cannot block a restore.
+/// Limits a listing that only guards against mistakes, so that a dead store cannot block a restore.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open backup.
@@ -42,6 +44,8 @@ pub(super) struct Sources {
     pub(super) backups: Vec<Source>,
     /// The highest epoch in the backups, their prefixes and the node's own prefix.
     pub(super) used: UsedEpoch,
+    /// The cluster's complete backups in those prefixes.
+    stored: Vec<Backup>,
 }
 
 impl Sources {
@@ -79,16 +83,29 @@ impl Sources {
             );
         }
         let cluster = backups[0].file.header().cluster;
+        let mut stored = Vec::new();
         for prefix in &prefixes {
-            if let Err(cause) =
-                runtime.block_on(raise_to_prefix(&mut used, prefix, cluster, configured == Some(prefix)))
-            {
-                print_stderr(&format!(
+            match runtime.block_on(scan_prefix(&mut used, prefix, cluster, configured == Some(prefix))) {
+                Ok(found) => stored.extend(found.into_iter().filter(|it| it.header.cluster == cluster)),
+                Err(cause) => print_stderr(&format!(
                     "warning: cannot check that the epoch is above those of later backups: {cause}"
-                ));
+                )),
             }
         }
-        Ok(Sources { backups, used })
+        Ok(Sources { backups, used, stored })
+    }
+
+    /// Returns the backups that are not being restored, although they have the newest state of a cell.
+    pub(super) fn omitted(&mut self) -> BTreeSet<PathBuf> {
+        let mut paths = BTreeSet::new();
+        for cell in CellSet::all(self.header().cells()).iter() {
+            let restored =
+                self.newest(cell).map(|(source, id)| Position::new(source.file.header(), cell, id));
+            let newer = self.stored.iter().filter(|it| it.contents.position(cell) > restored);
+            let newest = newer.max_by_key(|it| it.contents.position(cell));
+            paths.extend(newest.map(|it| PathBuf::from(it.url.to_string())));
+        }
+        paths
     }
 
     /// Describes the cluster.
@@ -138,19 +155,20 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Raises `used` to the highest epoch in `prefix`. A failure keeps the result so far.
-async fn raise_to_prefix(
+/// Raises `used` to the highest epoch in `prefix`, and returns its backups. A failure keeps the epoch so far.
+async fn scan_prefix(
     used: &mut UsedEpoch,
     prefix: &ObjectUrl,
     cluster: ClusterId,
     is_configured: bool,
-) -> Result<(), String> {
+) -> Result<Vec<Backup>, String> {
     let mut raise = |epoch| *used = UsedEpoch { epoch, evidence: prefix.to_string() }.max(used.clone());
     let listing = async {
         let store = open_store(prefix)?;
         // The node's clients may remember the fences of any cluster that has used its prefix.
         raise(highest_epoch(&*store, prefix, (!is_configured).then_some(cluster)).await?);
-        highest_epoch_outside_series(&*store, prefix, cluster).await.map(raise)
+        raise(highest_epoch_outside_series(&*store, prefix, cluster).await?);
+        find(&*store, prefix).await
     };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
         Ok(result) => result.map_err(|error| error.message),

@@ -75,7 +75,7 @@ pub(super) struct SaveArgs {
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
-    /// Overwrite the file, unless it is a backup of another cluster, or has other cells or newer state.
+    /// Overwrite a backup of this cluster, unless it has other cells or newer state.
     #[arg(long)]
     force: bool,
     /// Print JSON (64-bit integers as strings).

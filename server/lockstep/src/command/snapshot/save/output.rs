@@ -90,7 +90,7 @@ impl Output {
     }
 }
 
-/// Returns the complete backup that `--force` would replace at `url`, or else at the path in `args`.
+/// Returns the complete backup that `--force` would replace at `url`, or else at the path in `args`. Refuses other content.
 pub(super) async fn find_replaced(
     args: &SaveArgs,
     url: Option<ObjectUrl>,
@@ -100,10 +100,17 @@ pub(super) async fn find_replaced(
     }
     let url = url.map_or_else(|| ObjectUrl::local(&args.file), Ok).map_err(Failure::usage)?;
     let store = open_store(&url)?;
-    match store.head(&url).await {
-        Err(error) if error.kind == ErrorKind::Gone => Ok(None),
-        object => Ok(identify(&*store, &[object?]).await?.pop()),
-    }
+    let object = match store.head(&url).await {
+        Err(error) if error.kind == ErrorKind::Gone => return Ok(None),
+        Ok(object) if object.bytes == 0 => return Ok(None),
+        object => object?,
+    };
+    identify(&*store, &[object]).await?.pop().map(Some).ok_or_else(|| {
+        Failure::new(format!(
+            "nothing was saved: {url} is not a complete, uncompressed backup, so its state cannot be compared; \
+             choose another name"
+        ))
+    })
 }
 
 /// Refuses to replace a backup with one that has fewer cells or older state.
