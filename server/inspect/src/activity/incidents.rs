@@ -69,7 +69,7 @@ impl Incident {
     }
 }
 
-/// Returns the incidents, most urgent first. `is_listed` says whether `workers` has all workers of a pool.
+/// Returns the incidents, with the latest warnings first. `is_listed` says whether `workers` has all workers of a pool.
 pub(super) fn find(
     loads: &[Load<'_>],
     workers: &[&Worker],
@@ -110,7 +110,7 @@ pub(super) fn find(
             );
         }
     }
-    incidents.sort_by_key(|incident| (incident.kind, incident.age_ms));
+    incidents.sort_by_key(|incident| (!incident.kind.is_warning(), incident.age_ms, incident.kind));
     incidents
 }
 

@@ -43,10 +43,10 @@ fn each_incident_names_its_namespace() {
     ];
     let expected = [
         "warning: /ls/pay: 3 holders expired in 5 minutes, most recently 0 s ago; latest: web/7 on /ls/pay/a",
-        "warning: /ls/old: 9 holders expired in 5 minutes, most recently 90 s ago; latest: web/7 on /ls/old/g/members; that pool has no workers left",
         "warning: /ls/shop: worker web/7 of /ls/shop/g expired 0 s ago",
         "warning: other namespaces: 5.0 writes/s are refused by a permission, quota or limit",
         "warning: /ls/spin: 100 acquires/s find their lock taken, as when a client spins on a try-lock; latest: web/7 on /ls/spin/a",
+        "warning: /ls/old: 9 holders expired in 5 minutes, most recently 90 s ago; latest: web/7 on /ls/old/g/members; that pool has no workers left",
         "notice: /ls/bulk: causes 95% of the writes (1900/s)",
     ];
     assert_eq!(report(&rows, &[]), expected);

@@ -55,6 +55,18 @@ pub(crate) async fn highest_epoch(
     Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
 }
 
+/// Returns the backup with the latest name in a cluster's series, even if it is too damaged to be ordered by content.
+#[cfg(target_os = "linux")]
+pub(crate) async fn last_by_name(
+    store: &dyn Store,
+    prefix: &ObjectUrl,
+    cluster: ClusterId,
+) -> Result<Option<ObjectUrl>, StoreError> {
+    let objects = store.list(&prefix.join(&format!("{cluster}/"))).await?;
+    let backups = objects.iter().filter_map(|it| Some((SeriesKey::parse(&it.url.key)?.epoch, &it.url)));
+    Ok(backups.max_by_key(|(epoch, url)| (*epoch, &url.key)).map(|(_, url)| url.clone()))
+}
+
 /// Returns the highest epoch of a cluster's backups in `prefix` that belong to no series, or 0.
 #[cfg(target_os = "linux")]
 pub(crate) async fn highest_epoch_outside_series(

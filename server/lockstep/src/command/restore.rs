@@ -489,7 +489,7 @@ fn survey(sources: &mut Sources) -> Result<(RestoredRoutes, u32), Failure> {
 fn check_omitted(args: &RestoreArgs, sources: &mut Sources, mut safe_grace_ms: u32) -> Result<u32, Failure> {
     let restored_ms = safe_grace_ms;
     for path in sources.omitted() {
-        print_stderr(&format!("warning: {} has newer state, and is not being restored", path.display()));
+        print_stderr(&format!("warning: {} is newer, and is not being restored", path.display()));
         // A damaged backup may have permitted any lease.
         let unlimited_ms = Table::new(Epoch(0), Limits::default()).safe_grace_ms();
         safe_grace_ms = safe_grace_ms.max(safe_grace_of(path).unwrap_or(unlimited_ms));

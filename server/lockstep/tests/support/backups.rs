@@ -80,12 +80,17 @@ impl Location<'_> {
         let latest = self.save("");
         assert!(!self.assert_suggests(&latest, "1h 1m").contains("skipped"));
         let stale = self.restore_line(&format!("--drill --epoch 1 --grace safe {ahead}"));
-        assert!(self.cli().fails(&stale, 2, "--grace 1h1m").contains(&format!("{latest} has newer state")));
+        assert!(self.cli().fails(&stale, 2, "--grace 1h1m").contains(&format!("{latest} is newer")));
         assert_eq!(self.list(), [first, ahead, latest.clone()]);
         let truncated = self.save("");
         (self.put)(&truncated, "LSBACKUP");
         let next = self.save(" --keep 2");
         assert_eq!(self.list(), [latest, next]);
+
+        let damaged = self.save("");
+        (self.put)(&damaged, "LSBACKUP");
+        self.cli().fails(&self.restore_line(&format!("--drill {}", self.url)), 2, "--grace 1day1m");
+        self.save(" --keep 2");
     }
 
     fn hand_named_backups_count(&self) {

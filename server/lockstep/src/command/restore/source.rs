@@ -16,7 +16,7 @@ use crate::backup::file::BackupFile;
 use crate::backup::format::BackupHeader;
 use crate::backup::listing::{Backup, find};
 use crate::backup::open_store;
-use crate::backup::series::{highest_epoch, highest_epoch_outside_series, prefix_of};
+use crate::backup::series::{highest_epoch, highest_epoch_outside_series, last_by_name, prefix_of};
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 use crate::command::snapshot::open_backup;
@@ -44,8 +44,15 @@ pub(super) struct Sources {
     pub(super) backups: Vec<Source>,
     /// The highest epoch in the backups, their prefixes and the node's own prefix.
     pub(super) used: UsedEpoch,
-    /// The cluster's complete backups in those prefixes.
-    stored: Vec<Backup>,
+    stored: Stored,
+}
+
+/// The cluster's backups in the prefixes that a restore can see.
+#[derive(Default)]
+struct Stored {
+    complete: Vec<Backup>,
+    /// The last backup of each series, if its contents are unknown.
+    damaged: Vec<ObjectUrl>,
 }
 
 impl Sources {
@@ -83,29 +90,29 @@ impl Sources {
             );
         }
         let cluster = backups[0].file.header().cluster;
-        let mut stored = Vec::new();
+        let mut stored = Stored::default();
         for prefix in &prefixes {
-            match runtime.block_on(scan_prefix(&mut used, prefix, cluster, configured == Some(prefix))) {
-                Ok(found) => stored.extend(found.into_iter().filter(|it| it.header.cluster == cluster)),
-                Err(cause) => print_stderr(&format!(
+            let scan = scan_prefix(&mut used, &mut stored, prefix, cluster, configured == Some(prefix));
+            if let Err(cause) = runtime.block_on(scan) {
+                print_stderr(&format!(
                     "warning: cannot check that the epoch is above those of later backups: {cause}"
-                )),
+                ));
             }
         }
         Ok(Sources { backups, used, stored })
     }
 
-    /// Returns the backups that are not being restored, although they have the newest state of a cell.
+    /// Returns the backups that are not being restored, although they may have the newest state of a cell.
     pub(super) fn omitted(&mut self) -> BTreeSet<PathBuf> {
-        let mut paths = BTreeSet::new();
+        let mut urls = self.stored.damaged.clone();
         for cell in CellSet::all(self.header().cells()).iter() {
             let restored =
                 self.newest(cell).map(|(source, id)| Position::new(source.file.header(), cell, id));
-            let newer = self.stored.iter().filter(|it| it.contents.position(cell) > restored);
+            let newer = self.stored.complete.iter().filter(|it| it.contents.position(cell) > restored);
             let newest = newer.max_by_key(|it| it.contents.position(cell));
-            paths.extend(newest.map(|it| PathBuf::from(it.url.to_string())));
+            urls.extend(newest.map(|it| it.url.clone()));
         }
-        paths
+        urls.iter().map(|url| url.to_string().into()).collect()
     }
 
     /// Describes the cluster.
@@ -155,20 +162,25 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Raises `used` to the highest epoch in `prefix`, and returns its backups. A failure keeps the epoch so far.
+/// Raises `used` to the highest epoch in `prefix`, and adds its backups to `stored`. A failure keeps the result so far.
 async fn scan_prefix(
     used: &mut UsedEpoch,
+    stored: &mut Stored,
     prefix: &ObjectUrl,
     cluster: ClusterId,
     is_configured: bool,
-) -> Result<Vec<Backup>, String> {
+) -> Result<(), String> {
     let mut raise = |epoch| *used = UsedEpoch { epoch, evidence: prefix.to_string() }.max(used.clone());
     let listing = async {
         let store = open_store(prefix)?;
         // The node's clients may remember the fences of any cluster that has used its prefix.
         raise(highest_epoch(&*store, prefix, (!is_configured).then_some(cluster)).await?);
         raise(highest_epoch_outside_series(&*store, prefix, cluster).await?);
-        find(&*store, prefix).await
+        let last = last_by_name(&*store, prefix, cluster).await?;
+        find(&*store, prefix).await.map(|found| {
+            stored.damaged.extend(last.filter(|last| found.iter().all(|it| it.url != *last)));
+            stored.complete.extend(found.into_iter().filter(|it| it.header.cluster == cluster));
+        })
     };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
         Ok(result) => result.map_err(|error| error.message),
