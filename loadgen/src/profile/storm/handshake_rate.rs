@@ -2,6 +2,8 @@
 //!
 //! An admission is a handshake and the attach that follows it, because only the attach renews the session. The
 //! clients spread over the cell's members, and the one that admits the most counts.
+//!
+//! A proxy serves every cell, and its cost per client grows with their number, so its storm uses all of the fleet's cells.
 
 use anyhow::ensure;
 use lockstep_local::cleanup::is_interrupted;
@@ -9,6 +11,7 @@ use serde::Serialize;
 
 use super::drop_connections;
 use crate::cluster::caps::Throttling;
+use crate::cluster::proxy;
 use crate::console::progress;
 use crate::engine::fleet::Fleet;
 use crate::engine::options::FleetOptions;
@@ -40,7 +43,9 @@ impl HandshakeRate {
             let mut options =
                 FleetOptions { clients, sessions_per_connection: 1, seconds: SECONDS_MAX, ..base.clone() };
             options.fit_to_open_files().inspect(|warning| progress(warning));
-            let (report, observed) = drop_connections(Fleet::new(&options)?.in_one_cell(), 1, false, 0)?;
+            let fleet = Fleet::new(&options)?;
+            let fleet = if proxy::selected().is_some() { fleet } else { fleet.in_one_cell() };
+            let (report, observed) = drop_connections(fleet, 1, false, 0)?;
             let connections = observed.affected.connections;
             ensure!(!is_interrupted(), "interrupted");
             ensure!(!report.has_violation(), "safety violation: {}", report.safety.violations.join("; "));
