@@ -154,6 +154,13 @@ pub(super) fn busy_watchers(seed: u64) -> Plan {
     plan
 }
 
+/// A watched lock has another lock below it. The oracle sees a missed change only when a later batch arrives.
+pub(super) fn watchers_of_nested_names(seed: u64) -> Plan {
+    let mut plan = busy_watchers(seed);
+    (plan.workload.names, plan.workload.has_edge_case_names) = (3, true);
+    plan
+}
+
 /// Leases and hold options under failovers and the highest drift, with idle periods between entries.
 pub(super) fn leases(seed: u64) -> Plan {
     let mut plan = short(seed);
