@@ -104,6 +104,8 @@ fn level_2_encoding_is_stable() {
     let release = Lease { name: "/ls/demo/ab", key: LeaseKey(&[b'k'; 16]), action: LeaseAction::Release };
     let hold = HoldId { name: "/ls/demo/ab", session, acquire_id };
     let take = LeaseAction::Acquire(crate::lease::AcquireLease::exclusive("o", 1_000));
+    let sessions = [session];
+    let silences = [Silence { session, ms: 1_000 }];
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
@@ -151,7 +153,7 @@ fn level_2_encoding_is_stable() {
         (
             Command::Session(SessionCommand::EndSessions {
                 reason: EndReason::Expired,
-                sessions: Rows::Slice(&[session]),
+                sessions: Rows::Slice(&sessions),
             }),
             "020021000201002a00000000000000".to_owned(),
         ),
@@ -195,13 +197,11 @@ fn level_2_encoding_is_stable() {
             "020051002a000000000000000500000000000000".to_owned(),
         ),
         (
-            Command::Session(SessionCommand::SessionsSilent {
-                silences: Rows::Slice(&[Silence { session, ms: 1_000 }]),
-            }),
+            Command::Session(SessionCommand::SessionsSilent { silences: Rows::Slice(&silences) }),
             "0200250001002a00000000000000e8030000".to_owned(),
         ),
         (
-            Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&[session]) }),
+            Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&sessions) }),
             "0200260001002a00000000000000".to_owned(),
         ),
         (

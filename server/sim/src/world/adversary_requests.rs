@@ -299,8 +299,8 @@ impl RequestGenerator {
                 args.name = rng.one_of(&names).to_owned();
                 Status::Invalid
             }
-            8 if let Some(foreign) = self.names.foreign(0) => {
-                args.name = foreign;
+            8 if self.names.foreign(0).is_some() => {
+                args.name = self.names.foreign(0).expect("checked by the guard");
                 Status::WrongCell
             }
             9 => {

@@ -465,8 +465,8 @@ fn undecodable_membership_halts_before_append() {
 /// Starts node 1, which bootstrapped alone and lost its only snapshot, with `nodes` configured. Returns its
 /// halt reason and its warning.
 fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) {
-    let own = MemberIncarnation { node: NodeId(1), incarnation: Incarnation([1; 16]) };
-    let manifest = Manifest { bootstrap_id: BootstrapId([1; 16]), members: Rows::Slice(&[own]) };
+    let members = [MemberIncarnation { node: NodeId(1), incarnation: Incarnation([1; 16]) }];
+    let manifest = Manifest { bootstrap_id: BootstrapId([1; 16]), members: Rows::Slice(&members) };
     let mut payload = Vec::new();
     manifest.put(&mut payload);
     let mut restored = Restored::new();
@@ -484,7 +484,7 @@ fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) 
         node: NodeId(1),
         members: nodes.iter().copied().map(NodeId).collect(),
         is_joining: false,
-        incarnation: own.incarnation,
+        incarnation: members[0].incarnation,
         bootstrap_id: BootstrapId([1; 16]),
         heartbeat: Span::from_ms(50),
         election_min: Span::from_ms(500),

@@ -228,7 +228,8 @@ impl Harness {
                 drop(self.apply(&Command::Time(TimeCommand::Tick { elapsed_ms: *elapsed_ms, wall_ms: 0 })))
             }
             Step::Lease { name, key, action } => {
-                let lease = Lease { name: NAMES[*name], key: LeaseKey(&[*key]), action: *action };
+                let key = [*key];
+                let lease = Lease { name: NAMES[*name], key: LeaseKey(&key), action: *action };
                 self.apply(&Command::Lease(lease.hashed()));
             }
             Step::RequestRelease => {

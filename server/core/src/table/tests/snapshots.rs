@@ -51,6 +51,7 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
             is_proxied: false,
         });
         table.apply(LogIndex(2 * number - 1), &open, &mut Vec::new());
+        let name = format!("/ls/a/{number:05}");
         let acquire = Command::Acquire(Acquire {
             mutation: Mutation {
                 session: SessionId(2 * number - 1),
@@ -60,7 +61,7 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
             mode: Mode::Exclusive,
             wait_ms: 0,
             options: HoldOptions::NONE,
-            name: &format!("/ls/a/{number:05}"),
+            name: &name,
             value: b"",
         });
         table.apply(LogIndex(2 * number), &acquire, &mut Vec::new());

@@ -144,8 +144,8 @@ impl Application {
                 };
             sends.push((Intent::KeepAlive, Operation::KeepAlive(session.handle.clone())));
             if self.rng.percent(3) {
-                let forge =
-                    self.rng.one_of(&[Operation::KeepAlive, Operation::GetSession, Operation::CloseSession]);
+                let operations = [Operation::KeepAlive, Operation::GetSession, Operation::CloseSession];
+                let forge = self.rng.one_of(&operations);
                 sends.push((Intent::Forgery, forge(with_wrong_secret(&session.handle))));
             }
         }
