@@ -56,11 +56,9 @@ def run_terminal(stack):
 
 
 def run_python():
-    import lockstep
-
     [code] = [block for language, block in BLOCKS if language == "python"]
     fences = []
-    names = {"lockstep": lockstep, "row": None, "write": lambda _, fence: fences.append(fence)}
+    names = {"row": None, "write": lambda _, fence: fences.append(fence)}
     exec(re.sub(r"db\d", "127.0.0.1", code), names)
     assert len(fences) == 1 and fences[0] > 0, fences
     names["client"].close()
@@ -76,8 +74,8 @@ def main(stack):
     run_terminal(stack)
     run_python()
     [variables] = re.findall(rf"`(.*)cargo run -p lockstep-client --example {Path(WORKER).name}`", README)
-    command = ["env", *variables.split(), WORKER]
-    assert "job 3" in subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
+    start(stack, "worker.log", "env", *variables.split(), WORKER)
+    expect("worker.log", 0, "^job 3")
     print("ok: the terminal sessions, the Python code and the Rust example")
 
 
