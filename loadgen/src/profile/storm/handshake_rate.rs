@@ -3,7 +3,7 @@
 //! An admission is a handshake and the attach that follows it, because only the attach renews the session. The
 //! clients spread over the cell's members, and the one that admits the most counts.
 //!
-//! A proxy serves every cell, and its cost per client grows with their number, so its storm uses all of the fleet's cells.
+//! A proxy serves every cell, so its rate is measured on all of the fleet's cells.
 
 use anyhow::ensure;
 use lockstep_local::cleanup::is_interrupted;
