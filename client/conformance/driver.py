@@ -117,9 +117,9 @@ class Worker:
         self.send(command)
         return self.expect(command.split()[1], *kinds, timeout=timeout)
 
-    def acquire(self, id, name, mode="exclusive", wait="try"):
+    def acquire(self, id, name, mode="exclusive", wait="try", limits=""):
         """Returns the fence of an acquire that must succeed."""
-        return int(self.ask(f"acquire {id} {name} {mode} {wait}", "acquired").text)
+        return int(self.ask(f"acquire {id} {name} {mode} {wait} {limits}".strip(), "acquired").text)
 
     def release(self, id):
         self.ask(f"release {id}", "released")

@@ -20,6 +20,11 @@ def timeout_of(wait):
     return None if wait == "forever" else 0 if wait == "try" else int(wait) / 1000
 
 
+def options_of(limits):
+    pairs = (limit.split(":") for limit in limits)
+    return {kind.replace("-", "_"): int(ms) / 1000 for kind, ms in pairs}
+
+
 class Metrics(lockstep.Listener):
     """Any thread may call a listener, and appending to a list is atomic."""
 
@@ -101,16 +106,20 @@ class Worker:
         self.first_names = {}
         self.work_ends = {}
 
-    async def acquire(self, id, name, mode, wait, value=""):
+    async def acquire(self, id, name, mode, wait, **options):
         kind, _, number = mode.partition(":")
         timeout = timeout_of(wait)
         if kind == "semaphore":
-            lock = self.client.semaphore(name, int(number), timeout=timeout)
+            lock = self.client.semaphore(name, int(number), timeout=timeout, **options)
         else:
-            lock = self.client.lock(name, shared=kind == "shared", timeout=timeout, value=value)
-        hold = self.holds[id] = await (lock.lease(int(number) / 1000) if kind == "lease" else lock.acquire())
+            lock = self.client.lock(name, shared=kind == "shared", timeout=timeout, **options)
+        is_lease = kind.endswith("lease")
+        hold = await (lock.lease(int(number) / 1000) if is_lease else lock.acquire())
+        if kind == "resumed-lease":
+            hold = await self.client.renew_lease(name, hold.key, int(number) / 1000)
+        self.holds[id] = hold
         emit("acquired", id, hold.fence)
-        if kind != "lease":
+        if not is_lease:
             await self.notify(id, hold)
 
     async def acquire_all(self, id, wait, names):
@@ -153,10 +162,10 @@ class Worker:
 
     async def execute(self, command, id, *arguments):
         match command, *arguments:
-            case "acquire", name, mode, wait:
-                await self.acquire(id, name, mode, wait)
+            case "acquire", name, mode, wait, *limits:
+                await self.acquire(id, name, mode, wait, **options_of(limits))
             case "campaign", name, value:
-                await self.acquire(id, name, "exclusive", "forever", value)
+                await self.acquire(id, name, "exclusive", "forever", value=value)
             case "acquire-all", wait, *names:
                 await self.acquire_all(id, wait, names)
             case "run", name:

@@ -45,6 +45,12 @@ function parseWait(word) {
   return { try: { wait: false }, forever: {} }[word] ?? { timeoutMs: Number(word) };
 }
 
+function parseLimits(words) {
+  const keys = { "lock-delay": "lockDelayMs", "max-hold": "maxHoldMs", "min-hold": "minHoldMs" };
+  const pairs = words.map((word) => word.split(":"));
+  return Object.fromEntries(pairs.map(([kind, ms]) => [keys[kind], Number(ms)]));
+}
+
 function describe({ fence, slot, value }) {
   return `${fence}:${slot}:${value}`;
 }
@@ -118,12 +124,15 @@ function addGroup(id, style) {
 }
 
 const commands = {
-  acquire(id, name, modeWord, waitWord) {
+  acquire(id, name, modeWord, waitWord, ...limitWords) {
     const [mode, number] = modeWord.split(":");
-    const wait = parseWait(waitWord);
-    start(id, (signal) => {
-      if (mode === "lease") return client.acquireLease(name, { ...wait, signal, ttlMs: Number(number) });
-      return client.acquire(name, { ...wait, signal, mode, permits: number && Number(number) });
+    start(id, async (signal) => {
+      const options = { ...parseWait(waitWord), ...parseLimits(limitWords), signal };
+      if (!mode.endsWith("lease")) {
+        return client.acquire(name, { ...options, mode, permits: number && Number(number) });
+      }
+      const lease = await client.acquireLease(name, { ...options, ttlMs: Number(number) });
+      return mode === "resumed-lease" ? client.resumeLease(name, lease.key) : lease;
     });
   },
   campaign(id, name, value) {

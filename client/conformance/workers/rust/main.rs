@@ -137,8 +137,12 @@ fn millis(text: &str) -> Duration {
 async fn run(client: Client, line: String, commands: Commands) {
     let words: Vec<_> = line.split(' ').collect();
     let result = match words[..] {
-        ["acquire", id, name, mode, wait] => {
-            acquire(id, &[name], with_wait(client.lock(name), wait), mode, commands).await
+        ["acquire", id, name, mode, wait, ref limits @ ..] => {
+            let lock = limits.iter().copied().fold(with_wait(client.lock(name), wait), with_limit);
+            match mode.strip_prefix("resumed-lease:") {
+                Some(ttl) => resume_lease(id, &client, lock, millis(ttl), commands).await,
+                None => acquire(id, &[name], lock, mode, commands).await,
+            }
         }
         ["acquire-all", id, wait, ref names @ ..] => {
             let lock = with_wait(client.locks(names.iter().copied()), wait);
@@ -172,6 +176,15 @@ fn with_wait(lock: Lock, wait: &str) -> Lock {
         "forever" => lock,
         "try" => lock.wait(Duration::ZERO),
         _ => lock.wait(millis(wait)),
+    }
+}
+
+fn with_limit(lock: Lock, limit: &str) -> Lock {
+    match limit.split_once(':') {
+        Some(("lock-delay", ms)) => lock.lock_delay(millis(ms)),
+        Some(("max-hold", ms)) => lock.max_hold(millis(ms)),
+        Some(("min-hold", ms)) => lock.min_hold(millis(ms)),
+        _ => panic!("unknown limit: {limit}"),
     }
 }
 
@@ -248,6 +261,18 @@ async fn hold_lock(id: &str, names: &[&str], guard: LockGuard, mut commands: Com
             },
         }
     }
+}
+
+async fn resume_lease(
+    id: &str,
+    client: &Client,
+    lock: Lock,
+    ttl: Duration,
+    commands: Commands,
+) -> Result<(), Error> {
+    let original = lock.lease(ttl).acquire().await?;
+    let resumed = client.renew_lease(original.name(), original.key(), ttl).await?;
+    hold_lease(id, resumed, commands).await
 }
 
 async fn hold_lease(id: &str, mut lease: Lease, mut commands: Commands) -> Result<(), Error> {

@@ -91,7 +91,7 @@ func main() {
 func (t *task) run(command string, arguments []string) {
 	switch command {
 	case "acquire":
-		t.acquire(arguments[0], arguments[1], arguments[2])
+		t.acquire(arguments[0], arguments[1], arguments[2], limitOptions(arguments[3:])...)
 	case "campaign":
 		t.acquire(arguments[0], "exclusive", "forever", lockstep.Value(arguments[1]))
 	case "cancel":
@@ -168,9 +168,9 @@ func (t *task) acquire(name, mode, wait string, options ...lockstep.Option) {
 	}
 
 	var err error
-	if kind != "lease" {
+	if !strings.HasSuffix(kind, "lease") {
 		t.lock, err = t.client.Acquire(t.ctx, name, options...)
-	} else if t.lease, err = t.client.AcquireLease(t.ctx, name, millis(argument), options...); err == nil {
+	} else if t.lease, err = t.acquireLease(name, kind, millis(argument), options); err == nil {
 		t.lock = t.lease.Lock
 	}
 	var fence uint64
@@ -182,6 +182,14 @@ func (t *task) acquire(name, mode, wait string, options ...lockstep.Option) {
 	if t.reportAcquire(err, fence) {
 		go t.notify(t.lock.Context(), t.lock.ReleaseRequested())
 	}
+}
+
+func (t *task) acquireLease(name, kind string, ttl time.Duration, options []lockstep.Option) (*lockstep.Lease, error) {
+	lease, err := t.client.AcquireLease(t.ctx, name, ttl, options...)
+	if err == nil && kind == "resumed-lease" {
+		return t.client.ResumeLease(t.ctx, name, lease.Key())
+	}
+	return lease, err
 }
 
 func (t *task) acquireAll(wait string, names []string) {
@@ -197,6 +205,20 @@ func (t *task) acquireAll(wait string, names []string) {
 	if t.reportAcquire(err, fences...) {
 		go t.notify(set.Context(), nil)
 	}
+}
+
+func limitOptions(limits []string) []lockstep.Option {
+	known := map[string]func(time.Duration) lockstep.Option{
+		"lock-delay": lockstep.LockDelay,
+		"max-hold":   lockstep.MaxHold,
+		"min-hold":   lockstep.MinHold,
+	}
+	var options []lockstep.Option
+	for _, limit := range limits {
+		kind, ms, _ := strings.Cut(limit, ":")
+		options = append(options, known[kind](millis(ms)))
+	}
+	return options
 }
 
 func waitOptions(wait string) []lockstep.Option {

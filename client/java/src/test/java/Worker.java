@@ -136,7 +136,10 @@ public final class Worker {
     private void execute(String[] words) {
         String id = words[1];
         switch (words[0]) {
-            case "acquire" -> acquires.put(id, spawn(id, () -> granted(id, acquire(words[2], words[3], words[4]))));
+            case "acquire" -> {
+                List<String> limits = List.of(words).subList(5, words.length);
+                acquires.put(id, spawn(id, () -> granted(id, acquire(words[2], words[3], words[4], limits))));
+            }
             case "campaign" ->
                 acquires.put(id, spawn(id, () -> granted(id, client.lock(words[2]).withValue(words[3]).acquire())));
             case "cancel" -> spawn(id, () -> cancel(id));
@@ -198,20 +201,37 @@ public final class Worker {
         }
     }
 
-    private Hold acquire(String name, String mode, String wait) throws InterruptedException {
+    private Hold acquire(String name, String mode, String wait, List<String> limits) throws InterruptedException {
         String[] parts = mode.split(":");
         LockRequest request = switch (parts[0]) {
-            case "exclusive", "lease" -> client.lock(name);
+            case "exclusive", "lease", "resumed-lease" -> client.lock(name);
             case "shared" -> client.sharedLock(name);
             case "semaphore" -> client.semaphore(name, Integer.parseInt(parts[1]));
             default -> throw new IllegalArgumentException("the mode must be exclusive, shared, semaphore or lease");
         };
-        boolean isLease = parts[0].equals("lease");
-        if (wait.equals("forever")) {
-            return isLease ? request.acquireLease(millis(parts[1])) : request.acquire();
+        for (String limit : limits) {
+            request = withLimit(request, limit);
         }
-        Duration timeout = wait.equals("try") ? Duration.ZERO : millis(wait);
-        return isLease ? request.acquireLease(millis(parts[1]), timeout) : request.acquire(timeout);
+        if (!parts[0].endsWith("lease")) {
+            return wait.equals("forever") ? request.acquire() : request.acquire(timeout(wait));
+        }
+        Duration ttl = millis(parts[1]);
+        Lease lease = wait.equals("forever") ? request.acquireLease(ttl) : request.acquireLease(ttl, timeout(wait));
+        return parts[0].equals("resumed-lease") ? client.resumeLease(name, lease.key(), ttl) : lease;
+    }
+
+    private static Duration timeout(String wait) {
+        return wait.equals("try") ? Duration.ZERO : millis(wait);
+    }
+
+    private static LockRequest withLimit(LockRequest request, String limit) {
+        String[] parts = limit.split(":");
+        return switch (parts[0]) {
+            case "lock-delay" -> request.withLockDelay(millis(parts[1]));
+            case "max-hold" -> request.withMaxHold(millis(parts[1]));
+            case "min-hold" -> request.withMinHold(millis(parts[1]));
+            default -> throw new IllegalArgumentException("the limit must be lock-delay, max-hold or min-hold");
+        };
     }
 
     private void granted(String id, Hold hold) {
