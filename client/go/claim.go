@@ -31,6 +31,7 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	grant, err := c.request(ctx, r)
 	if err == nil {
 		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)
+		c.lock.hasLockDelay = r.hasLockDelay
 		c.lock.life.confirm = func() { c.confirm(r) }
 		c.lock.sendRelease = c.release
 		err = c.add()

@@ -55,7 +55,7 @@ func (c *Client) acquireLease(ctx context.Context, r *request, ttl time.Duration
 	var lease *Lease
 	grant, err := poll(ctx, c.transport.call, r)
 	if err == nil {
-		lease, err = c.newLease(r.name, key, grant)
+		lease, err = c.newLease(r.name, key, grant, r.hasLockDelay)
 	}
 	if err != nil && err != ErrBusy && r.isSent() {
 		c.spawn(func() { _ = c.releaseLease(r.name, key, ttl) })
@@ -70,7 +70,8 @@ func (c *Client) ResumeLease(ctx context.Context, name, key string) (*Lease, err
 	var lease *Lease
 	grant, err := c.renewLease(ctx, name, key, 0)
 	if err == nil {
-		lease, err = c.newLease(name, key, grant)
+		// The reply does not say whether the lease has a lock-delay, so assume one.
+		lease, err = c.newLease(name, key, grant, true)
 	}
 	if err = annotate("resume", name, err); err != nil {
 		c.reportAcquire(name, startedAt, nil, err)
@@ -80,11 +81,12 @@ func (c *Client) ResumeLease(ctx context.Context, name, key string) (*Lease, err
 	return lease, nil
 }
 
-func (c *Client) newLease(name, key string, g *grant) (*Lease, error) {
+func (c *Client) newLease(name, key string, g *grant, hasLockDelay bool) (*Lease, error) {
 	if g.ValidMS == nil {
 		return nil, fmt.Errorf("%w: %w", ErrUnavailable, errNotProxy)
 	}
 	l := &Lease{Lock: newLock(c, name, g, nil, errLeaseExpired), key: &key}
+	l.hasLockDelay = hasLockDelay
 	l.life.confirm = func() { _ = l.renew(context.Background(), 0) }
 	l.sendRelease = func() error { return c.releaseLease(name, key, l.life.remaining()) }
 	if err := l.Err(); err != nil {

@@ -66,6 +66,13 @@ func (l *lifetime) errLocked() error {
 	return context.Cause(l.ctx)
 }
 
+// isPastDeadline reports whether the deadline has passed, even if the lifetime has ended for another reason.
+func (l *lifetime) isPastDeadline() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.timer != nil && time.Until(l.deadline.Monotonic) <= 0
+}
+
 // isConfirmed reports whether the wall clock is before the deadline. Otherwise it starts a confirmation.
 func (l *lifetime) isConfirmed() bool {
 	l.mu.Lock()

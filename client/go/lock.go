@@ -24,6 +24,7 @@ type Lock struct {
 	slot         int
 	grantedAt    time.Time
 	life         *lifetime
+	hasLockDelay bool
 	// claim is nil for a lease.
 	claim *claim
 
@@ -81,6 +82,15 @@ func (l *Lock) loss() error {
 		return err
 	}
 	return nil
+}
+
+// mustExpire reports whether the lock must be left for the cluster to end. The cluster may still have a lock that is past
+// its local deadline, and a release or a close of its session would then cancel the lock-delay.
+func (l *Lock) mustExpire() bool {
+	if !l.hasLockDelay || l.loss() == nil {
+		return false
+	}
+	return l.life.isPastDeadline() || l.claim != nil && l.claim.session.isPastDeadline()
 }
 
 // Name returns the name of the lock.
@@ -168,6 +178,8 @@ func (l *Lock) SetValue(ctx context.Context, value string) error {
 // Release gives up the lock, and waits for the cluster to confirm. If ctx ends first, it returns the context's error,
 // and the release continues in the background. It returns [ErrLost] if the lock is known to have been lost before,
 // which may only show now. Calling it again waits for the same release.
+//
+// A lock with a [LockDelay], or a resumed lease, is left to expire if it is past its deadline.
 func (l *Lock) Release(ctx context.Context) error {
 	l.startRelease()
 	select {
@@ -188,6 +200,11 @@ func (l *Lock) startRelease() {
 	l.releaseOnce.Do(func() {
 		mustReport = l.takeReport()
 		l.markReleased()
+		if l.mustExpire() {
+			// A claim stays registered until a keep-alive reveals its end.
+			l.finishRelease(nil)
+			return
+		}
 		if err := l.client.enter(); err != nil {
 			l.finishRelease(err)
 			return

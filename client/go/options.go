@@ -138,7 +138,13 @@ func (s settings) request(name string) *request {
 			"min_hold_ms":   toMillis(s.minHold),
 		}
 	}
-	return &request{method: methodAcquire, name: name, body: body, isLongPoll: s.waitUntil.remaining() > 0}
+	return &request{
+		method:       methodAcquire,
+		name:         name,
+		body:         body,
+		isLongPoll:   s.waitUntil.remaining() > 0,
+		hasLockDelay: s.lockDelay != 0,
+	}
 }
 
 // waitUntil is the end of a wait, or zero for none. It is encoded as the time left, so a retry never prolongs it.

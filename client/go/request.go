@@ -66,6 +66,8 @@ type request struct {
 	name string
 	// isLongPoll means that the proxy may delay its response on purpose.
 	isLongPoll bool
+	// hasLockDelay means that this is an acquire with a lock-delay.
+	hasLockDelay bool
 	// onSend, if set, is called before the request is sent for the first time.
 	onSend func()
 	// onRetry, if set, is called for each failed attempt that will be repeated.

@@ -239,13 +239,25 @@ func (s *session) close() {
 	}
 	hasLostLocks := s.loseLocks() > 0 && !errors.Is(s.err(), ErrClosed)
 	// Lost locks are left to expire, because closing would skip their lock-delay.
-	if hasLostLocks && !s.isPrivate {
+	if hasLostLocks && !s.isPrivate || s.mustExpire() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(s.client.cleanup, closeRetryMax)
 	defer cancel()
 	// After a failure, the session expires instead.
 	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)
+}
+
+// mustExpire reports whether closing the session would cancel the lock-delay of a lock that is past its deadline.
+func (s *session) mustExpire() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, claim := range s.locks {
+		if claim.lock.mustExpire() {
+			return true
+		}
+	}
+	return false
 }
 
 // loseLocks passes the end of the session on to its locks, and returns their number.

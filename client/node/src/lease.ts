@@ -46,9 +46,10 @@ class LeaseHold extends Hold implements Lease {
   readonly #transport: Transport;
   readonly #id: LeaseId;
   readonly #deadline: Deadline;
+  readonly #hasLockDelay: boolean;
   #isConfirming = false;
 
-  constructor(transport: Transport, id: LeaseId, grant: Grant, sentAt: Instant) {
+  constructor(transport: Transport, id: LeaseId, grant: Grant, sentAt: Instant, hasLockDelay: boolean) {
     const deadline = new Deadline(validUntil(sentAt, grant), EXPIRED, () => this.onLost(EXPIRED));
     super(transport, id.name, grant, {
       session: "",
@@ -61,6 +62,7 @@ class LeaseHold extends Hold implements Lease {
     this.#transport = transport;
     this.#id = id;
     this.#deadline = deadline;
+    this.#hasLockDelay = hasLockDelay;
   }
 
   get key(): string {
@@ -95,6 +97,8 @@ class LeaseHold extends Hold implements Lease {
 
   async #release(): Promise<boolean> {
     this.#deadline.stop();
+    // The cluster may still have the lease, and a release would cancel its lock-delay.
+    if (this.#hasLockDelay && this.#deadline.hasPassed) return false;
     const delivery = sendRelease(this.#transport, this.#id, this.#deadline.remainingMs);
     const wasHeld = await waitAtMost(this.#transport.settings.callTimeoutMs, delivery);
     if (wasHeld === undefined) throw this.#transport.unavailable(`releasing ${this.name}`);
@@ -115,7 +119,7 @@ export async function acquireLease(
     const { body, sentAt } = await request.poll(transport, "acquire-lease", identity, scope);
     if (!body.grant) return missOf(body.outcome);
     if (isValid(body.grant, sentAt)) {
-      return new LeaseHold(transport, id, body.grant, sentAt);
+      return new LeaseHold(transport, id, body.grant, sentAt, Boolean(request.options.lockDelayMs));
     }
     await abandon(transport, id, ttlMs);
     return "interrupted";
@@ -133,7 +137,8 @@ export async function resumeLease(transport: Transport, id: LeaseId, scope: Scop
   if (!reply || !isValid(reply.body.grant, reply.sentAt)) {
     throw new LockLostError(`lost ${id.name}: its lease has ended, or the key is wrong`);
   }
-  return new LeaseHold(transport, id, reply.body.grant, reply.sentAt);
+  // The reply does not say whether the lease has a lock-delay, so assume one.
+  return new LeaseHold(transport, id, reply.body.grant, reply.sentAt, true);
 }
 
 function isValid(grant: Grant, sentAt: Instant): boolean {

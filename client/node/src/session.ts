@@ -88,7 +88,7 @@ export class Session {
       const deadline = this.#deadline ?? (await this.#awaitOpen(scope));
       const { body, sentAt } = await this.#send(claim, scope, onRetry);
       if (!body.grant) return missOf(body.outcome);
-      if (deadline.hasPassed) this.#onDeadline();
+      if (deadline.hasPassed) this.end(NOT_RENEWED);
       scope.throwIfAborted();
       claim.hold = this.#hold(claim, body.grant, sentAt, deadline);
       return claim.hold;
@@ -120,8 +120,8 @@ export class Session {
     }
   }
 
-  /** Loses all locks, and frees them in the cluster unless `shouldClose` is false. */
-  end(reason: string, shouldClose = true): void {
+  /** Loses all locks, and frees them in the cluster unless that would cancel a lock-delay. */
+  end(reason: string): void {
     if (this.#life.aborted) return;
     this.#life.abort(new Error(`the session has ended: ${reason}`));
     if (reason === GONE) this.#calls.abortAfter(CLEANUP_WAIT_MS, () => new Error(reason));
@@ -134,7 +134,7 @@ export class Session {
       maxHold?.stop();
       hold?.onLost(reason);
     }
-    if (this.#handle && shouldClose) {
+    if (this.#handle && ![...this.#claims].some((claim) => this.#mustExpire(claim))) {
       // Sessions do not expire while the cluster is down, so this one would keep its locks after an outage.
       const options = { timeoutMs: CLOSE_RETRY_MS_MAX };
       const closing = this.#transport.call("close-session", { session: this.#handle }, options);
@@ -149,7 +149,7 @@ export class Session {
     this.#life.throwIfAborted();
     this.#handle = body.session;
     this.#publicId = body.session_id;
-    this.#deadline = new Deadline(validUntil(sentAt, body), NOT_RENEWED, () => this.#onDeadline());
+    this.#deadline = new Deadline(validUntil(sentAt, body), NOT_RENEWED, () => this.end(NOT_RENEWED));
     this.#keepAlive(this.#deadline, sentAt).catch((error) => {
       this.#endIfGone(error);
       this.end(`it could not be renewed: ${error.message}`);
@@ -238,7 +238,9 @@ export class Session {
       deadlines,
       confirm: () => this.#wake?.(),
       setValue: (value, scope) => this.#setValue(claim, { version: ++version, value }, scope),
-      release: () => {
+      release: async () => {
+        // The claim stays until the cluster ends it, so that `end` does not close the session either.
+        if (this.#mustExpire(claim)) return false;
         this.#forget(claim);
         return this.#deliver("release", { name, token: grant.token, request_id: claim.requestId });
       },
@@ -300,10 +302,10 @@ export class Session {
     if (this.#claims.size === 0) this.end("it was idle");
   }
 
-  #onDeadline(): void {
-    // Closing counts as a release, which would skip the lock-delay.
-    const hasLockDelay = [...this.#claims].some((it) => it.hold && it.request.options.lockDelayMs);
-    this.end(NOT_RENEWED, !hasLockDelay);
+  /** The cluster may still have a hold that is past its deadline. A release or close would cancel its lock-delay. */
+  #mustExpire({ hold, request, maxHold }: Claim): boolean {
+    if (!hold || !request.options.lockDelayMs) return false;
+    return Boolean(this.#deadline?.hasPassed || maxHold?.hasPassed);
   }
 
   #endIfGone(error: unknown): void {

@@ -193,7 +193,8 @@ public final class LockstepClient implements AutoCloseable {
         Arguments.leaseTtl(ttl);
         return events.measure(name, () -> {
             Reply grant = Lease.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
-            return new Lease(this, name, key, grant, Duration.ZERO);
+            // The reply does not state the lease's lock-delay, so assume the longest.
+            return new Lease(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX);
         });
     }
 
