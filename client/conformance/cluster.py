@@ -211,6 +211,15 @@ class Cluster:
         """Runs a command as the operator. Returns its output, or without `check` None if it fails."""
         return self._run(f"{arguments} {self._operator}", check)
 
+    @contextlib.contextmanager
+    def running(self, arguments, command):
+        """Runs `lockstep ARGUMENTS -- COMMAND` as the operator during a block. Yields its process."""
+        self._spawn("command", f"{arguments} {self._operator} -- {command}")
+        try:
+            yield self.processes["command"]
+        finally:
+            self._kill(["command"])
+
     def await_health(self):
         wait_until(lambda: self.operate("health", check=False) is not None, "the cluster is unhealthy", 60)
 

@@ -4,6 +4,7 @@ A lower bound counts from before a command was sent until after an event was rec
 """
 
 import time
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,22 @@ from test_locks import LONG_TTL, expect_leader
 # Seconds. Much longer than a restart of the cluster, after which a cancelled delay would show.
 DELAY = 12
 LOCK_DELAY = f"lock-delay:{DELAY * 1000}"
+
+
+@pytest.fixture
+def connect(start, name):
+    """Like `start`, but waits for the first handshake, which would otherwise count against a time limit."""
+
+    def start_connected(**settings):
+        worker = start(**settings)
+        await_connection(worker, name)
+        return worker
+
+    return start_connected
+
+
+def await_connection(worker, name):
+    wait_until(lambda: worker.ask(f"get read {name}", "lock", "error").kind == "lock", "the worker is disconnected", 60)
 
 
 def change_leader(cluster, name):
@@ -56,8 +73,8 @@ class Hold:
 
 @libraries
 @pytest.mark.parametrize("restarted", [(), NODES], ids=["freeze", "rolling-restart"])
-def test_lock_delay_follows_a_reported_loss(cluster, start, name, restarted):
-    worker, rival = start(ttl=3), start(ttl=LONG_TTL)
+def test_lock_delay_follows_a_reported_loss(cluster, connect, name, restarted):
+    worker, rival = connect(ttl=3), connect(ttl=LONG_TTL)
     hold = Hold(worker, name, limits="lock-delay:20000")
     queue_rival(cluster, rival, name)
     with cluster.frozen(*NODES):
@@ -80,14 +97,14 @@ def test_lock_delay_follows_a_reported_loss(cluster, start, name, restarted):
         pytest.param(LONG_TTL, "resumed-lease:8000", "", True, id="resumed-lease"),
     ],
 )
-def test_late_release_or_close_keeps_the_lock_delay(cluster, start, name, ttl, mode, limit, releases):
-    worker, rival = start(ttl=ttl), start(ttl=LONG_TTL)
+def test_late_release_or_close_keeps_the_lock_delay(cluster, connect, name, ttl, mode, limit, releases):
+    worker, rival = connect(ttl=ttl), connect(ttl=LONG_TTL)
     hold = Hold(worker, name, mode, f"{LOCK_DELAY} {limit}")
     queue_rival(cluster, rival, name)
     # Time without a leader does not count, so the next leader still has the hold.
     with cluster.killed(*NODES):
         hold.await_deadline()
-    wait_until(lambda: worker.ask(f"get read {name}", "lock", "error").kind == "lock", "the worker is disconnected")
+    await_connection(worker, name)
     if releases:
         worker.ask("release a", "error")
     worker.process.stdin.close()
@@ -96,8 +113,8 @@ def test_late_release_or_close_keeps_the_lock_delay(cluster, start, name, ttl, m
 
 
 @only("node")
-def test_release_after_a_blocked_event_loop_keeps_the_lock_delay(cluster, start, name):
-    worker, rival = start(ttl=6), start(ttl=LONG_TTL)
+def test_release_after_a_blocked_event_loop_keeps_the_lock_delay(cluster, connect, name):
+    worker, rival = connect(ttl=6), connect(ttl=LONG_TTL)
     hold = Hold(worker, name, limits=LOCK_DELAY)
     queue_rival(cluster, rival, name)
     with cluster.killed(*NODES):
@@ -111,8 +128,8 @@ def test_release_after_a_blocked_event_loop_keeps_the_lock_delay(cluster, start,
 
 
 @libraries
-def test_timely_release_or_close_leaves_no_lock_delay(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_timely_release_or_close_leaves_no_lock_delay(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     modes = {"a": "exclusive", "b": "lease:60000", "c": "resumed-lease:60000", "closed": "exclusive"}
     for id, mode in modes.items():
         worker.acquire(id, f"{name}/{id}", mode, limits="lock-delay:60000")
@@ -125,8 +142,8 @@ def test_timely_release_or_close_leaves_no_lock_delay(cluster, start, name):
 
 
 @libraries
-def test_revoke_request_and_lock_delay_survive(cluster, start, name):
-    worker, rival = start(ttl=15), start(ttl=LONG_TTL)
+def test_revoke_request_and_lock_delay_survive(cluster, connect, name):
+    worker, rival = connect(ttl=15), connect(ttl=LONG_TTL)
     fence = worker.acquire("a", name, limits=LOCK_DELAY)
     queue_rival(cluster, rival, name)
     cluster.operate(f"revoke {name} {fence}")
@@ -143,8 +160,8 @@ def test_revoke_request_and_lock_delay_survive(cluster, start, name):
 
 
 @libraries
-def test_min_hold_outlasts_a_release(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_min_hold_outlasts_a_release(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     sent = time.monotonic()
     worker.acquire("a", name, limits="min-hold:12000")
     queue_rival(cluster, worker, name)
@@ -155,8 +172,8 @@ def test_min_hold_outlasts_a_release(cluster, start, name):
 
 @libraries
 @pytest.mark.parametrize("mode, limits", [("exclusive", "max-hold:12000"), ("lease:12000", "")], ids=["max", "lease"])
-def test_holder_stops_before_its_time_limit(cluster, start, name, mode, limits):
-    worker = start(ttl=LONG_TTL)
+def test_holder_stops_before_its_time_limit(cluster, connect, name, mode, limits):
+    worker = connect(ttl=LONG_TTL)
     sent = time.monotonic()
     fence = worker.acquire("a", name, mode, limits=limits)
     queue_rival(cluster, worker, name)
@@ -169,8 +186,10 @@ def test_holder_stops_before_its_time_limit(cluster, start, name, mode, limits):
 
 
 @libraries
-def test_renewal_keeps_a_lease_and_its_fence(cluster, start, name):
-    worker = start()
+def test_renewal_keeps_a_lease_and_its_fence(cluster, connect, name):
+    worker = connect()
+    # This keeps the namespace in use after the revoke.
+    cluster.block(f"{name}-other")
     fence = worker.acquire("a", name, "lease:5000")
     worker.ask("renew a 120000", "renewed")
     change_leader(cluster, name)
@@ -185,8 +204,8 @@ def test_renewal_keeps_a_lease_and_its_fence(cluster, start, name):
 
 
 @libraries
-def test_only_a_crashed_holder_expires(cluster, start, name):
-    live, crashed = start(ttl=10), start(ttl=10)
+def test_only_a_crashed_holder_expires(cluster, connect, name):
+    live, crashed = connect(ttl=10), connect(ttl=10)
     fence = live.acquire("a", f"{name}-live")
     sent = time.monotonic()
     crashed.acquire("a", name)
@@ -198,8 +217,8 @@ def test_only_a_crashed_holder_expires(cluster, start, name):
 
 
 @libraries
-def test_waiters_are_granted_once_and_in_order(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_waiters_are_granted_once_and_in_order(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     fence = worker.acquire("a", name)
     for count, (id, mode) in enumerate({"b": "exclusive", "c": "lease:60000", "d": "shared"}.items(), 1):
         worker.send(f"acquire {id} {name} {mode} forever")
@@ -216,8 +235,8 @@ def test_waiters_are_granted_once_and_in_order(cluster, start, name):
 
 
 @libraries
-def test_modes_values_and_tokens_survive(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_modes_values_and_tokens_survive(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     stale = worker.acquire("old", name)
     worker.release("old")
     fence = worker.acquire("a", name)
@@ -234,8 +253,8 @@ def test_modes_values_and_tokens_survive(cluster, start, name):
 
 
 @libraries
-def test_lock_set_is_all_or_none(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_lock_set_is_all_or_none(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     unblock = cluster.block(f"{name}/3")
     worker.send(f"acquire-all all forever {name}/1 {name}/3")
     cluster.await_waiter(f"{name}/3")
@@ -252,8 +271,8 @@ def test_lock_set_is_all_or_none(cluster, start, name):
 
 
 @libraries
-def test_watch_and_observer_miss_no_change(cluster, start, name):
-    worker = start(ttl=LONG_TTL)
+def test_watch_and_observer_miss_no_change(cluster, connect, name):
+    worker = connect(ttl=LONG_TTL)
     worker.ask(f"watch lock {name}", "reset")
     worker.send(f"observe observer {name}")
     expect_leader(worker, "-")
@@ -271,9 +290,24 @@ def test_watch_and_observer_miss_no_change(cluster, start, name):
 
 
 @libraries
-def test_next_leader_enforces_the_policy(cluster, start, name):
-    reader = start(TOKEN_FILE="reader.token")
+def test_next_leader_enforces_the_policy(cluster, connect, name):
+    reader = connect(TOKEN_FILE="reader.token")
     cluster.block(name)
     change_leader(cluster, name)
     reader.ask(f"get read {name}", "lock")
     reader.ask(f"acquire a {name}-free exclusive forever", "error")
+
+
+def test_command_survives_a_failover_and_stops_in_an_outage(cluster, name, tmp_path):
+    pid_file = tmp_path / "pid"
+    pid_file.touch()
+    with cluster.running(f"lock {name}", f"sh -c 'echo $$ > {pid_file}; exec sleep 200'") as holder:
+        command = Path("/proc", wait_until(pid_file.read_text, "the command has not started").strip())
+        change_leader(cluster, name)
+        # Each sleep is the default TTL.
+        time.sleep(10)
+        assert command.exists(), "the failover has stopped the command"
+        with cluster.killed(*NODES):
+            time.sleep(10)
+            assert not command.exists(), "the command has outlasted its lock"
+        assert holder.wait(TIMEOUT) == 76
