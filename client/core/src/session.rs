@@ -13,7 +13,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::SessionId;
+use lockstep_wire::{SessionId, mutant};
 
 pub use self::call::AcquireOptions;
 use self::call::{Body, Call, InFlight, Purpose};
@@ -367,9 +367,12 @@ impl ClientCore {
             }
         }
         for call in self.calls.sorted_keys() {
+            let Some(state) = self.calls.get_mut(&call) else { continue };
+            mutant!(ReconnectEndsLockDelay, {
+                state.retry_at = state.retry_at.or(state.deferred_until.take());
+            });
             // The next leader may accept a call that is backing off.
-            if self.calls.get_mut(&call).is_some_and(|state| std::mem::take(&mut state.not_before) != Time(0))
-            {
+            if state.retry_at.take().is_some() {
                 self.requeue(call);
                 self.arm_call_timer(call);
             }

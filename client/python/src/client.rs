@@ -132,7 +132,7 @@ impl Client {
     }
 
     fn lock(&self, names: Vec<String>, options: LockOptions) -> Result<Lock> {
-        Ok(Lock::new(self.client()?, names, options))
+        Ok(Lock::new(&self.client()?, names, options))
     }
 
     fn get(&self, name: String) -> Result<Task> {
@@ -173,7 +173,7 @@ impl Client {
     fn renew_lease(&self, name: String, key: &str, ttl: Duration, scope: Py<Scope>) -> Result<Task> {
         let (client, key) = (self.client()?, key.parse()?);
         Ok(Task::new(async move {
-            Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, client, scope.get()))
+            Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, scope.get()))
         }))
     }
 

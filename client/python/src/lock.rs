@@ -25,12 +25,11 @@ pub(crate) struct LockOptions {
 
 #[pyclass(frozen, module = "lockstep._native")]
 pub(crate) struct Lock {
-    client: Local<Client>,
     lock: Local<lockstep_client::Lock>,
 }
 
 impl Lock {
-    pub(crate) fn new(client: Client, names: Vec<String>, options: LockOptions) -> Lock {
+    pub(crate) fn new(client: &Client, names: Vec<String>, options: LockOptions) -> Lock {
         let lock = client.locks(names);
         let lock = match options.permits {
             Some(permits) => lock.permits(permits),
@@ -42,7 +41,7 @@ impl Lock {
         };
         let lock = lock.wait(options.wait.unwrap_or(Duration::MAX)).value(options.value);
         let lock = lock.lock_delay(options.lock_delay).max_hold(options.max_hold).min_hold(options.min_hold);
-        Lock { client: Local::new(client), lock: Local::new(lock) }
+        Lock { lock: Local::new(lock) }
     }
 }
 
@@ -67,7 +66,6 @@ impl Lock {
         key: Option<&str>,
         scope: Py<Scope>,
     ) -> Result<Task> {
-        let client = self.client.get()?.clone();
         let mut builder = self.lock.get()?.clone().lease(ttl);
         if let Some(owner) = owner {
             builder = builder.owner(owner);
@@ -75,7 +73,7 @@ impl Lock {
         if let Some(key) = key {
             builder = builder.key(key.parse()?);
         }
-        Ok(Task::new(async move { Ok(Lease::new(builder.acquire().await?, client, scope.get())) }))
+        Ok(Task::new(async move { Ok(Lease::new(builder.acquire().await?, scope.get())) }))
     }
 }
 
@@ -201,18 +199,18 @@ impl Hold {
 
 /// One grant or renewal of a lease.
 #[pyclass(frozen, module = "lockstep._native")]
-pub(crate) struct Lease(Local<lockstep_client::Lease>);
+pub(crate) struct Lease(Local<Arc<lockstep_client::Lease>>);
 
 impl Lease {
-    pub(crate) fn new(lease: lockstep_client::Lease, client: Client, scope: &Scope) -> Lease {
-        let name = lease.name().to_owned();
-        let key = lease.key().clone();
+    pub(crate) fn new(lease: lockstep_client::Lease, scope: &Scope) -> Lease {
+        let lease = Arc::new(lease);
+        let owned = Arc::clone(&lease);
         scope.own(move || {
             run_in_background(async move {
-                if let Err(error) = client.release_lease(&name, &key).await
+                if let Err(error) = owned.release_shared().await
                     && error.kind() != ErrorKind::Lost
                 {
-                    tracing::warn!(lock = name, %error, "cannot release a lease; it expires with its TTL");
+                    tracing::warn!(lock = owned.name(), %error, "cannot release a lease; it expires with its TTL");
                 }
             })
         });
@@ -241,6 +239,11 @@ impl Lease {
     }
 
     fn is_release_requested(&self) -> bool {
-        self.0.get().is_ok_and(lockstep_client::Lease::is_release_requested)
+        self.0.get().is_ok_and(|lease| lease.is_release_requested())
+    }
+
+    fn release(&self) -> Result<Task> {
+        let lease = Arc::clone(self.0.get()?);
+        Ok(Task::new(async move { Ok(lease.release_shared().await?) }))
     }
 }

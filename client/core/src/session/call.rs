@@ -111,8 +111,10 @@ pub(super) struct Call {
     pub(super) is_cancelled: bool,
     /// When the call times out.
     pub(super) deadline: Time,
-    /// Earliest time for a retry, or 0 once the call has been requeued.
-    pub(super) not_before: Time,
+    /// The end of the current backoff. A new connection ends it early.
+    pub(super) retry_at: Option<Time>,
+    /// The end of the lock-delay that this release waits for. Nothing may end it early.
+    pub(super) deferred_until: Option<Time>,
 }
 
 impl Call {
@@ -128,8 +130,14 @@ impl Call {
             is_background: false,
             is_cancelled: false,
             deadline,
-            not_before: Time(0),
+            retry_at: None,
+            deferred_until: None,
         }
+    }
+
+    /// When a postponed call may be queued.
+    pub(super) fn not_before(&self) -> Option<Time> {
+        self.retry_at.max(self.deferred_until)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::{Name, Nonce};
+use lockstep_wire::{Name, Nonce, mutant};
 
 use super::call::{AcquireOptions, Body, Call};
 use super::state::{BACKLOG_MAX, Session};
@@ -37,15 +37,15 @@ impl ClientCore {
 
     /// Closes a session. Its holds become invalid immediately.
     ///
-    /// If closing would cancel the lock-delay of an [abandoned](ClientCore::abandon) hold, the call fails and
-    /// the session is left to expire.
+    /// If closing would cancel the lock-delay of a hold that is [abandoned](ClientCore::abandon) or past its
+    /// local deadline, the call fails and the session is left to expire.
     pub fn close_session(&mut self, key: SessionKey, now: Time) -> CallId {
         self.advance_time(now);
         let closed = Outcome::Closed { released_total: 0, released: Vec::new() };
         let Some(session) = self.sessions.get(&key).filter(|session| !session.is_closing) else {
             return self.finish_immediately(closed);
         };
-        if self.deferred_releases(key).next().is_some() {
+        if self.must_expire(key) {
             self.end_session(key, LossReason::Ended(EndReason::Closed));
             let last_error = "the session is left to expire, so that a lock-delay applies".to_owned();
             return self.reject(Failure::NotExecuted { last_error });
@@ -110,13 +110,20 @@ impl ClientCore {
     }
 
     /// Releases a hold, which becomes invalid immediately.
+    ///
+    /// A hold with a lock-delay that is past its local deadline is [abandoned](ClientCore::abandon) instead, with
+    /// the outcome [`Outcome::StaleToken`].
     pub fn release(&mut self, acquire: CallId, now: Time) -> CallId {
         self.advance_time(now);
+        if self.needs_lock_delay(acquire) {
+            self.abandon(acquire, now);
+        }
         let Some((key, hold)) = self.take_hold(acquire) else {
             return self.finish_immediately(Outcome::StaleToken);
         };
         let body =
             Body::Release { acquire_id: hold.acquire_id, options: hold.options, token: hold.grant.token };
+        mutant!(ReleaseSentAsCancel, body = Body::Cancel { acquire_id: hold.acquire_id });
         let call = self.new_call(Some(key), body);
         self.requeue(call);
         self.flush();

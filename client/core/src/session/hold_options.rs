@@ -5,9 +5,10 @@
 
 use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::{RequestId, SessionId};
+use lockstep_wire::{RequestId, SessionId, mutant};
 
 use super::call::Body;
+use super::state::Hold;
 use crate::{CallId, ClientCore, Event, Listing, LossReason, Query, SessionKey, Time};
 
 impl ClientCore {
@@ -26,6 +27,22 @@ impl ClientCore {
         }
     }
 
+    /// Whether a hold has a lock-delay, and has passed its local deadline while the user had it.
+    pub(super) fn needs_lock_delay(&self, acquire: CallId) -> bool {
+        mutant!(LateReleaseEndsLockDelay, { return false });
+        let Some(session) = self.holds.get(&acquire).and_then(|key| self.sessions.get(key)) else {
+            return false;
+        };
+        let has_delay = |hold: &Hold| hold.options.timing.lock_delay_ms > 0 && !hold.is_withheld;
+        !session.is_safe(self.now) && session.holds.get(&acquire).is_some_and(has_delay)
+    }
+
+    /// Whether closing the session would cancel a lock-delay.
+    pub(super) fn must_expire(&self, key: SessionKey) -> bool {
+        let mut holds = self.sessions.get(&key).into_iter().flat_map(|session| session.holds.keys());
+        holds.any(|acquire| self.needs_lock_delay(*acquire)) || self.deferred_releases(key).next().is_some()
+    }
+
     pub(super) fn on_max_hold(&mut self, acquire: CallId) {
         self.defer_release(acquire);
         self.lose_hold(acquire, LossReason::Ended(EndReason::MaxHold));
@@ -39,18 +56,18 @@ impl ClientCore {
         let body =
             Body::Release { acquire_id: hold.acquire_id, options: hold.options, token: hold.grant.token };
         let call = self.new_call(Some(key), body);
-        self.calls.get_mut(&call)?.not_before = self.now.plus_ms(delay_ms.into());
+        self.calls.get_mut(&call)?.deferred_until = Some(self.now.plus_ms(delay_ms.into()));
         self.move_to_background(call);
         Some(call)
     }
 
     /// Returns the deferred releases of a session, with their acquire ids.
-    pub(super) fn deferred_releases(&self, key: SessionKey) -> impl Iterator<Item = (CallId, RequestId)> {
+    fn deferred_releases(&self, key: SessionKey) -> impl Iterator<Item = (CallId, RequestId)> {
         let calls = self.sessions.get(&key).into_iter().flat_map(|session| session.calls.iter());
         calls.filter_map(|call| {
             let state = self.calls.get(call)?;
             let Body::Release { acquire_id, .. } = state.body else { return None };
-            (state.request_id.is_none() && state.not_before > self.now).then_some((*call, acquire_id))
+            (state.deferred_until? > self.now).then_some((*call, acquire_id))
         })
     }
 

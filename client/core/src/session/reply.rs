@@ -189,6 +189,9 @@ impl ClientCore {
                 let outcome = Outcome::Lost { token: grant.token, reason: EndReason::MaxHold };
                 return self.finish_mutation(call, outcome, true);
             }
+            mutant!(DeadlineIgnoresMaxHold, {
+                ends_at = Time::NEVER;
+            });
             self.max_holds.set(call, ends_at);
         }
         let Some(session) = self.sessions.get_mut(&key) else { return };

@@ -16,10 +16,12 @@ use crate::time::Time;
 impl ClientCore {
     /// Adds a call to the appropriate send queue.
     pub(super) fn requeue(&mut self, call: CallId) {
-        let Some(state) = self.calls.get_mut(&call).filter(|state| state.not_before <= self.now) else {
+        let Some(state) = self.calls.get_mut(&call) else { return };
+        if state.not_before().is_some_and(|at| self.now < at) {
             return;
-        };
-        state.not_before = Time(0);
+        }
+        state.retry_at = None;
+        state.deferred_until = None;
         if state.is_cancelled || state.in_flight.is_some() {
             return;
         }
@@ -51,7 +53,7 @@ impl ClientCore {
         let Some(state) = self.calls.get_mut(&call).filter(|state| !state.is_cancelled) else { return };
         self.retry_counts.requests += 1;
         let ms = state.attempts.next_delay_ms(retry_after_ms, self.now);
-        state.not_before = self.now.plus_ms(ms + self.link.rng().below(ms / 2 + 1));
+        state.retry_at = Some(self.now.plus_ms(ms + self.link.rng().below(ms / 2 + 1)));
         self.arm_call_timer(call);
     }
 
@@ -59,8 +61,7 @@ impl ClientCore {
     pub(super) fn arm_call_timer(&mut self, call: CallId) {
         if let Some(state) = self.calls.get(&call) {
             // The retry time may have passed unnoticed, for example while the process was paused.
-            let is_delayed = state.not_before != Time(0);
-            let due = if is_delayed { state.not_before.min(state.deadline) } else { state.deadline };
+            let due = state.not_before().unwrap_or(Time::NEVER).min(state.deadline);
             self.timers.set(call, due);
         }
     }

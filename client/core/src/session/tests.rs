@@ -3,6 +3,7 @@
 mod cancel;
 mod keep_alive;
 mod link;
+mod lock_delay;
 mod retry;
 mod succession;
 

@@ -539,7 +539,8 @@ class BaseLease(Scoped):
 
     @contextlib.contextmanager
     def _releasing(self) -> Iterator["_native.Task[object]"]:
-        task = self._client._client().release_lease(self._name, self.key)
+        self._client._client()  # Raises if the client is closed.
+        task = self._lease.release()
         self._is_lost |= not self._is_released and not self.held
         self._is_released = True
         try:

@@ -166,7 +166,10 @@ impl LeaseBuilder {
         };
         let timeout_at = client.host().now().plus_validity(wait_ms);
         match client.call_lease_in_cell(&name, &key, operation).await? {
-            Outcome::Leased(grant) => Ok(Lease { client: client.clone(), name, key, grant }),
+            Outcome::Leased(grant) => {
+                let may_have_lock_delay = timing.lock_delay_ms > 0;
+                Ok(Lease { client: client.clone(), name, key, grant, may_have_lock_delay })
+            }
             Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name, state: None }),
             // The wait was not refreshed in time, because of a pause or a partition.
             Outcome::TimedOut if client.host().now() < timeout_at => {
@@ -191,6 +194,8 @@ pub struct Lease {
     name: String,
     key: LeaseKey,
     grant: LeaseGrant,
+    /// A lease that was resumed from its key has unknown options.
+    may_have_lock_delay: bool,
 }
 
 impl Lease {
@@ -258,8 +263,22 @@ impl Lease {
     /// Releases the lease.
     ///
     /// # Errors
-    /// See [`Client::release_lease`].
+    /// See [`Client::release_lease`]. If no time [remains](Lease::remaining), and the lease has a lock-delay or came
+    /// from [`Client::renew_lease`], returns [`Error::NotHeld`] and lets it expire. A release would cancel the delay.
     pub async fn release(self) -> Result<(), Error> {
+        self.release_shared().await
+    }
+
+    /// [`Lease::release`] for language bindings, which share the lease.
+    #[doc(hidden)]
+    pub async fn release_shared(&self) -> Result<(), Error> {
+        if self.may_have_lock_delay && self.remaining().is_zero() {
+            let error = Error::NotHeld { name: self.name.clone() };
+            if let Some(reporter) = self.client.reporter() {
+                reporter.report(|it| it.on_loss(&self.name, &error));
+            }
+            return Err(error);
+        }
         self.client.release_lease(&self.name, &self.key).await
     }
 }
@@ -296,14 +315,21 @@ impl Client {
     /// is not 1 s to 24 h, the key is still queued, or the cell is unavailable. Retrying is safe.
     pub async fn renew_lease(&self, name: &str, key: &LeaseKey, ttl: Duration) -> Result<Lease, Error> {
         match self.call_lease(name, key, LeaseOperation::Renew { ttl_ms: ttl_ms(name, ttl)? }).await? {
-            Outcome::Leased(grant) => {
-                Ok(Lease { client: self.clone(), name: name.to_owned(), key: key.clone(), grant })
-            }
+            Outcome::Leased(grant) => Ok(Lease {
+                client: self.clone(),
+                name: name.to_owned(),
+                key: key.clone(),
+                grant,
+                may_have_lock_delay: true,
+            }),
             other => Err(unexpected_outcome("renewing a lease", &other)),
         }
     }
 
     /// Releases the lease of `key`, or cancels its acquire. The key cannot be used again.
+    ///
+    /// Unlike [`Lease::release`], this knows no local deadline, and skips the lock-delay of any lease that the cell
+    /// has not yet expired.
     ///
     /// # Errors
     /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key had no lease, so another client may

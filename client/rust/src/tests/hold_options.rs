@@ -113,3 +113,18 @@ fn blocking_leader_keeps_the_lock_until_its_work_returns() {
     });
     assert_eq!((result, terms), (Ok(()), 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn lease_released_after_its_local_deadline_keeps_its_lock_delay() {
+    for is_resumed in [false, true] {
+        let cell = Cell::new();
+        let client = cell.client();
+        let mut lease = client.lock(NAME).lock_delay(20 * SECOND).lease(60 * SECOND).acquire().await.unwrap();
+        if is_resumed {
+            lease = client.renew_lease(NAME, lease.key(), 60 * SECOND).await.unwrap();
+        }
+        tokio::time::sleep(lease.remaining()).await;
+        assert!(matches!(lease.release().await, Err(crate::Error::NotHeld { .. })));
+        assert_eq!(seconds_until_granted(&cell).await, 20);
+    }
+}

@@ -89,7 +89,7 @@ impl Lease {
     /// Releases the lease.
     ///
     /// # Errors
-    /// See [`crate::Client::release_lease`].
+    /// See [`crate::Lease::release`].
     pub fn release(self) -> Result<(), Error> {
         self.client.host().runtime().clone().block_on(self.0.release())
     }
