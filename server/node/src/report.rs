@@ -193,8 +193,8 @@ impl Reporter {
             LogEvent::DiskLatency(latency) => {
                 tracing::info!(node = %own, write_ms = latency.typical.ms(), "WAL writes are no longer slow");
             }
-            LogEvent::ProtocolError { from: socket, reason } => {
-                let from = from(socket);
+            LogEvent::ProtocolError { from: remote, reason } => {
+                let from = client(remote);
                 tracing::warn!(from, reason, suppressed, "closed connection: protocol error");
             }
             LogEvent::HelloRejected { from: socket, detail } => {

@@ -75,8 +75,8 @@ const DUPLICATE_AGE_MIN: Span = Span::from_ms(4_000);
 
 #[derive(Debug)]
 pub(crate) struct Connection<S> {
-    /// For a forwarded client, that of its trunk.
-    pub(crate) socket: S,
+    /// `None` for a forwarded client, which can outlive its trunk.
+    pub(crate) socket: Option<S>,
     pub(crate) stage: Stage,
     pub(crate) forwarded: Option<Box<Forwarded>>,
     pub(crate) stream: Option<Box<StreamEnd>>,
@@ -91,6 +91,8 @@ pub(crate) struct Connection<S> {
     send_started_at: Time,
     /// The charge for input that is not yet decoded.
     deferred_charge: usize,
+    /// Since when it has had such input without a break.
+    deferred_since: Option<Time>,
     /// This connection's part of [`Connections::charged_bytes`].
     charged_bytes: usize,
     is_dirty: bool,
@@ -210,8 +212,9 @@ impl<S: Copy> Connections<S> {
         let mut duplicates = Vec::new();
         for (_, connection) in self.iter() {
             let Stage::Peer { node, .. } = connection.stage else { continue };
+            let Some(socket) = connection.socket else { continue };
             if let Some(activity) = connection.activity.as_ref().filter(is_active) {
-                let current = (connection.socket, activity.address.as_str());
+                let current = (socket, activity.address.as_str());
                 if let Some(other) = active.insert((node, activity.shard), current) {
                     duplicates.push((node, [other, current]));
                 }
@@ -233,9 +236,18 @@ impl<S: Copy> Connections<S> {
         stage: Stage,
         socket: impl FnOnce(ConnectionId) -> Result<S, E>,
     ) -> Result<ConnectionId, E> {
+        let socket = socket(self.next_id())?;
+        Ok(self.insert(socket, stage))
+    }
+
+    pub(crate) fn insert(&mut self, socket: S, stage: Stage) -> ConnectionId {
+        self.fill_slot(Some(socket), stage)
+    }
+
+    fn fill_slot(&mut self, socket: Option<S>, stage: Stage) -> ConnectionId {
         let id = self.next_id();
         let connection = Connection {
-            socket: socket(id)?,
+            socket,
             stage,
             activity: None,
             assembler: Assembler::default(),
@@ -244,6 +256,7 @@ impl<S: Copy> Connections<S> {
             in_flight_bytes: 0,
             send_started_at: self.now,
             deferred_charge: 0,
+            deferred_since: None,
             charged_bytes: 0,
             is_dirty: false,
             closes_after_send: false,
@@ -261,11 +274,6 @@ impl<S: Copy> Connections<S> {
             None => self.slots.push(slot),
         }
         self.len += 1;
-        Ok(id)
-    }
-
-    pub(crate) fn insert(&mut self, socket: S, stage: Stage) -> ConnectionId {
-        let Ok(id) = self.try_insert(stage, |_| Ok::<S, std::convert::Infallible>(socket));
         id
     }
 
@@ -275,7 +283,7 @@ impl<S: Copy> Connections<S> {
     }
 
     pub(crate) fn socket(&mut self, id: ConnectionId) -> Option<S> {
-        self.get(id).map(|connection| connection.socket)
+        self.get(id)?.socket
     }
 
     pub(crate) fn remote(&mut self, id: ConnectionId) -> Option<Remote<S>> {
@@ -286,8 +294,12 @@ impl<S: Copy> Connections<S> {
         matches!(self.get(id).map(|connection| &connection.stage), Some(Stage::Handshake { .. }))
     }
 
+    pub(crate) fn is_open(&mut self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|it| !it.is_closing())
+    }
+
     pub(crate) fn open_socket(&mut self, id: ConnectionId) -> Option<S> {
-        self.get(id).filter(|it| !it.is_closing()).map(|it| it.socket)
+        self.get(id).filter(|it| !it.is_closing())?.socket
     }
 
     /// Returns `None` unless `id` is an open client connection.
@@ -332,8 +344,10 @@ impl<S: Copy> Connections<S> {
     }
 
     pub(crate) fn set_deferred_charge(&mut self, id: ConnectionId, bytes: usize) {
+        let now = self.now;
         let Some(connection) = self.get(id) else { return };
         connection.deferred_charge = bytes;
+        connection.deferred_since = (bytes > 0).then(|| connection.deferred_since.unwrap_or(now));
         self.update_charge(id);
     }
 
@@ -363,8 +377,8 @@ impl<S: Copy> Connections<S> {
         clients.sort_by_cached_key(|(_, client)| {
             let send = (client.in_flight_bytes > 0).then_some(client.send_started_at);
             let stream = client.stream.as_ref().and_then(|end| end.stalled_since());
-            let since =
-                [send, stream, client.frame_started_at].into_iter().flatten().min().unwrap_or(self.now);
+            let stalls = [send, stream, client.frame_started_at, client.deferred_since];
+            let since = stalls.into_iter().flatten().min().unwrap_or(self.now);
             Reverse((client.charged_bytes as u64).saturating_mul(self.now.since(since).ms() + 1))
         });
         clients.into_iter().map(|(id, client)| (id, client.remote())).collect()
@@ -468,10 +482,11 @@ impl<S: Copy> Connections<S> {
     /// and then EOF.
     pub(crate) fn shutdown_idle(&mut self, host: &mut impl Host<Socket = S>) {
         for connection in self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()) {
+            let Remote::Socket(socket) = connection.remote() else { continue };
             let is_idle = connection.in_flight_bytes == 0 && connection.out.is_empty();
-            if is_idle && connection.forwarded.is_none() && !matches!(connection.stage, Stage::Closing) {
+            if is_idle && !matches!(connection.stage, Stage::Closing) {
                 connection.stage = Stage::Closing;
-                host.shutdown_write(connection.socket);
+                host.shutdown_write(socket);
             }
         }
     }
@@ -481,17 +496,17 @@ impl<S: Copy> Connections<S> {
         let now = self.now;
         self.blocked.remove(&id);
         let Some(connection) = self.get(id) else { return };
-        if connection.forwarded.is_some() {
+        let Remote::Socket(socket) = connection.remote() else {
             self.remove(id);
             return;
-        }
+        };
         connection.send(host, id, now);
         if after_send && connection.in_flight_bytes > 0 {
             connection.closes_after_send = true;
         } else if !matches!(connection.stage, Stage::Closing) {
             connection.stage = Stage::Closing;
             connection.out = Vec::new();
-            host.close(id, connection.socket);
+            host.close(id, socket);
             self.update_charge(id);
         }
     }
@@ -506,8 +521,11 @@ fn index(id: ConnectionId) -> usize {
 }
 
 impl<S: Copy> Connection<S> {
-    fn remote(&self) -> Remote<S> {
-        self.forwarded.as_ref().map_or(Remote::Socket(self.socket), |it| Remote::Forwarded(it.address))
+    pub(crate) fn remote(&self) -> Remote<S> {
+        match &self.forwarded {
+            Some(forwarded) => Remote::Forwarded(forwarded.address),
+            None => Remote::Socket(self.socket.expect("only a forwarded client has no socket")),
+        }
     }
 
     /// The output that has not been passed to the host or to a trunk.
@@ -528,13 +546,14 @@ impl<S: Copy> Connection<S> {
     }
 
     fn send(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId, now: Time) {
+        let Some(socket) = self.socket else { return };
         if self.in_flight_bytes > 0 || self.out.is_empty() || matches!(self.stage, Stage::Closing) {
             return;
         }
         self.in_flight_bytes = self.out.capacity();
         self.send_started_at = now;
         let buffer = mem::replace(&mut self.out, mem::take(&mut self.spare));
-        host.send(id, self.socket, buffer);
+        host.send(id, socket, buffer);
     }
 
     fn is_writable(&self) -> bool {

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use lockstep_core::{ConnectionId, DrainId};
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, mutant};
 
 use crate::budget::{ClientBudget, DeferredInput};
 use crate::connections::Connections;
-use crate::host::Host;
+use crate::host::{Host, Remote};
 
 /// Iterations' worth of deferred work for which a drain waits for every connection, since any of them may
 /// attach a session.
@@ -118,10 +118,15 @@ impl Drains {
             return;
         }
         for id in deferred.crowded().chain(deferred.throttled()).collect::<Vec<_>>() {
-            let Some(socket) = connections.open_socket(id) else { continue };
+            if !connections.is_open(id) {
+                continue;
+            }
             let position = if self.is_receiving {
                 // A trunk carries other clients too, so it is never skipped.
-                if connections.forwarded(id).is_some() { None } else { host.exempt_from_barrier(socket) }
+                let Some(Remote::Socket(socket)) = connections.remote(id) else { continue };
+                let position = host.exempt_from_barrier(socket);
+                mutant!(SkippedSocketUnreported, { continue });
+                position
             } else {
                 deferred.exempt_from_barrier(id).then_some(0)
             };
@@ -143,8 +148,12 @@ impl Drains {
     ) -> Vec<(CellId, ConnectionId)> {
         let mut caught_up = Vec::new();
         self.awaited.retain(|&id, &mut (cell, position)| {
-            let Some(socket) = connections.open_socket(id) else { return false };
-            let is_behind = host.received_bytes(socket) < position || deferred.has_bytes(id);
+            if !connections.is_open(id) {
+                return false;
+            }
+            let has_unread =
+                connections.socket(id).is_some_and(|socket| host.received_bytes(socket) < position);
+            let is_behind = has_unread || deferred.has_bytes(id);
             caught_up.extend((!is_behind).then_some((cell, id)));
             is_behind
         });

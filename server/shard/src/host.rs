@@ -258,7 +258,7 @@ pub enum LogEvent<'a, S> {
     /// A connection sent a malformed, unexpected or incomplete frame.
     ProtocolError {
         /// The connection, which is being closed.
-        from: S,
+        from: Remote<S>,
         /// The violation.
         reason: &'a str,
     },

@@ -98,7 +98,7 @@ impl Listener {
             match connection.partial_frame_since() {
                 Some(frame_started_at) if now >= frame_started_at + FRAME_TIMEOUT => {
                     let reason = "timed out waiting for the rest of a frame";
-                    host.log(LogEvent::ProtocolError { from: connection.socket, reason });
+                    host.log(LogEvent::ProtocolError { from: connection.remote(), reason });
                     return Some(id);
                 }
                 Some(_) => self.partial_frames.push_back((now, id)),

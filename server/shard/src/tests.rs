@@ -101,6 +101,7 @@ impl Network for MockHost {
     }
 
     fn received_bytes(&mut self, socket: usize) -> u64 {
+        assert!(!self.closed.contains(&socket), "socket {socket} is closed");
         self.reads_delivered + u64::from(!self.unread.contains(&socket))
     }
 

@@ -22,8 +22,8 @@ pub(crate) struct Forwarded {
 
 impl<S: Copy> Connections<S> {
     /// Adds a forwarded client, with the id that [`Connections::next_id`] has returned.
-    pub(crate) fn insert_forwarded(&mut self, trunk_socket: S, stage: Stage, forwarded: Forwarded) {
-        let id = self.insert(trunk_socket, stage);
+    pub(crate) fn insert_forwarded(&mut self, stage: Stage, forwarded: Forwarded) {
+        let id = self.fill_slot(None, stage);
         self.get(id).expect("it was just inserted").forwarded = Some(Box::new(forwarded));
         self.forwarded_len += 1;
     }

@@ -177,7 +177,7 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(connection) = self.connections.get(id).filter(|connection| !connection.is_closing()) else {
             return Ok(0);
         };
-        let socket = connection.socket;
+        let from = connection.remote();
         if let Some(activity) = &mut connection.activity {
             activity.last_contact = self.now;
         }
@@ -208,7 +208,7 @@ impl<S: Copy + Debug> Shard<S> {
                 Err(error) => Err(error.to_string()),
             };
             if let Err(reason) = outcome {
-                host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
+                host.log(LogEvent::ProtocolError { from, reason: &reason });
                 return self.close_connection(id, false, host).map(|()| work);
             }
             // Handling the frame may have closed the connection. If so, drop the remaining input.

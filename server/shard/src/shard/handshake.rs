@@ -55,7 +55,7 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
-        let socket = connection.socket;
+        let Some(socket) = connection.socket else { return Ok(()) };
         let Stage::Handshake { port, transport, bytes } = &mut connection.stage else { return Ok(()) };
         bytes.extend_from_slice(more);
         let (port, transport, bytes) = (*port, Transport::clone(transport), std::mem::take(bytes));
@@ -82,7 +82,7 @@ impl<S: Copy + Debug> Shard<S> {
         match hello {
             Ok((head, hello)) => self.on_hello((id, socket), (port, transport), (head, &hello), rest, host),
             Err(reason) => {
-                host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
+                host.log(LogEvent::ProtocolError { from: Remote::Socket(socket), reason: &reason });
                 self.close_connection(id, false, host)
             }
         }
@@ -191,7 +191,10 @@ impl<S: Copy + Debug> Shard<S> {
     ) -> Result<(), ShardExit> {
         let placement = self.config.identity.placement;
         if placement.shard_of(head.cell).is_some_and(|shard| shard != self.config.shard) {
-            host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
+            host.log(LogEvent::ProtocolError {
+                from: Remote::Socket(socket),
+                reason: "the Hello is for another shard",
+            });
             return self.close_connection(id, false, host);
         }
         self.hello_responder().redirect(id, head, host);

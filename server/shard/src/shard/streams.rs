@@ -147,7 +147,10 @@ impl<S: Copy + Debug> Shard<S> {
         match admitted {
             Ok(caller) => {
                 let stage = Stage::Client { cell, flow: caller.flow() };
-                self.connections.insert_forwarded(socket, stage, Forwarded { address, key });
+                self.connections.insert_forwarded(stage, Forwarded { address, key });
+                mutant!(StreamKeepsTrunkSocket, {
+                    self.connections.get(id).expect("it was just inserted").socket = Some(socket);
+                });
                 self.trunks.bind(trunk, stream, id, &mut self.connections);
                 host.on_forwarded(id, (socket, stream), origin, &caller);
                 self.step(cell, Input::Connected { connection: id, caller: &caller }, host)

@@ -1,10 +1,9 @@
 //! A leader's side of streams, against a scripted member.
 
 use lockstep_core::hello::encode_peer_hello;
-use lockstep_wire::Field;
-use lockstep_wire::Term;
 use lockstep_wire::limit::STREAM_FRAME_BYTES_MAX;
 use lockstep_wire::stream::{Origin, StreamId, StreamMessage, WINDOW_BYTES};
+use lockstep_wire::{Field, Nonce, Term};
 
 use super::peers::remote;
 use super::*;
@@ -24,6 +23,13 @@ fn encode(stream: u64, message: &StreamMessage<'_>) -> Vec<u8> {
 /// Requests that fill a window, and whose replies fill several.
 fn burst() -> Vec<u8> {
     status_request().repeat(WINDOW_BYTES.div_ceil(status_request().len()))
+}
+
+/// The scripted member sends no heartbeats, so its streams last only until the next check, about a second later.
+fn after_silence_check() -> Harness {
+    let mut harness = Harness::new();
+    harness.advance(100);
+    harness
 }
 
 impl Harness {
@@ -146,4 +152,42 @@ fn arbitrary_messages_leave_no_stream_behind() {
     }
     (0..10_000).for_each(|_| _ = harness.iterate(Vec::new()));
     assert_eq!((harness.shard.status().forwarded_clients, harness.shard.connections.charged_bytes()), (0, 0));
+}
+
+#[test]
+fn drain_waits_for_a_stream_that_outlives_its_trunk() {
+    let mut harness = after_silence_check();
+    let trunk = harness.trunk("10.0.0.2:1");
+    harness.start_stream(trunk, 1, "10.1.0.1:1", b"");
+    let mut open = Vec::new();
+    let request = Request::OpenSession { client_id: "a", ttl_ms: 1_000, nonce: Nonce([1; 16]) };
+    request.encode(CELL, Correlation(1), &mut open);
+    harness.send(trunk, &encode(1, &StreamMessage::Frames(&open)));
+    harness.advance(10);
+    // One request is decoded per millisecond, so the backlog outlasts the TTL.
+    harness.shard.config.budget.input_per_iteration = 1;
+    harness.send(trunk, &encode(1, &StreamMessage::Frames(&status_request().repeat(2_000))));
+    harness.send(trunk, &encode(1, &StreamMessage::Close));
+    harness.iterate(vec![Event::Disconnected { id: harness.host.ids[trunk] }]);
+    harness.advance(1_500);
+    assert_eq!(harness.shard.status().forwarded_clients, 1);
+    harness.advance(1_500);
+    assert_eq!(harness.shard.status().forwarded_clients, 0);
+}
+
+#[test]
+fn streams_with_deferred_input_are_evicted_before_a_busy_client() {
+    let mut harness = after_silence_check();
+    let busy = harness.client();
+    let trunk = harness.trunk("10.0.0.2:1");
+    harness.shard.config.budget.input_per_iteration = 1;
+    for stream in 1..=20 {
+        harness.start_stream(trunk, stream, "10.1.0.1:1", b"");
+        harness.send(trunk, &encode(stream, &StreamMessage::Frames(&burst())));
+    }
+    harness.advance(100);
+    harness.shard.config.budget.buffer_bytes = harness.shard.connections.charged_bytes();
+    harness.send(busy, &burst().repeat(2));
+    assert!(!harness.host.closed.contains(&busy));
+    assert!(harness.shard.status().forwarded_clients < 20);
 }
