@@ -87,6 +87,7 @@ knobs! {
         "lease_percent" from 0 to 100: workload.lease_percent as u64,
         "option_percent" from 0 to 100: workload.option_percent as u64,
         "adversaries" from 0 to 4: adversaries as usize,
+        "flooders" from 0 to 4: flooders as usize,
     }
     faults {
         kills,

@@ -147,6 +147,18 @@ marks! {
     ChangeLacksMajority => "a membership change was rejected for lack of a majority",
     /// Streams: a leader admitted another member's client.
     ClientForwarded => "a leader admitted another member's client",
+    /// Backpressure: a send waited for room.
+    SendWaited => "a send waited for room",
+    /// Backpressure: a shard stopped reading a socket.
+    ReadStopped => "a shard stopped reading a socket",
+    /// Backpressure: a slow client was evicted.
+    ClientEvicted => "a slow client was evicted",
+    /// Backpressure: a drain skipped unread input.
+    SocketSkipped => "a drain skipped unread input",
+    /// Backpressure: an expiry waited for a skipped stream.
+    StreamAwaited => "an expiry waited for a skipped stream",
+    /// Hold options: an application gave up a lost hold with a lock-delay.
+    LostHoldGivenUp => "an application gave up a lost hold with a lock-delay",
     /// Streams: a reset left a write in doubt.
     WriteReset => "a reset left a write in doubt",
     /// Streams: a stopping member asked a client to move.

@@ -26,6 +26,7 @@ pub mod once;
 pub mod orphan;
 pub mod ownership;
 pub(crate) mod partition;
+pub mod promise;
 pub mod proxy;
 pub mod queue;
 pub mod reads;

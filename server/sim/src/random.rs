@@ -54,6 +54,8 @@ pub enum Purpose {
     Partitions,
     /// Leader priorities.
     Priorities,
+    /// Buffer sizes and flooders.
+    Backpressure,
 }
 
 impl RngStream {

@@ -5,6 +5,7 @@
 
 mod adversary;
 mod adversary_requests;
+pub mod backpressure;
 mod checker;
 mod client;
 mod client_events;
@@ -31,11 +32,13 @@ pub mod plan;
 mod pool;
 mod probe;
 mod process;
+mod promises;
 mod proxies;
 mod renewal;
 mod restore;
 pub mod schedule;
 mod shard_io;
+mod sockets;
 pub mod storm;
 mod tap;
 pub(crate) mod tenants;
@@ -57,6 +60,7 @@ use crate::oracle::leadership::Serving;
 use crate::oracle::{NO_PANIC, Verdict, panic_message, violated};
 use crate::random::{Purpose, RngStream};
 use adversary::Adversary;
+use backpressure::Flooder;
 use checker::Checkers;
 use client::Client;
 use clock::Clock;
@@ -114,6 +118,7 @@ pub struct World {
     adversaries: Vec<Adversary>,
     /// Their client indexes follow those of `adversaries`.
     watchers: Vec<Watcher>,
+    flooders: Vec<Flooder>,
     proxies: Proxies,
     handshakes: Handshakes,
     nemesis: Nemesis,
@@ -141,6 +146,7 @@ impl World {
             RngStream::new(plan.seed, Purpose::Network, 0),
             plan.latency_mean,
             plan.late_permille,
+            plan.backpressure.send_buffer_bytes,
         );
         let mut fabric = Fabric { schedule: Schedule::default(), trace, network };
         let mut drifts = RngStream::new(plan.seed, Purpose::Plan, 1);
@@ -187,6 +193,7 @@ impl World {
             groups: Groups::new(&plan),
             upgrade_rng: RngStream::new(plan.seed, Purpose::Upgrades, 0),
             epoch: Epoch(0),
+            flooders: (0..plan.flooders).map(|number| Flooder::new(&plan, number, &mut fabric)).collect(),
             proxies: Proxies::new(&plan),
             plan,
             fabric,

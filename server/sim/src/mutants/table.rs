@@ -6,7 +6,8 @@
 use lockstep_wire::mutant::Mutant;
 
 use crate::oracle::{
-    cell_time, hosting, lease, level, membership, once, orphan, ownership, partition, queue, timer, value,
+    cell_time, hosting, lease, level, membership, once, orphan, ownership, partition, promise, queue, timer,
+    value,
 };
 
 use super::{Bug, Case, Trial, plans, scenarios};
@@ -218,6 +219,12 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::RemainderUnassigned, partition::BALANCED, Trial::Plan(plans::partitions), 30),
     without_model(Mutant::RemainderToNewest, partition::MINIMAL, Trial::Plan(plans::partitions), 30),
     without_model(Mutant::SlotReleasedBeforeReturn, partition::ONE_OWNER, Trial::Plan(plans::partitions), 30),
+    without_model(Mutant::ReconnectEndsLockDelay, promise::LOCK_DELAY, Trial::Random, 600),
+    without_model(Mutant::LateReleaseEndsLockDelay, promise::LOCK_DELAY, Trial::Random, 600),
+    without_model(Mutant::ReleaseSentAsCancel, promise::MIN_HOLD, Trial::Random, 600),
+    without_model(Mutant::DeadlineIgnoresMaxHold, promise::MAX_HOLD, Trial::Random, 600),
+    product(Mutant::StreamKeepsTrunkSocket, Trial::Random, 600),
+    product(Mutant::SkippedSocketUnreported, Trial::Random, 600),
     driver(Defect::MoveSkipsId, Trial::Plan(plans::cell_moves), 30),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

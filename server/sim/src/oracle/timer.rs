@@ -25,7 +25,7 @@ use super::leadership::Leadership;
 use super::lease::Unified;
 use super::once::RequestKey;
 use super::{Verdict, violated};
-use period::{MS, Period};
+use period::{LATE_MAX, MS, Period, lost_to_failovers};
 
 /// The lower bound.
 pub const EARLY: &str = "no timer fires early (semantics.md, section 12)";
@@ -131,6 +131,11 @@ impl Timers {
     /// Records that a disk is full at `now`, which may suspend periodic ticks.
     pub fn on_disk_full(&mut self, now: u64) {
         self.last_full = Some(now);
+    }
+
+    /// The most by which a timer that was running at `since` may have been extended.
+    pub fn uncounted_since(&self, since: u64, leadership: &Leadership) -> u64 {
+        LATE_MAX + lost_to_failovers(since, leadership) + self.start.excused
     }
 
     /// Whether a hold was granted with a TTL or a max-hold.

@@ -192,19 +192,7 @@ impl Adversary {
         if self.connection.as_ref().is_none_or(|connection| connection.wire != wire) {
             return;
         }
-        let hello = Hello {
-            protocol_min: PROTOCOL.0,
-            protocol_max: PROTOCOL.1,
-            cluster: self.cluster,
-            role: Role::Client,
-            namespace: None,
-            peer_address: "",
-            credentials: b"",
-        };
-        let mut bytes = Vec::new();
-        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: Correlation(0) };
-        frame::encode(&mut bytes, head, |out| hello.put(out));
-        env.fabric.write(wire, End::Dialer, bytes);
+        env.fabric.write(wire, End::Dialer, encode_hello(self.cluster, self.cell));
     }
 
     /// Drops the state of a closed connection.
@@ -585,4 +573,20 @@ fn is_node_error(status: Status) -> bool {
 /// Session errors take precedence over the expected rejection.
 fn is_session_error(status: Status) -> bool {
     matches!(status, Status::SessionExpired | Status::SessionUnknown | Status::OutcomeUnknown)
+}
+
+pub(super) fn encode_hello(cluster: ClusterId, cell: CellId) -> Vec<u8> {
+    let hello = Hello {
+        protocol_min: PROTOCOL.0,
+        protocol_max: PROTOCOL.1,
+        cluster,
+        role: Role::Client,
+        namespace: None,
+        peer_address: "",
+        credentials: b"",
+    };
+    let mut bytes = Vec::new();
+    let head = Header { kind: kind::HELLO, cell, correlation: Correlation(0) };
+    frame::encode(&mut bytes, head, |out| hello.put(out));
+    bytes
 }

@@ -36,6 +36,7 @@ use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
 use crate::oracle::ownership::{self, Ownership};
 use crate::oracle::partition::Owners;
+use crate::oracle::promise::Promises;
 use crate::oracle::proxy::Renewals;
 use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
@@ -87,6 +88,7 @@ pub(super) struct CellCheckers {
     pub(super) waits: Waits,
     pub(super) leases: Leases,
     pub(super) timers: Timers,
+    pub(super) promises: Promises,
     cell_time: CellTime,
     /// The true time at which the leader appended each uncommitted entry.
     appended: BTreeMap<(LogIndex, Term), SimTime>,
@@ -202,6 +204,7 @@ impl Checkers {
             waits: Waits::default(),
             leases: Leases::default(),
             timers: Timers::default(),
+            promises: Promises::default(),
             cell_time: CellTime::default(),
             appended: BTreeMap::new(),
             attached: BTreeSet::new(),

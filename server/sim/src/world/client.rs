@@ -123,6 +123,7 @@ impl Client {
         let local = self.local_time(env.fabric.now());
         self.core.on_tick(local);
         self.handle_events(&leases, env);
+        self.report_deadlines(env);
         self.run_due_tasks(env);
         if let Some(worker) = &mut self.worker {
             worker.poll(&mut self.core, local, env.checkers);
@@ -292,9 +293,8 @@ impl Client {
         if !self.is_running {
             return;
         }
-        let local = self.local_time(env.fabric.now());
         for key in self.driver.sessions().collect::<Vec<_>>() {
-            self.core.close_session(key, local);
+            self.close_session(key, env);
         }
         self.handle_events(&[], env);
         self.execute_actions(env);

@@ -11,6 +11,7 @@ use super::trace::hash_debug;
 use super::workload::{State, TaskHold};
 use crate::mark::Mark;
 use crate::oracle::expiry::{self, Lease};
+use crate::oracle::promise::Granted;
 use crate::oracle::violated;
 
 const HOLD_LASTS: &str = "a hold lasts as long as its session (guarantee 1)";
@@ -168,7 +169,11 @@ impl Client {
         let now = env.fabric.now();
         let key = self.driver.slots[self.driver.tasks[index].slot].session;
         let session = key.and_then(|key| self.core.session_id(key));
-        let State::Acquiring { name, mode, .. } = self.driver.tasks[index].state.clone() else { return };
+        let State::Acquiring { name, mode, timing, requested_at, .. } =
+            self.driver.tasks[index].state.clone()
+        else {
+            return;
+        };
         let (Some(session), Some(acquire_id)) = (session, self.core.acquire_id(call)) else {
             // The hold is already lost, and its event follows.
             return self.driver.set_idle(index, now);
@@ -177,8 +182,22 @@ impl Client {
         let release_at = now + self.driver.rng.exponential(self.driver.workload.hold_mean);
         let Grant { token, fence, slot, .. } = grant;
         let has_max_hold = env.checkers.cell(self.cell).timers.has_timer((session, acquire_id));
-        let hold =
-            TaskHold { call, name, mode, token, fence, slot, session, acquire_id, has_max_hold, release_at };
+        let id = (session, acquire_id);
+        let granted = Granted { id, token, mode, slot, options: timing, requested_at, reported_at: now };
+        self.report_grant(&name, &granted, env);
+        let hold = TaskHold {
+            call,
+            name,
+            mode,
+            token,
+            fence,
+            slot,
+            session,
+            acquire_id,
+            has_max_hold,
+            release_at,
+            granted,
+        };
         self.driver.holds_changed = true;
         self.driver.tasks[index].state = State::Holding(hold);
         self.driver.tasks[index].due = now;

@@ -139,6 +139,11 @@ impl World {
     }
 
     fn on_arrive(&mut self, wire: WireId, end: End, bytes: Vec<u8>) {
+        if !self.flooders.iter().any(|flooder| flooder.ignores(wire))
+            && let Some(sender) = self.fabric.acknowledge(wire, end, bytes.len())
+        {
+            self.deliver_to_node(sender, Arrival::Writable { wire });
+        }
         if !self.fabric.is_deliverable(wire, end) {
             let site = self.fabric.network.site(wire, end);
             let is_up = match site {
@@ -240,6 +245,9 @@ impl World {
     }
 
     fn deliver_to_client(&mut self, client: usize, arrival: ClientArrival) {
+        if let Some(flooder) = self.flooder_number(client) {
+            return self.poll_flooder(flooder, Some(&arrival));
+        }
         if let Some(mover) = self.mover_number(client) {
             return self.poll_mover(mover, Some(arrival));
         }
@@ -266,6 +274,9 @@ impl World {
     }
 
     fn on_wake(&mut self, client: usize) {
+        if let Some(flooder) = self.flooder_number(client) {
+            return self.poll_flooder(flooder, None);
+        }
         if let Some(mover) = self.mover_number(client) {
             return self.poll_mover(mover, None);
         }
@@ -390,6 +401,7 @@ impl World {
         let mut env =
             NodeEnv { fabric: &mut self.fabric, checkers: &mut self.checkers, machine: &mut state.machine };
         let end = process.run_iteration(start, &mut env);
+        state.busy_until = now + std::mem::take(&mut process.host_state.cpu_time);
         if end.has_exited {
             self.end_process(node);
             return;

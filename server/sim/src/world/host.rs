@@ -18,6 +18,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::stream::{Origin, StreamId};
 use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
 
+use super::backpressure::Backpressure;
 use super::checker::{Checkers, Mirror};
 use super::groups::Notice;
 use super::membership::decode_manifest;
@@ -74,6 +75,9 @@ pub(super) struct HostState {
     /// The node led a cell when shutdown began.
     pub(super) led_when_stopped: bool,
     pub(super) closed_ports: Vec<Port>,
+    pub(super) backpressure: Backpressure,
+    /// The CPU time of the current iteration, in ns.
+    pub(super) cpu_time: u64,
 }
 
 impl HostState {
@@ -103,6 +107,8 @@ impl HostState {
             is_stopping: false,
             led_when_stopped: false,
             closed_ports: Vec::new(),
+            backpressure: plan.backpressure,
+            cpu_time: 0,
         }
     }
 
@@ -144,36 +150,37 @@ impl Network for SimulatedHost<'_, '_> {
         let index =
             Plan::node_index(target.address).ok_or_else(|| format!("unknown address {}", target.address))?;
         let wire = self.env.fabric.dial(Site::Node(self.host_state.index), index, Listener::Peer);
-        self.io.connect(id, wire, End::Dialer);
+        self.io.sockets.open(wire, End::Dialer);
+        self.io.connect(id, wire);
         Ok((wire, target.address.to_owned()))
     }
 
-    fn read(&mut self, id: ConnectionId, wire: WireId, _: ReadMode) {
-        // There is no read backpressure. Outgoing connections are already registered.
-        if !self.io.wires.contains_key(&id) {
-            self.io.connect(id, wire, End::Acceptor);
-        }
+    fn read(&mut self, id: ConnectionId, wire: WireId, mode: ReadMode) {
+        self.io.sockets.read(wire, mode);
+        // The first read tells the host the id of an accepted connection.
+        self.io.connect(id, wire);
     }
 
-    fn stop_reading(&mut self, _: WireId) {}
+    fn stop_reading(&mut self, wire: WireId) {
+        self.env.checkers.hit(Mark::ReadStopped);
+        self.io.sockets.stop_reading(wire);
+    }
 
     fn send(&mut self, id: ConnectionId, wire: WireId, bytes: Vec<u8>) {
-        if let Some((_, end)) = self.io.wires.get(&id) {
-            self.env.fabric.write(wire, *end, bytes);
+        self.io.sockets.start_send(id, wire, bytes);
+        match self.io.sockets.poll_send(wire, self.env.fabric) {
+            Some(completion) => self.io.completions.push(completion),
+            None => self.env.checkers.hit(Mark::SendWaited),
         }
-        self.io.completions.push(Event::Sent { id, buffer: Vec::new(), is_complete: true });
     }
 
     fn shutdown_write(&mut self, wire: WireId) {
-        if let Some((_, end)) = self.io.connection(wire).and_then(|id| self.io.wires.get(&id)) {
-            self.env.fabric.close(wire, *end);
-        }
+        self.env.fabric.close(wire, self.io.sockets.end(wire));
     }
 
     fn close(&mut self, id: ConnectionId, wire: WireId) {
-        if let Some((_, end)) = self.io.wires.remove(&id) {
-            self.env.fabric.close(wire, end);
-        }
+        self.io.completions.extend(self.io.sockets.close(wire, self.env.fabric));
+        self.io.wires.remove(&id);
         self.io.connections.remove(&wire);
         self.io.client_cells.remove(&wire);
         self.io.completions.push(Event::Closed { id });
@@ -188,21 +195,22 @@ impl Network for SimulatedHost<'_, '_> {
 
     fn set_receive_barrier(&mut self) -> bool {
         self.io.receive_barrier = Some(self.io.arrived());
+        let queued = self.io.inbox.iter().filter_map(|(arrival, _)| arrival.bytes());
+        self.io.sockets.set_barrier(queued.map(|(wire, bytes)| (wire, bytes.len())));
         true
     }
 
-    /// Input is delivered in arrival order and never paused, so no wire can hold back the barrier.
-    fn exempt_from_barrier(&mut self, _: WireId) -> Option<u64> {
-        None
+    fn exempt_from_barrier(&mut self, wire: WireId) -> Option<u64> {
+        self.io.sockets.exempt_from_barrier(wire).inspect(|_| self.env.checkers.hit(Mark::SocketSkipped))
     }
 
-    fn received_bytes(&mut self, _: WireId) -> u64 {
-        0
+    fn received_bytes(&mut self, wire: WireId) -> u64 {
+        self.io.sockets.received_bytes(wire)
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {
-        let is_reached =
-            self.io.receive_barrier.is_none_or(|receive_barrier| self.io.delivered >= receive_barrier);
+        let has_arrived = self.io.receive_barrier.is_none_or(|barrier| self.io.delivered >= barrier);
+        let is_reached = has_arrived && self.io.sockets.is_barrier_reached();
         if is_reached {
             self.io.receive_barrier = None;
         }
@@ -291,13 +299,18 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             LogEvent::NoSpaceForSnapshot { .. } => self.env.checkers.hit(Mark::NoSpaceForSnapshot),
             LogEvent::Removed { cell } => self.on_retiring(cell),
             LogEvent::Report { cell, report, .. } => self.on_report(cell, report),
-            LogEvent::ProtocolError { reason, .. } => {
+            LogEvent::SlowClient { from } => {
+                self.env.checkers.hit(Mark::ClientEvicted);
+                self.trace(&[28], || format!("node {node} evicts {from:?}"));
+            }
+            // A cut or a pause can interrupt a frame.
+            LogEvent::ProtocolError { reason, .. } if !reason.starts_with("timed out") => {
                 panic!("failed to decode bytes sent by the simulator: {reason}")
             }
             LogEvent::HandshakeTimeout { .. }
             | LogEvent::Unauthenticated { .. }
             | LogEvent::ConnectionLimit { .. }
-            | LogEvent::SlowClient { .. }
+            | LogEvent::ProtocolError { .. }
             | LogEvent::LinkOverflow { .. }
             | LogEvent::PeerUnreachable { .. }
             | LogEvent::DiskLatency(_)
@@ -329,6 +342,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_request(&mut self, cell: &Cell, id: CellId, connection: ConnectionId, request: &Request<'_>) {
+        if matches!(request, Request::Status) {
+            self.host_state.cpu_time += self.host_state.backpressure.status_cost;
+        }
         if cell.raft().is_leader()
             && !self.host_state.is_outdated
             && let Some(channel) = self.io.channel(connection)
@@ -367,6 +383,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             Effect::Drain(_) => {
                 self.io.arrived_at_drain.insert(id, self.io.arrived());
+            }
+            Effect::DrainSkipped { connection } if self.io.forwarded.contains_key(connection) => {
+                self.env.checkers.hit(Mark::StreamAwaited);
             }
             Effect::Halt(halt) => {
                 let node = self.host_state.node;

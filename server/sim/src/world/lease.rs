@@ -86,6 +86,16 @@ impl SimulatedHost<'_, '_> {
                 }));
             }
         }
+        for (wire, segment) in io.sockets.unread().filter(|(wire, _)| io.client_cells.get(wire) == Some(&id))
+        {
+            all.extend(io.connection(wire).map(|connection| Unread {
+                connection: connection.0,
+                clock_ns: segment.arrived_at.0,
+                keep_alives: keep_alives_in(&segment.bytes),
+                // An attach on a throttled connection may be too late (`docs/design/shard.md`).
+                attaches: Vec::new(),
+            }));
+        }
         let verdict = checkers.cell(id).keep_alives.check_unread(leader, &ended, &all);
         checkers.record(verdict);
         let verdict = checkers.cell(id).keep_alives.on_expired(leader, self.now.0, &ended, unread);

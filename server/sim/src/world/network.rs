@@ -100,6 +100,10 @@ struct Direction {
     /// Packets held back by a cut.
     held: Vec<Packet>,
     held_since: SimTime,
+    /// The used part of a node's send buffer.
+    unacknowledged_bytes: usize,
+    /// That node waits for room.
+    is_full: bool,
 }
 
 #[derive(Debug)]
@@ -143,6 +147,7 @@ pub struct Network {
     latency_min: u64,
     /// Probability of a retransmission delay.
     late_permille: u64,
+    send_buffer_bytes: usize,
     /// End time and mean extra delay of each slow link.
     lags: BTreeMap<(Site, Site), (SimTime, u64)>,
     /// Until when large writes from peers do not reach each node.
@@ -162,7 +167,7 @@ pub struct Fabric {
 
 impl Network {
     /// Creates a network without connections.
-    pub fn new(rng: RngStream, latency_mean: u64, late_permille: u64) -> Network {
+    pub fn new(rng: RngStream, latency_mean: u64, late_permille: u64, send_buffer_bytes: usize) -> Network {
         Network {
             rng,
             wires: BTreeMap::new(),
@@ -171,6 +176,7 @@ impl Network {
             latency_mean,
             latency_min: latency_mean / 4 + 1_000,
             late_permille,
+            send_buffer_bytes,
             lags: BTreeMap::new(),
             mtu_black_holes: BTreeMap::new(),
         }
@@ -292,6 +298,29 @@ impl Fabric {
         self.trace
             .record(self.schedule.now(), &words, || format!("wire {} {from:?} sends {length} bytes", wire.0));
         self.transmit(wire, from.other(), Packet::Bytes(bytes));
+    }
+
+    /// Sends as many bytes as fit in a node's send buffer, and returns their number.
+    pub fn write_some(&mut self, wire: WireId, from: End, bytes: &[u8]) -> usize {
+        let state = self.network.wires.get_mut(&wire).filter(|state| state.is_open[from as usize]);
+        let Some(state) = state else { return bytes.len() };
+        let direction = state.towards(from.other());
+        let count = bytes.len().min(self.network.send_buffer_bytes - direction.unacknowledged_bytes);
+        direction.unacknowledged_bytes += count;
+        direction.is_full = count < bytes.len();
+        self.write(wire, from, bytes[..count].to_vec());
+        count
+    }
+
+    /// Frees the send buffer of `bytes` that have reached `end`. Returns the node that waits for the room, if any.
+    pub fn acknowledge(&mut self, wire: WireId, end: End, bytes: usize) -> Option<usize> {
+        let state = self.network.wires.get_mut(&wire)?;
+        let Site::Node(sender) = state.site(end.other()) else { return None };
+        let direction = state.towards(end);
+        direction.unacknowledged_bytes -= bytes;
+        // As in Linux, a writer wakes only when a good part of the buffer is free.
+        let has_room = direction.unacknowledged_bytes <= self.network.send_buffer_bytes / 2;
+        (has_room && std::mem::take(&mut direction.is_full)).then_some(sender)
     }
 
     /// Closes one end. The other end sees the close after all earlier data.

@@ -32,6 +32,8 @@ pub(super) struct Node {
     pub(super) is_outdated: bool,
     /// Cells that were already bootstrapped when the disk was wiped. The node cannot rejoin them.
     pub(super) lost_cells: BTreeSet<CellId>,
+    /// The end of the CPU time that the last iteration used.
+    pub(super) busy_until: SimTime,
     incarnations: u64,
     next_iteration: Option<SimTime>,
     stalled: Option<Stall>,
@@ -67,6 +69,7 @@ impl Node {
             is_spare: index >= plan.started(),
             is_outdated: false,
             lost_cells: BTreeSet::new(),
+            busy_until: 0,
             incarnations: 0,
             next_iteration: None,
             stalled: None,
@@ -167,7 +170,7 @@ impl Node {
         if self.process.is_none() || self.is_paused {
             return;
         }
-        let at = self.stalled.map_or(at, |stalled| at.max(stalled.until));
+        let at = self.stalled.map_or(at, |stalled| at.max(stalled.until)).max(self.busy_until);
         if self.next_iteration.is_none_or(|next| at < next) {
             self.next_iteration = Some(at);
             schedule.at(at, Event::Iteration { node: self.index });

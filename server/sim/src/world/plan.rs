@@ -13,6 +13,7 @@ use lockstep_wire::{
     BootstrapId, CellId, ClusterId, Epoch, Incarnation, Levels, Name, NodeId, ShardView, namespace_in_cell,
 };
 
+use super::backpressure::Backpressure;
 use super::defect::Defect;
 use super::schedule::{MS, SimTime};
 use super::timed::{LEASE_TTL_MS_MAX, OPTION_MS_MAX};
@@ -167,6 +168,10 @@ pub struct Plan {
     pub workload: Workload,
     /// Number of adversarial clients.
     pub adversaries: usize,
+    /// Number of clients that send bursts of requests.
+    pub flooders: usize,
+    /// Limits on the nodes' sockets and client budgets.
+    pub backpressure: Backpressure,
     /// Number of clients that watch locks.
     pub watchers: usize,
     /// Number of clients that set `prefer_leader`. The others stay with any member.
@@ -259,6 +264,7 @@ impl Plan {
             plan.partitions = RngStream::new(seed, Purpose::Partitions, 0).one_of(&[1, 3, 7, 12, 40]);
         }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
+        plan.draw_backpressure();
         plan
     }
 
@@ -359,6 +365,8 @@ impl Plan {
             drift_ppm_max: 0,
             workload: Workload::small(),
             adversaries: 0,
+            flooders: 0,
+            backpressure: Backpressure::NONE,
             watchers: 0,
             preferring_clients: 0,
             callers: 0,
@@ -455,6 +463,11 @@ impl Plan {
     /// The client index of a mover.
     pub(super) fn mover_index(&self, number: usize) -> usize {
         self.proxies_index() + 1 + number
+    }
+
+    /// Flooders are numbered after the movers.
+    pub(super) fn flooder_index(&self, number: usize) -> usize {
+        self.mover_index(self.movers) + number
     }
 
     pub(super) fn cluster(&self) -> ClusterId {

@@ -80,7 +80,14 @@ impl Client {
                 timing: HoldOptions::NONE,
             };
             let call = self.core.acquire(key, options, local);
-            State::Acquiring { call, name, mode, cancel_at: None }
+            State::Acquiring {
+                call,
+                name,
+                mode,
+                timing: HoldOptions::NONE,
+                requested_at: now,
+                cancel_at: None,
+            }
         } else {
             self.driver.wind_down();
             State::Closing { call: self.core.close_session(key, local) }

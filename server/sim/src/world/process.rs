@@ -28,6 +28,7 @@ use super::network::{End, Fabric, Listener, WireId};
 use super::node::IterationStart;
 use super::plan::{Plan, SHARDS_MAX};
 use super::shard_io::ShardIo;
+use super::sockets::{self, Segment};
 use crate::mark::Mark;
 
 /// A reserved connection id for leadership transfer requests.
@@ -45,7 +46,15 @@ pub(super) enum Arrival {
     Refused { wire: WireId },
     Closed { wire: WireId },
     Bytes { wire: WireId, bytes: Vec<u8> },
+    Writable { wire: WireId },
     Disk { shard: u16, completion: Completion },
+}
+
+impl Arrival {
+    pub(super) fn bytes(&self) -> Option<(WireId, &[u8])> {
+        let Arrival::Bytes { wire, bytes } = self else { return None };
+        Some((*wire, bytes))
+    }
 }
 
 /// The parts of the world that a process uses.
@@ -195,6 +204,7 @@ impl Process {
             | Arrival::Connected { wire }
             | Arrival::Refused { wire }
             | Arrival::Closed { wire }
+            | Arrival::Writable { wire }
             | Arrival::Bytes { wire, .. } => {
                 let dialer = || self.threads.iter().find(|it| it.io.connection(wire).is_some());
                 // Shard 0 ignores the input of a connection that another shard has closed.
@@ -352,10 +362,10 @@ fn shard_config(plan: &Plan, index: usize, superblock: &Superblock, shard: u16) 
         },
         peer_address: Plan::address(index),
         connections_max: CONNECTIONS_MAX,
-        budget: ClientBudget {
+        budget: plan.backpressure.budget.unwrap_or(ClientBudget {
             input_per_iteration: plan.apply_per_iteration,
             ..ClientBudget::per_shard(superblock.shards)
-        },
+        }),
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     }
 }
@@ -369,44 +379,97 @@ fn drive_shard(
 ) -> Result<bool, ShardExit> {
     shard.run_slice(host.now, host)?;
     shard.begin_iteration(host.now);
-    for event in std::mem::take(&mut host.io.completions) {
-        shard.on_event(event, host)?;
+    deliver_completions(shard, host)?;
+    while let Some(wire) = host.io.sockets.next_ready() {
+        deliver_input(shard, wire, host)?;
     }
     while host.io.delivered < until
-        && let Some((arrival, _)) = host.io.inbox.pop_front()
+        && let Some((arrival, arrived_at)) = host.io.inbox.pop_front()
     {
         host.io.delivered += 1;
-        let event = match &arrival {
-            Arrival::Disk { completion, .. } => {
-                let DiskDone { op, result } = completion.done();
-                let is_read = host.io.disk_ops.remove(&op).unwrap_or_default();
-                if matches!(result, Err(DiskError::Io(_))) {
-                    host.host_state.has_met_error = true;
-                    host.host_state.has_lost_write |= !is_read;
-                }
-                shard.on_disk_done(DiskDone { op, result });
-                None
-            }
-            Arrival::Accepted { wire, listener } => {
-                let dialer = host.env.fabric.network.site(*wire, End::Dialer);
-                let (port, transport) =
-                    (listener.port(), dialer.map(|(site, _)| site.transport()).unwrap_or_default());
-                Some(Event::Accepted { port, socket: *wire, transport, bytes: &[] })
-            }
-            Arrival::Connected { wire } => host.io.connection(*wire).map(|id| Event::Connected { id }),
-            Arrival::Refused { wire } => host.io.connection(*wire).map(|id| Event::DialFailed {
-                id,
-                error: "connection refused".to_owned(),
-                is_refused: true,
-            }),
-            Arrival::Closed { wire } => host.io.connection(*wire).map(|id| Event::Disconnected { id }),
-            Arrival::Bytes { wire, bytes } => {
-                host.io.connection(*wire).map(|id| Event::Received { id, bytes, is_still_reading: true })
-            }
-        };
-        if let Some(event) = event {
-            shard.on_event(event, host)?;
-        }
+        deliver_arrival(shard, arrival, arrived_at, host)?;
     }
     shard.end_iteration(host)
+}
+
+fn deliver_arrival(
+    shard: &mut Shard<WireId>,
+    arrival: Arrival,
+    arrived_at: Time,
+    host: &mut SimulatedHost<'_, '_>,
+) -> Result<(), ShardExit> {
+    let event = match arrival {
+        Arrival::Disk { completion, .. } => {
+            let DiskDone { op, result } = completion.done();
+            let is_read = host.io.disk_ops.remove(&op).unwrap_or_default();
+            if matches!(result, Err(DiskError::Io(_))) {
+                host.host_state.has_met_error = true;
+                host.host_state.has_lost_write |= !is_read;
+            }
+            shard.on_disk_done(DiskDone { op, result });
+            None
+        }
+        Arrival::Accepted { wire, listener } => {
+            host.io.sockets.open(wire, End::Acceptor);
+            let dialer = host.env.fabric.network.site(wire, End::Dialer);
+            let transport = dialer.map(|(site, _)| site.transport()).unwrap_or_default();
+            Some(Event::Accepted { port: listener.port(), socket: wire, transport, bytes: &[] })
+        }
+        Arrival::Connected { wire } => host.io.connection(wire).map(|id| Event::Connected { id }),
+        Arrival::Refused { wire } => host.io.connection(wire).map(|id| Event::DialFailed {
+            id,
+            error: "connection refused".to_owned(),
+            is_refused: true,
+        }),
+        Arrival::Closed { wire } => {
+            host.io.sockets.on_end_of_stream(wire);
+            host.io.completions.extend(host.io.sockets.fail_send(wire));
+            return deliver_input(shard, wire, host);
+        }
+        Arrival::Bytes { wire, bytes } => {
+            host.io.sockets.on_segment(wire, Segment { bytes, arrived_at });
+            return deliver_input(shard, wire, host);
+        }
+        Arrival::Writable { wire } => {
+            host.io.completions.extend(host.io.sockets.poll_send(wire, host.env.fabric));
+            // A completion starts the next send, which may complete at once.
+            while !host.io.completions.is_empty() {
+                deliver_completions(shard, host)?;
+            }
+            None
+        }
+    };
+    event.map_or(Ok(()), |event| shard.on_event(event, host))
+}
+
+fn deliver_completions(shard: &mut Shard<WireId>, host: &mut SimulatedHost<'_, '_>) -> Result<(), ShardExit> {
+    for event in std::mem::take(&mut host.io.completions) {
+        if let Event::Sent { id, .. } = &event
+            && let Some(wire) = host.io.wires.get(id)
+        {
+            host.io.sockets.on_send_reported(*wire);
+        }
+        shard.on_event(event, host)?;
+    }
+    Ok(())
+}
+
+/// Delivers a socket's input for as long as the shard reads it.
+fn deliver_input(
+    shard: &mut Shard<WireId>,
+    wire: WireId,
+    host: &mut SimulatedHost<'_, '_>,
+) -> Result<(), ShardExit> {
+    let buffer_bytes = host.host_state.backpressure.receive_buffer_bytes;
+    while let Some(input) = host.io.sockets.poll_input(wire, buffer_bytes) {
+        let id = host.io.connection(wire).expect("a socket that is read has a connection");
+        let event = match input {
+            sockets::Input::Bytes { ref bytes, is_still_reading } => {
+                Event::Received { id, bytes, is_still_reading }
+            }
+            sockets::Input::End => Event::Disconnected { id },
+        };
+        shard.on_event(event, host)?;
+    }
+    Ok(())
 }

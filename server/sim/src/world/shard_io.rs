@@ -11,8 +11,9 @@ use lockstep_wire::limit::STREAM_FRAME_BYTES_MAX;
 use lockstep_wire::stream::{StreamId, StreamMessage};
 use lockstep_wire::{CellId, CellSet, LogIndex, Term};
 
-use super::network::{End, WireId};
+use super::network::WireId;
 use super::process::Arrival;
+use super::sockets::Sockets;
 use crate::oracle::majority::HardState;
 
 /// An appended record that is not durable yet.
@@ -50,7 +51,7 @@ pub(super) struct ShardIo {
     pub(super) disk_ops: BTreeMap<OpId, bool>,
     /// Undelivered input, with the local arrival time.
     pub(super) inbox: VecDeque<(Arrival, Time)>,
-    /// Number of arrivals delivered to the shard.
+    /// Number of arrivals delivered to the shard or its sockets.
     pub(super) delivered: u64,
     /// Send and close completions for the next iteration.
     pub(super) completions: Vec<Event<'static, WireId>>,
@@ -58,7 +59,8 @@ pub(super) struct ShardIo {
     pub(super) receive_barrier: Option<u64>,
     /// The arrival count when each cell last requested a drain.
     pub(super) arrived_at_drain: BTreeMap<CellId, u64>,
-    pub(super) wires: BTreeMap<ConnectionId, (WireId, End)>,
+    pub(super) sockets: Sockets,
+    pub(super) wires: BTreeMap<ConnectionId, WireId>,
     pub(super) connections: BTreeMap<WireId, ConnectionId>,
     /// The cell of each client connection.
     pub(super) client_cells: BTreeMap<WireId, CellId>,
@@ -90,7 +92,7 @@ impl ShardIo {
 
     /// Whether another iteration must run immediately.
     pub(super) fn is_unfinished(&self) -> bool {
-        self.receive_barrier.is_some() || !self.inbox.is_empty()
+        self.receive_barrier.is_some() || !self.inbox.is_empty() || self.sockets.next_ready().is_some()
     }
 
     /// Undelivered input that arrived before the cell's last drain request.
@@ -107,7 +109,7 @@ impl ShardIo {
     }
 
     pub(super) fn channel(&self, id: ConnectionId) -> Option<Channel> {
-        let direct = self.wires.get(&id).map(|(wire, _)| Channel { wire: *wire, stream: None });
+        let direct = self.wires.get(&id).map(|wire| Channel { wire: *wire, stream: None });
         direct.or_else(|| self.forwarded.get(&id).copied())
     }
 
@@ -130,8 +132,8 @@ impl ShardIo {
         input
     }
 
-    pub(super) fn connect(&mut self, id: ConnectionId, wire: WireId, end: End) {
-        self.wires.insert(id, (wire, end));
+    pub(super) fn connect(&mut self, id: ConnectionId, wire: WireId) {
+        self.wires.insert(id, wire);
         self.connections.insert(wire, id);
     }
 }

@@ -18,6 +18,7 @@ use super::workload::{Driver, NEVER, State, TaskHold};
 use crate::mark::Mark;
 use crate::oracle::exclusion::{ClientHold, Holder, Write};
 use crate::oracle::once::RequestKey;
+use crate::oracle::promise::{Ending, Granted};
 use crate::oracle::violated;
 
 /// The longest TTL of an ordinary lease.
@@ -37,6 +38,9 @@ pub(super) struct LeaseTask {
     pub(super) call: Option<CallId>,
     /// The lease's id, and the grant with the latest deadline.
     grant: Option<(SessionId, LeaseGrant)>,
+    requested_at: SimTime,
+    /// The first report of the latest grant. Unchanged by a restart.
+    granted: Option<Granted>,
     stop_at: SimTime,
     /// The task uses the lease until its deadline instead of releasing it.
     lets_expire: bool,
@@ -115,6 +119,8 @@ impl Client {
             holder: (self.index, self.incarnation, 0),
             call: None,
             grant: None,
+            requested_at: now,
+            granted: None,
             stop_at: NEVER,
             lets_expire: !is_long && rng.percent(15),
             // The release overtakes the acquire, which follows as a duplicate.
@@ -163,6 +169,10 @@ impl Client {
         let rng = &mut self.driver.timed_rng;
         let operation = if lease.is_releasing || (now >= lease.stop_at && !lease.lets_expire) {
             (lease.grant, lease.is_releasing) = (None, true);
+            // The core releases by key, which waives the lock-delay whatever the local deadline.
+            if let Some(granted) = &lease.granted {
+                env.checkers.cell(self.cell).promises.on_ended(&lease.name, granted, Ending::Released);
+            }
             LeaseOperation::Release
         } else if lease.grant.is_none() {
             env.checkers.hit(Mark::LeaseResumed);
@@ -197,6 +207,7 @@ impl Client {
             return env.checkers.record(violated(crate::oracle::lease::KEYS, detail));
         };
         self.check_local_deadline((id, RequestId::LEASE), grant.safe_until, env);
+        self.report_lease(&mut lease, id, grant, env);
         if let Some((_, earlier)) = lease.grant.filter(|(known, _)| *known == id) {
             grant.safe_until = grant.safe_until.max(earlier.safe_until);
         }
@@ -211,6 +222,24 @@ impl Client {
         (lease.call, lease.grant) = (None, Some((id, grant)));
         (self.driver.last_token, self.driver.holds_changed) = (grant.token, true);
         self.continue_lease(index, lease, due);
+    }
+
+    fn report_lease(&self, lease: &mut LeaseTask, id: SessionId, grant: LeaseGrant, env: &mut ClientEnv<'_>) {
+        lease.granted.take_if(|granted| granted.token != grant.token);
+        let granted = lease.granted.get_or_insert_with(|| {
+            let granted = Granted {
+                id: (id, RequestId::LEASE),
+                token: grant.token,
+                mode: lease.options.mode,
+                slot: grant.slot,
+                options: lease.options.timing,
+                requested_at: lease.requested_at,
+                reported_at: env.fabric.now(),
+            };
+            self.report_grant(&lease.name, &granted, env);
+            granted
+        });
+        self.report_deadline(&lease.name, granted, grant.safe_until, env);
     }
 
     /// The leases that the client considers valid, excluding revoked ones.

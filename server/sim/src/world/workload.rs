@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use lockstep_client_core::{AcquireOptions, CallId, LeaseCall, Listing, LockInfo, Query, SessionKey};
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{VALUE_BYTES_MAX, WAIT_MS_MAX};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, SessionId};
@@ -16,6 +17,7 @@ use super::probe::Probe;
 use super::schedule::{Event as Scheduled, MS, SimTime};
 use super::timed::LeaseTask;
 use crate::oracle::exclusion::Write;
+use crate::oracle::promise::{Ending, Granted};
 use crate::random::{Purpose, RngStream};
 
 /// A hold owned by a task.
@@ -33,6 +35,7 @@ pub(super) struct TaskHold {
     /// The hold may end while its session is safe. `oracle::timer` checks when.
     pub(super) has_max_hold: bool,
     pub(super) release_at: SimTime,
+    pub(super) granted: Granted,
 }
 
 #[derive(Clone, Debug)]
@@ -42,6 +45,8 @@ pub(super) enum State {
         call: CallId,
         name: String,
         mode: Mode,
+        timing: HoldOptions,
+        requested_at: SimTime,
         cancel_at: Option<SimTime>,
     },
     Holding(TaskHold),
@@ -248,7 +253,7 @@ impl Client {
         for index in 0..self.driver.tasks.len() {
             let task = self.driver.tasks[index].clone();
             match task.state {
-                State::Idle if task.due <= now => self.start_operation(index, now),
+                State::Idle if task.due <= now => self.start_operation(index, env),
                 State::Acquiring { call, cancel_at: Some(due), .. } if due <= now => {
                     let local = self.local_time(now);
                     self.core.cancel(call, local);
@@ -286,7 +291,8 @@ impl Client {
         }
     }
 
-    fn start_operation(&mut self, index: usize, now: SimTime) {
+    fn start_operation(&mut self, index: usize, env: &mut ClientEnv<'_>) {
+        let now = env.fabric.now();
         let slot = self.driver.slots[self.driver.tasks[index].slot].clone();
         let is_open = slot.opening.is_none();
         let (Some(key), true, false) = (slot.session, is_open, self.driver.is_winding_down) else {
@@ -307,7 +313,7 @@ impl Client {
             let query = self.driver.draw_read(name.clone(), self.core.session_id(key));
             State::Reading { call: self.core.query(query, local), name: Some(name) }
         } else if draw < workload.read_percent + workload.close_percent {
-            State::Closing { call: self.core.close_session(key, local) }
+            self.close_session(key, env)
         } else {
             let variety_rng = &mut self.driver.variety_rng;
             let mode = if rng.percent(workload.shared_percent) {
@@ -325,7 +331,8 @@ impl Client {
             let cancel_at = cancels.then(|| now + rng.exponential(50 * MS));
             let timing = self.driver.draw_options();
             let options = AcquireOptions { name: name.clone(), mode, wait_ms, value: Vec::new(), timing };
-            State::Acquiring { call: self.core.acquire(key, options, local), name, mode, cancel_at }
+            let call = self.core.acquire(key, options, local);
+            State::Acquiring { call, name, mode, timing, requested_at: now, cancel_at }
         };
         self.driver.tasks[index].state = state;
         self.driver.tasks[index].due = NEVER;
@@ -394,9 +401,9 @@ impl Client {
                 if draw == 8 {
                     options.wait_ms = 1_000;
                 }
-                let (name, mode) = (options.name.clone(), options.mode);
+                let AcquireOptions { name, mode, timing, .. } = options.clone();
                 let call = self.core.acquire(key, options, local);
-                return State::Acquiring { call, name, mode, cancel_at };
+                return State::Acquiring { call, name, mode, timing, requested_at: now, cancel_at };
             }
         };
         State::Reading { call, name: None }
@@ -418,15 +425,20 @@ impl Client {
         {
             self.check_local_deadline((hold.session, hold.acquire_id), safe_until, env);
         }
+        if self.give_up(index, hold, env) {
+            return;
+        }
         if now >= hold.release_at {
             if self.awaits_release_request(hold, env.checkers) {
                 self.driver.tasks[index].due = now + 100 * MS;
                 return;
             }
             if self.driver.variety_rng.percent(self.driver.workload.drop_percent) {
+                self.report_end(hold, Ending::Cancelled, env);
                 self.core.cancel(hold.call, local);
                 return self.driver.set_idle(index, now);
             }
+            self.report_end(hold, Ending::Released, env);
             let call = self.core.release(hold.call, local);
             self.driver.tasks[index].state = State::Releasing { call, hold: hold.clone() };
             self.driver.tasks[index].due = NEVER;

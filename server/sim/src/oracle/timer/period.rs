@@ -4,7 +4,7 @@ use crate::oracle::leadership::Leadership;
 
 pub(super) const MS: u64 = 1_000_000;
 /// Allowed delay until a stable leader appends the firing entry.
-const LATE_MAX: u64 = 110 * MS;
+pub(super) const LATE_MAX: u64 = 110 * MS;
 /// The time that a leader may leave unlogged.
 const LOST_PER_FAILOVER: u64 = 1_000 * MS;
 /// `Leadership` does not record shorter commits.
@@ -30,13 +30,16 @@ impl Period {
         if now <= stable {
             return 0;
         }
-        let failovers =
-            leadership.leaderless_since(since) + leadership.changes_since(since) * LOST_PER_FAILOVER;
-        let due = stable + failovers + (excused - self.excused);
+        let due = stable + lost_to_failovers(since, leadership) + (excused - self.excused);
         // The previous tick commits first. It can be the slow commit that precedes a leaderless period.
         let commit = leadership.wait_max_since(due - leadership.leaderless_since(stable));
         now.saturating_sub(due + 2 * commit.max(COMMIT_MIN))
     }
+}
+
+/// The time after `since` that cell time may omit for lack of a stable leader.
+pub(super) fn lost_to_failovers(since: u64, leadership: &Leadership) -> u64 {
+    leadership.leaderless_since(since) + leadership.changes_since(since) * LOST_PER_FAILOVER
 }
 
 #[cfg(test)]

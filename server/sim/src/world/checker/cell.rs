@@ -14,6 +14,7 @@ use crate::oracle::timer::EntryTime;
 use crate::oracle::wait::Waits;
 use crate::oracle::{Verdict, Violation, violated};
 use crate::reference::compare::{lock_of, session_of};
+use crate::world::backpressure::FLOODER_ID;
 use crate::world::schedule::SimTime;
 use crate::world::tap::operations_of;
 
@@ -93,7 +94,10 @@ impl CellCheckers {
         self.queues.on_entry(position, &unified.command, &unified.outcomes)?;
         self.changes.on_entry(&unified.outcomes, self.tables.table(), &self.leases);
         self.revoked.on_entry(&outcomes);
-        for outcome in &outcomes {
+        // A backlog delays the expiry of its connection's own sessions (`docs/design/shard.md`).
+        let is_flooder =
+            matches!(command, Command::Session(SessionCommand::OpenSession { client_id: FLOODER_ID, .. }));
+        for outcome in outcomes.iter().filter(|_| !is_flooder) {
             if let Outcome::Opened { session, ttl_ms, is_new: true } = outcome {
                 self.lateness.on_opened(*session, *ttl_ms, &self.leadership);
             }
@@ -101,6 +105,9 @@ impl CellCheckers {
         let appended = self.appended.remove(&(index, term)).expect("a committed entry was appended");
         match command {
             Command::Time(_) => self.timers.check_all(&self.leadership)?,
+            Command::Admin(AdminCommand::ClearDelay(hold)) if outcomes.contains(&Outcome::Done) => {
+                self.promises.on_cleared((hold.session, hold.acquire_id));
+            }
             Command::Noop => self.coverage.on_term_started(position),
             _ => {}
         }
