@@ -429,7 +429,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.step_all(|_| Input::WallClock { ms }, host)?;
             self.reset_silent_members(host)?;
             for id in self.tenants.poll_locked_out(self.cells.replicas(), now) {
-                self.close_connection(id, true, host)?;
+                // Without flushing: a client that reads nothing could keep its socket, and hold back every drain.
+                self.close_connection(id, false, host)?;
             }
         }
         self.tick_cells(host)?;

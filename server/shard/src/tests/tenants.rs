@@ -51,6 +51,8 @@ fn first_policy_closes_the_connections_that_it_locks_out() {
     let early = [harness.client(), harness.client()];
     harness.apply_first_policy(early[0], Policy::default());
     assert_eq!(harness.host.closed, [0; 0], "they can still release their locks");
+    // This client never reads its reply.
+    harness.send(early[1], &status_request());
     harness.advance(12_000);
     assert_eq!(harness.host.closed, early);
 }
