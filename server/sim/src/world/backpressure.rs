@@ -12,7 +12,7 @@ use lockstep_wire::{CellId, Correlation, Nonce, Rows, SessionId};
 
 use super::World;
 use super::adversary::encode_hello;
-use super::client::ClientArrival;
+use super::client::{ClientArrival, ClientEnv};
 use super::network::{End, Fabric, Listener, Site, WireId};
 use super::plan::Plan;
 use super::schedule::{Event, MS, SimTime};
@@ -118,11 +118,10 @@ impl Flooder {
         self.sleep(pause, fabric);
     }
 
-    fn send(&self, request: &Request<'_>, count: usize, fabric: &mut Fabric) {
-        let Some(connection) = &self.connection else { return };
+    fn encode(&self, request: &Request<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
         request.encode(self.cell, Correlation(1), &mut bytes);
-        fabric.write(connection.wire, End::Dialer, bytes.repeat(count));
+        bytes
     }
 
     fn on_wake(&mut self, plan: &Plan, fabric: &mut Fabric) {
@@ -134,48 +133,53 @@ impl Flooder {
             return self.sleep(OPEN_TIMEOUT, fabric);
         };
         let Some(session) = connection.session.take() else { return self.disconnect(fabric) };
+        let wire = connection.wire;
         connection.has_flooded = true;
         connection.is_reading = self.rng.percent(70);
         // The largest burst exceeds a stream's credit and the member's buffer together.
         let count = self.rng.one_of(&[200, 700, 700, 2_500]);
-        self.send(&Request::Status, count, fabric);
+        fabric.write(wire, End::Dialer, self.encode(&Request::Status).repeat(count));
         if self.rng.percent(50) {
-            self.send(&Request::KeepAlive(Rows::Slice(&[session])), 1, fabric);
+            fabric.write(wire, End::Dialer, self.encode(&Request::KeepAlive(Rows::Slice(&[session]))));
         }
         let linger = self.rng.one_of(&[0, 50 * MS, 500 * MS, 3_000 * MS]);
         self.sleep(linger, fabric);
     }
 
-    fn on_arrival(&mut self, arrival: &ClientArrival, plan: &Plan, fabric: &mut Fabric) {
+    fn on_arrival(&mut self, arrival: &ClientArrival, plan: &Plan, env: &mut ClientEnv<'_>) {
         let Some(connection) = self.connection.as_mut().filter(|it| !it.has_flooded) else { return };
         match arrival {
             ClientArrival::Connected(wire) => {
-                fabric.write(*wire, End::Dialer, encode_hello(plan.cluster(), self.cell));
-                self.send(&Request::OpenStream, 1, fabric);
+                env.fabric.write(*wire, End::Dialer, encode_hello(plan.cluster(), self.cell));
+                env.fabric.write(*wire, End::Dialer, self.encode(&Request::OpenStream));
             }
-            ClientArrival::Bytes(_, bytes) => {
+            ClientArrival::Bytes(wire, bytes) => {
                 let mut replies = std::mem::take(&mut connection.replies);
                 let mut rest = &bytes[..];
                 while let Some(frame) = replies.next(&mut rest, REPLY_FRAME_BYTES_MAX).expect("valid frame") {
                     if let Ok(reply) = Reply::decode(&frame) {
-                        self.on_reply(&reply, fabric);
+                        self.on_reply(*wire, &reply, env);
                     }
                 }
                 self.connection.as_mut().expect("replies do not disconnect").replies = replies;
             }
-            ClientArrival::Refused(_) | ClientArrival::Closed(_) => self.disconnect(fabric),
+            ClientArrival::Refused(_) | ClientArrival::Closed(_) => self.disconnect(env.fabric),
         }
     }
 
-    fn on_reply(&mut self, reply: &Reply<'_>, fabric: &mut Fabric) {
+    fn on_reply(&mut self, wire: WireId, reply: &Reply<'_>, env: &mut ClientEnv<'_>) {
         if let Reply::StreamOpened(_) = reply {
             let nonce = Nonce(self.rng.bytes_16());
-            self.send(&Request::OpenSession { client_id: FLOODER_ID, ttl_ms: TTL_MS, nonce }, 1, fabric);
+            let open = self.encode(&Request::OpenSession { client_id: FLOODER_ID, ttl_ms: TTL_MS, nonce });
+            // The checkers see only this request, as one with an unknown outcome.
+            env.checkers.on_sent(wire, &open);
+            env.checkers.on_disconnected(wire);
+            env.fabric.write(wire, End::Dialer, open);
         } else if let (Reply::Opened { session, .. }, Some(connection)) = (reply, &mut self.connection) {
             connection.session = Some(*session);
             let ttl = u64::from(TTL_MS) * MS;
             let pause = self.rng.between(ttl / 2, ttl);
-            self.sleep(pause, fabric);
+            self.sleep(pause, env.fabric);
         }
     }
 }
@@ -193,7 +197,8 @@ impl World {
                 self.fabric.close(connection.wire, End::Dialer);
             }
         } else if let Some(arrival) = arrival {
-            flooder.on_arrival(arrival, &self.plan, &mut self.fabric);
+            let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
+            flooder.on_arrival(arrival, &self.plan, &mut env);
         } else if flooder.wake_at == self.fabric.now() {
             flooder.on_wake(&self.plan, &mut self.fabric);
         }
