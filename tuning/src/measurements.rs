@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lockstep_ring::AlignedBuf;
+use lockstep_ring::probe::SCRATCH_PREFIX;
 use lockstep_ring::storage::open_or_buffered;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::ReadWriteFlags;
@@ -80,7 +81,9 @@ fn measure_concurrent_writes(directory: &Path, writers: u32) -> io::Result<Durab
 
 /// Creates a zero-filled file, unlinked so that a crash leaves nothing behind.
 fn create_scratch_file(directory: &Path, number: u32) -> io::Result<OwnedFd> {
-    let path = directory.join(format!(".latency-sample-{}-{number}", std::process::id()));
+    let path = directory.join(format!("{SCRATCH_PREFIX}latency-{}-{number}", std::process::id()));
+    // A crash before the unlink leaves the file behind, and process ids repeat.
+    _ = fs::remove_file(&path);
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = open_or_buffered(CWD, &path, flags)?;
     fs::remove_file(&path)?;

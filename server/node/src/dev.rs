@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{NodeAddress, NodeConfig, Timing};
 use crate::directory::LockedDirectory;
 use crate::error::NodeError;
-use crate::format::{FormatOptions, Sizing, choose_segment_bytes, random_cluster, space_error};
+use crate::format::{FormatOptions, Sizing, choose_segment_bytes, is_ignored, random_cluster, space_error};
 use crate::node::Node;
 use crate::ports::Ports;
 use crate::requirements::check_host;
@@ -177,7 +177,8 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
         return Ok(());
     }
     DataDirectory::create(data).map_err(|error| data_error(error.to_string()))?;
-    if std::fs::read_dir(data).map_err(|error| data_error(error.to_string()))?.next().is_some() {
+    let mut entries = std::fs::read_dir(data).map_err(|error| data_error(error.to_string()))?;
+    if !entries.all(|entry| entry.is_ok_and(|entry| is_ignored(&entry.file_name().to_string_lossy()))) {
         return Err(data_error(format!(
             "directory is not empty and has no {TOPOLOGY_FILE}; use an empty or new directory"
         )));
@@ -216,4 +217,16 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
         .and_then(|()| sync(&file))
         .and_then(|()| sync(data))
         .map_err(|error| data_error(format!("{TOPOLOGY_FILE}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scratch_file_left_by_a_crash_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join(".probe-7"), "").unwrap();
+        prepare(directory.path(), Topology { replicas: 1, cells: 1 }).unwrap();
+    }
 }

@@ -215,7 +215,12 @@ pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
     Some(volume.f_bavail.saturating_mul(volume.f_frsize))
 }
 
-/// Returns the name of a file that Lockstep did not create, ignoring `lost+found`.
+/// Whether a directory counts as empty despite this entry.
+pub(crate) fn is_ignored(name: &str) -> bool {
+    name == "lost+found" || name.starts_with(probe::SCRATCH_PREFIX)
+}
+
+/// Returns the name of a file that Lockstep did not create and does not ignore.
 fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     let entries = match std::fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -223,7 +228,7 @@ fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != "lost+found" && !EXTRA_FILES.contains(&&*name) && FileName::parse(&name).is_none() {
+        if !is_ignored(&name) && !EXTRA_FILES.contains(&&*name) && FileName::parse(&name).is_none() {
             return Ok(Some(name));
         }
     }
@@ -267,6 +272,7 @@ mod tests {
             [FileName::FormatMarker, FileName::SuperblockStaging, FileName::Superblock]
                 .map(|it| it.to_string());
         assert_eq!(check(&[]), Some(true));
+        assert_eq!(check(&[".probe-7".to_owned(), ".probe-latency-7-0".to_owned()]), Some(true));
         assert_eq!(check(&[JOIN_FILE.to_owned(), marker.clone(), staging.clone()]), Some(true));
         assert_eq!(check(&[marker, superblock]), Some(false));
         assert_eq!(check(&[staging]), Some(false));

@@ -22,6 +22,10 @@ use crate::aligned::AlignedBuf;
 use crate::storage::open_or_buffered;
 use crate::{Backend, IoMode, Ring, RingConfig, SocketIo};
 
+/// Starts the name of every file that a host check or measurement briefly creates in a data directory. A crash can
+/// leave such a file behind.
+pub const SCRATCH_PREFIX: &str = ".probe-";
+
 /// The resources that the server requires from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirements {
@@ -391,7 +395,7 @@ pub fn direct_io(directory: &Path) -> Result<String, ProbeError> {
     let opened = rustix::fs::open(directory, flags, Mode::empty()).map_err(unusable)?;
     let filesystem =
         rustix::fs::fstatfs(&opened).map(|status| filesystem_name(status.f_type)).map_err(unusable)?;
-    let name = format!(".probe-{}", std::process::id());
+    let name = format!("{SCRATCH_PREFIX}{}", std::process::id());
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
     let full =
         || Ok(format!("test write skipped because {filesystem} is full; the log will wait for free space"));
