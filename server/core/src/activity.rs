@@ -84,11 +84,15 @@ impl Default for NamespaceStats {
 
 /// The hash of a namespace, which a pending call carries instead of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct NamespaceKey(u64);
+pub(crate) enum NamespaceKey {
+    Hash(u64),
+    /// A namespace in which the caller may not lock. It is never tracked.
+    Foreign,
+}
 
 impl NamespaceKey {
     pub(crate) fn of(namespace: &str) -> NamespaceKey {
-        NamespaceKey(key_of(namespace))
+        NamespaceKey::Hash(key_of(namespace))
     }
 }
 
@@ -215,7 +219,9 @@ impl Activity {
 
     /// Whether the namespace is untracked, although there is room for it.
     pub(crate) fn can_track(&self, key: NamespaceKey) -> bool {
-        self.tracked.len() < self.tracked_max && !self.tracked.contains_key(&key)
+        key != NamespaceKey::Foreign
+            && self.tracked.len() < self.tracked_max
+            && !self.tracked.contains_key(&key)
     }
 
     pub(crate) fn track(&mut self, namespace: &str) {

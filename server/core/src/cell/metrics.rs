@@ -7,10 +7,10 @@
 use lockstep_flow::Class;
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::lease::{Lease, LeaseAction};
-use lockstep_wire::policy::namespace_of;
+use lockstep_wire::policy::{Permission, namespace_of};
 use lockstep_wire::proxy::UpdateClaim;
 use lockstep_wire::reply::{EndReason, Reply};
-use lockstep_wire::request::{Mutation, Request, kind};
+use lockstep_wire::request::{Mutation, Need, Request, kind};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::validate_namespace;
 
@@ -109,8 +109,8 @@ impl Cell {
         Ok(reports)
     }
 
-    /// Returns the namespace to which a request writes, if it names one.
-    pub(super) fn written_namespace<'a>(&'a self, request: &Request<'a>) -> Option<&'a str> {
+    /// Returns the lock to which a request writes, if it names one.
+    pub(super) fn written_lock<'a>(&'a self, request: &Request<'a>) -> Option<&'a str> {
         let lock = match *request {
             Request::Acquire(acquire) => acquire.name,
             Request::Release { name, .. } | Request::Lease(Lease { name, .. }) => name,
@@ -121,11 +121,21 @@ impl Cell {
             }
             _ => return None,
         };
-        Some(namespace_of(lock))
+        Some(lock)
+    }
+
+    /// Returns where to count a write to `lock`. Any caller can name any lock, so the name alone must not decide.
+    pub(super) fn namespace_key(&self, call: Call, lock: &str) -> NamespaceKey {
+        if self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, lock)) {
+            NamespaceKey::of(namespace_of(lock))
+        } else {
+            NamespaceKey::Foreign
+        }
     }
 
     /// Starts tracking the namespace of an authorized call. A release needs no permission, so it does not qualify.
-    pub(super) fn track_namespace(&self, call: Call, namespace: &str) {
+    pub(super) fn track_namespace(&self, call: Call, lock: &str) {
+        let namespace = namespace_of(lock);
         let mut activity = self.activity.borrow_mut();
         if (call.class == Class::Acquire || call.kind == kind::RENEW_LEASE)
             && call.namespace.is_some_and(|key| activity.can_track(key))

@@ -18,7 +18,6 @@ use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
 use super::reads::query::Query;
-use crate::activity::NamespaceKey;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
@@ -75,11 +74,11 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let namespace = self.written_namespace(request);
-        let call = Call { namespace: namespace.map(NamespaceKey::of), ..call };
+        let lock = self.written_lock(request);
+        let call = Call { namespace: lock.map(|lock| self.namespace_key(call, lock)), ..call };
         if self.authorize(call, request, fx) {
-            if let Some(namespace) = namespace {
-                self.track_namespace(call, namespace);
+            if let Some(lock) = lock {
+                self.track_namespace(call, lock);
             }
             let last = self.raft.last_index();
             self.execute(call, relayed, request, backlog, now, fx);

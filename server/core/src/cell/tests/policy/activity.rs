@@ -43,9 +43,25 @@ fn outcomes_waits_refusals_and_expiries_are_counted_once() {
     harness.call(pay, acquire(intruder, 1, JOB, 0));
     harness.advance(31_000);
     let stats = report(&harness, "shop").stats;
-    assert_eq!((stats.writes, stats.acquires, stats.refusals), (8, [2, 2, 1, 1], [1, 0, 0, 0, 0]));
+    assert_eq!((stats.writes, stats.acquires, stats.refusals), (8, [2, 2, 1, 1], [0; 5]));
+    assert_eq!(report(&harness, "").stats.refusals, [1, 0, 0, 0, 0]);
     assert!((11_500..12_500).contains(&stats.waits.sum().ms()), "{:?}", stats.waits);
     assert_eq!((stats.expired_sessions, stats.expired_session_holds, stats.expired_leases), (1, 2, 0));
+}
+
+#[test]
+fn requests_for_a_foreign_namespace_do_not_count_in_its_metrics() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let (shop, session) = harness.session_of("token:shop", 1);
+    harness.call(shop, acquire(session, 1, JOB, 0));
+    let (pay, intruder) = harness.session_of("cert:pay", 2);
+    harness.call(pay, release(intruder, 2, 1, JOB, 1));
+    harness.call(pay, acquire(intruder, 3, JOB, 0));
+    harness.call(pay, cancel(session, 2, 1));
+    let stats = report(&harness, "shop").stats;
+    assert_eq!(stats.writes, 1);
+    assert_eq!(stats.refusals, [0; 5]);
+    assert_eq!(report(&harness, "").stats.writes, 1);
 }
 
 #[test]
