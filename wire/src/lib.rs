@@ -31,6 +31,7 @@ mod placement;
 pub mod policy;
 pub mod provision;
 pub mod proxy;
+mod quarantine;
 mod record;
 pub mod reply;
 pub mod request;
@@ -57,7 +58,8 @@ pub use name::{
     Name, NameError, NamespaceHash, cell_of, namespace_in_cell, routing_name, validate_namespace,
 };
 pub use placement::{CellSet, Placement, ShardView};
-pub use record::RecordKind;
+pub use quarantine::{LOG_CONFLICT_ADVICE, Quarantine};
+pub use record::{HardStatePayload, RecordKind};
 pub use rows::{Rows, RowsIter};
 pub use snapshot::{BackupChunk, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply};
 pub use status::{Retry, Status};

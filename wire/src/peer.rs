@@ -14,7 +14,9 @@ use crate::rng::Rng;
 use crate::route::MoveStep;
 use crate::rows::Rows;
 use crate::snapshot::{SnapshotChunk, SnapshotReply};
-use crate::{BootstrapId, CellId, Correlation, Incarnation, Levels, LogIndex, NodeId, RoundId, Term};
+use crate::{
+    BootstrapId, CellId, Correlation, Incarnation, Levels, LogIndex, NodeId, Quarantine, RoundId, Term,
+};
 
 /// Frame kinds of peer messages.
 pub mod kind {
@@ -305,6 +307,20 @@ variants! {
             /// The incarnation in the receiver's hello.
             incarnation: Incarnation,
         } = 0x0206 REMOVED,
+        /// A quarantined replica's response to a heartbeat.
+        Quarantined {
+            /// Why it is quarantined.
+            reason: Quarantine,
+        } = 0x0207 QUARANTINED,
+        /// Asks a follower to check that it still has an entry that it acknowledged to this leader.
+        CheckMatch {
+            /// The leader's term.
+            term: Term,
+            /// The follower's match index.
+            index: LogIndex,
+            /// The term of the entry at `index`.
+            entry_term: Term,
+        } = 0x0208 CHECK_MATCH,
         /// Requests a vote or pre-vote.
         Vote {
             /// The kind of vote.
@@ -391,6 +407,8 @@ impl<'a> PeerMessage<'a> {
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
             | PeerMessage::Removed { .. }
+            | PeerMessage::Quarantined { .. }
+            | PeerMessage::CheckMatch { .. }
             | PeerMessage::Move(_)
             | PeerMessage::Transfer(_)
             | PeerMessage::TransferReply(_)

@@ -2,12 +2,17 @@
 //!
 //! The codes are part of the on-disk format. The record layout is defined in `lockstep-wal`.
 
+use crate::cursor::DecodeResult;
+use crate::field::{self, Field};
+use crate::{NodeId, Quarantine};
+
 /// The kind of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordKind {
     /// A Raft entry at `(term, index)`. A cell's indexes are contiguous.
     Entry,
-    /// The current term and vote (a `u16` node id, or 0 for none). The latest record wins.
+    /// The current term and a [`HardStatePayload`]. `index` is a lower bound on the commit index.
+    /// The latest record wins.
     HardState,
     /// Discards the cell's entries from `index` on. No other record truncates. An index at or below the first
     /// entry empties the log, and an installed snapshot's record may follow.
@@ -49,5 +54,35 @@ impl RecordKind {
             7 => Some(RecordKind::Retired),
             _ => None,
         }
+    }
+}
+
+/// The payload of a [`RecordKind::HardState`] record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HardStatePayload {
+    /// The vote in the record's term: a `u16` node id, or 0 for none.
+    pub vote: Option<NodeId>,
+    /// A third byte, which only a quarantined replica writes.
+    pub quarantine: Option<Quarantine>,
+}
+
+impl HardStatePayload {
+    /// Appends the payload to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.vote.unwrap_or_default().put(out);
+        if let Some(quarantine) = self.quarantine {
+            quarantine.put(out);
+        }
+    }
+
+    /// Decodes a payload.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(payload: &[u8]) -> DecodeResult<HardStatePayload> {
+        let (vote, rest) = payload.split_at(payload.len().min(size_of::<u16>()));
+        let vote: NodeId = field::decode(vote, "vote")?;
+        let quarantine = if rest.is_empty() { None } else { Some(field::decode(rest, "quarantine")?) };
+        Ok(HardStatePayload { vote: (vote.0 != 0).then_some(vote), quarantine })
     }
 }

@@ -362,6 +362,8 @@ impl Cell {
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
             | PeerMessage::Removed { .. }
+            | PeerMessage::Quarantined { .. }
+            | PeerMessage::CheckMatch { .. }
             | PeerMessage::Vote { .. }
             | PeerMessage::VoteReply { .. }
             | PeerMessage::TimeoutNow { .. }

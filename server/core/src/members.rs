@@ -8,7 +8,8 @@ use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::peer::MemberIncarnation;
 use lockstep_wire::{
-    DecodeResult, FeatureLevel, Incarnation, Levels, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows,
+    DecodeResult, FeatureLevel, Incarnation, LOG_CONFLICT_ADVICE, Levels, LogIndex, MemberChange, MemberRow,
+    Members, NodeId, Rows,
 };
 use lockstep_wire::{Field, mutant};
 
@@ -112,6 +113,8 @@ pub enum MembershipError {
     Unreachable(NodeId),
     /// The node responds but stores no entries.
     Stalled(NodeId),
+    /// The node has committed entries that the leader lacks.
+    LogConflict(NodeId),
     /// The change would remove the last voter.
     LastVoter(NodeId),
     /// The new membership would have no reachable majority.
@@ -150,6 +153,7 @@ impl MembershipError {
             | MembershipError::ProgressUnknown(_)
             | MembershipError::Unreachable(_)
             | MembershipError::Stalled(_)
+            | MembershipError::LogConflict(_)
             | MembershipError::LastVoter(_)
             | MembershipError::NoMajority { .. }
             | MembershipError::UnsupportedLevel { .. }
@@ -196,6 +200,9 @@ impl fmt::Display for MembershipError {
             MembershipError::Unreachable(node) => write!(f, "node {node} is unreachable; start it first"),
             MembershipError::Stalled(node) => {
                 write!(f, "node {node} is stalled; check its disk and the peer network")
+            }
+            MembershipError::LogConflict(node) => {
+                write!(f, "node {node} reports a log conflict. {LOG_CONFLICT_ADVICE}")
             }
             MembershipError::LastVoter(node) => {
                 write!(f, "node {node} is the last voter; promote another node first")

@@ -11,6 +11,7 @@
 //! - `transfer`, `rebalance`, `rank`: leadership transfer, and which voter should lead
 //! - `replication`: log replication, heartbeats and commit
 //! - `install`: snapshot transfer
+//! - `quarantine`: lost and contradicted entries
 //! - `level`: feature levels
 //! - `round`: ReadIndex rounds
 //! - `space`: low disk space
@@ -28,6 +29,7 @@ mod log;
 mod membership;
 mod origin;
 mod progress;
+mod quarantine;
 mod rank;
 mod rebalance;
 mod replication;
@@ -46,7 +48,8 @@ use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::peer::{CellHello, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{
-    BootstrapId, CellId, FeatureLevel, Incarnation, Levels, LogIndex, NodeId, RoundId, SnapshotId, Term,
+    BootstrapId, CellId, FeatureLevel, HardStatePayload, Incarnation, Levels, LogIndex, NodeId, Quarantine,
+    RoundId, SnapshotId, Term,
 };
 
 use self::bootstrap::Bootstrap;
@@ -149,6 +152,8 @@ struct Peer {
     is_voter: bool,
     /// Whether it voted for this node in the current campaign.
     has_voted: bool,
+    /// As announced in place of its latest heartbeat response. Outlasts links and terms.
+    quarantine: Option<Quarantine>,
     progress: Progress,
 }
 
@@ -168,6 +173,7 @@ impl Peer {
             is_member: false,
             is_voter: false,
             has_voted: false,
+            quarantine: None,
             progress: Progress::default(),
         }
     }
@@ -204,6 +210,8 @@ pub struct Raft {
     /// A membership has committed, and removed peers have not been notified yet.
     are_removal_notices_due: bool,
     is_removed: bool,
+    quarantine: Option<Quarantine>,
+    is_quarantine_reported: bool,
     bootstrap: Bootstrap,
     /// The feature level of the applied state.
     level: FeatureLevel,
@@ -228,6 +236,10 @@ pub struct Raft {
     log: Log,
     durability: Durability,
     committed: LogIndex,
+    /// The commit index in the hard state. It only serves to detect conflicts.
+    stored_commit: LogIndex,
+    /// Earliest time to advance `stored_commit`.
+    store_commit_at: Time,
     applied: LogIndex,
     /// The log is known to match the current leader's through this index.
     verified: LogIndex,
@@ -309,6 +321,8 @@ impl Raft {
             memberships,
             are_removal_notices_due: false,
             is_removed: false,
+            quarantine: restored.quarantine,
+            is_quarantine_reported: false,
             level: restored.level.unwrap_or(FeatureLevel::FIRST),
             rng: Rng::new(config.seed),
             term: restored.term.max(restored.log.last_term()),
@@ -325,6 +339,8 @@ impl Raft {
             durability: Durability::new(restored.log.last_index(), Span(config.election_min.0 / 16)),
             log: restored.log,
             committed,
+            stored_commit: restored.stored_commit,
+            store_commit_at: now + quarantine::COMMIT_STORE_INTERVAL,
             applied: through,
             verified: LogIndex(0),
             leader_commit: None,
@@ -387,6 +403,8 @@ impl Raft {
     /// Sends the messages batched during this event-loop iteration.
     pub fn on_end_of_iteration(&mut self, now: Time, fx: &mut Effects) {
         self.notify_removed_peers(fx);
+        self.report_own_quarantine(fx);
+        self.store_commit_if_due(now, fx);
         if self.role == Role::Leader {
             self.begin_round_if_due(now, fx);
             self.replicate(now, fx);
@@ -485,7 +503,9 @@ impl Raft {
                 self.on_manifest_stored(from, *bootstrap_id, now, fx)
             }
             PeerMessage::Bootstrapped { bootstrap_id } => self.on_bootstrapped(from, *bootstrap_id, now, fx),
-            PeerMessage::Vote { vote_kind, term, last_index, last_term } if is_accepted => {
+            PeerMessage::Vote { vote_kind, term, last_index, last_term }
+                if is_accepted && self.quarantine.is_none() =>
+            {
                 let request = election::VoteRequest {
                     vote_kind: *vote_kind,
                     term: *term,
@@ -504,8 +524,14 @@ impl Raft {
                 self.on_append_reply(from, *term, *outcome, now, fx);
             }
             PeerMessage::SnapshotReply(reply) if is_accepted => self.on_snapshot_reply(from, reply, now, fx),
-            // The sender has not completed the cell handshake.
+            PeerMessage::Quarantined { reason } if is_accepted => self.on_peer_quarantined(from, *reason, fx),
+            PeerMessage::CheckMatch { term, index, entry_term } if is_accepted && *term == self.term => {
+                self.check_match(*index, *entry_term, now, fx);
+            }
+            // The sender has not completed the cell handshake, the check is stale, or this replica may not vote.
             PeerMessage::Vote { .. }
+            | PeerMessage::Quarantined { .. }
+            | PeerMessage::CheckMatch { .. }
             | PeerMessage::VoteReply { .. }
             | PeerMessage::TimeoutNow { .. }
             | PeerMessage::Append(_)
@@ -644,9 +670,13 @@ impl Raft {
 
     fn append_hard_state(&mut self, now: Time, fx: &mut Effects) {
         let append = self.durability.append_hard_state(now);
-        let head = RecordHead { kind: RecordKind::HardState, term: self.term, index: LogIndex(0) };
-        let vote = self.vote.unwrap_or_default().0.to_le_bytes();
-        fx.append(append, head, |out| out.extend_from_slice(&vote));
+        self.write_hard_state(append, fx);
+    }
+
+    fn write_hard_state(&self, append: AppendId, fx: &mut Effects) {
+        let head = RecordHead { kind: RecordKind::HardState, term: self.term, index: self.stored_commit };
+        let payload = HardStatePayload { vote: self.vote, quarantine: self.quarantine };
+        fx.append(append, head, |out| payload.encode(out));
     }
 
     fn on_deferred(&mut self, deferred: durability::Deferred, now: Time, fx: &mut Effects) {

@@ -121,7 +121,9 @@ groups:
 
       # The leader counts mismatches. If it is the replica that diverged, it exits, and LockstepNodeDown fires instead.
       - alert: LockstepReplicasDiverged
-        expr: sum by (cluster, cell) (increase(lockstep_digest_mismatches_total[1h])) > 0
+        expr: >-
+          sum by (cluster, cell) (increase(lockstep_digest_mismatches_total[1h])) > 0
+            or max by (cluster, cell) (lockstep_raft_quarantined) == 1
         labels: {severity: critical}
         annotations:
           summary: "The replicas of cell {{ $labels.cell }} have different states."

@@ -480,12 +480,13 @@ tests:
     input_series:
       - {series: 'lockstep_digest_mismatches_total{cell="0",instance="a"}', values: 0+0x4 1+0x5}
       - {series: 'lockstep_digest_mismatches_total{cell="1",instance="a"}', values: 0+0x10}
+      - {series: 'lockstep_raft_quarantined{cell="2",instance="a"}', values: 0+0x4 1+0x5}
     alert_rule_test:
       - {alertname: LockstepReplicasDiverged, eval_time: 4m, exp_alerts: []}
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepReplicasDiverged",alertstate="firing"})'
         eval_time: 5m
-        exp_samples: [{labels: '{cell="0"}', value: 1}]
+        exp_samples: [{labels: '{cell="0"}', value: 1}, {labels: '{cell="2"}', value: 1}]
 
   - interval: 1m
     input_series:

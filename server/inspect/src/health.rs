@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_wire::provision::WAITING;
-use lockstep_wire::{CellId, NodeId};
+use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
@@ -228,6 +228,27 @@ fn check_epochs(cells: &[(CellId, StatusReplies)]) -> Option<Finding> {
     })
 }
 
+/// Reports the nodes whose committed entries a leader has contradicted.
+fn check_conflicts(cells: &[(CellId, StatusReplies)]) -> Vec<Finding> {
+    let mut conflicts: BTreeMap<NodeId, Vec<CellId>> = BTreeMap::new();
+    for (cell, members) in cells {
+        for node in quarantined(members, Quarantine::LogConflict) {
+            conflicts.entry(node).or_default().push(*cell);
+        }
+    }
+    let findings = conflicts.into_iter().map(|(node, cells)| {
+        let text =
+            format!("a leader contradicts the committed entries of node {node}. {LOG_CONFLICT_ADVICE}");
+        Finding { state: HealthState::Unavailable, kind: "log conflict", node: Some(node), cells, text }
+    });
+    findings.collect()
+}
+
+fn quarantined(members: &StatusReplies, reason: Quarantine) -> BTreeSet<NodeId> {
+    let affected = members.values().flatten().filter(|status| status.role == reason.role_name());
+    affected.map(|status| status.node).collect()
+}
+
 /// Derives findings from the members' replies.
 fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
@@ -237,12 +258,20 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
     let nodes = Node::all(cells);
     let mut findings = Vec::from_iter(check_epochs(cells));
+    let conflicts = check_conflicts(cells);
+    if !conflicts.is_empty() {
+        // The advice of other findings, such as to replace a node, could delete the newest data.
+        findings.extend(conflicts);
+        return Health { cells: cells.len(), is_drill: false, findings, nodes };
+    }
+    let has_all_leaders = cells.iter().all(|(_, members)| status::leader(members).is_some());
     for (cell, members) in cells {
         let mut cell_findings = CellFindings::default();
         match status::leader(members) {
             Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
             None => cell_findings.check_leaderless(members),
         }
+        cell_findings.check_lost_entries(members, has_all_leaders);
         cell_findings.check_certificates(members);
         cell_findings.check_backups(members);
         cell_findings.check_disks(members, &nodes);
@@ -424,6 +453,10 @@ impl CellFindings {
     fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, members: &StatusReplies) {
         let MemberInfo { node, is_reachable, is_stalled, .. } = member;
         let (subject, reply) = (Some(*node), reply_from(members, *node));
+        if reply.is_some_and(|reply| reply.role == Quarantine::LostEntries.role_name()) {
+            // Reported by `check_lost_entries`.
+            return;
+        }
         if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
             let text = format!(
                 "node {node} responds to heartbeats but acknowledges no entries; unless it is receiving a \
@@ -481,6 +514,23 @@ impl CellFindings {
             ),
         };
         self.degraded("member unreachable", Some(*node), text);
+    }
+
+    /// Reports the members that lost acknowledged entries. A replacement affects all cells of a node, so it is advised
+    /// only if each has a leader.
+    fn check_lost_entries(&mut self, members: &StatusReplies, has_all_leaders: bool) {
+        for node in quarantined(members, Quarantine::LostEntries) {
+            let advice = if has_all_leaders {
+                format!("Start a new, empty node, and run `lockstep members replace {node} HOST:PORT`")
+            } else {
+                "Keep every data directory, and start the other members, which may have the only copy. If a \
+                 majority is lost for good, follow \"Recover from quorum loss\" in docs/ops/restore.md"
+                    .to_owned()
+            };
+            let text =
+                format!("node {node} lost entries that it had acknowledged, and no longer votes. {advice}");
+            self.degraded("member lost entries", Some(node), text);
+        }
     }
 
     /// Reports expiring certificates and TLS files that cannot be reloaded.

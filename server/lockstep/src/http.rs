@@ -238,7 +238,9 @@ fn check_shards(statuses: &[Option<StatusReport>]) -> Vec<Check> {
 
 fn check_cell(status: &CellStatus) -> Check {
     let cell = status.cell;
-    if status.is_disk_stalled {
+    if status.is_quarantined {
+        Err(format!("cell {cell} is quarantined on this node; run `lockstep health`"))
+    } else if status.is_disk_stalled {
         Err(format!("cell {cell} is waiting for a stalled disk"))
     } else if !status.has_leader {
         Err(format!("cell {cell} has no known leader"))

@@ -175,6 +175,8 @@ pub struct CellStatus {
     pub is_commit_stalled: bool,
     /// See [`Stall::Disk`].
     pub is_disk_stalled: bool,
+    /// Whether this replica lost entries or found a log conflict.
+    pub is_quarantined: bool,
     /// On the leader, the other members.
     pub members: Vec<MemberStatus>,
     /// Whether the cell is in its post-restore grace period.
@@ -233,6 +235,7 @@ impl CellStatus {
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),
             is_disk_stalled: raft.is_stalled(Stall::Disk),
+            is_quarantined: raft.quarantine().is_some(),
             members: if raft.is_leader() {
                 others.map(|member| member_status(member.node)).collect()
             } else {

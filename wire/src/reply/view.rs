@@ -153,8 +153,8 @@ structs! {
     pub struct StatusView<'a> {
         /// The replying node.
         pub node: NodeId,
-        /// One of `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `bootstrapping`, `joining` or
-        /// `removed`.
+        /// One of `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `bootstrapping`, `joining`,
+        /// `removed`, `lost-entries` or `log-conflict`.
         pub role: &'a str as Max<ROLE_BYTES_MAX>,
         /// The node's I/O backend: `uring` or `epoll`.
         pub io_backend: &'a str as Max<BACKEND_BYTES_MAX>,

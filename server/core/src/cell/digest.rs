@@ -175,7 +175,8 @@ impl DigestTracker {
 fn divergence_message(cell: CellId, index: LogIndex) -> String {
     format!(
         "the state of cell {cell} at entry {index} differs from the majority; do not restart this \
-         replica, and keep its data directory for investigation"
+         replica, and keep its data directory, which has the newest data if the others were rolled back. \
+         Follow \"Replicas are inconsistent\" in docs/ops/runbook.md"
     )
 }
 

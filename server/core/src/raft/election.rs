@@ -234,7 +234,7 @@ impl Raft {
     }
 
     /// Records contact with the leader of `term`, which must not be stale. Halts and returns `false` if the
-    /// term already has another leader.
+    /// term already has another leader. A quarantined replica follows no leader, and also returns `false`.
     pub(super) fn on_leader_contact(
         &mut self,
         from: NodeId,
@@ -242,6 +242,9 @@ impl Raft {
         now: Time,
         fx: &mut Effects,
     ) -> bool {
+        if self.quarantine.is_some() {
+            return false;
+        }
         self.on_newer_term(term, now, fx);
         let is_other = self.leader.is_some_and(|leader| leader != from);
         if is_other || self.role == Role::Leader {
@@ -316,7 +319,7 @@ impl Raft {
 
     /// Sends a durable vote, unless the term has changed since.
     pub(super) fn grant_vote(&mut self, to: NodeId, vote_kind: VoteKind, term: Term, fx: &mut Effects) {
-        if self.term == term && self.vote == Some(to) {
+        if self.term == term && self.vote == Some(to) && self.quarantine.is_none() {
             self.send_vote_reply(to, vote_kind, term, true, fx);
         }
     }

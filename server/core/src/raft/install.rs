@@ -7,7 +7,9 @@
 
 use lockstep_wire::mutant;
 use lockstep_wire::peer::PeerMessage;
-use lockstep_wire::{LogIndex, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply, Term};
+use lockstep_wire::{
+    LogIndex, NodeId, Quarantine, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply, Term,
+};
 
 use super::durability::Deferred;
 use super::{Raft, RaftEvent, Role};
@@ -77,6 +79,7 @@ impl Raft {
             let progress = &self.peers[*peer_index].progress;
             progress.waits_for_snapshot()
                 && now >= progress.snapshot_retry_at
+                && self.peers[*peer_index].quarantine.is_none()
                 && self.replicates_to(*peer_index)
         };
         let Some(peer_index) = (0..count).map(|offset| (cursor + offset) % count).find(needs_snapshot) else {
@@ -229,6 +232,9 @@ impl Raft {
             && snapshot.index.0 < INDEX_LIMIT
             && snapshot.term > Term(0)
             && snapshot.term <= chunk.term;
+        if is_well_formed && self.contradicts_commit(snapshot.index, snapshot.term) {
+            self.enter_quarantine(Quarantine::LogConflict, now, fx);
+        }
         if !is_well_formed || !self.on_leader_contact(from, chunk.term, now, fx) {
             return false;
         }

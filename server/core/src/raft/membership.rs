@@ -9,7 +9,7 @@
 use lockstep_wire::entry::Command;
 use lockstep_wire::mutant;
 use lockstep_wire::peer::PeerMessage;
-use lockstep_wire::{BootstrapId, Incarnation, LogIndex, MemberChange, Members, NodeId};
+use lockstep_wire::{BootstrapId, Incarnation, LogIndex, MemberChange, Members, NodeId, Quarantine};
 
 use super::{Peer, Raft, RaftEvent, Role};
 use crate::members::{Member, MemberInfo, Membership, MembershipError};
@@ -92,6 +92,9 @@ impl Raft {
         fx: &mut Effects,
     ) -> Result<Option<LogIndex>, MembershipError> {
         assert!(self.is_serving(), "only a serving leader can change the membership");
+        if let Some(node) = self.conflicting_member() {
+            return Err(MembershipError::LogConflict(node));
+        }
         if self.memberships.is_changing() {
             return Err(MembershipError::ChangeInProgress);
         }
@@ -146,11 +149,14 @@ impl Raft {
     }
 
     /// Whether `node` is this node or an accepted, connected peer. A leader also requires a response in this
-    /// term and within an election timeout.
+    /// term and within an election timeout, from a peer that is not quarantined.
     pub fn is_reachable(&self, node: NodeId, now: Time) -> bool {
         let has_recent_contact = |peer_index: usize| {
             let peer = &self.peers[peer_index];
-            self.role != Role::Leader || (peer.progress.has_responded && !self.is_unresponsive(peer, now))
+            self.role != Role::Leader
+                || (peer.progress.has_responded
+                    && peer.quarantine.is_none()
+                    && !self.is_unresponsive(peer, now))
         };
         node == self.config.node
             || self
@@ -290,7 +296,8 @@ impl Raft {
     pub(super) fn on_removed(&mut self, bootstrap_id: BootstrapId, incarnation: Incarnation, now: Time) {
         let is_ours = self.bootstrap.id() == Some(bootstrap_id) && incarnation == self.config.incarnation;
         mutant!(RemovalNoticeUnchecked, is_ours = true);
-        if is_ours && !self.is_removed {
+        // Retiring would delete committed entries that the sender lacks.
+        if is_ours && !self.is_removed && self.quarantine != Some(Quarantine::LogConflict) {
             self.step_down("this node was removed from the cell", now);
             self.is_removed = true;
             // Do not redirect clients to a leader that may since have left.
@@ -332,6 +339,9 @@ impl Raft {
     }
 
     pub(super) fn may_campaign(&self) -> bool {
-        !self.is_removed && self.is_voter(self.config.node) && self.role != Role::Leader
+        !self.is_removed
+            && self.quarantine.is_none()
+            && self.is_voter(self.config.node)
+            && self.role != Role::Leader
     }
 }

@@ -37,6 +37,8 @@ pub(super) struct Progress {
     pub(super) last_snapshot_sent: Option<SnapshotId>,
     /// Watches `matched`.
     pub(super) watchdog: Watchdog,
+    /// It may have lost entries through `matched`, and has not acknowledged them again.
+    is_match_in_doubt: bool,
     /// The entries that it needs were compacted.
     needs_snapshot: bool,
     /// It has a log but has lost its state machine.
@@ -53,6 +55,7 @@ impl Progress {
     /// Forgets all progress and probes from the leader's last index.
     pub(super) fn reset(&mut self, last: LogIndex, now: Time) {
         self.matched = LogIndex(0);
+        self.is_match_in_doubt = false;
         self.next = last.next();
         self.acked_round = RoundId(0);
         self.last_contact = now;
@@ -67,6 +70,15 @@ impl Progress {
         self.needs_snapshot = false;
         self.lacks_state = false;
         self.probe();
+    }
+
+    /// The match index that counts towards a commit.
+    pub(super) fn counted_match(&self) -> LogIndex {
+        if self.is_match_in_doubt { LogIndex(0) } else { self.matched }
+    }
+
+    pub(super) fn doubt_match(&mut self) {
+        self.is_match_in_doubt = true;
     }
 
     /// Records a response in the current term.
@@ -147,10 +159,14 @@ impl Progress {
         self.next = through.next();
     }
 
-    /// Records an acknowledgement. Returns whether `matched` advanced.
+    /// Records an acknowledgement. Returns whether [`Progress::counted_match`] advanced.
     pub(super) fn on_durable(&mut self, through: LogIndex, now: Time) -> bool {
-        let has_advanced = through > self.matched;
-        self.matched = self.matched.max(through);
+        let counted = self.counted_match();
+        if through >= self.matched {
+            self.matched = through;
+            self.is_match_in_doubt = false;
+        }
+        let has_advanced = self.counted_match() > counted;
         if self.is_probing {
             // A stale response or a lagging disk: the probe is not confirmed yet.
             if through < self.next.prev() {
@@ -173,13 +189,14 @@ impl Progress {
     }
 
     /// Handles a log mismatch at `prev_index` by probing at `next`. Stale responses are ignored. Returns
-    /// `false` if the follower has lost entries that it acknowledged.
+    /// `false` if the follower denies an entry that it acknowledged, which a delayed response can also do.
     pub(super) fn on_conflict(&mut self, prev_index: LogIndex, next: LogIndex) -> bool {
         if self.is_probing {
             if self.waiting_since.is_none() || prev_index != self.next.prev() {
                 return true;
             }
             if prev_index <= self.matched {
+                self.doubt_match();
                 // Wait for the timeout. An immediate retry would loop on the same response.
                 return false;
             }

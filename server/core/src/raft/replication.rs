@@ -15,7 +15,7 @@ use lockstep_wire::peer::{
 use lockstep_wire::{DecodeError, FeatureLevel, LogIndex, Members, NodeId, RoundId, Rows, Term};
 
 use super::{Raft, RaftEvent, Role};
-use crate::{Effect, Effects, Halt, Lane, LogRead, RecordHead, RecordKind, Report, Span, Time};
+use crate::{Effect, Effects, Halt, Lane, LogRead, RecordHead, RecordKind, Span, Time};
 
 /// Per-entry overhead in an append message, rounded up.
 const ENTRY_HEAD_BYTES: usize = 16;
@@ -166,12 +166,19 @@ impl Raft {
         now: Time,
         fx: &mut Effects,
     ) {
+        if heartbeat.term >= self.term {
+            self.check_heartbeat(&heartbeat, now, fx);
+        }
+        if let Some(reason) = self.quarantine {
+            return self.announce_quarantine(from, reason, fx);
+        }
         if heartbeat.term < self.term {
             return self.send_higher_term(from, fx);
         }
         if self.on_leader_contact(from, heartbeat.term, now, fx) {
             self.request_missing_snapshot(now, fx);
-            self.commit_to(heartbeat.committed, now);
+            // After a rollback, the log may hold other entries than those that were acknowledged.
+            self.commit_to(heartbeat.committed.min(self.verified), now);
             if heartbeat.leader_commit > LogIndex(0) {
                 self.leader_commit = Some((heartbeat.leader_commit, now));
             }
@@ -212,6 +219,8 @@ impl Raft {
         {
             return;
         }
+        // The node may have been restarted with the correct directory.
+        self.peers[peer_index].quarantine = None;
         let progress = &mut self.peers[peer_index].progress;
         progress.on_contact(now);
         progress.is_low_on_space = heartbeat.is_low_on_space;
@@ -374,7 +383,11 @@ impl Raft {
         if append.term < self.term {
             return self.send_higher_term(from, fx);
         }
-        if !is_well_formed(append) || !self.on_leader_contact(from, append.term, now, fx) {
+        if !is_well_formed(append) {
+            return;
+        }
+        self.check_append(append, now, fx);
+        if !self.on_leader_contact(from, append.term, now, fx) {
             return;
         }
         let level = append.entries.iter().filter_map(|entry| FeatureLevel::of_entry(entry.payload)).max();
@@ -391,7 +404,7 @@ impl Raft {
             return fx.push(Effect::Halt(Halt { reason }));
         }
         self.request_missing_snapshot(now, fx);
-        // Committed entries always match, even if they were compacted here.
+        // Committed entries that were compacted here cannot be compared, and are assumed to match.
         let is_committed = append.prev_index < self.committed;
         if !is_committed && self.log.term_at(append.prev_index) != Some(append.prev_term) {
             return self.send_conflict(from, append, fx);
@@ -484,26 +497,16 @@ impl Raft {
             AppendOutcome::Conflict { prev_index, hint, hint_term } => {
                 let next = self.log.last_at_most(hint, hint_term).next();
                 if !self.peers[peer_index].progress.on_conflict(prev_index, next) {
-                    self.report_lost_entry(from, prev_index, fx);
+                    self.send_match_check(peer_index, fx);
                 }
             }
         }
     }
 
-    fn report_lost_entry(&self, peer: NodeId, index: LogIndex, fx: &mut Effects) {
-        let reason = format!(
-            "cell {}: node {peer} lost entry {index} after acknowledging it: its disk lost data or its \
-             data directory was rolled back. Stop the node; its votes and acknowledgements cannot be \
-             trusted",
-            self.config.cell
-        );
-        fx.push(Effect::Report(Report::IntegrityFailure { peer, reason }));
-    }
-
     /// Commits the highest index that is durable on a majority, if it is from the current term.
     pub(super) fn advance_commit(&mut self, now: Time) {
         let durable = self.durability.durable_index();
-        let index = self.quorum_value(durable, |peer| peer.progress.matched);
+        let index = self.quorum_value(durable, |peer| peer.progress.counted_match());
         let is_current_term = self.log.term_at(index) == Some(self.term);
         mutant!(CommitOlderTerm, is_current_term = true);
         if index > self.committed && is_current_term {

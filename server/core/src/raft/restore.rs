@@ -4,7 +4,10 @@
 //! by a snapshot that has a snapshot record.
 
 use lockstep_wire::peer::{Manifest, MemberIncarnation};
-use lockstep_wire::{BootstrapId, Epoch, FeatureLevel, LogIndex, Members, NodeId, SnapshotId, Term};
+use lockstep_wire::{
+    BootstrapId, Epoch, FeatureLevel, HardStatePayload, LogIndex, Members, NodeId, Quarantine, SnapshotId,
+    Term,
+};
 
 use super::RaftConfig;
 use super::log::Log;
@@ -30,6 +33,9 @@ impl StoredManifest {
 pub struct Restored {
     pub(super) term: Term,
     pub(super) vote: Option<NodeId>,
+    pub(super) quarantine: Option<Quarantine>,
+    /// A lower bound on the commit index.
+    pub(super) stored_commit: LogIndex,
     pub(super) log: Log,
     /// Whether any entry was replayed. After compaction, the first may have any index.
     has_entries: bool,
@@ -70,10 +76,12 @@ impl Restored {
         match head.kind {
             RecordKind::Entry => self.on_entry(head, payload),
             RecordKind::HardState => {
-                let vote: [u8; 2] = payload.try_into().expect("a hard state payload is two bytes");
+                let stored = HardStatePayload::decode(payload).expect("a stored hard state decodes");
                 assert!(head.term >= self.term, "term decreased from {} to {}", self.term, head.term);
                 self.term = head.term;
-                self.vote = Some(NodeId(u16::from_le_bytes(vote))).filter(|node| node.0 != 0);
+                self.vote = stored.vote;
+                self.quarantine = stored.quarantine;
+                self.stored_commit = head.index;
             }
             RecordKind::Truncate => self.on_truncate(head.index),
             RecordKind::Snapshot => {

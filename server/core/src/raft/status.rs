@@ -58,6 +58,9 @@ impl Raft {
 
     /// The role, for display.
     pub fn role_name(&self) -> &'static str {
+        if let Some(reason) = self.quarantine.filter(|_| !self.is_removed) {
+            return reason.role_name();
+        }
         match self.role {
             Role::Follower if self.is_removed => "removed",
             Role::Follower if self.is_bootstrapped() && self.membership().get(self.config.node).is_none() => {

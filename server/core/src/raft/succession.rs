@@ -19,7 +19,8 @@ impl Raft {
         let is_leader_lost = self.leader.is_none()
             || self.is_leader_link_broken
             || now.since(self.last_leader_contact).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
-        let is_running = self.is_bootstrapped() && !self.is_removed && self.stop.is_none();
+        let is_running =
+            self.is_bootstrapped() && !self.is_removed && self.quarantine.is_none() && self.stop.is_none();
         let is_connected = |node: &NodeId| {
             *node == self.config.node || self.find_peer(*node).is_some_and(|index| self.is_active(index))
         };
@@ -53,7 +54,7 @@ impl Raft {
     pub fn expected_leader(&self) -> Option<NodeId> {
         match self.role {
             Role::Leader => self.leadership.transfer.map(|transfer| transfer.to),
-            Role::Follower if self.leader.is_none() && !self.is_fresh => {
+            Role::Follower if self.leader.is_none() && !self.is_fresh && self.quarantine.is_none() => {
                 self.vote.filter(|node| *node != self.config.node)
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => None,

@@ -10,6 +10,7 @@ mod impostors;
 mod member;
 mod membership;
 mod oracle;
+mod quarantine;
 mod rebalance;
 mod replication;
 mod safety;

@@ -71,6 +71,7 @@ impl Raft {
     fn can_transfer_to(&self, peer_index: usize, now: Time) -> bool {
         let peer = &self.peers[peer_index];
         peer.is_voter
+            && peer.quarantine.is_none()
             && self.is_active(peer_index)
             && !self.is_unresponsive(peer, now)
             && !self.is_member_stalled(peer.node)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_client::admin::StatusInfo;
-use lockstep_wire::NodeId;
+use lockstep_wire::{NodeId, Quarantine};
 
 use super::{StatusReplies, has_seen_bootstrap};
 
@@ -15,6 +15,10 @@ const ELECTION_MS_MAX: u32 = 60_000;
 /// Whether the node's last WAL write was so slow that an election may time out.
 pub(crate) fn is_disk_slow(status: &StatusInfo) -> bool {
     status.wal_write_ms > status.election_ms_max / WRITES_PER_ELECTION
+}
+
+fn is_quarantined(status: &StatusInfo) -> bool {
+    [Quarantine::LostEntries, Quarantine::LogConflict].iter().any(|reason| status.role == reason.role_name())
 }
 
 /// Returns `None` unless a majority of the voters responded.
@@ -39,7 +43,9 @@ impl Voters<'_> {
         let newest = with_membership.max_by_key(|status| (has_seen_bootstrap(status), status.term))?;
         let voters = || newest.members.iter().filter(|member| member.is_voter);
         let can_vote = |status: &&StatusInfo| {
-            has_seen_bootstrap(status) && voters().any(|voter| voter.node == status.node)
+            has_seen_bootstrap(status)
+                && !is_quarantined(status)
+                && voters().any(|voter| voter.node == status.node)
         };
         let replies = members.values().flatten().filter(can_vote).map(|status| (status.node, status));
         Some(Voters { total: voters().count(), replies: replies.collect() })

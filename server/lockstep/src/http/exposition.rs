@@ -253,6 +253,12 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
         gauge(it.is_commit_stalled)
     })?;
+    cells.encode(
+        out,
+        "raft_quarantined",
+        "Whether this replica lost entries or found a log conflict.",
+        |it| gauge(it.is_quarantined),
+    )?;
     cells.encode(out, "digest_mismatches", "Diverged state found by this replica as leader.", |it| {
         ConstCounter::new(it.leader_stats.digest_mismatches)
     })?;

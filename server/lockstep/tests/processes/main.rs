@@ -33,6 +33,7 @@ mod policy;
 mod priority;
 mod proxy;
 mod restart;
+mod rollback;
 mod shards;
 mod snapshot;
 mod snapshot_command;

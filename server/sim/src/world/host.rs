@@ -550,8 +550,10 @@ impl SimulatedHost<'_, '_> {
             | Report::Recovered(_)
             | Report::SteppedDown { .. }
             | Report::Following { .. }
-            | Report::Rejected { .. }
-            | Report::IntegrityFailure { .. } => {}
+            | Report::Rejected { .. } => {}
+            Report::IntegrityFailure { reason, .. } => {
+                checkers.record(violated("no replica loses entries or diverges", reason.clone()))
+            }
         }
         let words = [20, u64::from(cell.0), hash_debug(report)];
         self.trace(&words, || format!("node {node} cell {cell}: {report:?}"));
@@ -577,7 +579,7 @@ impl SimulatedHost<'_, '_> {
 }
 
 pub(super) fn decode_hard_state(head: RecordHead, payload: &[u8]) -> HardState {
-    let vote = payload.try_into().expect("a vote is two bytes");
+    let vote = *payload.first_chunk().expect("a vote is two bytes");
     HardState { term: head.term, vote: u16::from_le_bytes(vote) }
 }
 

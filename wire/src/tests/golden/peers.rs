@@ -53,6 +53,8 @@ pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
         ("peer.manifest-stored", PeerMessage::ManifestStored { bootstrap_id: BOOTSTRAP_ID }),
         ("peer.bootstrapped", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
         ("peer.removed", PeerMessage::Removed { bootstrap_id: BOOTSTRAP_ID, incarnation: INCARNATION }),
+        ("peer.quarantined", PeerMessage::Quarantined { reason: crate::Quarantine::LogConflict }),
+        ("peer.check_match", PeerMessage::CheckMatch { term, index: LogIndex(9), entry_term: Term(3) }),
         (
             "peer.vote",
             PeerMessage::Vote { vote_kind: VoteKind::PreVote, term: Term(5), last_index, last_term },

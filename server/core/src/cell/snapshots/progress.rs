@@ -239,8 +239,8 @@ impl Snapshots {
         if let Some(receiving) = self.receiving.take_if(is_received)
             && let Some(received) = receiving.table
         {
-            if snapshot.index <= table.applied() {
-                // Obsolete: another leader replicated the entries in the meantime.
+            if snapshot.index <= table.applied() || raft.quarantine().is_some() {
+                // In the meantime, another leader replicated the entries, or the log became read-only.
                 self.garbage.add(received);
                 fx.push(Effect::DropSnapshot);
                 return false;

@@ -221,7 +221,8 @@ impl Cluster {
     pub(super) fn restore_disk(&mut self, node: NodeId, disk: Disk) {
         let member = self.member(node.0);
         member.records_durable = disk.records.len();
-        (member.records, member.disk_log) = (disk.records, disk.log);
+        member.records = disk.records;
+        member.lost_log = std::mem::replace(&mut member.disk_log, disk.log);
     }
 
     pub(super) fn connect(&mut self, a: NodeId, b: NodeId) {

@@ -27,6 +27,8 @@ pub(super) struct Member {
     pub(super) disk_free_at: Time,
     /// The log that results from replaying the durable records.
     pub(super) disk_log: Vec<(Term, Vec<u8>)>,
+    /// The log before the last rollback, on which a leader may have relied.
+    pub(super) lost_log: Vec<(Term, Vec<u8>)>,
     pub(super) applied: u64,
     pub(super) rounds: BTreeMap<RoundId, LogIndex>,
 }
@@ -49,6 +51,7 @@ impl Member {
             records_durable: 0,
             disk_free_at: Time(0),
             disk_log: Vec::new(),
+            lost_log: Vec::new(),
             applied: 0,
             rounds: BTreeMap::new(),
         }

@@ -79,7 +79,11 @@ impl Cluster {
         }
         let term = raft.log.term_at(index).unwrap();
         let at = usize::try_from(index.0 - 1).unwrap();
-        let has_entry = |member: &&Member| member.disk_log.get(at).is_some_and(|entry| entry.0 == term);
+        let has_entry = |member: &&Member| {
+            [&member.disk_log, &member.lost_log]
+                .iter()
+                .any(|log| log.get(at).is_some_and(|entry| entry.0 == term))
+        };
         let voters = raft.membership();
         let is_voter = |member: &&Member| voters.is_voter(member.node);
         let count = self.members.iter().filter(is_voter).filter(has_entry).count();

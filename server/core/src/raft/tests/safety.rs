@@ -142,6 +142,7 @@ fn heal_and_check_progress(cluster: &mut Cluster, seed: u64) {
     let index = cluster.propose(leader, b"last").unwrap_or_else(|| panic!("seed {seed}: no proposal"));
     cluster.run_for(Span::from_ms(1_000));
     for node in cluster.nodes() {
+        assert_eq!(cluster.raft(node.0).quarantine(), None, "seed {seed}: node {node} lost nothing");
         assert_eq!(cluster.raft(node.0).durable(), index, "seed {seed}: node {node} has everything");
         assert_eq!(cluster.member(node.0).applied, index.0, "seed {seed}: node {node} applied everything");
     }

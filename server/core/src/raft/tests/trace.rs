@@ -1,5 +1,6 @@
 //! Formats records and messages as trace lines.
 
+use lockstep_wire::HardStatePayload;
 use lockstep_wire::peer::{AppendOutcome, Heartbeat, HeartbeatKind, PeerMessage};
 
 use crate::{RecordHead, RecordKind};
@@ -10,7 +11,8 @@ pub(super) fn describe_record(head: &RecordHead, payload: &[u8]) -> String {
             format!("entry {}@{} {}", head.index, head.term, String::from_utf8_lossy(payload))
         }
         RecordKind::HardState => {
-            format!("term {} vote {}", head.term, u16::from_le_bytes(payload.try_into().unwrap()))
+            let vote = HardStatePayload::decode(payload).unwrap().vote.unwrap_or_default();
+            format!("term {} vote {vote}", head.term)
         }
         RecordKind::Truncate => format!("truncate from {}", head.index),
         RecordKind::Snapshot => "snapshot record".to_string(),
@@ -38,6 +40,8 @@ pub(super) fn describe(message: &PeerMessage<'_>) -> String {
         },
         PeerMessage::Rejected { reason } => format!("rejected {reason:?}"),
         PeerMessage::Removed { .. } => "removal notice".to_string(),
+        PeerMessage::Quarantined { reason } => format!("quarantined {reason:?}"),
+        PeerMessage::CheckMatch { index, entry_term, .. } => format!("check match {index}@{entry_term}"),
         PeerMessage::Manifest(manifest) => format!("manifest of {}", manifest.members.len()),
         PeerMessage::ManifestStored { .. } => "manifest stored".to_string(),
         PeerMessage::Bootstrapped { .. } => "bootstrapped".to_string(),

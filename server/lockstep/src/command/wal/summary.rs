@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use lockstep_wal::{Inspection, Lsn, Record, RecordKind};
 use lockstep_wire::entry::Command;
 use lockstep_wire::peer::Manifest;
-use lockstep_wire::{CellId, LogIndex, NodeId, Term};
+use lockstep_wire::{CellId, HardStatePayload, LogIndex, NodeId, Term};
 use serde_json::{Map, Value, json};
 
 use super::entry;
@@ -135,8 +135,8 @@ pub(super) fn on_record(
         }
         RecordKind::Truncate => cell.truncate(record.index),
         RecordKind::HardState => {
-            let vote = record.payload.try_into().map_or(0, u16::from_le_bytes);
-            cell.hard_state = Some((record.term, (vote != 0).then_some(NodeId(vote))));
+            let vote = HardStatePayload::decode(record.payload).ok().and_then(|stored| stored.vote);
+            cell.hard_state = Some((record.term, vote));
         }
         RecordKind::Snapshot => cell.snapshot = Some((record.index, record.term)),
         RecordKind::Manifest => {

@@ -1,0 +1,98 @@
+//! Nodes that start from older copies of their data directories.
+
+use lockstep_wire::CellId;
+
+use crate::cli::{Cli, await_stderr};
+use crate::cluster::Cluster;
+use crate::nodes::{await_retired, kill_all};
+
+const CELL: CellId = CellId(0);
+
+/// Copies the directory of a stopped node.
+fn copy_directory(cluster: &Cluster, index: usize) {
+    let data = &cluster.nodes[index].data;
+    let status = Cli::of(cluster).command("cp").arg("-a").arg(data).arg(data.with_extension("old")).status();
+    assert!(status.unwrap().success());
+}
+
+fn start_from_copy(cluster: &mut Cluster, index: usize) {
+    let data = &cluster.nodes[index].data;
+    std::fs::remove_dir_all(data).unwrap();
+    std::fs::rename(data.with_extension("old"), data).unwrap();
+    cluster.start_node(index);
+}
+
+fn write_entries(cluster: &Cluster) {
+    for _ in 0..5 {
+        Cli::of(cluster).ok("lock /ls/demo/job -- true");
+    }
+    cluster.assert_converged(CELL);
+}
+
+#[test]
+fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
+    let mut cluster = Cluster::start(3);
+    let cli = Cli::of(&cluster);
+    write_entries(&cluster);
+    kill_all(&mut cluster);
+    copy_directory(&cluster, 0);
+    copy_directory(&cluster, 1);
+    cluster.start_all();
+    write_entries(&cluster);
+    // A replica stores its commit index once per second.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let term = cluster.node_status(2, CELL).expect("no reply").term;
+    kill_all(&mut cluster);
+    start_from_copy(&mut cluster, 0);
+    start_from_copy(&mut cluster, 1);
+    // With a higher term, the intact node would depose the pair's leader.
+    while cluster.node_status(cluster.leader(CELL), CELL).expect("no reply").term <= term {
+        let leader = cluster.leader(CELL);
+        cluster.kill(leader);
+        cluster.start_node(leader);
+    }
+    cli.ok("lock /ls/demo/job -- true");
+    for _ in 0..2 {
+        cluster.start_node(2);
+        let health = cli.eventually("health", 2, "contradicts the committed entries of node 3");
+        assert!(health.contains("log conflict") && !health.contains("members replace"), "{health:?}");
+        await_stderr(cluster.process(2), "log conflict");
+        let leader = cluster.leader(CELL);
+        await_stderr(cluster.process(leader), "log conflict");
+        cli.fails("members remove 3", 70, "log conflict");
+        cluster.kill(2);
+    }
+    cli.ok("snapshot save --data data-3 intact");
+}
+
+#[test]
+fn rolled_back_follower_stays_out_until_it_is_replaced() {
+    let mut cluster = Cluster::start(3);
+    let cli = Cli::of(&cluster);
+    write_entries(&cluster);
+    let victim = (cluster.leader(CELL) + 1) % 3;
+    let id = cluster.nodes[victim].id;
+    cluster.kill(victim);
+    copy_directory(&cluster, victim);
+    cluster.start_node(victim);
+    write_entries(&cluster);
+    cluster.kill(victim);
+    start_from_copy(&mut cluster, victim);
+    cli.eventually("health", 1, &format!("lockstep members replace {id} "));
+    let leader = cluster.leader(CELL);
+    await_stderr(cluster.process(leader), "lost entries");
+
+    cluster.kill(leader);
+    cluster.kill(victim);
+    cluster.start_node(victim);
+    let health = cli.eventually("health", 2, &format!("node {id} lost entries"));
+    assert!(!health.contains("members replace"), "{health:?}");
+    assert_eq!(cluster.leader_among(&[0, 1, 2], CELL), None);
+
+    cluster.start_node(leader);
+    cli.eventually("health", 1, &format!("lockstep members replace {id} "));
+    let new = cluster.add_node("");
+    cli.eventually(&format!("members replace {id} {}", cluster.nodes[new].client), 0, "");
+    await_retired(cluster.process(victim), 1);
+    cli.eventually("health", 0, "healthy");
+}
