@@ -13,6 +13,7 @@ use lockstep_wire::{CellId, Correlation, Nonce, Rows, SessionId};
 use super::World;
 use super::adversary::encode_hello;
 use super::client::{ClientArrival, ClientEnv};
+use super::fault::Fault;
 use super::network::{End, Fabric, Listener, Site, WireId};
 use super::plan::Plan;
 use super::schedule::{Event, MS, SimTime};
@@ -200,7 +201,22 @@ impl World {
             let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
             flooder.on_arrival(arrival, &self.plan, &mut env);
         } else if flooder.wake_at == self.fabric.now() {
-            flooder.on_wake(&self.plan, &mut self.fabric);
+            self.disturb_trunk(number);
+            self.flooders[number].on_wake(&self.plan, &mut self.fabric);
+        }
+    }
+
+    /// Sometimes resets the trunk of a flooder that is closing, while the leader may still have its backlog.
+    fn disturb_trunk(&mut self, number: usize) {
+        let leader = self.leader(self.flooders[number].cell);
+        let Flooder { connection, rng, .. } = &mut self.flooders[number];
+        if self.plan.faults.resets
+            && let Some(Connection { wire, has_flooded: true, .. }) = connection
+            && let Some((member, _)) = self.fabric.network.site(*wire, End::Acceptor)
+            && let Some(leader) = leader.map(Site::Node).filter(|leader| *leader != member)
+            && rng.percent(50)
+        {
+            self.fabric.schedule.after(rng.below(500 * MS), Event::Fault(Fault::Reset(member, leader)));
         }
     }
 }

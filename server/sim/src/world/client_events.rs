@@ -198,6 +198,7 @@ impl Client {
             release_at,
             granted,
         };
+        self.pause_past_deadline(&hold, env);
         self.driver.holds_changed = true;
         self.driver.tasks[index].state = State::Holding(hold);
         self.driver.tasks[index].due = now;

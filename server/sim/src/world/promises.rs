@@ -5,6 +5,8 @@ use lockstep_wire::lease::HoldOptions;
 
 use super::checker::CellCheckers;
 use super::client::{Client, ClientEnv};
+use super::fault::Fault;
+use super::schedule::{Event, MS};
 use super::workload::{NEVER, State, TaskHold};
 use crate::mark::Mark;
 use crate::oracle::promise::{Ending, Granted, at_least};
@@ -55,6 +57,18 @@ impl Client {
             self.report_end(hold, Ending::Released, env);
         }
         State::Closing { call: self.core.close_session(key, self.local_time(env.fabric.now())) }
+    }
+
+    /// Sometimes pauses the process until a new hold with a lock-delay is lost, but its session has not yet expired.
+    pub(super) fn pause_past_deadline(&mut self, hold: &TaskHold, env: &mut ClientEnv<'_>) {
+        if hold.granted.options.lock_delay_ms > 0
+            && self.driver.timed_rng.percent(10)
+            && let Some(deadline) = self.core.safe_until(hold.call).and_then(|at| self.clock.time_of(at.0))
+            && deadline < self.driver.pauses_until
+        {
+            env.fabric.schedule.after(0, Event::Fault(Fault::ClientPause(self.index)));
+            env.fabric.schedule.at(deadline + MS, Event::Fault(Fault::ClientResume(self.index)));
+        }
     }
 
     /// Gives up a hold with a lock-delay: usually once it is lost, and sometimes before. Returns whether it did.

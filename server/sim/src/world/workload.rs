@@ -101,6 +101,8 @@ pub(super) struct Driver {
     pub(super) tasks: Vec<Task>,
     /// The most recent token granted to any task.
     pub(super) last_token: FencingToken,
+    /// Until when the process may be paused.
+    pub(super) pauses_until: SimTime,
     /// No new operations start.
     is_winding_down: bool,
     /// A hold may have become valid since the last exclusion check.
@@ -140,6 +142,7 @@ impl Driver {
             slots,
             tasks,
             last_token: FencingToken(0),
+            pauses_until: if plan.faults.client_pauses { plan.fault_duration } else { 0 },
             is_winding_down: false,
             holds_changed: false,
             probe: None,
