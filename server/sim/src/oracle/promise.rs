@@ -1,7 +1,7 @@
 //! Checks the time limits of `docs/guide/leases.md` as applications see them.
 //!
 //! `timer` checks what the cell does with the requests that it gets. This oracle knows only what each application asked
-//! of its client and what it was told, so it also detects a client that sends the wrong request. All times are true
+//! of its client and what that reported, so it also detects a client that sends the wrong request. All times are true
 //! times in ns.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,7 +118,7 @@ impl Promises {
         promises.iter_mut().find(|promise| promise.hold.id == hold.id && promise.hold.token == hold.token)
     }
 
-    /// Records that a client has told its application that a hold is valid until `until`.
+    /// Records that a client has reported to its application that a hold is valid until `until`.
     pub fn on_valid(&mut self, name: &str, hold: &Granted, until: u64) {
         let valid_until = Some(until);
         if let Some(promise) = self.find(name, hold) {
