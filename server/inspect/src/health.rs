@@ -523,8 +523,8 @@ impl CellFindings {
             let advice = if has_all_leaders {
                 format!("Start a new, empty node, and run `lockstep members replace {node} HOST:PORT`")
             } else {
-                "Keep every data directory, and start the other members, which may have the only copy. If a \
-                 majority is lost for good, follow \"Recover from quorum loss\" in docs/ops/restore.md"
+                "Keep every data directory, and start any stopped members, which may have the only copy. If a \
+                 majority has lost entries or is gone for good, follow \"Recover from quorum loss\" in docs/ops/restore.md"
                     .to_owned()
             };
             let text =

@@ -167,7 +167,9 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
     if let Err(failure) = request.execute(cluster, &cells).await {
         let code = failure.report();
         if cells.len() > 1 {
-            print_stderr("some cells may have changed; rerun the command for the remaining cells");
+            print_stderr(
+                "some cells may have changed; once the cause is fixed, rerun the command for the remaining cells",
+            );
         }
         return Ok(code);
     }

@@ -196,14 +196,15 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     let mut sources = Sources::open(&args.backups, prefix, &runtime)?;
     let format = format_options(args, &settings, sources.header())?;
     let backups: Vec<PathBuf> = sources.backups.iter().map(|source| source.path.clone()).collect();
-    let (routes, safe_grace_ms) = survey(&mut sources)?;
+    let survey = survey(&mut sources)?;
     check_empty_cells(args, sources.missing_cells())?;
     let survivors = runtime.block_on(check_survivors(args, &settings, &sources));
     // A name lookup that has timed out may still be running.
     runtime.shutdown_background();
     let survivors = survivors?;
     let used = survivors.used_epoch(args.epoch_args.epoch()).max(sources.used.clone());
-    let safe_grace_ms = check_omitted(args, &mut sources, safe_grace_ms)?;
+    let safe_grace_ms = check_omitted(args, &mut sources, survey.safe_grace_ms)?;
+    check_siblings(args, &sources, safe_grace_ms)?;
     let epoch = choose_epoch(args, &used, &backups, safe_grace_ms)?;
     let grace_ms = match args.grace {
         Some(Grace::Safe) => safe_grace_ms,
@@ -213,7 +214,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
             return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
         }
     };
-    let (mut states, cells) = initial_states(&mut sources, &routes, epoch, grace_ms)?;
+    let (mut states, cells) = initial_states(&mut sources, &survey, epoch, grace_ms)?;
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
     if let Some(formatted) = outcome.formatted {
@@ -251,7 +252,7 @@ fn check_user(data: &Path) -> Result<(), Failure> {
 /// Builds the initial state of every cell, and describes what was restored.
 fn initial_states(
     sources: &mut Sources,
-    routes: &RestoredRoutes,
+    survey: &Survey,
     epoch: Epoch,
     grace_ms: u32,
 ) -> Result<(Vec<InitialState>, RestoredCells), Failure> {
@@ -274,10 +275,8 @@ fn initial_states(
         cells.insert(cell, (id, before));
     }
     // A cell with an older policy, or without a backup, must not become more permissive than the others.
-    if let Some(newest) = states.iter().map(|it| &it.table).max_by_key(|it| it.policy_id()).cloned() {
-        states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
-    }
-    states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
+    states.iter_mut().for_each(|state| state.table.inherit_policy(&survey.policy));
+    states.iter_mut().for_each(|state| survey.routes.write(state.cell, &mut state.table));
     let term = common_term(&states);
     states.iter_mut().for_each(|state| state.id.term = term);
     Ok((states, cells))
@@ -469,18 +468,60 @@ fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
     day.min(CHOSEN_EPOCH_MAX).max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
 }
 
-/// Returns the newest routes, and the grace period in milliseconds that is safe for all cells.
-fn survey(sources: &mut Sources) -> Result<(RestoredRoutes, u32), Failure> {
-    let (mut routes, mut safe_grace_ms) = (RestoredRoutes::default(), 0);
+/// What the restored cells have in common.
+struct Survey {
+    routes: RestoredRoutes,
+    /// An empty table with the highest policy version.
+    policy: Table,
+    safe_grace_ms: u32,
+}
+
+/// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and the
+/// one with the highest term may lack the longest lease or the latest policy.
+fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
+    let empty = Table::new(Epoch(0), Limits::default());
+    let mut survey = Survey { routes: RestoredRoutes::default(), policy: empty.clone(), safe_grace_ms: 0 };
     for cell in (0..sources.header().cells()).map(CellId) {
-        let table = match sources.newest(cell) {
-            Some((source, id)) => load_table(source, cell, id)?,
-            None => Table::new(Epoch(0), Limits::default()),
+        let Some((source, id)) = sources.newest(cell) else {
+            survey.add(&empty);
+            continue;
         };
-        routes.add(&table);
-        safe_grace_ms = safe_grace_ms.max(table.safe_grace_ms());
+        let newest = load_table(source, cell, id)?;
+        let path = source.path.clone();
+        survey.routes.add(&newest);
+        survey.add(&newest);
+        for (source, id) in sources.snapshots_of(cell) {
+            if source.path != path && source.file.header().epoch() == newest.epoch() {
+                survey.add(&load_table(source, cell, id)?);
+            }
+        }
     }
-    Ok((routes, safe_grace_ms))
+    Ok(survey)
+}
+
+impl Survey {
+    fn add(&mut self, table: &Table) {
+        self.policy.inherit_policy(table);
+        self.safe_grace_ms = self.safe_grace_ms.max(table.safe_grace_ms());
+    }
+}
+
+/// Refuses `--grace safe` if a file that a directory did not select needs longer.
+fn check_siblings(args: &RestoreArgs, sources: &Sources, safe_grace_ms: u32) -> Result<(), Failure> {
+    if matches!(args.grace, Some(Grace::Millis(_))) {
+        return Ok(());
+    }
+    for path in &sources.siblings {
+        if safe_grace_of(path.clone()).is_ok_and(|ms| ms > safe_grace_ms) {
+            return Err(Failure::usage(format!(
+                "nothing was changed: {} seems older, but may have holders that outlast a grace period of {}. Name the \
+                 files instead of their directory. If any node was rolled back, include the file of every node",
+                path.display(),
+                format_ms(safe_grace_ms)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Names the newer backups that are left out, and returns the grace period that is also safe for their holders.

@@ -22,6 +22,12 @@ fn start_from_copy(cluster: &mut Cluster, index: usize) {
     cluster.start_node(index);
 }
 
+fn set_max_lease(cli: &Cli, duration: &str) {
+    let namespaces = format!("[namespaces.'*']\nlock = ['anonymous']\nmax_lease = '{duration}'");
+    cli.write("policy.toml", &format!("[principals.anonymous]\n{namespaces}"));
+    cli.eventually("policy apply policy.toml", 0, "");
+}
+
 fn write_entries(cluster: &Cluster) {
     for _ in 0..5 {
         Cli::of(cluster).ok("lock /ls/demo/job -- true");
@@ -33,11 +39,13 @@ fn write_entries(cluster: &Cluster) {
 fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
+    set_max_lease(&cli, "30s");
     write_entries(&cluster);
     kill_all(&mut cluster);
     copy_directory(&cluster, 0);
     copy_directory(&cluster, 1);
     cluster.start_all();
+    set_max_lease(&cli, "2h");
     write_entries(&cluster);
     // A replica stores its commit index once per second.
     std::thread::sleep(std::time::Duration::from_secs(2));
@@ -62,7 +70,26 @@ fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
         cli.fails("members remove 3", 70, "log conflict");
         cluster.kill(2);
     }
-    cli.ok("snapshot save --data data-3 intact");
+    assert_restore_covers_both_histories(&mut cluster);
+}
+
+fn assert_restore_covers_both_histories(cluster: &mut Cluster) {
+    let cli = Cli::of(cluster);
+    cluster.kill(0);
+    cluster.kill(1);
+    std::fs::create_dir(cli.path("saved")).unwrap();
+    for node in 1..=3 {
+        cli.ok(&format!("snapshot save --data data-{node} saved/{node}"));
+        std::fs::remove_dir_all(cli.path(&format!("data-{node}"))).unwrap();
+    }
+    cli.fails("restore --config node-1.toml saved/", 2, "saved/3 seems older");
+    for node in 1..=3 {
+        let restore =
+            format!("restore --config node-{node}.toml --epoch 1 --grace safe saved/1 saved/2 saved/3");
+        cli.expect(&restore, 0, "(safe: 2h 1m)");
+    }
+    cluster.start_all();
+    cli.eventually("policy show", 0, "2h");
 }
 
 #[test]

@@ -135,7 +135,9 @@ impl Disposal {
         let line = |(Subject { node, address, .. }, usage): &(Subject, Usage)| {
             let place = if address.is_empty() { String::new() } else { format!(" at {address}") };
             let advice = usage.reason_to_keep().unwrap_or_else(|| {
-                "no cell needs it; once no client lists it, stop it and delete its data directory".to_owned()
+                // Leaders that were rolled back do not know what they lack.
+                "no cell needs it, unless it has reported a log conflict; if it has not, and no client lists it, stop it \
+                 and delete its data directory".to_owned()
             });
             format!("node {node}{place}: {advice}\n")
         };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use lockstep_cli::print_stderr;
 use lockstep_wire::CellSet;
+use lockstep_wire::limit::LEASE_MS_MAX;
 
 use crate::backup::listing::{Backup, identify, unrecognized};
 use crate::backup::open_store;
@@ -13,12 +14,22 @@ use crate::command::failure::Failure;
 /// A location may hold any number of unrelated files.
 const NAMED_FILES_MAX: usize = 10;
 
+/// The longest that a hold can outlast the backup that shows it.
+const SIBLING_AGE_MS_MAX: u64 = LEASE_MS_MAX as u64;
+
+/// The backups that a path stands for.
+pub(super) struct Resolved {
+    pub(super) chosen: Vec<ObjectUrl>,
+    /// The other recent files of their epoch that were saved by hand. After a rollback, one may have another history.
+    pub(super) siblings: Vec<ObjectUrl>,
+}
+
 /// Replaces a prefix with the backups that it stands for, and names the skipped files that may have newer state.
-pub(super) async fn resolve(url: ObjectUrl) -> Result<Vec<ObjectUrl>, Failure> {
+pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     let store = open_store(&url)?;
     // `backup.url` names a prefix with or without the final slash.
     if !url.is_prefix() && store.exists(&url).await? {
-        return Ok(vec![url]);
+        return Ok(Resolved { chosen: vec![url], siblings: Vec::new() });
     }
     let objects = store.list(&url).await?;
     let backups = identify(&*store, &objects).await?;
@@ -41,7 +52,15 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Vec<ObjectUrl>, Failure> {
             ));
         }
     }
-    Ok(chosen.into_iter().map(|backup| backup.url.clone()).collect())
+    let is_recent = |other: &Backup| {
+        chosen.iter().any(|it| {
+            it.header.epoch() == other.header.epoch() && it.time_ms < other.time_ms + SIBLING_AGE_MS_MAX
+        })
+    };
+    let chosen: Vec<ObjectUrl> = chosen.iter().map(|backup| backup.url.clone()).collect();
+    let siblings =
+        backups.iter().filter(|it| it.is_verified.is_none() && is_recent(it) && !chosen.contains(&it.url));
+    Ok(Resolved { siblings: siblings.map(|backup| backup.url.clone()).collect(), chosen })
 }
 
 /// Returns the backups that have the newest state of each cell, which is usually one. `backups` are ordered oldest first.

@@ -44,6 +44,8 @@ pub(super) struct Sources {
     pub(super) backups: Vec<Source>,
     /// The highest epoch in the backups, their prefixes and the node's own prefix.
     pub(super) used: UsedEpoch,
+    /// See [`super::location::Resolved::siblings`].
+    pub(super) siblings: Vec<PathBuf>,
     stored: Stored,
 }
 
@@ -64,11 +66,13 @@ impl Sources {
     ) -> Result<Sources, Failure> {
         let mut prefixes = Vec::from_iter(configured.cloned());
         let mut files: Vec<(PathBuf, Option<ObjectUrl>)> = Vec::new();
+        let mut siblings = Vec::new();
         for path in paths {
             match ObjectUrl::from_path(path).map_err(Failure::usage)? {
                 Some(url) => {
-                    let urls = runtime.block_on(resolve(url))?;
-                    files.extend(urls.into_iter().map(|url| (url.to_string().into(), Some(url))));
+                    let resolved = runtime.block_on(resolve(url))?;
+                    siblings.extend(resolved.siblings.iter().map(|url| PathBuf::from(url.to_string())));
+                    files.extend(resolved.chosen.into_iter().map(|url| (url.to_string().into(), Some(url))));
                 }
                 None => files.push((path.clone(), ObjectUrl::local(path).ok())),
             }
@@ -99,7 +103,7 @@ impl Sources {
                 ));
             }
         }
-        Ok(Sources { backups, used, stored })
+        Ok(Sources { backups, used, siblings, stored })
     }
 
     /// Returns the backups that are not being restored, although they may have the newest state of a cell.
@@ -128,11 +132,14 @@ impl Sources {
 
     /// Returns the backup with the cell's newest snapshot.
     pub(super) fn newest(&mut self, cell: CellId) -> Option<(&mut Source, SnapshotId)> {
-        let candidates = self.backups.iter_mut().filter_map(|source| {
+        self.snapshots_of(cell).max_by_key(|(source, id)| Position::new(source.file.header(), cell, *id))
+    }
+
+    pub(super) fn snapshots_of(&mut self, cell: CellId) -> impl Iterator<Item = (&mut Source, SnapshotId)> {
+        self.backups.iter_mut().filter_map(move |source| {
             let (_, id) = source.file.snapshots().find(|(other, _)| *other == cell)?;
             Some((source, id))
-        });
-        candidates.max_by_key(|(source, id)| Position::new(source.file.header(), cell, *id))
+        })
     }
 }
 
