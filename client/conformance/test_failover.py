@@ -112,6 +112,46 @@ def test_late_release_or_close_keeps_the_lock_delay(cluster, connect, name, ttl,
     assert worker.process.wait(TIMEOUT) == 0
 
 
+def acquire_set(worker, name, limits):
+    """Acquires the set `set` in two namespaces, which may use different sessions. Returns the fences by name."""
+    names = [name, name.replace("/job", "-other/job")]
+    fences = worker.ask(f"acquire-all set try {' '.join(names)} {limits}", "acquired").text.split()
+    return dict(zip(names, fences, strict=True))
+
+
+@libraries
+@pytest.mark.parametrize("ending", ["release", "close", "release-close"])
+def test_lost_lock_set_keeps_every_lock_delay(cluster, connect, name, ending):
+    worker, rival = connect(ttl=15), connect(ttl=LONG_TTL)
+    fences = acquire_set(worker, name, LOCK_DELAY)
+    revoked, other = fences
+    queue_rival(cluster, rival, other)
+    change_leader(cluster, other)
+    worker.expect_held("set", int(fences[revoked]))
+    valid_at = time.monotonic()
+    cluster.operate(f"revoke {revoked} {fences[revoked]} --force")
+    worker.expect("set", "lost")
+    if "release" in ending:
+        worker.ask("release set", "error")
+    if "close" in ending:
+        worker.process.stdin.close()
+    expect_grant(rival, not_before=valid_at + DELAY)
+
+
+@libraries
+@pytest.mark.parametrize("ending", ["release", "close"])
+def test_intact_lock_set_leaves_no_lock_delay(cluster, connect, name, ending):
+    worker = connect(ttl=LONG_TTL)
+    fences = acquire_set(worker, name, "lock-delay:60000")
+    change_leader(cluster, name)
+    if ending == "release":
+        worker.release("set")
+    else:
+        worker.process.stdin.close()
+    for member in fences:
+        cluster.block(member)
+
+
 @only("node")
 def test_release_after_a_blocked_event_loop_keeps_the_lock_delay(cluster, connect, name):
     worker, rival = connect(ttl=6), connect(ttl=LONG_TTL)

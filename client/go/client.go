@@ -73,8 +73,8 @@ func Do(ctx context.Context, name string, work func(context.Context, *Lock) erro
 }
 
 // Close releases all locks except leases, and ends pending calls with [ErrClosed]. It does not wait for work that
-// runs under a lock, so stop that first. If a lock with a [LockDelay] is past its deadline, the locks of its session
-// are left to expire.
+// runs under a lock, so stop that first. If a lock with a [LockDelay] is past its deadline or in a lost set, the
+// locks of its session are left to expire.
 //
 // It returns [ErrUnavailable] if the cluster does not confirm within 2 s. The locks then expire after their TTL.
 func (c *Client) Close() error {

@@ -27,6 +27,8 @@ type Lock struct {
 	hasLockDelay bool
 	// claim is nil for a lease.
 	claim *claim
+	// set is nil unless the application has received the lock in a set.
+	set atomic.Pointer[LockSet]
 
 	releaseRequested context.Context
 	requestRelease   context.CancelFunc
@@ -91,6 +93,12 @@ func (l *Lock) mustExpire() bool {
 		return false
 	}
 	return l.life.isPastDeadline() || l.claim != nil && l.claim.session.isPastDeadline()
+}
+
+// owesSetDelay reports whether the lock must keep its lock-delay because its set is lost.
+func (l *Lock) owesSetDelay() bool {
+	set := l.set.Load()
+	return l.hasLockDelay && set != nil && set.isLost()
 }
 
 // Name returns the name of the lock.
@@ -205,6 +213,11 @@ func (l *Lock) startRelease() {
 			l.finishRelease(nil)
 			return
 		}
+		if l.owesSetDelay() {
+			go l.releaseAfter(l.set.Load().lockDelay)
+			l.finishRelease(nil)
+			return
+		}
 		if err := l.client.enter(); err != nil {
 			l.finishRelease(err)
 			return
@@ -216,6 +229,13 @@ func (l *Lock) startRelease() {
 	})
 	if mustReport {
 		l.reportEnd()
+	}
+}
+
+// releaseAfter leaves the claim registered during the delay, so that its session is not closed either.
+func (l *Lock) releaseAfter(delay time.Duration) {
+	if sleep(l.claim.session.ctx, delay) {
+		_ = l.sendRelease()
 	}
 }
 

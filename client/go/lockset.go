@@ -7,13 +7,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 )
 
 // A LockSet is a group of held locks. If one is lost, so is the set, but the others stay held until its release.
+// They then keep their [LockDelay].
 type LockSet struct {
-	locks []*Lock
-	ctx   context.Context
-	end   context.CancelCauseFunc
+	locks     []*Lock
+	lockDelay time.Duration
+	ctx       context.Context
+	end       context.CancelCauseFunc
 }
 
 // DoAll is [Client.Do] for the locks of [Client.AcquireAll].
@@ -59,6 +62,10 @@ func (c *Client) AcquireAll(ctx context.Context, names []string, options ...Opti
 			set = newLockSet()
 		}
 	}
+	set.lockDelay = settings.lockDelay
+	for _, lock := range set.locks {
+		lock.set.Store(set)
+	}
 	return set, nil
 }
 
@@ -78,6 +85,14 @@ func (s *LockSet) abandon(ctx context.Context, settings settings) {
 	ctx, cancel := settings.limit(ctx)
 	defer cancel()
 	_ = releaseBriefly(ctx, s)
+}
+
+// isLost reports whether any lock is lost. A timely close of the client counts as a release.
+func (s *LockSet) isLost() bool {
+	return slices.ContainsFunc(s.locks, func(lock *Lock) bool {
+		loss := lock.loss()
+		return loss != nil && !errors.Is(loss, ErrClosed) || lock.mustExpire()
+	})
 }
 
 // Locks returns the single locks, ordered by name.

@@ -248,12 +248,12 @@ func (s *session) close() {
 	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)
 }
 
-// mustExpire reports whether closing the session would cancel the lock-delay of a lock that is past its deadline.
+// mustExpire reports whether closing the session would cancel the lock-delay of a lost lock or set.
 func (s *session) mustExpire() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, claim := range s.locks {
-		if claim.lock.mustExpire() {
+		if claim.lock.mustExpire() || claim.lock.owesSetDelay() {
 			return true
 		}
 	}

@@ -123,7 +123,8 @@ class Worker:
             await self.notify(id, hold)
 
     async def acquire_all(self, id, wait, names):
-        hold = self.holds[id] = await self.client.lock(*names, timeout=timeout_of(wait)).acquire()
+        options = options_of([names.pop()]) if names and names[-1].startswith("lock-delay:") else {}
+        hold = self.holds[id] = await self.client.lock(*names, timeout=timeout_of(wait), **options).acquire()
         self.first_names[id] = names[0]
         emit("acquired", id, *map(hold.fence_of, names))
         await self.notify(id, hold)

@@ -80,6 +80,9 @@ export class Hold implements Lock {
   readonly #lost = new Scope();
   readonly #releaseRequested = new Scope();
   #loss: LockLostError | undefined;
+  #set: readonly Hold[] = [];
+  /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
+  #hasFailed = false;
   #doubt: UnavailableError | undefined;
   #wasLastReadInDoubt = false;
   #release: Promise<boolean> | undefined;
@@ -150,6 +153,19 @@ export class Hold implements Lock {
     return this.#loss;
   }
 
+  get isInLostSet(): boolean {
+    return this.#set.some((hold) => hold.#hasFailed || hold.#isOverdue);
+  }
+
+  /** Unlike `checkDeadlines`, this runs none of the application's listeners. */
+  get #isOverdue(): boolean {
+    return !this.#release && this.#backing.deadlines.some((deadline) => deadline.hasPassed);
+  }
+
+  joinSet(holds: readonly Hold[]): void {
+    this.#set = holds;
+  }
+
   /** Whether work that has returned, or has thrown `error`, did so because a deadline was in doubt. */
   hasDoubtStopped(error?: unknown): boolean {
     return this.#wasLastReadInDoubt || (this.#doubt !== undefined && error === this.#doubt);
@@ -191,6 +207,7 @@ export class Hold implements Lock {
 
   onLost(reason: string): void {
     if (this.#loss || this.#release) return;
+    this.#hasFailed = reason !== CLIENT_CLOSED || this.#isOverdue;
     this.#recordLoss(reason);
     this.#reportEnd();
     this.#lost.abort(this.#loss);

@@ -4,7 +4,10 @@ import { invalid, type LockLostError } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";
 import { Scope } from "./scope.js";
 
-/** The locks of {@link Client.acquireAll}. If one is lost, the others stay held until the release. */
+/**
+ * The locks of {@link Client.acquireAll}. If one is lost, the others stay held until the release, and then keep
+ * their lock-delay.
+ */
 export interface LockSet extends AsyncDisposable {
   /** The single locks, in the order in which they were acquired. */
   readonly locks: readonly Lock[];
@@ -36,6 +39,7 @@ export class HoldSet implements LockSet {
 
   constructor(locks: Hold[]) {
     this.locks = Object.freeze(locks);
+    for (const lock of locks) lock.joinSet(locks);
     this.#stop = new Scope(...locks.map((lock) => lock.stop));
   }
 

@@ -33,6 +33,11 @@ interface Claim {
   changeCounter: string;
 }
 
+/** Whether a hold must keep its lock-delay because its set is lost. */
+function owesSetDelay({ hold, request }: Claim): boolean {
+  return Boolean(request.options.lockDelayMs && hold?.isInLostSet);
+}
+
 export class Session {
   readonly #transport: Transport;
   readonly #onEnd: () => void;
@@ -134,7 +139,8 @@ export class Session {
       maxHold?.stop();
       hold?.onLost(reason);
     }
-    if (this.#handle && ![...this.#claims].some((claim) => this.#mustExpire(claim))) {
+    const keepsDelay = [...this.#claims].some((claim) => this.#mustExpire(claim) || owesSetDelay(claim));
+    if (this.#handle && !keepsDelay) {
       // Sessions do not expire while the cluster is down, so this one would keep its locks after an outage.
       const options = { timeoutMs: CLOSE_RETRY_MS_MAX };
       const closing = this.#transport.call("close-session", { session: this.#handle }, options);
@@ -232,6 +238,10 @@ export class Session {
       claim.maxHold = new Deadline(validUntil(sentAt, grant), reason, () => claim.hold?.onLost(reason));
       deadlines.push(claim.maxHold);
     }
+    const sendRelease = () => {
+      this.#forget(claim);
+      return this.#deliver("release", { name, token: grant.token, request_id: claim.requestId });
+    };
     let version = 0;
     return new Hold(this.#transport, name, grant, {
       session: this.#publicId,
@@ -241,8 +251,11 @@ export class Session {
       release: async () => {
         // The claim stays until the cluster ends it, so that `end` does not close the session either.
         if (this.#mustExpire(claim)) return false;
-        this.#forget(claim);
-        return this.#deliver("release", { name, token: grant.token, request_id: claim.requestId });
+        if (!owesSetDelay(claim)) return sendRelease();
+        setTimeout(() => {
+          if (!this.#life.aborted) void sendRelease();
+        }, claim.request.options.lockDelayMs).unref();
+        return true;
       },
     });
   }

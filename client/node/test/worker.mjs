@@ -168,8 +168,9 @@ const commands = {
     emit("released", id);
   },
   "acquire-all"(id, waitWord, ...names) {
+    const limits = names.at(-1)?.startsWith("lock-delay:") ? parseLimits([names.pop()]) : {};
     const fences = (set) => names.map((name) => set.fenceOf(name));
-    start(id, (signal) => client.acquireAll(names, { ...parseWait(waitWord), signal }), fences);
+    start(id, (signal) => client.acquireAll(names, { ...parseWait(waitWord), ...limits, signal }), fences);
   },
   async get(id, name) {
     const { holders, holderCount, waiterCount } = await client.get(name);

@@ -15,6 +15,7 @@ pub(crate) mod lock;
 pub(crate) mod name;
 pub(crate) mod partition;
 pub(crate) mod session;
+pub(crate) mod set;
 pub(crate) mod shutdown;
 pub(crate) mod token;
 pub(crate) mod watch;

@@ -243,7 +243,9 @@ impl Driver {
                 }
             }
             Command::Release { call, reply, operation } => {
-                self.holds.remove(&call);
+                if self.holds.remove(&call).is_some_and(|hold| hold.keeps_lock_delay()) {
+                    self.core.abandon(call, now);
+                }
                 let release = self.core.release(call, now);
                 self.register_reply(release, reply, operation);
             }
@@ -260,6 +262,7 @@ impl Driver {
             Command::CloseAll { reply } => {
                 self.watches.close(&mut self.core, now);
                 self.is_closed = true;
+                self.abandon_lost_sets(now);
                 let mut outcomes = Vec::new();
                 for session in self.sessions.keys().copied().collect::<Vec<_>>() {
                     let (reply, outcome) = oneshot::channel();
@@ -285,6 +288,18 @@ impl Driver {
                 }
             }
             Command::Shutdown { flushed } => self.flushed = Some(flushed),
+        }
+    }
+
+    /// Makes the core leave the sessions of these holds to expire when they are closed.
+    fn abandon_lost_sets(&mut self, now: Time) {
+        let mut calls = self.holds.sorted_keys();
+        calls.retain(|call| self.holds.get(call).is_some_and(LossNotifier::keeps_lock_delay));
+        for call in calls {
+            self.core.abandon(call, now);
+            if let Some(hold) = self.holds.remove(&call) {
+                hold.notify(LossReason::Ended(EndReason::Closed));
+            }
         }
     }
 

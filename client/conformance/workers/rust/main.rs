@@ -144,6 +144,10 @@ async fn run(client: Client, line: String, commands: Commands) {
                 None => acquire(id, &[name], lock, mode, commands).await,
             }
         }
+        ["acquire-all", id, wait, ref names @ .., limit] if limit.starts_with("lock-delay:") => {
+            let lock = with_wait(client.locks(names.iter().copied()), wait);
+            acquire(id, names, with_limit(lock, limit), "exclusive", commands).await
+        }
         ["acquire-all", id, wait, ref names @ ..] => {
             let lock = with_wait(client.locks(names.iter().copied()), wait);
             acquire(id, names, lock, "exclusive", commands).await

@@ -193,7 +193,12 @@ func (t *task) acquireLease(name, kind string, ttl time.Duration, options []lock
 }
 
 func (t *task) acquireAll(wait string, names []string) {
-	set, err := t.client.AcquireAll(t.ctx, names, waitOptions(wait)...)
+	options := waitOptions(wait)
+	if last := len(names) - 1; last >= 0 && strings.HasPrefix(names[last], "lock-delay:") {
+		options = append(options, limitOptions(names[last:])...)
+		names = names[:last]
+	}
+	set, err := t.client.AcquireAll(t.ctx, names, options...)
 	if err == nil {
 		t.fence = func() (uint64, error) { return set.FenceOf(names[0]) }
 		t.release = set.Release

@@ -17,6 +17,7 @@ use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
 use crate::api::name::parse_name;
 use crate::api::session::Session;
+use crate::api::set::HoldSets;
 use crate::api::shutdown::{Shutdown, unless};
 use crate::driver::handle::{Command, Handle, Spare};
 use crate::driver::start;
@@ -49,6 +50,7 @@ pub(crate) struct Discovery {
 struct Shared {
     host: Arc<dyn Host>,
     owners: Owners,
+    sets: HoldSets,
     config: Config,
     reporter: Option<Reporter>,
     /// Indexed by cell id. Unset until the cluster is discovered.
@@ -132,6 +134,7 @@ impl Client {
         Client(Arc::new(Shared {
             host,
             owners,
+            sets: HoldSets::default(),
             config,
             reporter,
             cells,
@@ -255,6 +258,10 @@ impl Client {
         &self.0.owners
     }
 
+    pub(crate) fn sets(&self) -> &HoldSets {
+        &self.0.sets
+    }
+
     /// Returns this client's [`Config::client_id`].
     pub fn id(&self) -> &str {
         &self.0.config.client_id
@@ -300,6 +307,7 @@ impl Client {
     /// the work first.
     pub async fn close(self) {
         self.0.closed.trigger();
+        self.0.sets.end_all();
         // Send to all cells before waiting for any.
         let close_cell =
             |cell: &Cell| cell.handle.send("closing the client", |reply| Command::CloseAll { reply }).ok();

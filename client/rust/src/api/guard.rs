@@ -15,6 +15,7 @@ use lockstep_wire::{FencingToken, SessionName};
 
 use crate::api::claim::Claim;
 use crate::api::hold::Hold;
+use crate::api::set::{HoldSet, HoldSets};
 use crate::api::shutdown::{Shutdown, unless};
 use crate::error::Error;
 use crate::runtime::host::Host;
@@ -29,6 +30,8 @@ pub struct LockHandle(Arc<Shared>);
 struct Shared {
     /// Sorted by name; never empty.
     holds: Vec<Arc<Hold>>,
+    /// Empty for a single lock, and for an acquire that is rolled back.
+    set: OnceLock<Arc<HoldSet>>,
     /// Ends the handle's validity, even if the locks are still held.
     invalidated: Shutdown,
     supervisor: OnceLock<Supervisor>,
@@ -189,7 +192,21 @@ impl LockHandle {
         self.0.invalidated.trigger();
     }
 
+    /// Makes the loss of one lock apply the lock-delay of all.
+    pub(crate) fn register_set(&self, sets: &HoldSets) {
+        if self.0.holds.len() > 1 {
+            self.0.set.get_or_init(|| sets.register(self.0.holds.clone()));
+        }
+    }
+
+    fn end_set(&self) {
+        if let Some(set) = self.0.set.get() {
+            set.end();
+        }
+    }
+
     pub(crate) fn release_in_background(&self) {
+        self.end_set();
         self.invalidate();
         self.0.holds.iter().for_each(|hold| hold.release_in_background());
     }
@@ -325,8 +342,10 @@ impl fmt::Debug for LockHandle {
 
 /// Holds one or more locks until dropped.
 ///
-/// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. Dropping
-/// releases the locks in the background. When `main` returns, the process waits for the releases that
+/// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. They
+/// then keep their [lock-delay](crate::Lock::lock_delay).
+///
+/// Dropping releases the locks in the background. When `main` returns, the process waits for the releases that
 /// the main thread started.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
@@ -351,9 +370,11 @@ impl LockGuard {
     /// # Errors
     /// Fails if a lock was already lost or its cell is unavailable. The lock is then freed when its TTL
     /// expires, at the latest.
-    pub async fn release(self) -> Result<(), Error> {
+    pub async fn release(mut self) -> Result<(), Error> {
         let mut outcome = self.ensure_held();
-        for (claim, hold) in self.claims.into_iter().zip(&self.handle.0.holds).rev() {
+        self.end_set();
+        let claims = std::mem::take(&mut self.claims);
+        for (claim, hold) in claims.into_iter().zip(&self.handle.0.holds).rev() {
             if let Some(_last) = Arc::into_inner(claim) {
                 let released = hold.release_and_wait().await;
                 // Another lock's error must not hide a loss.
@@ -363,6 +384,12 @@ impl LockGuard {
             }
         }
         outcome
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        self.end_set();
     }
 }
 

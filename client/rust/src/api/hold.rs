@@ -66,13 +66,14 @@ impl Session {
         if let Condition::Ended(reason) = self.condition() {
             return Err(Error::SessionEnded { operation: operation.to_string(), reason });
         }
+        let has_lock_delay = options.timing.lock_delay_ms > 0;
         let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
         let mut cancel_on_drop = CancelOnDrop::new(self.clone(), ticket);
         let command =
             |reply| Command::Acquire { session: Arc::clone(&self.0), options, ticket, state, reply };
         let granted = self.handle().request(&operation, command).await;
         cancel_on_drop.ticket = None;
-        Ok(Hold { session: self.clone(), granted: granted?, expiry_check: Mutex::new(()) })
+        Ok(Hold { session: self.clone(), granted: granted?, has_lock_delay, expiry_check: Mutex::new(()) })
     }
 }
 
@@ -82,6 +83,7 @@ impl Session {
 pub struct Hold {
     session: Session,
     granted: Granted,
+    has_lock_delay: bool,
     /// Makes the expiry check and release in `remaining` atomic, so that no thread sees time left after
     /// another saw zero.
     expiry_check: Mutex<()>,
@@ -160,6 +162,11 @@ impl Hold {
             self.session.handle().notify(Command::Expire { call: self.granted.call });
             self.release_in_background();
         }
+    }
+
+    /// Makes a later release or close keep the lock-delay. The lock stays held, as another guard may share it.
+    pub(crate) fn keep_lock_delay(&self) {
+        self.granted.state.keeps_lock_delay.store(self.has_lock_delay, Ordering::Release);
     }
 
     /// Starts reporting to the listener. A grant that never reaches its caller is not reported.
@@ -258,6 +265,11 @@ impl Hold {
 
     /// [`Hold::release`] through a shared reference.
     pub(crate) async fn release_and_wait(&self) -> Result<(), Error> {
+        if self.granted.state.keeps_lock_delay.load(Ordering::Acquire) && self.is_held() {
+            // The driver defers this release, so there is no confirmation to wait for.
+            self.release_in_background();
+            return Ok(());
+        }
         if self.granted.is_released.swap(true, Ordering::AcqRel) {
             return Ok(());
         }

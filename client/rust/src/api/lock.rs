@@ -212,6 +212,7 @@ impl Lock {
             // An earlier lock may have been lost while waiting for a later one.
             let guard = LockGuard::new(claims);
             if guard.is_held() {
+                guard.register_set(self.client.sets());
                 return Ok(guard);
             }
         }

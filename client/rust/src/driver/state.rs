@@ -99,6 +99,8 @@ pub(crate) struct HoldState {
     pub(crate) ended: Notify,
     pub(crate) is_release_requested: AtomicBool,
     pub(crate) release_requested: Notify,
+    /// Set if the hold has a lock-delay and its set was lost.
+    pub(crate) keeps_lock_delay: AtomicBool,
     pub(crate) timer: OnceLock<HoldTimer>,
 }
 
@@ -127,6 +129,10 @@ pub(crate) struct LossNotifier {
 }
 
 impl LossNotifier {
+    pub(crate) fn keeps_lock_delay(&self) -> bool {
+        self.state.keeps_lock_delay.load(Ordering::Acquire)
+    }
+
     pub(crate) fn request_release(&self) {
         tracing::info!(lock = self.state.name, fence = self.fence.0, "release requested");
         self.state.is_release_requested.store(true, Ordering::Release);

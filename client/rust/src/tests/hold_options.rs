@@ -10,6 +10,8 @@ use crate::testing::Cell;
 use crate::{Error, ErrorKind, blocking};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// Sorts before `NAME`.
+const EARLIER: &str = "/ls/a/a";
 
 /// Returns the whole seconds until another client gets the lock.
 async fn seconds_until_granted(cell: &Cell) -> u64 {
@@ -50,6 +52,43 @@ async fn lock_delay_applies_to_an_abandoned_hold_but_not_a_released_one() {
     drop(lock.acquire().await.unwrap());
     assert_eq!(seconds_until_granted(&cell).await, 0);
     lock.acquire_in(&session).await.unwrap().abandon();
+    assert_eq!(seconds_until_granted(&cell).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_keeps_every_lock_delay_only_if_it_is_lost() {
+    for ending in ["release", "drop", "resign", "close"] {
+        for (is_lost, delay, expected) in [(true, 20, 20..=30), (true, 0, 0..=0), (false, 20, 0..=0)] {
+            let cell = Cell::new();
+            let client = cell.client();
+            let guard = client.locks([EARLIER, NAME]).lock_delay(delay * SECOND).acquire().await.unwrap();
+            if is_lost {
+                cell.revoke(EARLIER);
+                guard.lost().await;
+            }
+            match ending {
+                "release" => assert_eq!(guard.release().await.is_err(), is_lost),
+                "drop" => drop(guard),
+                "resign" => guard.resign(),
+                _ => client.clone().close().await,
+            }
+            let seconds = seconds_until_granted(&cell).await;
+            assert!(expected.contains(&seconds), "{ending}, lost: {is_lost}, delay: {delay}: {seconds} s");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_set_leaves_a_reentrant_lock_held_and_keeps_its_lock_delay() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let outer = client.lock(NAME).reentrant("job").lock_delay(20 * SECOND).acquire().await.unwrap();
+    let set = client.locks([EARLIER, NAME]).reentrant("job").acquire().await.unwrap();
+    cell.revoke(EARLIER);
+    set.lost().await;
+    drop(set);
+    assert!(outer.is_held());
+    outer.release().await.unwrap();
     assert_eq!(seconds_until_granted(&cell).await, 20);
 }
 

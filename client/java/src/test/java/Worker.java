@@ -256,12 +256,13 @@ public final class Worker {
         emit("released " + id);
     }
 
-    private void acquireAll(String id, String wait, List<String> names) throws InterruptedException {
-        HoldSet set = switch (wait) {
-            case "forever" -> client.locks(names).acquire();
-            case "try" -> client.locks(names).acquire(Duration.ZERO);
-            default -> client.locks(names).acquire(millis(wait));
-        };
+    private void acquireAll(String id, String wait, List<String> words) throws InterruptedException {
+        List<String> names = words.stream().takeWhile(word -> !word.startsWith("lock-delay:")).toList();
+        var request = client.locks(names);
+        if (names.size() < words.size()) {
+            request = request.withLockDelay(millis(words.get(names.size()).split(":")[1]));
+        }
+        HoldSet set = wait.equals("forever") ? request.acquire() : request.acquire(timeout(wait));
         grants.put(id, new Grant(() -> set.fenceOf(names.get(0)), () -> {
             set.close();
             emit("released " + id);

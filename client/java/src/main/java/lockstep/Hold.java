@@ -2,6 +2,7 @@ package lockstep;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
@@ -29,6 +30,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     private final AtomicBoolean isEndReported = new AtomicBoolean();
     private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
     private volatile boolean wasFenceWithheld;
+    private volatile List<Hold> set = List.of();
 
     // Guarded by this mutex, under which no application code runs.
     private final Mutex mutex = new Mutex();
@@ -36,6 +38,8 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     private Validity maxHold;
     private Future<?> timer;
     private String lossCause;
+    /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
+    private boolean hasFailed;
     private boolean isClosed;
     private Thread worker;
     private boolean hasInterrupted;
@@ -212,6 +216,10 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
             if (!isInLockDelay()) {
                 release(Deadline.now());
             }
+        } else if (owesSetDelay()) {
+            // The hold stays in its session until then, so that the session is not closed either.
+            Background.at(Deadline.after(lockDelay), () -> Background.POOL.execute(() -> release(Deadline.now())));
+            return;
         } else if (release(handOver)) {
             return;
         } else {
@@ -258,6 +266,15 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
     /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
     final boolean isInLockDelay() {
         return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
+    }
+
+    final void joinSet(List<Hold> holds) {
+        set = holds;
+    }
+
+    /** Whether the hold must keep its lock-delay because its set is lost. The caller must not have a hold's mutex. */
+    final boolean owesSetDelay() {
+        return !lockDelay.isZero() && set.stream().anyMatch(Hold::hasFailed);
     }
 
     /** Moves the deadline, unless it has passed. */
@@ -326,6 +343,10 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
         });
     }
 
+    private boolean hasFailed() {
+        return mutex.get(() -> isLost() && hasFailed);
+    }
+
     private Deadline deadline() {
         return validity.deadline().min(maxHold.deadline());
     }
@@ -346,6 +367,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
 
     private void recordLoss(String cause) {
         lossCause = cause;
+        hasFailed = !client.isClosed() || deadline().hasPassed();
         // After the client's close, a loss is expected, and a lease may have continued in another process.
         if (!client.isClosed()) {
             unreportedLoss.set(cause);

@@ -11,6 +11,7 @@ public final class HoldSet implements AutoCloseable {
 
     HoldSet(List<Hold> holds) {
         this.holds = List.copyOf(holds);
+        holds.forEach(hold -> hold.joinSet(this.holds));
         holds.forEach(hold -> hold.lost().thenAccept(lost::complete));
     }
 
@@ -49,7 +50,8 @@ public final class HoldSet implements AutoCloseable {
     }
 
     /**
-     * Releases all locks like {@link Hold#close()}, and waits up to 2 s in total.
+     * Releases all locks like {@link Hold#close()}, and waits up to 2 s in total. If the set is lost, each lock keeps
+     * its lock-delay.
      *
      * @throws LockLostException if any lock had been lost
      */

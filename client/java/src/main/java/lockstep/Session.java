@@ -178,7 +178,7 @@ final class Session implements Runnable {
             hasEnded = true;
             changed.signalAll();
             // Closing counts as a release, so such a session is left to expire.
-            boolean isInLockDelay = holds.stream().anyMatch(Hold::isInLockDelay);
+            boolean isInLockDelay = holds.stream().anyMatch(hold -> hold.isInLockDelay() || hold.owesSetDelay());
             holds.forEach(hold -> hold.lose(cause));
             ended.addAll(holds);
             holds.clear();
