@@ -22,12 +22,6 @@ fn start_from_copy(cluster: &mut Cluster, index: usize) {
     cluster.start_node(index);
 }
 
-fn set_max_lease(cli: &Cli, duration: &str) {
-    let namespaces = format!("[namespaces.'*']\nlock = ['anonymous']\nmax_lease = '{duration}'");
-    cli.write("policy.toml", &format!("[principals.anonymous]\n{namespaces}"));
-    cli.eventually("policy apply policy.toml", 0, "");
-}
-
 fn write_entries(cluster: &Cluster) {
     for _ in 0..5 {
         Cli::of(cluster).ok("lock /ls/demo/job -- true");
@@ -39,13 +33,11 @@ fn write_entries(cluster: &Cluster) {
 fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
-    set_max_lease(&cli, "30s");
     write_entries(&cluster);
     kill_all(&mut cluster);
     copy_directory(&cluster, 0);
     copy_directory(&cluster, 1);
     cluster.start_all();
-    set_max_lease(&cli, "2h");
     write_entries(&cluster);
     // A replica stores its commit index once per second.
     std::thread::sleep(std::time::Duration::from_secs(2));
@@ -70,26 +62,7 @@ fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
         cli.fails("members remove 3", 70, "log conflict");
         cluster.kill(2);
     }
-    assert_restore_covers_both_histories(&mut cluster);
-}
-
-fn assert_restore_covers_both_histories(cluster: &mut Cluster) {
-    let cli = Cli::of(cluster);
-    cluster.kill(0);
-    cluster.kill(1);
-    std::fs::create_dir(cli.path("saved")).unwrap();
-    for node in 1..=3 {
-        cli.ok(&format!("snapshot save --data data-{node} saved/{node}"));
-        std::fs::remove_dir_all(cli.path(&format!("data-{node}"))).unwrap();
-    }
-    cli.fails("restore --config node-1.toml saved/", 2, "saved/3 seems older");
-    for node in 1..=3 {
-        let restore =
-            format!("restore --config node-{node}.toml --epoch 1 --grace safe saved/1 saved/2 saved/3");
-        cli.expect(&restore, 0, "(safe: 2h 1m)");
-    }
-    cluster.start_all();
-    cli.eventually("policy show", 0, "2h");
+    cli.ok("snapshot save --data data-3 intact");
 }
 
 #[test]
@@ -122,4 +95,43 @@ fn rolled_back_follower_stays_out_until_it_is_replaced() {
     cli.eventually(&format!("members replace {id} {}", cluster.nodes[new].client), 0, "");
     await_retired(cluster.process(victim), 1);
     cli.eventually("health", 0, "healthy");
+}
+
+#[test]
+fn restore_covers_the_leases_and_the_policy_of_both_histories() {
+    let mut cluster = Cluster::start(1);
+    let hash = Cli::of(&cluster).ok("token create root");
+    let cli = Cli::of(&cluster).with_env("LOCKSTEP_TOKEN_FILE", "root");
+    cli.write("node-1.toml", &format!("admins = ['{}']\n{}", hash.trim(), cli.read("node-1.toml")));
+    cluster.kill(0);
+    let set_max_lease = |cluster: &mut Cluster, duration: &str| {
+        cluster.start_node(0);
+        cli.write(
+            "policy.toml",
+            &format!("[principals.anonymous]\n[namespaces.'*']\nmax_lease = '{duration}'"),
+        );
+        cli.eventually("policy apply policy.toml", 0, "");
+        cluster.kill(0);
+    };
+    set_max_lease(&mut cluster, "30s");
+    copy_directory(&cluster, 0);
+    set_max_lease(&mut cluster, "2h");
+    std::fs::create_dir(cli.path("saved")).unwrap();
+    cli.ok("snapshot save --data data-1 saved/intact");
+
+    // The second start gives the rolled-back history the higher term.
+    start_from_copy(&mut cluster, 0);
+    for _ in 0..2 {
+        cluster.start_all();
+        cli.eventually("lock /ls/demo/job -- true", 0, "");
+        cluster.kill(0);
+    }
+    cli.ok("snapshot save --data data-1 saved/rolled-back");
+    std::fs::remove_dir_all(&cluster.nodes[0].data).unwrap();
+
+    let restore = "restore --config node-1.toml --epoch 1 --grace safe";
+    cli.fails(&format!("{restore} saved/"), 2, "saved/intact seems older");
+    cli.expect(&format!("{restore} saved/intact saved/rolled-back"), 0, "(safe: 2h 1m)");
+    cluster.start_all();
+    cli.eventually("policy show", 0, "2h");
 }
