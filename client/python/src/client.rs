@@ -172,9 +172,7 @@ impl Client {
 
     fn renew_lease(&self, name: String, key: &str, ttl: Duration, scope: Py<Scope>) -> Result<Task> {
         let (client, key) = (self.client()?, key.parse()?);
-        Ok(Task::new(async move {
-            Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, scope.get()))
-        }))
+        Ok(Task::new(async move { Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, scope.get())) }))
     }
 
     fn release_lease(&self, name: String, key: &str) -> Result<Task> {
