@@ -265,7 +265,7 @@ impl World {
         Some(Serving {
             node: Plan::node_id(node.index),
             term: raft.term(),
-            committed: raft.committed(),
+            applied: node.cell(cell)?.applied(),
             last: raft.last_index(),
             confirmed,
             round,

@@ -119,11 +119,11 @@ mod tests {
 
     const ONE: SessionId = SessionId(1);
 
-    fn serving(term: u64, committed: u64, last: u64) -> Option<Serving> {
+    fn serving(term: u64, applied: u64, last: u64) -> Option<Serving> {
         Some(Serving {
             node: NodeId(1),
             term: Term(term),
-            committed: LogIndex(committed),
+            applied: LogIndex(applied),
             last: LogIndex(last),
             confirmed: RoundId(0),
             round: RoundId(0),

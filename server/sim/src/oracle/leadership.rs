@@ -27,8 +27,8 @@ pub struct Serving {
     pub node: NodeId,
     /// Its term.
     pub term: Term,
-    /// Its commit index.
-    pub committed: LogIndex,
+    /// Its applied index. A leader neither replies nor ticks again before it has applied an entry.
+    pub applied: LogIndex,
     /// Its last log index.
     pub last: LogIndex,
     /// Its latest confirmed ReadIndex round.
@@ -105,7 +105,7 @@ impl Leadership {
         self.update_leader(serving);
         let acting = serving.filter(|serving| serving.can_act);
         if let Some(serving) = acting {
-            let entries = self.entries.observe(at, serving.committed.0, serving.last.0);
+            let entries = self.entries.observe(at, serving.applied.0, serving.last.0);
             let rounds = self.rounds.observe(at, serving.confirmed.0, serving.round.0);
             let waits = entries.into_iter().chain(rounds).filter(|wait| *wait >= WAIT_MIN);
             self.waits.extend(waits.map(|wait| (at, wait)));
@@ -186,11 +186,11 @@ impl Leadership {
 mod tests {
     use super::*;
 
-    fn serving(term: u64, committed: u64, last: u64) -> Option<Serving> {
+    fn serving(term: u64, applied: u64, last: u64) -> Option<Serving> {
         Some(Serving {
             node: NodeId(1),
             term: Term(term),
-            committed: LogIndex(committed),
+            applied: LogIndex(applied),
             last: LogIndex(last),
             confirmed: RoundId(0),
             round: RoundId(0),

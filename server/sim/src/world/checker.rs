@@ -13,7 +13,7 @@ use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Request;
 use lockstep_wire::route::{MoveAction, MoveStep};
-use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, Nonce, SessionId, Term};
+use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, Nonce, RequestId, SessionId, Term};
 
 use crate::mark::{EntryCoverage, Mark, Marks};
 use crate::oracle::bootstrap::BootstrapOracle;
@@ -120,6 +120,7 @@ pub(super) struct CellCheckers {
 pub(super) struct Revoked {
     sessions: BTreeSet<SessionId>,
     holds: BTreeSet<(SessionId, FencingToken)>,
+    acquires: BTreeSet<(SessionId, RequestId)>,
 }
 
 impl Revoked {
@@ -129,7 +130,8 @@ impl Revoked {
                 Outcome::SessionEnded { session, reason: EndReason::Revoked, .. } => {
                     self.sessions.insert(*session);
                 }
-                Outcome::HoldEnded { session, token, reason: EndReason::Revoked, .. } => {
+                Outcome::HoldEnded { session, acquire_id, token, reason: EndReason::Revoked, .. } => {
+                    self.acquires.insert((*session, *acquire_id));
                     self.holds.insert((*session, *token));
                 }
                 _ => {}
@@ -268,6 +270,12 @@ impl Checkers {
 
     pub(super) fn is_revoked(&self, cell: CellId, session: SessionId, token: FencingToken) -> bool {
         self.cells.get(&cell).is_some_and(|checkers| checkers.revoked.has_hold(session, token))
+    }
+
+    /// Like [`Checkers::is_revoked`], but tells apart the holds that one entry granted, which share a token.
+    pub(super) fn is_acquire_revoked(&self, cell: CellId, session: SessionId, acquire: RequestId) -> bool {
+        let Some(CellCheckers { revoked, .. }) = self.cells.get(&cell) else { return false };
+        revoked.has_session(session) || revoked.acquires.contains(&(session, acquire))
     }
 
     pub(super) fn cells_total(&self) -> u16 {

@@ -318,9 +318,12 @@ impl Worker {
             return Vec::new();
         };
         let session = member.session;
-        let is_revoked = |token| checkers.is_revoked(self.cell, session.id, token);
-        let count = (!is_revoked(member.token)).then_some(self.count);
-        let grants = member.works.values().map(|work| work.grant).filter(|grant| !is_revoked(grant.token));
+        let count = (!checkers.is_revoked(self.cell, session.id, member.token)).then_some(self.count);
+        let is_revoked = |claim| {
+            let acquire = member.claims.get(claim).and_then(|call| core.acquire_id(*call));
+            acquire.is_some_and(|acquire| checkers.is_acquire_revoked(self.cell, session.id, acquire))
+        };
+        let grants = member.works.iter().filter(|(claim, _)| !is_revoked(*claim)).map(|(_, work)| work.grant);
         grants.map(|grant| Owner { session, index: grant.slot, fence: grant.fence, count }).collect()
     }
 }

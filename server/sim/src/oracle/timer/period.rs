@@ -51,7 +51,7 @@ mod tests {
 
     fn serving(term: u64) -> Option<Serving> {
         let (node, term, last, round) = (NodeId(1), Term(term), LogIndex(5), RoundId(0));
-        Some(Serving { node, term, committed: last, last, confirmed: round, round, can_act: true })
+        Some(Serving { node, term, applied: last, last, confirmed: round, round, can_act: true })
     }
 
     #[test]
