@@ -94,6 +94,10 @@ mutants! {
     DeadlineFromReceipt = "deadline-from-receipt",
     /// A link asks no other member when its own goes silent.
     LinkNeverDoubts = "link-never-doubts",
+    /// After a reset, a link waits for its member for three silence timeouts.
+    DeafMemberAwaited = "deaf-member-awaited",
+    /// The probes of a peer link are so small that they pass a path with a wrong MTU.
+    ProbeWithoutPadding = "probe-without-padding",
     /// A member executes the requests that a client sent before it learned of a reset.
     RequestCrossesReset = "request-crosses-reset",
     /// A leader authenticates a stream as the member that forwards it.

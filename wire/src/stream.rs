@@ -13,10 +13,13 @@ use crate::field::{self, Detail, Flagged, LongMax, Max, Variants};
 use crate::frame::{self, Frame, Header};
 use crate::limit::{CREDENTIALS_BYTES_MAX, PRINCIPAL_BYTES_MAX, STREAM_FRAME_BYTES_MAX};
 use crate::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport};
-use crate::{CellId, Correlation, Status, Term};
+use crate::{CellId, Correlation, NodeId, Status, Term};
 
 /// The credit with which each direction of a stream starts, in bytes.
 pub const WINDOW_BYTES: usize = 16 * 1024;
+
+/// The most padding in a [`StreamMessage::Probe`]. It exceeds the payload of a jumbo frame.
+pub const PROBE_BYTES_MAX: usize = 9 * 1024;
 
 /// Identifies a stream on its link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,6 +140,8 @@ variants! {
         Reset = 0x0274,
         /// Ends the stream after its earlier frames, because the client's connection has ended or must end.
         Close = 0x0275,
+        /// Tests the connection, and belongs to no stream. The side that accepted the connection sends it back.
+        Probe(padding: &'a [u8] as Max<PROBE_BYTES_MAX>) = 0x0276,
     }
 }
 
@@ -154,6 +159,14 @@ impl<'a> StreamMessage<'a> {
     pub fn decode(frame: &Frame<'a>) -> DecodeResult<StreamMessage<'a>> {
         field::decode_variant(frame.header.kind, frame.body)
     }
+}
+
+/// Explains to an operator that the first [`StreamMessage::Probe`] of a link had no answer.
+pub fn describe_lost_probe(one: NodeId, other: NodeId) -> String {
+    format!(
+        "small frames pass between node {one} and node {other}, but a large one does not arrive in time; check the MTU \
+         of that path, and then its bandwidth and packet loss"
+    )
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 
 mod address_book;
 mod attempts;
+mod budget;
 mod candidates;
 mod dialer;
 mod handshake;
@@ -213,7 +214,7 @@ impl<T> Link<T> {
         if let Some(silence) = &mut self.silence {
             silence.is_overdue = silence.overdue_time(&self.dialer.pacing).is_some_and(|at| at <= now);
             if is_doubted {
-                self.dialer.doubt(silence.doubt(), now);
+                self.dialer.doubt(silence.doubt(), silence.since, now);
             }
         }
         self.dialer.on_tick(self.is_needed, now);
@@ -371,6 +372,12 @@ impl<T> Link<T> {
     pub(super) fn on_ttl(&mut self, ttl_ms: u32) {
         let silence_ms = &mut self.dialer.pacing.silence_ms;
         *silence_ms = u64::from(ttl_ms / 4).clamp(1, *silence_ms);
+        self.dialer.budget.ttl_ms = self.dialer.budget.ttl_ms.min(ttl_ms);
+    }
+
+    /// Sets the earliest local deadline that depends on this link. Call after every input.
+    pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {
+        self.dialer.set_lease_deadline(deadline, now);
     }
 
     /// The source of jitter.
@@ -472,7 +479,7 @@ impl<T> Link<T> {
         match event {
             ServerEvent::Reset { stream } if self.is_current_stream(stream) => {
                 self.raise_alarm();
-                self.dialer.on_reset(now);
+                self.dialer.on_reset(self.silence.as_ref().map_or(now, |it| it.since.min(now)), now);
             }
             ServerEvent::Reset { .. } => {}
             ServerEvent::ShuttingDown => self.dialer.on_shutting_down(now),

@@ -316,6 +316,7 @@ impl ClientCore {
             self.revision_read = Some(call);
             self.requeue(call);
         }
+        self.link.set_lease_deadline(self.expiries.first(), self.now);
         self.link.connect_if(self.has_sessions() || !self.calls.is_empty(), self.now);
         self.handle_link_events();
         if self.link.is_ready() {

@@ -206,7 +206,14 @@ impl Cell {
             Input::SnapshotStored { snapshot } => self.on_snapshot_stored(snapshot, now, fx),
             Input::SnapshotDropped { snapshot } => self.on_snapshot_dropped(snapshot, now, fx),
             Input::SnapshotRead(read) => self.saves.on_read(&read, &mut self.raft, now, fx),
-            Input::LinkUp { peer, election_timeout } => self.raft.on_link_up(peer, election_timeout, now, fx),
+            Input::LinkUp { peer, election_timeout } => {
+                self.health.lost_probes.remove(&peer);
+                self.raft.on_link_up(peer, election_timeout, now, fx);
+            }
+            Input::DialFailed { peer, is_probe_lost } => {
+                self.health.lost_probes.remove(&peer);
+                self.health.lost_probes.extend(is_probe_lost.then_some(peer));
+            }
             Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
             Input::Peer { from, message } => self.on_peer(from, &message, now, fx),
             Input::Relayed(step) => self.on_relayed_step(step, now, fx),

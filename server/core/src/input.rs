@@ -143,6 +143,13 @@ pub enum Input<'a> {
         /// Whether space is low.
         is_low: bool,
     },
+    /// An attempt to establish a link has failed. Used for status reports.
+    DialFailed {
+        /// The other node.
+        peer: NodeId,
+        /// Whether the handshakes succeeded, and only the large frame after them had no answer.
+        is_probe_lost: bool,
+    },
     /// Two processes were found running as one member on copies of its data directory, or the condition
     /// cleared. Used for status reports.
     DuplicateNode {

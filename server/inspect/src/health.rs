@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_wire::provision::WAITING;
+use lockstep_wire::stream::describe_lost_probe;
 use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -276,6 +277,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         cell_findings.check_backups(members);
         cell_findings.check_disks(members, &nodes);
         cell_findings.check_duplicates(members);
+        cell_findings.check_probes(members);
         cell_findings.check_access_settings(cells);
         cell_findings.check_node_ids(members, cells);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
@@ -474,8 +476,9 @@ impl CellFindings {
         }
         if !is_reachable {
             let text = format!(
-                "node {node} is responding, but the leader cannot reach it; check peer connectivity \
-                 and its logs"
+                "node {node} is responding, but the leader (node {}) cannot reach it; check peer connectivity \
+                 and its logs",
+                leader.node
             );
             self.degraded("member partitioned", subject, text);
         }
@@ -579,6 +582,18 @@ impl CellFindings {
                 groups.join(" and ")
             );
             self.degraded("access settings differ", None, text);
+        }
+    }
+
+    /// Reports the pairs of nodes between which only small frames pass.
+    fn check_probes(&mut self, members: &StatusReplies) {
+        let mut pairs = BTreeSet::new();
+        for status in members.values().flatten() {
+            let others = status.members.iter().filter(|member| member.is_probe_lost);
+            pairs.extend(others.map(|other| [status.node.min(other.node), status.node.max(other.node)]));
+        }
+        for [one, other] in pairs {
+            self.degraded("large frames lost", None, describe_lost_probe(one, other));
         }
     }
 

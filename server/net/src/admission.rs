@@ -79,7 +79,7 @@ impl Admission {
             places: Semaphore::new(PLACES),
             started: Mutex::default(),
             turns: PortTurns::new(threads),
-            pacer: Pacer::default(),
+            pacer: Pacer::new(threads),
         }))
     }
 

@@ -1,4 +1,4 @@
-//! Slows a port's handshakes while the threads that serve its established connections lag.
+//! Slows a port's handshakes while the threads that serve its established connections lag, and CPU time is scarce.
 //!
 //! A low priority is not enough under a cgroup's quota: handshakes on an otherwise idle CPU spend the quota, and the
 //! kernel then throttles every thread.
@@ -26,14 +26,51 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The past CPU time that still counts, so that several handshakes can start after one poll.
 const CREDIT_MAX: Duration = Duration::from_millis(20);
 
-#[derive(Debug, Default)]
+/// The period over which CPU use is measured. It is a cgroup's default period.
+const USAGE_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
 pub(crate) struct Pacer {
+    /// The whole CPUs that the process may use, and at least one.
+    cpus: usize,
     serving: RwLock<Vec<Arc<Timestamp>>>,
-    /// The process's CPU time at which the latest pause ends. It is locked during a pause.
-    cpu_deadline: Mutex<Duration>,
+    /// Locked during a pause.
+    usage: Mutex<Usage>,
+}
+
+/// The process's CPU time.
+#[derive(Debug)]
+struct Usage {
+    /// The value at which the latest pause ends.
+    deadline: Duration,
+    sample: Duration,
+    sampled_at: Instant,
+    /// The mean number of busy CPUs before the sample.
+    busy_cpus: f64,
+}
+
+impl Usage {
+    fn update(&mut self, used: Duration) {
+        let elapsed = self.sampled_at.elapsed();
+        if elapsed >= USAGE_INTERVAL {
+            self.busy_cpus = (used - self.sample).div_duration_f64(elapsed);
+            self.sample = used;
+            self.sampled_at += elapsed;
+        }
+    }
 }
 
 impl Pacer {
+    pub(crate) fn new(cpus: usize) -> Pacer {
+        let usage = Usage {
+            deadline: Duration::ZERO,
+            sample: cpu_time(),
+            sampled_at: Instant::now(),
+            busy_cpus: 0.0,
+        };
+        Pacer { cpus, serving: RwLock::default(), usage: Mutex::new(usage) }
+    }
+
     pub(crate) fn register(&self) -> Arc<Timestamp> {
         let timestamp = Arc::default();
         self.serving.write().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&timestamp));
@@ -45,11 +82,15 @@ impl Pacer {
         if !self.is_lagging() {
             return;
         }
-        let mut cpu_deadline = self.cpu_deadline.lock().await;
-        let deadline = Instant::now() + PAUSE_MAX;
+        let mut usage = self.usage.lock().await;
         let used = cpu_time();
-        *cpu_deadline = (*cpu_deadline).clamp(used.saturating_sub(CREDIT_MAX), used) + PAUSE_CPU_MAX;
-        while self.is_lagging() && Instant::now() < deadline && cpu_time() < *cpu_deadline {
+        usage.update(used);
+        if has_idle_cpu(usage.busy_cpus, self.cpus) {
+            return;
+        }
+        let deadline = Instant::now() + PAUSE_MAX;
+        usage.deadline = usage.deadline.clamp(used.saturating_sub(CREDIT_MAX), used) + PAUSE_CPU_MAX;
+        while self.is_lagging() && Instant::now() < deadline && cpu_time() < usage.deadline {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -60,6 +101,32 @@ impl Pacer {
     }
 }
 
+/// A lagging thread uses a whole CPU if it can. If the process uses less, a quota or another process is holding it back.
+fn has_idle_cpu(busy_cpus: f64, cpus: usize) -> bool {
+    (0.9..cpus as f64 - 0.5).contains(&busy_cpus)
+}
+
 fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().expect("CPU time is not negative")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn lag_paces_handshakes_only_while_cpu_time_is_scarce() {
+        for (busy_cpus, cpus, is_paced) in
+            [(0.05, 1, true), (1.0, 1, true), (0.5, 8, true), (7.9, 8, true), (2.0, 8, false)]
+        {
+            let pacer = Pacer::new(cpus);
+            pacer.register();
+            sleep(LAG_MIN).await;
+            let start = Instant::now();
+            *pacer.usage.lock().await =
+                Usage { deadline: Duration::MAX, sample: cpu_time(), sampled_at: start, busy_cpus };
+            pacer.wait().await;
+            assert_eq!(pacer.usage.lock().await.deadline != Duration::MAX, is_paced, "{busy_cpus} of {cpus}");
+        }
+    }
 }

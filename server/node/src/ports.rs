@@ -11,7 +11,10 @@ use crate::error::NodeError;
 /// The kernel lowers this to `net.core.somaxconn`, so that setting alone decides.
 const BACKLOG: u32 = u32::MAX;
 /// How long a client may leave pending data unread before the kernel closes its connection.
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+const CLIENT_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// `TCP_USER_TIMEOUT` at both ends of a peer link. Without it, retransmission backoff can stall a link after a partition
+/// heals for as long as the partition lasted.
+pub(crate) const PEER_USER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of kernel
 /// memory, and queue that much input ahead of a session expiry.
 const CLIENT_SOCKET_BUFFER_BYTES: (usize, usize) = (64 * 1024, 128 * 1024);
@@ -55,18 +58,15 @@ impl Ports {
     ///
     /// Fails if either address cannot be bound, in which case neither stays bound.
     pub fn bind(client: SocketAddr, peer: SocketAddr) -> Result<Ports, NodeError> {
-        let listen = |address, buffer_bytes| {
-            let options = SocketOptions {
-                user_timeout: Some(TCP_USER_TIMEOUT),
-                buffer_bytes,
-                ..SocketOptions::default()
-            };
+        let listen = |address, user_timeout, buffer_bytes| {
+            let options =
+                SocketOptions { user_timeout: Some(user_timeout), buffer_bytes, ..SocketOptions::default() };
             let listener = net::listen(address, BACKLOG, &options);
             let bound = listener.and_then(|fd| net::local_address(&fd).map(|address| (fd, address)));
             bound.map_err(|source| NodeError::Listen { address, source })
         };
-        let (client_fd, client) = listen(client, Some(CLIENT_SOCKET_BUFFER_BYTES))?;
-        let (peer_fd, peer) = listen(peer, None)?;
+        let (client_fd, client) = listen(client, CLIENT_USER_TIMEOUT, Some(CLIENT_SOCKET_BUFFER_BYTES))?;
+        let (peer_fd, peer) = listen(peer, PEER_USER_TIMEOUT, None)?;
         Ok(Ports { listeners: Listeners { client: client_fd, peer: peer_fd }, client, peer })
     }
 }

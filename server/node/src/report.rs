@@ -33,6 +33,7 @@ enum Kind {
     Eviction,
     ConnectionLimit,
     AcceptFailed,
+    OutOfDescriptors,
     /// Split by a hash of the cause, so that one misconfigured client does not hide other failures.
     TlsFailed(u64),
     TlsClosed,
@@ -89,6 +90,17 @@ impl Reporter {
     pub(crate) fn accept_failed(&mut self, error: &io::Error) {
         if let Some(suppressed) = self.admit(Kind::AcceptFailed, Instant::now()) {
             tracing::warn!(%error, suppressed, "failed to accept or create a socket; retrying");
+        }
+    }
+
+    /// Logs that the WAL waits for a free descriptor.
+    pub(crate) fn out_of_descriptors(&mut self) {
+        if let Some(suppressed) = self.admit(Kind::OutOfDescriptors, Instant::now()) {
+            tracing::warn!(
+                suppressed,
+                "cannot open a log or snapshot file: too many open files; retrying. Check the open file limit of this \
+                 process, and fs.file-max"
+            );
         }
     }
 

@@ -160,6 +160,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         let instant = Instant::now();
         let now = time_since(plan.origin, instant);
         shard.begin_iteration(now);
+        host.retry_opens(instant);
         if plan.stop.is_hurried.load(Ordering::Acquire) {
             shard.hurry();
         }

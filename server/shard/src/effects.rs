@@ -64,8 +64,8 @@ impl<S: Copy> Executor<'_, S> {
                 host.on_appended(replica, cell, lsn, *head, payload);
             }
             Effect::Send { to, lane, frame } => {
-                if let Some(id) =
-                    self.peers.link(LinkId { node: *to, cell }).and_then(|link| link.connection(*lane))
+                if let Some(link) = self.peers.link(LinkId { node: *to, cell }).filter(|link| link.is_up)
+                    && let Some(id) = link.connection(*lane)
                     && !self.connections.write(id, &bytes[frame.clone()], PEER_BACKLOG_BYTES_MAX)
                 {
                     host.log(LogEvent::LinkOverflow { node: *to });

@@ -21,6 +21,8 @@ pub(crate) enum Phase {
     Transferring { until: Time },
     /// The clients move to other members. The shard still votes and forwards.
     Dismissing { since: Time, until: Time },
+    /// It keeps doing so until the node's other shards are drained too, because they share its ports and probes.
+    Drained,
     /// Final replies are flushed.
     Lingering { until: Time },
 }
@@ -79,6 +81,10 @@ impl Lifecycle {
         if let Phase::Dismissing { since, until } = &mut self.phase {
             *until = (now + DEPARTURE_TIMEOUT).min(*since + DISMISSAL_TIMEOUT);
         }
+    }
+
+    pub(crate) fn on_drained(&mut self) {
+        self.phase = Phase::Drained;
     }
 
     pub(crate) fn begin_linger(&mut self, now: Time) {

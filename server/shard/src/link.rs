@@ -4,13 +4,18 @@
 //! connection per lane. A new peer gets one link for all cells, which is divided once a Hello reply shows the
 //! peer's placement.
 //!
-//! A link is up once all handshakes succeed, and down when any connection fails. It is redialed
+//! A link is up once all handshakes succeed and a large probe has returned. It is down when any connection fails, or
+//! when a later probe does not return (`docs/design/partial-faults.md`). It is redialed
 //! immediately after going down, so that "connection refused" reveals a crashed peer quickly, and again when
 //! the peer connects to this node.
 
 use lockstep_core::{ConnectionId, Lane, Span, Time};
 use lockstep_wire::peer::Heartbeat;
-use lockstep_wire::{CellId, CellSet, NodeId};
+use lockstep_wire::stream::PROBE_BYTES_MAX;
+use lockstep_wire::{CellId, CellSet, NodeId, mutant};
+
+use crate::connections::Connections;
+use crate::trunks;
 
 pub(crate) const LANES: [Lane; 3] = [Lane::Control, Lane::Bulk, Lane::Streams];
 
@@ -18,8 +23,14 @@ pub(crate) const LANES: [Lane; 3] = [Lane::Control, Lane::Bulk, Lane::Streams];
 const RETRY_MAX: Span = Span::from_ms(500);
 /// Initial reconnect backoff.
 const RETRY_MIN: Span = Span::from_ms(20);
-/// Covers connecting and the handshake.
+/// Covers connecting and the handshake. The first probe gets as long again.
 const CONNECT_TIMEOUT: Span = Span::from_ms(2_000);
+const PROBE_INTERVAL: Span = Span::from_ms(1_000);
+/// A link fails when a probe has been outstanding for this many intervals in which heartbeats arrived. Other intervals
+/// do not count, because one of the nodes may only have been paused.
+const PROBE_MISSES_MAX: u8 = 3;
+/// Fills a packet of the usual MTU. Only a link's first probe also fills a jumbo frame.
+const PROBE_BYTES: usize = 1_500;
 
 /// Shorter outages, such as restarts, are not logged.
 const UNREACHABLE_REPORT_DELAY: Span = Span::from_ms(5_000);
@@ -75,7 +86,13 @@ pub(crate) struct Link {
     pub(crate) is_up: bool,
     /// Heartbeats batched until the end of the iteration.
     pub(crate) heartbeats: Vec<Heartbeat>,
-    /// The next attempt while down, or the connect deadline while dialing.
+    /// The peer's minimum election timeout.
+    pub(crate) election_timeout: Span,
+    /// Set while a probe is outstanding. See [`PROBE_MISSES_MAX`].
+    probe_misses: Option<u8>,
+    /// Whether a heartbeat has arrived in this probe interval.
+    pub(crate) is_peer_heard: bool,
+    /// The next attempt while down, the deadline while dialing, or the end of the probe interval while up.
     pub(crate) due: Time,
     dialed_at: Time,
     backoff: Span,
@@ -158,6 +175,9 @@ impl Link {
             is_loopback: false,
             is_up: false,
             heartbeats: Vec::new(),
+            election_timeout: Span(0),
+            probe_misses: None,
+            is_peer_heard: false,
             due: now,
             dialed_at: now,
             backoff: RETRY_MIN,
@@ -203,13 +223,45 @@ impl Link {
         }
     }
 
-    /// Records a completed handshake. Returns whether this brings the link up.
+    /// Records a completed handshake. Returns whether it was the last.
     pub(crate) fn on_lane_up(&mut self, lane: Lane, id: ConnectionId) -> bool {
         self.lanes[lane as usize] = LaneState::Up(id);
         !self.is_up && LANES.iter().all(|lane| self.connection(*lane).is_some())
     }
 
-    pub(crate) fn on_up(&mut self) {
+    /// Sends a probe on the streams lane, unless one is outstanding. Returns `false` if the link has failed.
+    pub(crate) fn probe<S: Copy>(&mut self, connections: &mut Connections<S>, now: Time) -> bool {
+        let Some(trunk) = self.connection(Lane::Streams) else { return false };
+        let is_peer_heard = std::mem::take(&mut self.is_peer_heard);
+        self.due = now + if self.is_up { PROBE_INTERVAL } else { CONNECT_TIMEOUT };
+        if let Some(misses) = &mut self.probe_misses {
+            *misses += u8::from(is_peer_heard);
+            return *misses < PROBE_MISSES_MAX;
+        }
+        self.probe_misses = Some(0);
+        let bytes = if self.is_up { PROBE_BYTES } else { PROBE_BYTES_MAX };
+        mutant!(ProbeWithoutPadding, bytes = 0);
+        trunks::send_probe(trunk, &[0; PROBE_BYTES_MAX][..bytes], connections);
+        true
+    }
+
+    /// Whether only the first probe keeps the link from coming up.
+    pub(crate) fn awaits_first_probe(&self) -> bool {
+        !self.is_up && self.probe_misses.is_some()
+    }
+
+    /// Records that the probe has returned. Returns whether this brings the link up.
+    pub(crate) fn on_probe_returned(&mut self, now: Time) -> bool {
+        let is_first = self.awaits_first_probe();
+        self.probe_misses = None;
+        if is_first {
+            self.on_up();
+            self.due = now + PROBE_INTERVAL;
+        }
+        is_first
+    }
+
+    fn on_up(&mut self) {
         self.is_up = true;
         self.failures = 0;
         self.backoff = RETRY_MIN;
@@ -222,6 +274,7 @@ impl Link {
         let attempted_at = if self.is_idle() { now } else { self.dialed_at };
         self.lanes.fill(LaneState::Down);
         self.heartbeats.clear();
+        self.probe_misses = None;
         if std::mem::take(&mut self.is_up) {
             self.due = now;
         } else {

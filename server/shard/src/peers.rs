@@ -74,14 +74,14 @@ impl Peers {
     /// When the next link is due.
     pub(crate) fn deadline(&self) -> Time {
         let links = self.nodes.values().flat_map(|peer| &peer.links);
-        links.filter(|link| !link.is_up).map(|link| link.due).fold(Time::NEVER, Time::min)
+        links.map(|link| link.due).fold(Time::NEVER, Time::min)
     }
 
-    /// The links to dial, and those whose attempt has timed out.
+    /// The links to dial or probe, and those whose attempt has timed out.
     pub(crate) fn due_links(&self, now: Time) -> Vec<LinkId> {
         let mut due = Vec::new();
         for (node, peer) in &self.nodes {
-            let links = peer.links.iter().filter(|link| !link.is_up && link.due <= now);
+            let links = peer.links.iter().filter(|link| link.due <= now);
             due.extend(links.map(|link| link.id(*node)));
         }
         due

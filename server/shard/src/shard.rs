@@ -237,6 +237,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
         if matches!(self.lifecycle.phase(), Phase::Dismissing { .. }) && self.now >= self.phase_deadline() {
+            self.lifecycle.on_drained();
+        }
+        if self.lifecycle.phase() == Phase::Drained
+            && (host.poll_node_drained() || self.lifecycle.is_hurried())
+        {
             self.lifecycle.begin_linger(self.now);
             host.stop_accepting(Port::Peer);
             self.connections.shutdown_idle(host);
@@ -318,7 +323,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// When the current phase of a shutdown ends.
     fn phase_deadline(&self) -> Time {
         match self.lifecycle.phase() {
-            Phase::Running => Time::NEVER,
+            Phase::Running | Phase::Drained => Time::NEVER,
             Phase::Transferring { until } | Phase::Lingering { until } => until,
             Phase::Dismissing { .. } if self.lifecycle.is_hurried() => self.now,
             Phase::Dismissing { until, .. } => {
@@ -445,7 +450,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if let Some(node) = self.peers.check_duplicates(&self.connections, now, host) {
             self.step_all(|_| Input::DuplicateNode { node }, host)?;
         }
-        self.dial_due(host)
+        self.maintain_links(host)
     }
 
     /// Ticks the cells whose deadline has passed.

@@ -161,6 +161,11 @@ pub(crate) fn send<S: Copy>(
     }
 }
 
+/// Sends a probe, or sends one back.
+pub(crate) fn send_probe<S: Copy>(trunk: ConnectionId, padding: &[u8], connections: &mut Connections<S>) {
+    send(trunk, (CellId(0), StreamId(0)), &StreamMessage::Probe(padding), connections);
+}
+
 /// Like [`send`], on the stream of `client`, if it has one.
 fn send_for<S: Copy>(client: ConnectionId, message: &StreamMessage<'_>, connections: &mut Connections<S>) {
     if let Some((cell, &mut StreamEnd { trunk, id, .. })) = connections.stream(client) {

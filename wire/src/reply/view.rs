@@ -142,6 +142,8 @@ structs! {
         pub is_reachable: bool,
         /// Whether the member has stopped acknowledging entries. Known only to the leader.
         pub is_stalled: bool,
+        /// Whether the link to the member is down only because a large frame does not cross it.
+        pub is_probe_lost: bool,
         /// The member's match index. Known only to the leader.
         pub matched: LogIndex,
         /// The member's client address.

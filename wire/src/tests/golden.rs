@@ -293,6 +293,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
         is_voter: true,
         is_reachable: true,
         is_stalled: false,
+        is_probe_lost: false,
         matched: LogIndex(95),
         address: "127.0.0.1:7401",
     }]),

@@ -6,6 +6,7 @@
 mod replies;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::limit::TTL_MS_MAX;
@@ -15,6 +16,7 @@ use lockstep_wire::{CellSet, Correlation, Lineage, NodeId, Rows, Status, Term, m
 
 use super::address_book::AddressBook;
 use super::attempts::{Attempt, OpenAttempts, Stage};
+use super::budget::Budget;
 use super::candidates::Candidates;
 use super::handshake::Handshake;
 use super::history::History;
@@ -29,6 +31,8 @@ use crate::time::Time;
 const APPROACH_RETRY_MS: u64 = 10_000;
 /// A failed home that is one of several members starts this far into its backoff, because the others should serve.
 const MEMBER_RETRIES_SKIPPED: u32 = 6;
+/// The other members that a link tries during its reserve. A balancer gets twice as many attempts.
+const RESERVE_ATTEMPTS: u64 = 4;
 
 /// The node that answers a link's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +109,8 @@ struct Search {
     others_at: Time,
     /// `others_at` is when the open attempts become overdue, rather than the end of a backoff.
     is_waiting: bool,
+    /// Since when the link has waited for the leader, if it had a connection when the search began.
+    unanswered_since: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -112,6 +118,9 @@ pub(super) struct Dialer {
     pub(super) target: Target,
     pub(super) handshake: Handshake,
     pub(super) pacing: Pacing,
+    pub(super) budget: Budget,
+    /// The current deadline has caused a search.
+    is_reserve_used: bool,
     pub(super) member: Option<Member>,
     pub(super) events: VecDeque<DialerEvent>,
     /// Whether the cell had several members when the link last heard of them.
@@ -134,6 +143,8 @@ impl Dialer {
             target,
             handshake: Handshake::new(config, known),
             candidates: Candidates::new(config, book, &mut rng),
+            budget: Budget::new(&mut rng),
+            is_reserve_used: false,
             pacing: Pacing::new(rng, config.silence_timeout_ms.max(1)),
             member: None,
             events: VecDeque::new(),
@@ -165,30 +176,35 @@ impl Dialer {
         while let Some(attempt) = self.attempts.list.iter().find(is_due) {
             self.ask_again(attempt.connection, now);
         }
+        if self.renewal_late_time().is_some_and(|at| at <= now) {
+            self.is_reserve_used = true;
+            self.doubt(Doubt::RenewalLate, now, now);
+        }
         match self.state {
             State::Idle { not_before } if not_before <= now => self.wake(now),
             State::Approaching { at } if at <= now => self.dial_leader(now),
             _ => {}
         }
-        if self.is_searching() && self.search.home_at <= now {
+        if self.is_searching() && self.within_budget(self.search.home_at) <= now {
             self.dial_home(now);
         }
-        if self.is_searching() && self.search.others_at <= now {
+        if self.is_searching() && self.within_budget(self.search.others_at) <= now {
             self.dial_other(now);
         }
     }
 
     pub(super) fn deadline(&self, is_needed: bool) -> Option<Time> {
         let dial = match self.state {
-            State::Settled => return None,
+            State::Settled => return self.renewal_late_time(),
             State::Idle { not_before: at } | State::Approaching { at } => at,
             State::Searching | State::Doubting(_) | State::Leaving => {
-                self.search.home_at.min(self.search.others_at)
+                self.within_budget(self.search.home_at.min(self.search.others_at))
             }
         };
         let retries = self.attempts.list.iter().filter_map(Attempt::retry_time);
         retries
             .chain([dial])
+            .chain(self.renewal_late_time())
             .filter(|_| is_needed || self.improves_connection())
             .chain(self.attempts.list.iter().map(time_limit))
             .min()
@@ -203,14 +219,25 @@ impl Dialer {
     }
 
     /// Looks for a better connection, because the member or its leader has failed a ping.
-    pub(super) fn doubt(&mut self, doubt: Doubt, now: Time) {
-        self.pacing.pause(now);
+    pub(super) fn doubt(&mut self, doubt: Doubt, unanswered_since: Time, now: Time) {
         self.search_elsewhere(State::Doubting(doubt), now);
+        self.search.unanswered_since = Some(unanswered_since);
     }
 
     /// Ends the doubt, because the member has responded.
     pub(super) fn trust(&mut self, now: Time) {
-        if matches!(self.state, State::Doubting(_)) {
+        if matches!(self.state, State::Doubting(doubt) if doubt != Doubt::RenewalLate) {
+            self.settle(now);
+        }
+    }
+
+    pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {
+        if std::mem::replace(&mut self.budget.deadline, deadline) == deadline {
+            return;
+        }
+        // The deadlines of many sessions can be close together.
+        self.is_reserve_used &= self.budget.reserve().is_some_and(|reserve| reserve.contains(&now));
+        if self.state == State::Doubting(Doubt::RenewalLate) && !self.is_reserve_used {
             self.settle(now);
         }
     }
@@ -228,17 +255,20 @@ impl Dialer {
     }
 
     /// Opens another stream on the member's connection, which competes as an attempt until the leader has answered.
-    pub(super) fn on_reset(&mut self, now: Time) {
+    pub(super) fn on_reset(&mut self, unanswered_since: Time, now: Time) {
         let Some(Member { connection, address, node, hosted, token, .. }) = self.member.take() else {
             return;
         };
         self.events.push_back(DialerEvent::Disconnected);
         let is_stopping = self.state == State::Leaving;
-        if !is_stopping {
-            // The reset shows that the member is alive, and it reports an election that takes too long.
-            self.attempts.close_if(|it| it.stage == Stage::Connecting);
-            self.search_at_home(self.pacing.silence_ms, now);
-            self.search.home_at = self.search.others_at;
+        if !self.is_searching() {
+            // The member reports an election that takes too long. It may be deaf, though, so the wait does not restart.
+            let at =
+                self.within_reserve(unanswered_since.plus_ms(self.pacing.silence_ms), RESERVE_ATTEMPTS, now);
+            mutant!(DeafMemberAwaited, at = now.plus_ms(3 * self.pacing.silence_ms));
+            self.search_elsewhere(State::Searching, at);
+            self.search.is_waiting = true;
+            self.search.unanswered_since = Some(unanswered_since);
         }
         self.state = State::Searching;
         let attempt = Attempt { node, hosted, token, is_stopping, ..Attempt::new(connection, address, now) };
@@ -344,6 +374,50 @@ impl Dialer {
         }
     }
 
+    /// When to look for another member, although the current one may answer its pings.
+    fn renewal_late_time(&self) -> Option<Time> {
+        let is_possible =
+            self.member.is_some() && self.has_other_members && !self.is_searching() && !self.is_reserve_used;
+        let reserve = self.budget.reserve().filter(|_| is_possible)?;
+        Some(reserve.start.max(self.pacing.first_replies_time()))
+    }
+
+    /// Without a known deadline, the unanswered request may be a renewal, and the silence timeout a quarter of its TTL.
+    fn reserve(&self) -> Option<Range<Time>> {
+        self.budget.reserve().or_else(|| {
+            let start = self.search.unanswered_since?.plus_ms(self.pacing.silence_ms);
+            Some(start..start.plus_ms(self.pacing.silence_ms.saturating_mul(4) / 3))
+        })
+    }
+
+    /// Brings the next attempt forward, so that this many `attempts` fit into the reserve.
+    fn within_reserve(&self, at: Time, attempts: u64, now: Time) -> Time {
+        let Some(reserve) = self.reserve().filter(|_| self.state != State::Leaving) else { return at };
+        let next = reserve.start.max(now.plus_ms(reserve.end.ms_since(reserve.start).div_ceil(attempts)));
+        if next < reserve.end { at.min(next) } else { at }
+    }
+
+    /// Postpones an attempt that the budget does not allow. Calls have timeouts too, so a long TTL does not prolong that.
+    fn within_budget(&self, at: Time) -> Time {
+        let has_connection = self.member.is_some() || self.attempts.list.iter().any(Attempt::is_greeted);
+        let Some(since) = self.search.unanswered_since.filter(|_| has_connection) else { return at };
+        let reserve_at = self.reserve().map_or(Time::NEVER, |reserve| reserve.start);
+        at.max(self.budget.attempt_time().min(reserve_at).min(since.plus_ms(self.pacing.stagger_ms_max())))
+    }
+
+    fn open_attempt(&mut self, address: String, now: Time) {
+        if self.is_charged(&address) {
+            self.budget.spend(now);
+        }
+        self.attempts.open(address, self.candidates.home.as_deref(), now);
+    }
+
+    /// Behind a balancer, the members' own addresses may be unreachable, and must not use up the budget.
+    fn is_charged(&self, address: &str) -> bool {
+        self.search.unanswered_since.is_some()
+            && (self.candidates.is_home(address) || !self.candidates.may_home_be_balancer())
+    }
+
     fn wake(&mut self, now: Time) {
         if self.candidates.choose_home() {
             self.search_at_home(self.pacing.stagger_ms(0), now);
@@ -368,13 +442,14 @@ impl Dialer {
     }
 
     fn wait_for_attempts(&mut self, ms: u64, now: Time) {
-        self.search.others_at = now.plus_ms(ms);
+        self.search.others_at = self.within_reserve(now.plus_ms(ms), RESERVE_ATTEMPTS, now);
         self.search.is_waiting = true;
     }
 
     fn settle(&mut self, now: Time) {
         self.attempts.close_if(|_| true);
         let leader = self.member.as_ref().and_then(Member::remote_leader);
+        self.search.unanswered_since = None;
         self.state = if self.prefers_leader && leader.is_some_and(|address| !address.is_empty()) {
             State::Approaching { at: self.pacing.approach_time(now) }
         } else {
@@ -397,6 +472,9 @@ impl Dialer {
         // Each attempt on a balancer may reach the failed member again, so many must fit into a TTL.
         let rate = if may_be_balancer && self.has_other_members { 2 } else { 1 };
         self.search.home_at = now.plus_ms(self.pacing.stagger_ms(waited_ms).div_ceil(rate));
+        if may_be_balancer {
+            self.search.home_at = self.within_reserve(self.search.home_at, rate * RESERVE_ATTEMPTS, now);
+        }
         let is_responsive = self
             .attempts
             .list
@@ -404,17 +482,14 @@ impl Dialer {
             .any(|it| it.address == home && it.refusals > 0 && !self.is_stale(it, now));
         let is_repeated = self.attempts.count_to(&home) > 1;
         if may_be_balancer || !(is_responsive || is_repeated) {
-            if !may_be_balancer && self.search.is_waiting && self.attempts.count_to(&home) > 0 {
-                // The second attempt takes another address's turn, so that a long queue causes few connections.
-                self.search.others_at = self.search.home_at;
-            }
             self.candidates.on_tried(&home);
-            self.attempts.open(home.clone(), Some(&home), now);
+            self.open_attempt(home, now);
         }
     }
 
     fn dial_other(&mut self, now: Time) {
-        if self.search.is_waiting {
+        let was_waiting = self.search.is_waiting;
+        if was_waiting {
             self.on_overdue(now);
         } else {
             self.search.since = now;
@@ -434,8 +509,10 @@ impl Dialer {
                 && self.attempts.has_room(&it.address)
         };
         let repeated = || self.attempts.list.iter().find(is_stale).map(|it| it.address.clone());
-        if let Some(address) = address.or_else(repeated) {
-            self.attempts.open(address, self.candidates.home.as_deref(), now);
+        // An address that fails at once is always free, and must not take every turn.
+        let is_alone = address.is_none() || !was_waiting;
+        for address in address.into_iter().chain(repeated().filter(|_| is_alone)) {
+            self.open_attempt(address, now);
         }
     }
 
@@ -464,7 +541,10 @@ impl Dialer {
 
     /// Closes an attempt, and moves on.
     fn abandon(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        let Some(Attempt { address, .. }) = self.attempts.take(connection) else { return };
+        let Some(Attempt { address, stage, .. }) = self.attempts.take(connection) else { return };
+        if stage == Stage::Connecting && self.is_charged(&address) {
+            self.budget.refund();
+        }
         self.attempts.actions.push_back(Action::Disconnect { connection });
         self.history.record_error(&address, reason);
         // A full node evicts a client's second attempt first.

@@ -11,8 +11,6 @@ const BACKOFF_MS_MAX: u64 = 1_000;
 const STAGGER_MS: u64 = 1_000;
 /// Assumed until a member reports its minimum election timeout.
 const ELECTION_MS_ASSUMED: u64 = 250;
-/// The pause between doubts begins at half an election timeout, and grows by this factor.
-const PAUSE_FACTOR: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Pacing {
@@ -25,8 +23,7 @@ pub(super) struct Pacing {
     election_ms: u64,
     /// The silence after which a member that ignores its ping is doubted.
     doubt_delay_ms: u64,
-    /// The latest pause. It outlasts a silence, so that a member that is often slow causes few handshakes.
-    pause_ms: u64,
+    /// The member is not doubted before this time, unless a ping is overdue.
     paused_until: Time,
 }
 
@@ -38,7 +35,6 @@ impl Pacing {
             retries: 0,
             election_ms: ELECTION_MS_ASSUMED,
             doubt_delay_ms: ELECTION_MS_ASSUMED,
-            pause_ms: 0,
             paused_until: Time(0),
         }
     }
@@ -94,29 +90,14 @@ impl Pacing {
         now.plus_ms(self.jitter(self.ping_delay_ms())).max(self.paused_until)
     }
 
-    /// Starts a longer pause between doubts if the last one has passed.
-    pub(super) fn pause(&mut self, now: Time) {
-        if now.ms_since(self.paused_until) > self.stagger_ms_max() {
-            self.pause_ms = 0;
-        }
-        if self.paused_until <= now {
-            let first_ms = self.election_ms.div_ceil(2);
-            // With jitter, the longest pause still lasts a silence timeout.
-            let max_ms = self.silence_ms.saturating_add(self.silence_ms / 4);
-            self.pause_ms = self.pause_ms.saturating_mul(PAUSE_FACTOR).max(first_ms).min(max_ms);
-            self.paused_until = now.plus_ms(self.jitter(self.pause_ms));
-        }
+    /// Gives a new member as long again as it took to admit the link, because it is still busy with other clients.
+    pub(super) fn on_admitted(&mut self, waited_ms: u64, now: Time) {
+        self.paused_until = now.plus_ms(waited_ms.min(self.silence_ms));
     }
 
-    /// Forgets the doubts under an earlier leader.
-    pub(super) fn reset_pause(&mut self) {
-        self.pause_ms = 0;
-        self.paused_until = Time(0);
-    }
-
-    /// Allows the next doubt no sooner than after `delay_ms`.
-    pub(super) fn extend_pause(&mut self, delay_ms: u64, now: Time) {
-        self.paused_until = self.paused_until.max(now.plus_ms(delay_ms.min(self.silence_ms)));
+    /// When a new member should have answered its first requests.
+    pub(super) fn first_replies_time(&self) -> Time {
+        self.paused_until.plus_ms(self.doubt_delay_ms)
     }
 
     fn ping_delay_ms(&self) -> u64 {

@@ -20,6 +20,8 @@ pub(super) enum Doubt {
     LeaderSilent,
     /// Only a leader of a later term is better.
     LeaderCutOff,
+    /// The reserve has begun. Only a renewal ends this doubt, because a path can answer pings and still be too slow.
+    RenewalLate,
 }
 
 #[derive(Debug)]

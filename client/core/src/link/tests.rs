@@ -1,5 +1,6 @@
 //! A link whose members are slow or silent, with scripted replies. Node `n` has the address `n:1`.
 
+mod budget;
 mod groups;
 
 use std::collections::BTreeMap;
@@ -331,10 +332,10 @@ fn member_that_is_always_slow_causes_few_attempts() {
         script.next_attempt(300);
         script.reply_to(correlation);
     }
-    assert!((10..=28).contains(&script.dials), "{} dials", script.dials);
-    script.next_question(11_000);
+    assert!(script.dials <= 5, "{} dials", script.dials);
+    script.next_question(60_000);
     script.send();
-    assert!(script.next_attempt(200).is_some(), "the pause has passed");
+    assert!(script.next_attempt(200).is_some(), "the link has earned another attempt");
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub struct MemberInfo {
     pub is_reachable: bool,
     /// Whether the member has stopped acknowledging entries. Known only to the leader.
     pub is_stalled: bool,
+    /// Whether the link to the member is down only because a large frame does not cross it.
+    pub is_probe_lost: bool,
     /// Raft match index. Known only to the leader.
     pub matched: LogIndex,
     /// Address for client connections.
@@ -203,6 +205,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_voter: row.is_voter,
             is_reachable: row.is_reachable,
             is_stalled: row.is_stalled,
+            is_probe_lost: row.is_probe_lost,
             matched: row.matched,
             address: row.address.to_owned(),
         });

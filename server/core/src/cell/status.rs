@@ -1,5 +1,7 @@
 //! What a replica reports about itself: its status to clients, and its memory use to its shard.
 
+use std::collections::BTreeSet;
+
 use lockstep_wire::reply::{MemberView, Reply, StatusView};
 use lockstep_wire::{NodeId, Rows};
 
@@ -18,6 +20,8 @@ pub(crate) struct NodeHealth {
     pub(crate) backup_warning: String,
     /// See [`crate::Input::DuplicateNode`].
     pub(crate) duplicate_node: NodeId,
+    /// See [`crate::Input::DialFailed`].
+    pub(crate) lost_probes: BTreeSet<NodeId>,
     /// See [`Cell::on_wal_progress`].
     pub(crate) wal: WalLatency,
 }
@@ -67,6 +71,7 @@ impl Cell {
                     is_voter: member.is_voter,
                     is_reachable: self.raft.is_reachable(member.node, now),
                     is_stalled: self.raft.is_stalled(Stall::Member(member.node)),
+                    is_probe_lost: self.health.lost_probes.contains(&member.node),
                     matched: if is_self { self.raft.durable() } else { progress },
                     address: self.members().client_address(member.node),
                 }

@@ -10,6 +10,7 @@ fn member(node: u16) -> MemberInfo {
         is_voter: true,
         is_reachable: true,
         is_stalled: false,
+        is_probe_lost: false,
         matched: LogIndex(9_000),
         address: format!("n{node}:1"),
     }

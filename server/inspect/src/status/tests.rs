@@ -51,6 +51,7 @@ fn unreachable_member(node: u16) -> MemberInfo {
         is_voter: true,
         is_reachable: false,
         is_stalled: false,
+        is_probe_lost: false,
         matched: LogIndex(0),
         address: String::new(),
     }

@@ -1,10 +1,5 @@
 //! Health reporting while real file systems are frozen. Needs root and loop devices, and is skipped otherwise.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use lockstep_wire::CellId;
@@ -13,55 +8,10 @@ use crate::cluster::{Cluster, SEGMENT_MIB, free_port};
 use crate::nodes::configure;
 use crate::process::{SINGLE_CELL, format, run};
 use crate::support::http::http_get;
+use crate::volume::{Undo, Volume};
 use crate::{directory, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A change that a shell undoes when its stdin closes, which also happens if the test is killed.
-struct Undo(Child);
-
-impl Undo {
-    /// Runs the shell command `change`, with `path` as `$0`. Returns `None` if it fails.
-    fn after(change: &str, undo: &str, path: &Path) -> Option<Undo> {
-        let script = format!("trap '' HUP INT PIPE TERM; {change} || exit; echo ok; read -r _; {undo}");
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &script]).arg(path).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut guard = Undo(shell.spawn().ok()?);
-        BufReader::new(guard.0.stdout.take()?)
-            .lines()
-            .map_while(Result::ok)
-            .any(|line| line == "ok")
-            .then_some(guard)
-    }
-}
-
-impl Drop for Undo {
-    fn drop(&mut self) {
-        // `wait` closes stdin.
-        let _ = self.0.wait();
-    }
-}
-
-/// A new ext4 file system on a loop device.
-struct Volume {
-    path: PathBuf,
-    _mount: Undo,
-}
-
-impl Volume {
-    fn mount(path: PathBuf) -> Option<Volume> {
-        std::fs::create_dir(&path).unwrap();
-        File::create(path.with_extension("img")).unwrap().set_len(128 << 20).unwrap();
-        let mount = r#"mkfs.ext4 -q -b 4096 "$0.img" && mount -o loop "$0.img" "$0""#;
-        Some(Volume { _mount: Undo::after(mount, r#"umount -l "$0""#, &path)?, path })
-    }
-
-    /// Works relative to the volume's root, so an unmount cannot redirect it to the parent file system.
-    fn freeze(&self) -> Undo {
-        let freeze = r#"cd "$0" && mountpoint -q "$0" && fsfreeze -f ."#;
-        Undo::after(freeze, "fsfreeze -u .", &self.path).expect("fsfreeze failed")
-    }
-}
 
 #[test]
 fn frozen_disks_of_an_idle_cluster_are_reported() {

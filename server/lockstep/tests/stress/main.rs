@@ -9,12 +9,14 @@ mod kills;
 mod leases;
 mod moves;
 mod network;
+mod one_fault;
 mod short;
 mod silence;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 mod tls;
+mod volume;
 
 use support::{
     WAIT_TIMEOUT, cli, cluster, connection, dev, directory, env_number, load, log, nodes, process, wait_until,

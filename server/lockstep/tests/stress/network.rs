@@ -70,11 +70,32 @@ impl Network {
 
     /// Drops all packets to and from a site, with nftables.
     pub(super) fn isolate(&self, site: usize) -> Result<(), String> {
-        let chain = |hook| {
-            format!("add chain ip test {hook}_chain {{ type filter hook {hook} priority 0 ; policy drop ; }}")
-        };
-        let rules = format!("add table ip test ; {} ; {}", chain("input"), chain("output"));
-        run_tool(&self.sites[site].namespace, "nft", &rules)
+        self.drop_packets(site, "input", "")?;
+        self.drop_packets(site, "output", "")
+    }
+
+    /// Drops the packets that match an nftables expression at one of a site's hooks.
+    pub(super) fn drop_packets(&self, site: usize, hook: &str, filter: &str) -> Result<(), String> {
+        add_drop_rule(&self.sites[site].namespace, hook, filter)
+    }
+
+    /// Drops a site's matching packets after they have left it, so that its kernel cannot tell.
+    pub(super) fn drop_in_transit(&self, site: usize, filter: &str) {
+        let filter = format!("ip saddr {} {filter}", self.sites[site].address);
+        for namespace in self.namespaces() {
+            add_drop_rule(namespace, "input", &filter).expect("the rule is added");
+        }
+    }
+
+    /// Removes all nftables rules.
+    pub(super) fn repair(&self) {
+        for namespace in self.namespaces() {
+            run_tool(namespace, "nft", "flush ruleset").expect("the rules are removed");
+        }
+    }
+
+    fn namespaces(&self) -> impl Iterator<Item = &File> {
+        self.sites.iter().map(|site| &site.namespace).chain([&self.switch])
     }
 
     /// Undoes [`Network::isolate`].
@@ -166,6 +187,12 @@ fn open_namespace(child: &mut Child) -> Option<File> {
         std::thread::sleep(Duration::from_millis(2));
     }
     None
+}
+
+fn add_drop_rule(namespace: &File, hook: &str, filter: &str) -> Result<(), String> {
+    let chain = format!("add chain ip test {hook}_chain {{ type filter hook {hook} priority 0 ; }}");
+    let rules = format!("add table ip test ; {chain} ; add rule ip test {hook}_chain {filter} drop");
+    run_tool(namespace, "nft", &rules)
 }
 
 fn ip(namespace: &File, arguments: &str) -> Result<(), String> {

@@ -82,6 +82,8 @@ pub(crate) struct Mailbox {
     status_ready: Condvar,
     /// The shard's connection count after its last iteration.
     pub(crate) connections: AtomicUsize,
+    /// Whether the shard is stopping, and no longer waits for its clients.
+    pub(crate) is_drained: AtomicBool,
 }
 
 /// A shard's status and its thread's CPU time.

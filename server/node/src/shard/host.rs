@@ -25,6 +25,7 @@ use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
 use crate::acceptor::{Acceptor, Ingress};
 use crate::locations::Locations;
+use crate::ports::PEER_USER_TIMEOUT;
 use crate::report::Reporter;
 use crate::resolver::Resolver;
 
@@ -32,12 +33,10 @@ use crate::resolver::Resolver;
 const FIRST_RESERVED_TOKEN: u64 = u64::MAX - 64;
 const DISK: Token = Token(FIRST_RESERVED_TOKEN + 8);
 
-/// `TCP_USER_TIMEOUT` for peer links. Without it, retransmission backoff can stall a link after a partition
-/// heals for as long as the partition lasted.
-const PEER_USER_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// How often an unanswered connect is compared with the current addresses of its name.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A socket operation, stored in the low bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +73,7 @@ pub(super) struct SystemHost<'d> {
     acceptors: Vec<Acceptor>,
     pub(super) streams: Streams,
     disk: LogDisk,
+    opens_retried_at: Instant,
     resolver: Resolver,
     connects: BTreeMap<ConnectionId, Connect>,
     locations: Locations,
@@ -104,6 +104,7 @@ impl<'d> SystemHost<'d> {
             acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
             streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
+            opens_retried_at: Instant::now(),
             resolver: plan.resolver.clone(),
             connects: BTreeMap::new(),
             locations: plan.locations.clone(),
@@ -135,6 +136,14 @@ impl<'d> SystemHost<'d> {
             }
         }
         Ok(())
+    }
+
+    /// Continues the disk operations that have found no free descriptor.
+    pub(super) fn retry_opens(&mut self, now: Instant) {
+        if now >= self.opens_retried_at + OPEN_RETRY_INTERVAL && self.disk.retry_opens(self.driver) {
+            self.opens_retried_at = now;
+            self.reporter.out_of_descriptors();
+        }
     }
 
     /// Sends bytes without encrypting them.
@@ -310,6 +319,12 @@ impl Host for SystemHost<'_> {
         let others =
             self.ingress.mailboxes.iter().enumerate().filter(|(shard, _)| *shard != usize::from(self.shard));
         others.map(|(_, mailbox)| mailbox.connections.load(Ordering::Relaxed)).sum()
+    }
+
+    fn poll_node_drained(&mut self) -> bool {
+        let mailboxes = &self.ingress.mailboxes;
+        mailboxes[usize::from(self.shard)].is_drained.store(true, Ordering::Relaxed);
+        mailboxes.iter().all(|mailbox| mailbox.is_drained.load(Ordering::Relaxed))
     }
 
     fn relay(&mut self, cell: CellId, step: &[u8]) {

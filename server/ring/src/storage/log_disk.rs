@@ -49,6 +49,8 @@ struct LaneState {
     /// `None` while an operation uses it.
     buffer: Option<AlignedBuf>,
     running: Option<RunningOp>,
+    /// See [`LogDisk::retry_opens`].
+    awaits_descriptor: bool,
 }
 
 struct UnlinkedFile {
@@ -80,7 +82,11 @@ impl LogDisk {
         // An absolute path is unaffected by changes of the working directory.
         let path = path.canonicalize()?;
         let directory: OwnedFd = std::fs::File::open(&path)?.into();
-        let lane = |len| LaneState { buffer: Some(AlignedBuf::zeroed(len)), running: None };
+        let lane = |len| LaneState {
+            buffer: Some(AlignedBuf::zeroed(len)),
+            running: None,
+            awaits_descriptor: false,
+        };
         Ok(Self {
             directory: driver.adopt_file(directory),
             path,
@@ -138,7 +144,21 @@ impl LogDisk {
         while let Some(op) = log.poll_op() {
             self.start(driver, op, |bytes| log.fill(op.id, bytes));
         }
+        self.retry_opens(driver);
         self.reclaim_step(driver);
+    }
+
+    /// Resubmits the operations that could not open their file, because the process or the system had no free
+    /// descriptor. To the log, they are only slow. Returns whether there were any.
+    pub fn retry_opens(&mut self, driver: &dyn Driver) -> bool {
+        let mut has_retried = false;
+        for index in 0..LANES {
+            if std::mem::take(&mut self.lanes[index].awaits_descriptor) {
+                self.submit(driver, index);
+                has_retried = true;
+            }
+        }
+        has_retried
     }
 
     /// The data directory.
@@ -209,6 +229,12 @@ impl LogDisk {
             {
                 self.lanes[index].running = Some(RunningOp { direct: false, ..running });
                 Outcome::Continue
+            }
+            Completion::Opened { result: Err(error), .. }
+                if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) =>
+            {
+                self.lanes[index].awaits_descriptor = true;
+                return;
             }
             Completion::Opened { result, .. } => self.on_opened(driver, action, result),
             Completion::Written { buffer, result, .. } => {

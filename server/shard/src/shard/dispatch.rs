@@ -290,6 +290,9 @@ impl<S: Copy + Debug> Shard<S> {
                 Err(error) => return Ok(Err(error.to_string())),
             };
             for heartbeat in heartbeats.iter() {
+                if let Some(link) = self.peers.link(LinkId { node: from, cell: heartbeat.cell }) {
+                    link.is_peer_heard = true;
+                }
                 self.step(heartbeat.cell, Input::Heartbeat { from, heartbeat }, host)?;
             }
             return Ok(Ok(()));

@@ -164,7 +164,7 @@ impl<S: Copy + Debug> Shard<S> {
         hello: &Hello<'_>,
         host: &mut impl Host<Socket = S>,
     ) -> Result<Credentials, HelloRejection> {
-        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. }) {
+        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. } | Phase::Drained) {
             let detail = "this node is shutting down; try another member".to_owned();
             return Err(HelloRejection { status: Status::ShuttingDown, detail });
         }

@@ -8,13 +8,15 @@ use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::{HelloReply, Role};
 use lockstep_wire::request::kind;
 use lockstep_wire::route::MoveStep;
+use lockstep_wire::stream::describe_lost_probe;
 use lockstep_wire::{CellId, CellSet, Epoch, Field, Incarnation, NodeId, Status, mutant};
 
 use super::Shard;
 use crate::connections::{HANDSHAKE_BACKLOG_BYTES_MAX, Stage};
 use crate::exchange::{ExchangeAction, Exchanger};
 use crate::host::{Host, LogEvent, ShardExit};
-use crate::link::{LinkId, Peer};
+use crate::link::{Link, LinkId, Peer};
+use crate::trunks;
 
 impl<S: Copy + Debug> Shard<S> {
     /// Adds and removes links after the set of peers has changed.
@@ -70,12 +72,18 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Dials the links that are due and aborts attempts that have timed out.
-    pub(super) fn dial_due(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        for link in self.peers.due_links(self.now) {
-            let is_idle = self.peers.link(link).is_some_and(|link| link.is_idle());
-            if !is_idle || !self.peers.dial(link, self.config.shard, &mut self.connections, self.now, host) {
-                self.break_link(link, false, host)?;
+    /// Dials or probes the links that are due, and breaks those that have timed out.
+    pub(super) fn maintain_links(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        for id in self.peers.due_links(self.now) {
+            let Some(link) = self.peers.link(id) else { continue };
+            let is_alive = if link.is_up {
+                link.probe(&mut self.connections, self.now)
+            } else {
+                link.is_idle()
+                    && self.peers.dial(id, self.config.shard, &mut self.connections, self.now, host)
+            };
+            if !is_alive {
+                self.break_link(id, false, host)?;
             }
         }
         Ok(())
@@ -170,15 +178,34 @@ impl<S: Copy + Debug> Shard<S> {
         if !link.on_lane_up(lane, id) {
             return Ok(());
         }
-        link.on_up();
-        let cells = link.cells;
-        if self.peers.get_mut(node).is_some_and(Peer::end_outage) {
-            host.log(LogEvent::PeerReachable { node });
-        }
+        link.election_timeout = election_timeout(&timing);
+        link.probe(&mut self.connections, self.now);
         if let Some(difference) = timing_difference(&self.config.identity, node, &timing) {
             host.log(LogEvent::TimingMismatch { node, difference: &difference });
         }
-        let election_timeout = election_timeout(&timing);
+        Ok(())
+    }
+
+    /// Sends a peer's probe back, or handles the return of this shard's own.
+    pub(super) fn on_probe(
+        &mut self,
+        trunk: ConnectionId,
+        padding: &[u8],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let Some(&Stage::Link { link: link_id, .. }) = self.connections.get(trunk).map(|it| &it.stage) else {
+            trunks::send_probe(trunk, padding, &mut self.connections);
+            return Ok(());
+        };
+        let Some(link) = self.peers.link(link_id) else { return Ok(()) };
+        if !link.on_probe_returned(self.now) {
+            return Ok(());
+        }
+        let Link { cells, election_timeout, .. } = *link;
+        let node = link_id.node;
+        if self.peers.get_mut(node).is_some_and(Peer::end_outage) {
+            host.log(LogEvent::PeerReachable { node });
+        }
         cells
             .iter()
             .try_for_each(|cell| self.step(cell, Input::LinkUp { peer: node, election_timeout }, host))
@@ -215,11 +242,25 @@ impl<S: Copy + Debug> Shard<S> {
         is_refused: bool,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
+        self.report_failed_dial(link, host)?;
         let cells = self.peers.break_link(link, is_refused, &mut self.connections, self.now, host);
         for cell in cells.unwrap_or_default().iter() {
             self.step(cell, Input::LinkDown { peer: link.node, is_refused }, host)?;
         }
         Ok(())
+    }
+
+    fn report_failed_dial(&mut self, id: LinkId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let Some(link) = self.peers.link(id).filter(|link| !link.is_up) else { return Ok(()) };
+        let is_probe_lost = link.awaits_first_probe() && link.due <= self.now;
+        if is_probe_lost {
+            link.last_error = describe_lost_probe(self.config.identity.node, id.node);
+            host.log(LogEvent::PeerHandshakeFailed { node: id.node, detail: &link.last_error });
+        }
+        let cells = link.cells;
+        cells
+            .iter()
+            .try_for_each(|cell| self.step(cell, Input::DialFailed { peer: id.node, is_probe_lost }, host))
     }
 
     /// Advances the exchanges, and refreshes the directory when that is due.

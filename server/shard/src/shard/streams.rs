@@ -69,6 +69,7 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<Result<(), String>, ShardExit> {
         let message = match StreamMessage::decode(frame) {
+            Ok(StreamMessage::Probe(padding)) => return self.on_probe(trunk, padding, host).map(Ok),
             Ok(message) => message,
             Err(error) => return Ok(Err(error.to_string())),
         };
@@ -107,7 +108,7 @@ impl<S: Copy + Debug> Shard<S> {
             StreamMessage::Refused { status, detail } if !is_leader && status.retry() != Retry::Done => {
                 self.forwarder().refuse(id, Rejection::new(status, detail), host);
             }
-            StreamMessage::Start { .. } | StreamMessage::Refused { .. } => {
+            StreamMessage::Start { .. } | StreamMessage::Refused { .. } | StreamMessage::Probe(_) => {
                 return Ok(Err("unexpected message on a stream".to_owned()));
             }
         }

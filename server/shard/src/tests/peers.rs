@@ -31,7 +31,7 @@ pub(super) fn connect(harness: &mut Harness, shard: u16) -> usize {
 }
 
 /// Answers the dialed sockets as a peer with this many shards. Returns the cells that their Hellos named.
-pub(super) fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
+fn greet(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
     assert_eq!(harness.host.ids.len(), sockets.end, "the number of dialed connections");
     let mut heads = Vec::new();
     for socket in sockets.clone() {
@@ -46,6 +46,22 @@ pub(super) fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) 
         harness.send(socket, &bytes);
     }
     heads.iter().map(|head| head.cell.0).collect()
+}
+
+/// Like [`greet`], and also returns the probes.
+pub(super) fn answer(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> {
+    let cells = greet(harness, sockets.clone(), shards);
+    for trunk in sockets.skip(2).step_by(3) {
+        echo(harness, trunk);
+    }
+    cells
+}
+
+/// Returns the number of bytes that it sent back.
+fn echo(harness: &mut Harness, trunk: usize) -> usize {
+    let probe = harness.take_sent(trunk);
+    harness.send(trunk, &probe);
+    probe.len()
 }
 
 fn links_up(harness: &Harness) -> Vec<String> {
@@ -82,4 +98,23 @@ fn only_connections_from_the_same_shard_are_duplicates() {
         }
         assert_eq!(harness.shard.peers.duplicate_node == PEER, is_duplicate);
     }
+}
+
+#[test]
+fn link_is_up_only_while_large_probes_return() {
+    let mut harness = Harness::with_cells(1);
+    harness.shard.config.connections_max = 100;
+    connect(&mut harness, 0);
+    greet(&mut harness, 1..4, 1);
+    assert!(links_up(&harness).is_empty());
+    assert!(echo(&mut harness, 3) > 9_000);
+    harness.advance(1_000);
+    assert!(echo(&mut harness, 3) > 1_500);
+    (0..10).for_each(|_| harness.advance(1_000));
+    for _ in 0..3 {
+        assert_eq!(links_up(&harness), ["0"], "a peer that sends no heartbeats may only be paused");
+        harness.shard.peers.get_mut(PEER).unwrap().links[0].is_peer_heard = true;
+        harness.advance(1_000);
+    }
+    assert!(links_up(&harness).is_empty());
 }

@@ -256,7 +256,7 @@ pub(super) fn follower_without_entries(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(3_000 * MS)?;
     let Some(leader) = world.leader(CELL) else { return world.check_liveness() };
-    world.inject(&Fault::MtuBlackHole((leader + 1) % 3, 9_000 * MS));
+    world.inject(&Fault::MtuBlackHole(vec![(Site::Node(leader), Site::Node((leader + 1) % 3))], 9_000 * MS));
     world.run_for(12_000 * MS)?;
     world.check_liveness()
 }

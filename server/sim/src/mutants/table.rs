@@ -12,7 +12,7 @@ use crate::oracle::{
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
-use crate::world::failover::{silent_leader, slow_leader};
+use crate::world::failover::{one_fault, silent_leader, slow_leader};
 use crate::world::storm::reconnect_storm;
 use crate::world::tenants::{policy_changes, policy_changes_with_proxies};
 
@@ -68,6 +68,8 @@ pub const TABLE: &[Case] = &[
     product(Mutant::SkipDirectorySync, Trial::Random, 300).with_first_seed(7),
     product(Mutant::DeadlineFromReceipt, Trial::Random, 300).with_first_seed(9),
     product(Mutant::LinkNeverDoubts, Trial::Scenario(silent_leader), 5),
+    product(Mutant::DeafMemberAwaited, Trial::Scenario(one_fault), 64),
+    product(Mutant::ProbeWithoutPadding, Trial::Scenario(one_fault), 64),
     product(Mutant::PingReplyIgnored, Trial::Scenario(slow_leader), 5),
     product(Mutant::RequestCrossesReset, Trial::Random, 300).with_first_seed(3),
     product(Mutant::StreamTakesLinkIdentity, Trial::Random, 20),

@@ -20,8 +20,9 @@ use crate::random::{Purpose, RngStream};
 const GAP: &str = "clients leave a silent leader soon after the minimum election timeout";
 /// Checked by [`slow_leader`].
 const SLOW_LEADER: &str = "a slow leader keeps its term and its connections";
-/// Checked by [`cut_path`].
-const CUT_PATH: &str = "one cut path costs no session";
+/// Checked by [`one_fault`].
+const KEEPS_LOCKS: &str = "a fault of one member or path costs no lock (partial-faults.md)";
+const WRITES_RESUME: &str = "a cell commits again within 5 s of one member's fault (partial-faults.md)";
 
 const CELL: CellId = CellId(0);
 const ROUNDS: usize = 3;
@@ -58,7 +59,7 @@ enum Sender {
 pub fn silent_leader(mut plan: Plan) -> Verdict {
     plan.preferring_clients = 1;
     let mut rng = RngStream::new(plan.seed, Purpose::Fault, 50);
-    let mut world = busy_world(plan, &mut rng);
+    let mut world = quiet_world(busy_plan(plan, &mut rng));
     for round in 1..=ROUNDS {
         let node = world.await_leader(&mut rng)?;
         let cuts = world.links_of(node, (0..world.plan.nodes).map(Site::Node).chain(world.client_sites()));
@@ -91,7 +92,7 @@ pub fn silent_leader(mut plan: Plan) -> Verdict {
 /// Returns the first violation of any rule.
 pub fn slow_leader(plan: Plan) -> Verdict {
     let mut rng = RngStream::new(plan.seed, Purpose::Fault, 51);
-    let mut world = busy_world(plan, &mut rng);
+    let mut world = quiet_world(busy_plan(plan, &mut rng));
     let (heartbeat_ms, election_ms_min, _) = world.plan.timing_ms;
     for _ in 0..ROUNDS {
         let node = world.await_leader(&mut rng)?;
@@ -121,42 +122,66 @@ pub fn slow_leader(plan: Plan) -> Verdict {
     Ok(())
 }
 
-/// For longer than a TTL, cuts the clients and proxies off from the leader or from all but one follower, or cuts that
-/// follower off from the leader. No client may pass its deadline.
+/// Breaks one member or path for two TTLs: in one direction or both, and for all packets or only for large ones. No client
+/// may pass its deadline, and writes must resume. Any 32 consecutive seeds cover each fault, on a leader and on a follower,
+/// with busy and with idle clients.
 ///
 /// # Errors
 /// Returns the first violation of any rule.
-pub fn cut_path(plan: Plan) -> Verdict {
-    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 53);
-    let mut world = busy_world(plan, &mut rng);
-    let (leader, nodes) = (world.await_leader(&mut rng)?, world.plan.nodes);
-    let follower = (leader + 1 + rng.index(nodes - 1)) % nodes;
-    let others = (0..nodes).filter(|node| *node != follower);
-    let cuts = match world.plan.seed % 3 {
-        0 => world.links_of(leader, world.client_sites()),
-        1 => others.flat_map(|node| world.links_of(node, world.client_sites())).collect(),
-        _ => world.links_of(leader, [Site::Node(follower)].into_iter()),
-    };
-    world.inject(&Fault::Cut(cuts));
+pub fn one_fault(plan: Plan) -> Verdict {
+    let seed = plan.seed;
     let ttl = SimTime::from(TTL_MS) * MS;
-    let end = world.now() + ttl + SETTLE;
-    while world.now() < end {
+    let mut rng = RngStream::new(seed, Purpose::Fault, 53);
+    let mut plan = busy_plan(plan, &mut rng);
+    // The longest name makes appends and replies large.
+    plan.workload.has_edge_case_names = true;
+    if seed % 2 == 1 {
+        plan.workload.clients = 20;
+        plan.workload.think_mean = ttl;
+        plan.workload.hold_mean = ttl;
+    }
+    let mut world = quiet_world(plan);
+    world.run_for(ttl / 3)?;
+    let leader = world.await_leader(&mut rng)?;
+    let follower = (leader + 1 + rng.index(world.plan.nodes - 1)) % world.plan.nodes;
+    let node = if seed / 2 % 2 == 1 { follower } else { leader };
+    let path = world.links_of(leader, [Site::Node(follower)].into_iter());
+    let all = world.links_of(node, (0..world.plan.nodes).map(Site::Node).chain(world.client_sites()));
+    let (output, input) = all.into_iter().partition(|(from, _)| *from == Site::Node(node));
+    let others = (0..world.plan.nodes).filter(|other| *other != node);
+    let fault = match seed / 4 % 8 {
+        0 => Fault::Cut(input),
+        1 => Fault::Cut(output),
+        2 => Fault::Cut(path),
+        3 => Fault::MtuBlackHole(input, 2 * ttl),
+        4 => Fault::MtuBlackHole(output, 2 * ttl),
+        5 => Fault::MtuBlackHole(path, 2 * ttl),
+        6 => Fault::Cut(world.links_of(node, world.client_sites())),
+        _ => Fault::Cut(others.flat_map(|other| world.links_of(other, world.client_sites())).collect()),
+    };
+    world.inject(&fault);
+    let start = world.now();
+    while world.now() < start + 2 * ttl {
         world.run_for(50 * MS)?;
         let mut leases = world.clients.iter().flat_map(|client| client.leases(world.now()));
         if let Some((_, lease)) = leases.find(|(_, lease)| lease.now >= lease.safe_until) {
-            return violated(CUT_PATH, format!("client {} is in jeopardy", lease.client));
+            return violated(KEEPS_LOCKS, format!("client {} is in jeopardy", lease.client));
         }
     }
+    let stalled = world.checkers.cell(CELL).leadership.leaderless_since(start);
+    if stalled > ttl / 2 {
+        return violated(WRITES_RESUME, format!("the cell could not commit for {stalled} ns"));
+    }
     let is_stuck =
-        |wire| world.checkers.tap.oldest_unanswered_write(wire).is_some_and(|at| at + ttl / 2 < end);
+        |wire| world.checkers.tap.oldest_unanswered_write(wire).is_some_and(|at| at + ttl / 2 < world.now());
     match world.wires().find(|(_, wire)| is_stuck(*wire)) {
-        Some((sender, _)) => violated(CUT_PATH, format!("{sender:?} still waits for a reply")),
+        Some((sender, _)) => violated(WRITES_RESUME, format!("{sender:?} still waits for a reply")),
         None => Ok(()),
     }
 }
 
 /// A healthy cluster whose clients and proxies write several times per election timeout.
-fn busy_world(mut plan: Plan, rng: &mut RngStream) -> World {
+fn busy_plan(mut plan: Plan, rng: &mut RngStream) -> Plan {
     plan.nodes = rng.one_of(&[3, 5]);
     plan.latency_mean = rng.one_of(&[20_000, 100_000, 500_000]);
     plan.disk_latency_mean = rng.one_of(&[100_000, 300_000, 2 * MS]);
@@ -173,6 +198,10 @@ fn busy_world(mut plan: Plan, rng: &mut RngStream) -> World {
     // An abandoned write is not sent again, so it would never get a reply.
     workload.cancel_percent = 0;
     workload.close_percent = 0;
+    plan
+}
+
+fn quiet_world(plan: Plan) -> World {
     let mut world = World::new(plan, Trace::silent());
     world.proxies.stop_faults();
     world

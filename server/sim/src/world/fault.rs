@@ -50,8 +50,8 @@ pub enum Fault {
     SlowDisk(usize, u64, u64),
     /// `(links, duration, mean delay)`: slows links. Times are in ns.
     Lag(Cuts, u64, u64),
-    /// `(node, ns)`: drops large packets from peers, so that heartbeats arrive but entries do not.
-    MtuBlackHole(usize, u64),
+    /// `(links, ns)`: drops large packets, so that heartbeats arrive but entries do not.
+    MtuBlackHole(Cuts, u64),
     /// `(node, bytes)`: limits a disk's free space.
     FullDisk(usize, u64),
     /// Removes the limit on free space.

@@ -93,8 +93,10 @@ impl World {
                 cuts.iter().for_each(|(from, to)| self.fabric.network.lag(*from, *to, now + *span, *by));
                 !cuts.is_empty()
             }
-            Fault::MtuBlackHole(node, span) => {
-                self.fabric.network.drop_large_packets(Site::Node(*node), now + span);
+            Fault::MtuBlackHole(links, span) => {
+                links
+                    .iter()
+                    .for_each(|(from, to)| self.fabric.network.drop_large_packets(*from, *to, now + span));
                 true
             }
             Fault::SlowDisk(node, span, by) => {

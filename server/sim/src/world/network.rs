@@ -150,8 +150,8 @@ pub struct Network {
     send_buffer_bytes: usize,
     /// End time and mean extra delay of each slow link.
     lags: BTreeMap<(Site, Site), (SimTime, u64)>,
-    /// Until when large writes from peers do not reach each node.
-    mtu_black_holes: BTreeMap<Site, SimTime>,
+    /// Until when large writes do not cross each link.
+    mtu_black_holes: BTreeMap<(Site, Site), SimTime>,
 }
 
 /// State shared by all nodes and clients.
@@ -189,9 +189,9 @@ impl Network {
         self.mtu_black_holes.clear();
     }
 
-    /// Stalls each peer connection to `site` at its first large write, until the given time.
-    pub fn drop_large_packets(&mut self, site: Site, until: SimTime) {
-        self.mtu_black_holes.insert(site, until);
+    /// Stalls each connection of a link at its first large write, until the given time.
+    pub fn drop_large_packets(&mut self, from: Site, to: Site, until: SimTime) {
+        self.mtu_black_holes.insert((from, to), until);
     }
 
     /// Adds a mean `delay` to a link until the given time.
@@ -375,9 +375,8 @@ impl Fabric {
         }
         let (source, target, listener) = (state.site(to.other()), state.site(to), state.listener);
         let latency = self.network.latency_between(source, target, now);
-        let is_too_large = listener == Listener::Peer
-            && matches!(&packet, Packet::Bytes(bytes) if bytes.len() > SMALL_PACKET_BYTES_MAX)
-            && self.network.mtu_black_holes.get(&target).is_some_and(|until| now < *until);
+        let is_too_large = matches!(&packet, Packet::Bytes(bytes) if bytes.len() > SMALL_PACKET_BYTES_MAX)
+            && self.network.mtu_black_holes.get(&(source, target)).is_some_and(|until| now < *until);
         let is_cut = is_too_large || self.network.is_cut(source, target);
         let Some(state) = self.network.wires.get_mut(&wire) else { return };
         let direction = state.towards(to);

@@ -1,7 +1,7 @@
 //! The failover gap after a leader goes silent, the stability of a slow leader, and reconnect storms.
 
 use lockstep_sim::oracle::Verdict;
-use lockstep_sim::world::failover::{cut_path, silent_leader, slow_leader};
+use lockstep_sim::world::failover::{one_fault, silent_leader, slow_leader};
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::storm::reconnect_storm;
 
@@ -23,8 +23,8 @@ fn slow_leader_keeps_its_term_and_its_clients() {
 }
 
 #[test]
-fn one_cut_path_costs_no_session() {
-    search(cut_path, 12);
+fn one_faulty_member_or_path_costs_no_lock() {
+    search(one_fault, 32);
 }
 
 #[test]

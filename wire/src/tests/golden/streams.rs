@@ -27,5 +27,6 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
         ("stream.credit", Message::Stream(StreamMessage::Credit(8_192))),
         ("stream.reset", Message::Stream(StreamMessage::Reset)),
         ("stream.close", Message::Stream(StreamMessage::Close)),
+        ("stream.probe", Message::Stream(StreamMessage::Probe(&[0; 4]))),
     ]
 }

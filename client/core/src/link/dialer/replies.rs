@@ -17,6 +17,8 @@ use crate::view::NodeInfo;
 
 const NOT_A_CLIENT_PORT: &str = "expected a Hello reply; this may not be a Lockstep node's client port";
 const NO_LEADER: &str = "no known leader";
+/// A cell that opens a stream within this time is not overloaded.
+const PROMPT_MS: u64 = 300;
 
 impl Dialer {
     pub(in crate::link) fn on_connected(&mut self, connection: ConnectionId) {
@@ -155,11 +157,13 @@ impl Dialer {
         if self.state == State::Doubting(Doubt::LeaderCutOff) && leader.term == self.term {
             return self.settle(now);
         }
-        if std::mem::replace(&mut self.term, leader.term) != leader.term {
-            self.pacing.reset_pause();
-        }
+        let has_left_leader = matches!(self.state, State::Doubting(_)) && leader.term == self.term;
+        self.term = leader.term;
         let stream = Stream { number, leader: leader.node, leader_address: leader.address.to_owned() };
         self.adopt(connection, leader.lineage, Some(stream), now);
+        if has_left_leader && let State::Approaching { at } = &mut self.state {
+            *at = now.plus_ms(self.pacing.stagger_ms_max());
+        }
     }
 
     fn on_stream_rejected(&mut self, connection: ConnectionId, rejection: &Rejection<'_>, now: Time) {
@@ -183,8 +187,10 @@ impl Dialer {
         if status == Status::NotHosted && is_home && self.is_searching() {
             self.on_home_redirected(now);
         }
-        if status == Status::QuotaExceeded && self.is_searching() {
-            // The link's own connection may be the one that fills the quota.
+        let is_dead = self.state == State::Doubting(Doubt::MemberSilent)
+            && self.reserve().is_some_and(|it| it.start <= now);
+        if status == Status::QuotaExceeded && is_dead {
+            // The link's own connection may fill the quota. Another client could take its place, so this is the last resort.
             self.fail_over(reason, now);
         }
     }
@@ -206,8 +212,10 @@ impl Dialer {
         let Some(attempt) = self.attempts.take(connection) else { return };
         let Attempt { address, node, hosted, token, started_at, is_stopping, .. } = attempt;
         self.disconnect();
-        // A member that was slow to admit the link is still busy with other clients.
-        self.pacing.extend_pause(now.ms_since(started_at), now);
+        self.pacing.on_admitted(now.ms_since(started_at), now);
+        if now.ms_since(started_at) <= PROMPT_MS {
+            self.budget.refill();
+        }
         self.candidates.home = Some(address.clone());
         self.member = Some(Member { connection, address, node, lineage, hosted, token, stream });
         self.events.push_back(DialerEvent::Connected);

@@ -1,0 +1,87 @@
+//! Links whose member half works, or whose cell is slow.
+
+use super::*;
+
+const TTL_MS: u32 = 9_000;
+
+impl Script {
+    /// A link to node 1 that has used up its budget, and has just sent a keep-alive.
+    fn renewing() -> Script {
+        let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+        (0..3).for_each(|_| script.link.dialer.budget.spend(script.now));
+        script.link.on_ttl(TTL_MS);
+        script.link.set_lease_deadline(Some(script.now.plus_ms(6_000)), script.now);
+        script.send();
+        script
+    }
+}
+
+#[test]
+fn deaf_member_is_left_after_the_silence_timeout() {
+    let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+    script.reset();
+    script.run(2_500, |_, address| address != "1:1");
+    assert!(script.link.is_ready());
+}
+
+#[test]
+fn reserve_tries_every_member_without_a_budget() {
+    for reachable in ["2:1", "3:1"] {
+        for is_reset in [false, true] {
+            let mut script = Script::renewing();
+            script.run(2_900, |_, _| false);
+            assert_eq!(script.dials, 1);
+            if is_reset {
+                script.reset();
+            }
+            script.run(1_500, |_, address| address == reachable);
+            assert_eq!(script.link.endpoint(), Some(reachable));
+        }
+    }
+}
+
+#[test]
+fn only_a_renewal_ends_the_reserve() {
+    let mut script = Script::renewing();
+    let slow = script.current();
+    script.run(4_500, |connection, _| connection == slow);
+    assert_eq!(script.open.len(), MEMBERS.len());
+    script.link.set_lease_deadline(Some(script.now.plus_ms(TTL_MS.into())), script.now);
+    script.flush();
+    assert_eq!((script.current(), script.open.len()), (slow, 1));
+}
+
+#[test]
+fn full_quota_costs_no_working_connection() {
+    for is_stopping in [false, true] {
+        let mut script = Script::awaiting_reply();
+        let connection = script.current();
+        if is_stopping {
+            script.notify(&ServerEvent::ShuttingDown);
+        }
+        let (other, _) = script.next_attempt(200).unwrap();
+        script.answer_hello(other, &reply(2, 1, 5));
+        script.answer_stream(other, &Reply::Rejected(Rejection::new(Status::QuotaExceeded, "")));
+        assert_eq!(script.current(), connection);
+    }
+}
+
+#[test]
+fn hung_attempt_and_a_refusing_member_do_not_hide_a_healthy_one() {
+    for hung_address in ["1:1", "2:1"] {
+        let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+        script.lose_connection();
+        let mut has_hung = false;
+        while !script.link.is_ready() {
+            let (connection, address) = script.next_question(10_000).unwrap();
+            assert!(script.now < Time(0).plus_ms(12_000), "{hung_address}: {}", script.link.last_error());
+            if address == hung_address && !has_hung {
+                has_hung = true;
+            } else if address == "2:1" && script.now > Time(0).plus_ms(5_000) {
+                script.answer(connection, &reply(2, 2, 6));
+            } else {
+                script.link.on_disconnected(connection, "refused", script.now);
+            }
+        }
+    }
+}
