@@ -416,7 +416,9 @@ impl<T> Link<T> {
     }
 
     fn end_silence(&mut self, now: Time) {
-        self.silence = None;
+        if let Some(silence) = self.silence.take() {
+            self.dialer.pacing.latency_ms = now.ms_since(silence.since);
+        }
         self.dialer.trust(now);
     }
 

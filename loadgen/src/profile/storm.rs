@@ -52,15 +52,16 @@ pub(crate) struct Options {
     /// Inject a fault instead of dropping the connections (local cluster only). Roles are those in the first cell.
     #[arg(long, conflicts_with_all = ["endpoints", "window_ms", "restart"])]
     pub(crate) fault: Option<Fault>,
-    /// Expect more clients than can return in time. Late ones may lose their locks, but clients must be admitted at
-    /// 80% of the handshake rate, which is measured first.
-    #[arg(long, conflicts_with_all = ["fault", "restart"])]
+    /// Expect more clients than can return in time. Late ones may lose their locks, but the storm must end by itself.
+    /// Without a fault, clients must also be admitted at 80% of the handshake rate that established connections leave.
+    #[arg(long, conflicts_with = "restart")]
     pub(crate) overload: bool,
 }
 
 pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
     ensure!(options.fleet.seconds > 1, "the storm starts after 1 s, so --seconds must be at least 2");
-    let handshake_rate = options.overload.then(|| HandshakeRate::measure(&options.fleet, 1.0)).transpose()?;
+    let needs_rate = options.overload && options.fault.is_none();
+    let handshake_rate = needs_rate.then(|| HandshakeRate::measure(&options.fleet, 1.0)).transpose()?;
     let plan = handshake_rate.as_ref().map(|rate| describe_plan(rate, &options.fleet)).transpose()?;
     let fleet = Fleet::new(&options.fleet)?;
     // A client that is not served after its return loses its lock within one TTL.
@@ -162,6 +163,9 @@ struct Observed {
     /// These two cover the time until the last admission.
     caps: Option<Throttling>,
     was_generator_busy: bool,
+    /// These two cover the second half of the time after the last return. The share is that of the busiest server's quota.
+    established_share: Option<f64>,
+    settled_handshakes: u64,
 }
 
 /// Calls `trigger`, and follows the storm until `linger_ms` after the last client has returned, or until the run's
@@ -186,8 +190,9 @@ fn observe(
                 let back = monitor.recovery().returns.len();
                 let lost = monitor.recovery().losses.len();
                 let line = format!(
-                    "{second:>4} s: {back} of {} clients are back, {lost} locks lost",
-                    affected.clients
+                    "{second:>4} s: {back} of {} clients are back, {lost} locks lost, {} handshakes",
+                    affected.clients,
+                    monitor.handshakes()
                 );
                 status(back as u64, affected.clients as u64, &line);
                 second += 1;
@@ -197,8 +202,14 @@ fn observe(
     wait_until(&|| monitor.recovery().admissions.len() >= affected.connections);
     let drained = caps::Sample::take()?;
     wait_until(&|| monitor.recovery().returns.len() >= affected.clients);
-    let end = clock::now().plus_ms(linger_ms);
-    wait_until(&|| clock::now() >= end);
+    let returned_at = clock::now();
+    wait_until(&|| clock::now() >= returned_at.plus_ms(linger_ms / 2));
+    let settled = caps::Sample::take()?;
+    let handshakes = monitor.handshakes();
+    wait_until(&|| clock::now() >= returned_at.plus_ms(linger_ms));
+    // A shorter sample is too coarse.
+    let is_long_enough = clock::now().ms_since(returned_at) >= linger_ms.max(1);
+    let settled = caps::Sample::take()?.since(&settled, run.executors()).filter(|_| is_long_enough);
     let recovery = monitor.recovery().clone();
     Ok(Observed {
         from,
@@ -206,6 +217,9 @@ fn observe(
         affected,
         recovery,
         caps: drained.since(&before, run.executors()),
+        established_share: settled
+            .and_then(|caps| caps.servers.values().map(|it| it.quota_used).reduce(f64::max)),
+        settled_handshakes: monitor.handshakes().saturating_sub(handshakes),
         was_generator_busy: drained.was_generator_busy(&before, run.executors()),
     })
 }

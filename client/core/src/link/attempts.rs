@@ -12,8 +12,8 @@ use lockstep_wire::{CellSet, Correlation, NodeId};
 use crate::outcome::{Action, ConnectionId};
 use crate::time::Time;
 
-/// Those to the link's home do not count.
-const ATTEMPTS_MAX: usize = 3;
+/// One for each other member of five. Those to the link's home do not count.
+const ATTEMPTS_MAX: usize = 4;
 const ATTEMPTS_PER_ADDRESS_MAX: usize = 2;
 /// Behind a balancer, the oldest may have reached a frozen node, so the others need time to pass a queue too.
 const HOME_ATTEMPTS_MAX: usize = 3;

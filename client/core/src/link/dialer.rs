@@ -495,8 +495,13 @@ impl Dialer {
             self.search.since = now;
         }
         let address = self.candidates.select(&busy_addresses(&self.attempts, self.member.as_ref()));
+        // A link with a deadline can be patient, because its reserve still reaches every member in time.
+        let is_patient = self.budget.deadline.is_some() && self.state != State::Leaving;
+        let waited_ms_min = if is_patient { self.pacing.silence_ms } else { 0 };
         let waited_ms = match &address {
-            Some(address) if !self.candidates.is_other_node(address) => now.ms_since(self.search.since),
+            Some(address) if !self.candidates.is_other_node(address) => {
+                now.ms_since(self.search.since).max(waited_ms_min)
+            }
             // It is asked only for directions, so the members must not wait long for their next turn.
             Some(_) | None => 0,
         };

@@ -25,6 +25,8 @@ pub(super) struct Pacing {
     doubt_delay_ms: u64,
     /// The member is not doubted before this time, unless a ping is overdue.
     paused_until: Time,
+    /// How long the latest reply on this stream was awaited.
+    pub(super) latency_ms: u64,
 }
 
 impl Pacing {
@@ -36,6 +38,7 @@ impl Pacing {
             election_ms: ELECTION_MS_ASSUMED,
             doubt_delay_ms: ELECTION_MS_ASSUMED,
             paused_until: Time(0),
+            latency_ms: 0,
         }
     }
 
@@ -77,7 +80,10 @@ impl Pacing {
 
     /// When to doubt a member that has not answered a ping.
     pub(super) fn doubt_time(&self, pinged_at: Time) -> Time {
-        pinged_at.plus_ms(self.doubt_delay_ms.saturating_sub(self.ping_delay_ms())).max(self.paused_until)
+        let ping_delay_ms = self.ping_delay_ms();
+        pinged_at
+            .plus_ms(self.doubt_delay_ms.saturating_sub(ping_delay_ms).max(ping_delay_ms))
+            .max(self.paused_until)
     }
 
     /// When the silence timeout ends for an unanswered ping.
@@ -93,6 +99,7 @@ impl Pacing {
     /// Gives a new member as long again as it took to admit the link, because it is still busy with other clients.
     pub(super) fn on_admitted(&mut self, waited_ms: u64, now: Time) {
         self.paused_until = now.plus_ms(waited_ms.min(self.silence_ms));
+        self.latency_ms = if waited_ms > self.election_ms { waited_ms } else { 0 };
     }
 
     /// When a new member should have answered its first requests.
@@ -100,8 +107,9 @@ impl Pacing {
         self.paused_until.plus_ms(self.doubt_delay_ms)
     }
 
+    /// It follows the latency, because a ping with every keep-alive would double the load of an overloaded cell.
     fn ping_delay_ms(&self) -> u64 {
-        (self.election_ms * 2 / 5).clamp(1, self.silence_ms.div_ceil(2))
+        (self.election_ms * 2 / 5).max(2 * self.latency_ms).clamp(1, self.silence_ms.div_ceil(2))
     }
 
     fn jitter(&mut self, ms: u64) -> u64 {

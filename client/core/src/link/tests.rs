@@ -182,7 +182,7 @@ impl Script {
                 Action::Connect { connection, endpoint } => {
                     self.dials += 1;
                     self.open.insert(connection, endpoint);
-                    assert!(self.open.len() <= 6 + usize::from(self.link.is_ready()), "{:?}", self.open);
+                    assert!(self.open.len() <= 7 + usize::from(self.link.is_ready()), "{:?}", self.open);
                     self.link.on_connected(connection);
                 }
                 Action::Send { connection, bytes } => {

@@ -13,7 +13,7 @@ use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 const HANDSHAKES_MAX: f64 = 1.5;
 /// The same, for a new process, which may also have to find the group.
 const RESTARTED_HANDSHAKES_MAX: f64 = 3.0;
-/// The fraction of the handshake rate that an overloaded server must sustain.
+/// The fraction of the available handshake rate that an overloaded server must sustain.
 const RATE_RATIO_MIN: f64 = 0.8;
 const STEP_MS_MIN: u64 = 100;
 const STEPS_MAX: u64 = 300;
@@ -23,6 +23,7 @@ pub(super) struct Results<'r> {
     #[serde(skip)]
     observed: &'r Observed,
     is_restart: bool,
+    is_overload: bool,
     fault: Option<Fault>,
     affected: Affected,
     #[serde(flatten)]
@@ -32,7 +33,8 @@ pub(super) struct Results<'r> {
     /// Per connection.
     handshakes_max: f64,
     admissions_per_second: f64,
-    /// Set with `--overload`.
+    established_share: Option<f64>,
+    /// Set with `--overload`, unless there is a fault.
     handshake_rate: Option<HandshakeRate>,
     timeline: Vec<Point>,
 }
@@ -73,6 +75,7 @@ impl<'r> Results<'r> {
         Results {
             observed,
             is_restart: options.restart,
+            is_overload: options.overload,
             fault: options.fault,
             affected: observed.affected,
             totals: Point::new(observed, duration_ms),
@@ -85,6 +88,7 @@ impl<'r> Results<'r> {
                 None => HANDSHAKES_MAX,
             },
             admissions_per_second: observed.admission_rate(),
+            established_share: observed.established_share,
             handshake_rate,
             timeline: times.map(|at_ms| Point::new(observed, at_ms)).collect(),
         }
@@ -117,8 +121,14 @@ impl<'r> Results<'r> {
             "{admitted} of {connections} connections were admitted, and {returned} of {clients} clients have their locks"
         );
         report.check("recovery", returned >= clients, detail);
-        if let Some(rate) = &self.handshake_rate {
-            return self.check_overload(rate, report);
+        if let Some(share) = self.established_share {
+            report.notes.push(format!(
+                "With all clients back, the busiest server used {:.0}% of its CPU quota.",
+                share * 100.0
+            ));
+        }
+        if self.is_overload {
+            return self.check_overload(report);
         }
         let detail = format!(
             "{locks_lost} lost; {} clients passed their local deadline, and {} sessions ended",
@@ -133,16 +143,24 @@ impl<'r> Results<'r> {
         report.check("handshakes", handshakes <= max, detail);
     }
 
-    fn check_overload(&self, rate: &HandshakeRate, report: &mut Report) {
+    fn check_overload(&self, report: &mut Report) {
         report.may_lose_sessions = true;
         let lost = self.locks_lost_while_connected;
         let in_time = (self.totals.returned + lost).saturating_sub(self.totals.locks_lost);
         let detail = format!("{lost} lost by clients that had returned in time; at least {in_time} had");
         report.check("locks", lost == 0, detail);
-        let ratio = self.admissions_per_second / rate.per_second;
+        let handshakes = self.observed.settled_handshakes;
+        let handshakes_max = self.affected.connections as u64 / 100;
+        let detail = format!("{handshakes} handshakes in the last half TTL; the limit is {handshakes_max}");
+        report.check("settled", handshakes <= handshakes_max, detail);
+        let Some(rate) = &self.handshake_rate else { return };
+        // On average, half of the connections are established while the backlog drains.
+        let available = rate.per_second * (1.0 - self.established_share.unwrap_or(0.0).min(1.0) / 2.0);
+        let ratio = self.admissions_per_second / available;
         let detail = format!(
-            "{:.0}% of the handshake rate of {}/s; the goal is {:.0}%",
+            "{:.0}% of the {}/s that established connections leave of the handshake rate of {}/s; the goal is {:.0}%",
             ratio * 100.0,
+            format_count(available),
             format_count(rate.per_second),
             RATE_RATIO_MIN * 100.0
         );
@@ -189,6 +207,8 @@ mod tests {
             },
             caps: None,
             was_generator_busy: false,
+            established_share: None,
+            settled_handshakes: 0,
         }
     }
 
@@ -225,6 +245,21 @@ mod tests {
         observed.recovery.losses_while_connected = 1;
         observed.recovery.returns.pop();
         assert_eq!(failed_checks(&observed, 110, Some(12.0)), ["recovery", "locks"]);
+    }
+
+    #[test]
+    fn established_connections_excuse_only_their_own_cpu_time() {
+        let observed = Observed { established_share: Some(0.7), ..observed() };
+        assert!(failed_checks(&observed, 110, Some(19.0)).is_empty());
+        assert_eq!(failed_checks(&observed, 110, Some(20.0)), ["admission rate"]);
+    }
+
+    #[test]
+    fn overload_must_end_by_itself() {
+        assert_eq!(
+            failed_checks(&Observed { settled_handshakes: 2, ..observed() }, 110, Some(12.0)),
+            ["settled"]
+        );
     }
 
     #[test]
