@@ -417,7 +417,7 @@ impl<T> Link<T> {
 
     fn end_silence(&mut self, now: Time) {
         if let Some(silence) = self.silence.take() {
-            self.dialer.pacing.latency_ms = now.ms_since(silence.since);
+            self.dialer.record_latency(now.ms_since(silence.since));
         }
         self.dialer.trust(now);
     }

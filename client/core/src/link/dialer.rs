@@ -231,6 +231,11 @@ impl Dialer {
         }
     }
 
+    /// Records how long a reply was awaited. Only keep-alives refresh that often enough, so other links ignore it.
+    pub(super) fn record_latency(&mut self, ms: u64) {
+        self.pacing.latency_ms = if self.budget.deadline.is_some() { ms } else { 0 };
+    }
+
     pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {
         if std::mem::replace(&mut self.budget.deadline, deadline) == deadline {
             return;

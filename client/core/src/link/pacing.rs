@@ -25,7 +25,7 @@ pub(super) struct Pacing {
     doubt_delay_ms: u64,
     /// The member is not doubted before this time, unless a ping is overdue.
     paused_until: Time,
-    /// How long the latest reply on this stream was awaited.
+    /// See [`Dialer::record_latency`](super::dialer::Dialer::record_latency).
     pub(super) latency_ms: u64,
 }
 
@@ -99,7 +99,6 @@ impl Pacing {
     /// Gives a new member as long again as it took to admit the link, because it is still busy with other clients.
     pub(super) fn on_admitted(&mut self, waited_ms: u64, now: Time) {
         self.paused_until = now.plus_ms(waited_ms.min(self.silence_ms));
-        self.latency_ms = if waited_ms > self.election_ms { waited_ms } else { 0 };
     }
 
     /// When a new member should have answered its first requests.

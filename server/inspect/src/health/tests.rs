@@ -250,6 +250,12 @@ fn json_contains_findings() {
 }
 
 #[test]
+fn lost_probe_names_both_nodes_and_the_mtu() {
+    let text = report(healthy_except(1, |leader| leader.members[2].is_probe_lost = true), 1);
+    assert!(text.contains("between node 1 and node 3") && text.contains("MTU"), "{text}");
+}
+
+#[test]
 fn duplicate_node_detected_by_follower_is_reported() {
     let text = report(healthy_except(3, |follower| follower.duplicate_node = NodeId(2)), 1);
     assert!(text.contains("two processes are running as node 2"), "{text}");

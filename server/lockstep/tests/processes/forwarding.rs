@@ -243,3 +243,18 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
     assert!(cluster.wait(old, Duration::from_secs(10)).0.success());
     block_on(guard.release()).unwrap();
 }
+
+#[test]
+fn stopping_node_stays_live_until_its_last_shard_has_drained() {
+    let (mut cluster, http) = start(layout(2, 2));
+    let node = cluster.leader(CellId(1));
+    let open = |_| Connection::open(cluster.nodes[node].client, CellId(1)).unwrap().open_stream().unwrap();
+    let clients: Vec<_> = (0..6).map(open).collect();
+    cluster.process(node).signal(Signal::TERM);
+    for _leaving in clients {
+        std::thread::sleep(Duration::from_millis(300));
+        assert_eq!(http_get(http[node], "/livez").0, 200);
+        std::net::TcpStream::connect(cluster.nodes[node].peer).expect("the peer port is open");
+    }
+    assert!(cluster.wait(node, WAIT_TIMEOUT).0.success());
+}

@@ -3,14 +3,18 @@
 //! Segments have the minimum size, so that recycling takes only seconds.
 
 use lockstep_wire::CellId;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::cli::await_stderr;
 use crate::cluster::Cluster;
 use crate::corruption::flip_bit;
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::nodes::kill_all;
+use crate::nodes::{connect, kill_all};
+use crate::process::SINGLE_CELL;
 use crate::snapshot_command::snapshot_files;
+use crate::support::filler::Filler;
+use crate::support::tls::SLOW_ELECTIONS;
 
 const CELL: CellId = CellId(0);
 
@@ -34,5 +38,22 @@ fn nodes_restart_from_their_snapshots_or_fetch_one_from_the_leader() {
     load.await_successes(100);
     assert!(load.verify_kept() > 0, "the load keeps some locks");
     load.finish();
+    cluster.assert_converged(CELL);
+}
+
+#[test]
+fn node_without_free_descriptors_waits_for_one() {
+    let mut cluster =
+        Cluster::format(3, SINGLE_CELL, &format!("timing.rebalance_delay_ms = 0\n{SLOW_ELECTIONS}"));
+    cluster.start_all();
+    let victim = (cluster.leader(CELL) + 1) % 3;
+    cluster.await_caught_up(victim, CELL);
+    let mut filler = Filler::new(connect(&cluster, CELL), CELL).unwrap();
+    let pid = Pid::from_raw(cluster.process(victim).id().cast_signed());
+    let exhausted = Rlimit { current: Some(3), ..getrlimit(Resource::Nofile) };
+    let original = prlimit(pid, Resource::Nofile, exhausted).unwrap();
+    (0..30).for_each(|_| filler.fill().unwrap());
+    await_stderr(cluster.process(victim), "cannot open a log or snapshot file: too many open files");
+    prlimit(pid, Resource::Nofile, original).unwrap();
     cluster.assert_converged(CELL);
 }

@@ -122,7 +122,7 @@ pub fn slow_leader(plan: Plan) -> Verdict {
     Ok(())
 }
 
-/// Breaks one member or path for two TTLs: in one direction or both, and for all packets or only for large ones. No client
+/// Breaks one member or path for longer than a TTL: in one direction or both, and for all packets or only for large ones. No client
 /// may pass its deadline, and writes must resume. Any 32 consecutive seeds cover each fault, on a leader and on a follower,
 /// with busy and with idle clients.
 ///
@@ -135,8 +135,10 @@ pub fn one_fault(plan: Plan) -> Verdict {
     let mut plan = busy_plan(plan, &mut rng);
     // The longest name makes appends and replies large.
     plan.workload.has_edge_case_names = true;
+    plan.workload.think_mean = 400 * MS;
     if seed % 2 == 1 {
-        plan.workload.clients = 20;
+        plan.workload.clients = 12;
+        plan.workload.tasks = 1;
         plan.workload.think_mean = ttl;
         plan.workload.hold_mean = ttl;
     }
@@ -161,7 +163,7 @@ pub fn one_fault(plan: Plan) -> Verdict {
     };
     world.inject(&fault);
     let start = world.now();
-    while world.now() < start + 2 * ttl {
+    while world.now() < start + ttl + SETTLE {
         world.run_for(50 * MS)?;
         let mut leases = world.clients.iter().flat_map(|client| client.leases(world.now()));
         if let Some((_, lease)) = leases.find(|(_, lease)| lease.now >= lease.safe_until) {

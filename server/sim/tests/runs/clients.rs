@@ -8,7 +8,7 @@ use lockstep_sim::world::trace::Trace;
 #[test]
 fn adversaries_reach_every_reply_without_violations() {
     let mut lines = Vec::new();
-    for seed in 1..=4 {
+    for seed in 1..=6 {
         let mut plan = Plan::fault_free(seed);
         plan.adversaries = 2;
         plan.fault_duration = 40_000 * MS;

@@ -212,8 +212,10 @@ impl Dialer {
         let Some(attempt) = self.attempts.take(connection) else { return };
         let Attempt { address, node, hosted, token, started_at, is_stopping, .. } = attempt;
         self.disconnect();
-        self.pacing.on_admitted(now.ms_since(started_at), now);
-        if now.ms_since(started_at) <= PROMPT_MS {
+        let waited_ms = now.ms_since(started_at);
+        self.pacing.on_admitted(waited_ms, now);
+        self.record_latency(waited_ms);
+        if waited_ms <= PROMPT_MS {
             self.budget.refill();
         }
         self.candidates.home = Some(address.clone());

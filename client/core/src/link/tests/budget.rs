@@ -85,3 +85,16 @@ fn hung_attempt_and_a_refusing_member_do_not_hide_a_healthy_one() {
         }
     }
 }
+
+#[test]
+fn cell_that_is_always_slow_is_pinged_once() {
+    let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+    for round in 0..5 {
+        script.link.set_lease_deadline(Some(Time::NEVER), script.now);
+        let correlation = script.send();
+        let until = script.now.plus_ms(150);
+        assert_eq!(script.next_question(150).is_some(), round == 0);
+        script.now = until;
+        script.reply_to(correlation);
+    }
+}
