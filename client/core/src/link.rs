@@ -142,8 +142,7 @@ impl<T> Link<T> {
         }
         self.handle_dialer_events();
         let alarms = self.dialer.handshake.known.alarms();
-        // A link with requests in flight measures its own silence.
-        if std::mem::replace(&mut self.alarms, alarms) != alarms && self.unanswered == 0 {
+        if std::mem::replace(&mut self.alarms, alarms) != alarms {
             self.ping(now);
         }
     }
