@@ -326,7 +326,7 @@ fn log_cell_report(
             tracing::error!(%node, %cell, "commits are stalled; run `lockstep health` to find the cause");
         }
         Report::Stalled(Stall::Disk) => {
-            tracing::error!(%node, %cell, "WAL writes are stalled; check the disk")
+            tracing::error!(%node, %cell, "WAL writes are stalled; check the disk, unless an earlier warning names the cause")
         }
         Report::Stalled(Stall::Member(peer)) => {
             tracing::warn!(%node, %cell, %peer, "replication is stalled; check the peer's disk and network");

@@ -368,10 +368,17 @@ impl Raft {
         }
     }
 
-    /// Steps down if the leader has lost quorum or its disk is hung.
+    /// Steps down if the leader has lost quorum, reaches it too slowly, or its disk is hung.
     pub(super) fn step_down_if_unhealthy(&mut self, now: Time, fx: &mut Effects) {
         if !self.has_quorum_contact(now) {
             self.step_down("no contact with a majority for an election timeout", now);
+        } else if self.leadership.rounds.pending_for(now) > self.config.election_max {
+            // Behind a deep queue, responses keep arriving, but too late for keep-alives.
+            self.step_down_with_successor(
+                "a round trip to a majority took longer than an election timeout",
+                now,
+                fx,
+            );
         } else if self.majority() > 1 && self.is_disk_hung(now) {
             self.step_down_with_successor(
                 "its disk has not completed a write for an election timeout",

@@ -65,6 +65,11 @@ impl Rounds {
         }
     }
 
+    /// How long the round in flight has waited for a majority.
+    pub(super) fn pending_for(&self, now: Time) -> Span {
+        if self.confirmed < self.started { now.since(self.started_at) } else { Span(0) }
+    }
+
     pub(super) fn begin(&mut self, now: Time) {
         assert!(self.confirmed == self.started, "one round is in flight at a time");
         self.started = RoundId(self.started.0 + 1);

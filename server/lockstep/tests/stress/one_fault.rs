@@ -56,13 +56,15 @@ enum Fault {
     Starved,
     /// Its uplink has 128 kbit/s.
     Narrow,
+    /// Its uplink has 256 kbit/s, and a queue of 5 s.
+    Bloated,
     /// It loses 30% of the packets in each direction.
     Loss,
     HungDisk,
     FullDisk,
 }
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 13] = [
     Fault::Crash,
     Fault::Freeze,
     Fault::Cut,
@@ -72,6 +74,7 @@ const FAULTS: [Fault; 12] = [
     Fault::Mute,
     Fault::Starved,
     Fault::Narrow,
+    Fault::Bloated,
     Fault::Loss,
     Fault::HungDisk,
     Fault::FullDisk,
@@ -188,8 +191,11 @@ impl Row<'_> {
             Holders::proxied(proxy),
         ];
         let mut traffic = Traffic::default();
-        traffic.start_writers(cluster, matches!(fault, Fault::MtuWrites | Fault::MtuReads | Fault::FullDisk));
-        if fault != Fault::MtuWrites {
+        traffic.start_writers(
+            cluster,
+            matches!(fault, Fault::MtuWrites | Fault::MtuReads | Fault::Bloated | Fault::FullDisk),
+        );
+        if !matches!(fault, Fault::MtuWrites | Fault::Bloated) {
             traffic.start_readers(cluster);
         }
         thread::sleep(Duration::from_secs(1));
@@ -215,6 +221,11 @@ impl Row<'_> {
         if let Some(health) = health {
             assert!(health.contains("MTU") && log.contains("MTU"), "{health}\n{log}");
         }
+        match fault {
+            Fault::HungDisk => assert!(log.contains("WAL writes are stalled"), "{log}"),
+            Fault::FullDisk => assert!(log.contains("no disk space"), "{log}"),
+            _ => {}
+        }
         self.cluster.await_caught_up(node, CELL);
     }
 
@@ -234,10 +245,9 @@ impl Row<'_> {
                 network.drop_in_transit(node, "numgen random mod 100 < 30");
             }
             Fault::Narrow => {
-                let limit = "tc qdisc add dev eth0 root tbf rate 128kbit burst 4k latency 400ms";
-                let change = || Undo::after(limit, "tc qdisc del dev eth0 root", Path::new("sh"));
-                return Some(network.run_at(node, change).expect("the rate is limited"));
+                return Some(network.run_at(node, || limit_uplink("rate 128kbit latency 400ms")));
             }
+            Fault::Bloated => return Some(network.run_at(node, || limit_uplink("rate 256kbit latency 5s"))),
             Fault::Starved => return Some(starve(self.cluster.process(node).id())),
             Fault::HungDisk => return Some(self.volumes[node].freeze()),
             Fault::FullDisk => return Some(self.volumes[node].fill()),
@@ -253,6 +263,11 @@ impl Row<'_> {
             _ => {}
         }
     }
+}
+
+fn limit_uplink(limits: &str) -> Undo {
+    let change = format!("tc qdisc add dev eth0 root tbf burst 4k {limits}");
+    Undo::after(&change, "tc qdisc del dev eth0 root", Path::new("sh")).expect("the rate is limited")
 }
 
 /// Gives a process 1 ms of CPU time per second, with cgroup v1 or v2.

@@ -143,7 +143,7 @@ pub fn one_fault(plan: Plan) -> Verdict {
         plan.workload.hold_mean = ttl;
     }
     let mut world = quiet_world(plan);
-    world.run_for(ttl / 3)?;
+    world.run_for(ttl / 6 + rng.below(ttl / 3))?;
     let leader = world.await_leader(&mut rng)?;
     let follower = (leader + 1 + rng.index(world.plan.nodes - 1)) % world.plan.nodes;
     let node = if seed / 2 % 2 == 1 { follower } else { leader };

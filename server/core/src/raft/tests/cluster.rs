@@ -63,6 +63,8 @@ pub(super) struct Cluster {
     /// Initial members that were wrongly told to join.
     pub(super) misconfigured: BTreeSet<NodeId>,
     pub(super) faults: Faults,
+    /// The delay of every message, unless there are `faults`.
+    pub(super) latency: Span,
     pub(super) rng: Rng,
     pub(super) cache_bytes_max: usize,
     pub(super) rebalance_delay: Span,
@@ -94,6 +96,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             muted: BTreeSet::new(),
             trace: None,
+            latency: LATENCY,
             trace_heartbeats: false,
             queue: BTreeMap::new(),
             sequence: 0,
@@ -608,7 +611,7 @@ impl Cluster {
     fn delivery_delays(&mut self) -> Vec<Span> {
         let Faults { drop, duplicate, delay } = self.faults;
         if drop + duplicate + delay == 0 {
-            return vec![LATENCY];
+            return vec![self.latency];
         }
         if self.rng.percent(drop) {
             return Vec::new();

@@ -371,6 +371,21 @@ fn heartbeats_and_rounds_do_not_wait_for_the_disk() {
 }
 
 #[test]
+fn leader_behind_a_growing_queue_steps_down() {
+    let mut cluster = Cluster::serving(3, 12);
+    let leader = cluster.leader();
+    for (round_trip, keeps_leading) in [(ELECTION_MAX.0 / 2, true), (2 * ELECTION_MAX.0, false)] {
+        while 2 * cluster.latency.0 < round_trip {
+            cluster.latency.0 += Span::from_ms(10).0;
+            cluster.run_for(Span::from_ms(100));
+        }
+        cluster.request_round(leader, Urgency::Now).expect("heartbeats still arrive regularly");
+        cluster.run_for(Span(round_trip));
+        assert_eq!(cluster.raft(leader.0).is_leader(), keeps_leading);
+    }
+}
+
+#[test]
 fn stalled_commit_is_noticed() {
     let mut cluster = Cluster::serving(3, 13);
     let leader = cluster.leader();
