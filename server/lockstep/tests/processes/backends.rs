@@ -84,7 +84,8 @@ fn seccomp_filter_is_diagnosed_and_only_auto_falls_back() {
             let node = cli.with_env("LOCKSTEP_IO", "auto").spawn("serve --config node-1.toml");
             let log = startup_log(&node);
             assert!(log.contains(cause) && log.matches("using the epoll backend").count() == 1, "{log}");
-            cluster.leader(CellId(0));
+            // `status` fails until the first election.
+            cli.eventually("status", 0, "");
             cli.prints("status", "I/O backend: epoll");
         });
     }
