@@ -136,7 +136,7 @@ fn leader_without_quorum_is_unavailable() {
 #[test]
 fn client_and_peer_reachability_are_distinguished() {
     let text = report(healthy_except(1, |leader| leader.members[1].is_reachable = false), 1);
-    assert!(text.contains("node 2 is responding, but the leader cannot reach it"), "{text}");
+    assert!(text.contains("node 2 is responding, but the leader (node 1) cannot reach it"), "{text}");
     let mut members = healthy();
     members.insert("n2:1".to_owned(), no_response());
     let text = report(members, 1);
