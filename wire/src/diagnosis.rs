@@ -1,5 +1,7 @@
 //! Lists that explain contention (`docs/reference/protocol.md`, section 4.3). They are for display only.
 
+use std::fmt;
+
 use crate::field::{Flagged, Max};
 use crate::limit::{CLIENT_ID_BYTES_MAX, PRINCIPAL_BYTES_MAX, VALUE_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::list::{LockRow, SessionRow};
@@ -153,6 +155,25 @@ structs! {
         pub client_id: &'a str as Max<CLIENT_ID_BYTES_MAX>,
     }
 
+    /// The highest fraction that is used of any of a cell's limits: memory, locks and sessions
+    /// (`docs/design/overload.md`). It displays as a percentage.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct Fullness {
+        /// Thousandths. It can exceed 1,000, such as after a limit was lowered.
+        pub permille: u16,
+    }
+
+    /// The user of the largest part of a cell. At most one of its names is set.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct LargestUser<'a> {
+        /// The namespace whose locks use that part.
+        pub namespace: &'a str,
+        /// The principal or host whose sessions do.
+        pub caller: &'a str as Max<PRINCIPAL_BYTES_MAX>,
+        /// The part.
+        pub fullness: Fullness,
+    }
+
     /// A namespace that has locks or recent requests.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct UsageRow<'a> {
@@ -162,6 +183,8 @@ structs! {
         pub holds: u32,
         /// Number of waits.
         pub waits: u32,
+        /// The part of the cell that it uses. It is zero in the row without a name.
+        pub fullness: Fullness,
         /// Its recent requests.
         pub recent: RecentCounts,
         /// Number of sessions and leases that expired with a hold, within [`EXPIRY_WINDOW_MINUTES`].
@@ -205,6 +228,32 @@ structs! {
         /// The namespaces with recent requests or expiries, and then those with locks.
         /// If the request covers all namespaces, a last row without a name sums the unlisted ones.
         pub namespaces: Rows<'a, UsageRow<'a>> as Max<USAGE_ROWS_MAX>,
+        /// How full the cell is.
+        pub fullness: Fullness,
+        /// Empty if the caller may not read it. The request's path does not filter it.
+        pub largest_user: LargestUser<'a>,
+    }
+}
+
+impl Fullness {
+    /// From here on, a cell needs attention. No request is refused below 80%.
+    pub const HIGH: Fullness = Fullness { permille: 700 };
+
+    /// Returns `used / limit`, rounded down.
+    pub fn of(used: usize, limit: usize) -> Fullness {
+        let permille = (used as u64).saturating_mul(1_000) / (limit as u64).max(1);
+        Fullness { permille: u16::try_from(permille).unwrap_or(u16::MAX) }
+    }
+
+    /// Returns the fraction, where 1 is full.
+    pub fn ratio(self) -> f64 {
+        f64::from(self.permille) / 1e3
+    }
+}
+
+impl fmt::Display for Fullness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.0}%", 100.0 * self.ratio())
     }
 }
 

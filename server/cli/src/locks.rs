@@ -11,6 +11,7 @@ pub(crate) mod list;
 pub(crate) mod lock;
 pub(crate) mod outage;
 pub(crate) mod partitions;
+mod prefix;
 pub(crate) mod revoke;
 pub(crate) mod sessions;
 pub(crate) mod unblock;

@@ -331,12 +331,20 @@ impl Activity {
         if self.tracked.len() == self.tracked_max {
             self.evict_quietest(table, now);
         }
+        if let Some(largest) = table.usage.largest().filter(|name| self.get(name).is_none()) {
+            // Even if it is idle, because an operator must learn who fills the cell.
+            if self.tracked.len() == self.tracked_max {
+                self.tracked.pop_first();
+            }
+            self.track(largest);
+        }
     }
 
     /// Makes room if the untracked namespaces are busier. The next to write take it, which favours the busiest.
     fn evict_quietest(&mut self, table: &Table, now: Time) {
         let is_quieter = |namespace: &Namespace| namespace.recent_requests() < self.untracked.recent().writes;
         let mut candidates: Vec<_> = self.tracked.iter().filter(|(_, it)| is_quieter(it)).collect();
+        candidates.retain(|(_, namespace)| Some(&*namespace.name) != table.usage.largest());
         candidates.sort_by_cached_key(|(_, namespace)| {
             let row = namespace.fill(table.usage_of(&namespace.name), now);
             (row.expired_holders, namespace.recent_requests(), row.holds + row.waits)

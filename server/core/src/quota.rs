@@ -13,14 +13,16 @@ pub enum Quota {
     Waiters,
     /// Log entries per second.
     Writes,
+    /// A namespace's or flow's share of the cell, which needs no policy.
+    Share,
 }
 
 impl Quota {
     /// All quotas, in order.
-    pub const ALL: [Quota; 5] =
-        [Quota::Sessions, Quota::Watches, Quota::Locks, Quota::Waiters, Quota::Writes];
+    pub const ALL: [Quota; 6] =
+        [Quota::Sessions, Quota::Watches, Quota::Locks, Quota::Waiters, Quota::Writes, Quota::Share];
 
-    /// Returns the key in a policy file.
+    /// Returns the metric label, which for a policy's quota is its key.
     pub fn name(self) -> &'static str {
         match self {
             Quota::Sessions => "max_sessions",
@@ -28,6 +30,7 @@ impl Quota {
             Quota::Locks => "max_locks",
             Quota::Waiters => "max_waiters",
             Quota::Writes => "max_writes_per_second",
+            Quota::Share => "cell_share",
         }
     }
 }

@@ -19,6 +19,7 @@ mod snapshot;
 mod state;
 mod teardown;
 mod time;
+mod usage;
 mod view;
 
 #[cfg(test)]
@@ -38,4 +39,5 @@ pub use sessions::scan::ScannedSession;
 pub use snapshot::restore::{RestoreError, RestoredRoutes};
 pub use snapshot::{LockLoader, SessionLoader, SnapshotError, TableLoader};
 pub use state::Table;
+pub(crate) use usage::{Footprint, Growth};
 pub use view::{HoldRef, LockRef, SessionRef, TokenCheck};

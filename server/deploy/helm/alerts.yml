@@ -281,8 +281,19 @@ groups:
           summary: "Node {{ $labels.instance }} is busy, but has completed no snapshot for an hour."
           runbook_url: docs/ops/runbook.md#a-disk-is-full
 
+      # Fires at once, because a leak can fill a cell within a minute.
+      - alert: LockstepCellNearlyFull
+        expr: |
+          (max by (cluster, cell) (lockstep_cell_fullness_ratio) >= 0.7)
+            * on (cluster, cell) group_right max by (cluster, cell, lock_namespace) (lockstep_namespace_largest == 1)
+          or on (cluster, cell) max by (cluster, cell) (lockstep_cell_fullness_ratio) >= 0.7
+        labels: {severity: warning}
+        annotations:
+          summary: "Cell {{ $labels.cell }} is {{ $value | humanizePercentage }} full. {{ with $labels.lock_namespace }}Namespace {{ . }} uses the most{{ else }}`lockstep top` names its largest user{{ end }}."
+          runbook_url: docs/ops/runbook.md#a-cell-is-nearly-full
+
       - alert: LockstepCellMemoryHigh
-        expr: max by (cluster, cell, kind) (lockstep_cell_memory_bytes / lockstep_cell_memory_limit_bytes) > 0.75
+        expr: max by (cluster, cell, kind) (lockstep_cell_memory_bytes{kind="watches"} / lockstep_cell_memory_limit_bytes) > 0.75
         for: 5m
         labels: {severity: warning}
         annotations:

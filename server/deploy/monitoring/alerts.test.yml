@@ -259,23 +259,23 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'lockstep_cell_memory_bytes{cell="0",kind="state"}', values: 80+0x30}
-      - {series: 'lockstep_cell_memory_bytes{cell="1",kind="state"}', values: 70+0x30}
-      - {series: 'lockstep_cell_memory_limit_bytes{cell="0",kind="state"}', values: 100+0x30}
-      - {series: 'lockstep_cell_memory_limit_bytes{cell="1",kind="state"}', values: 100+0x30}
+      - {series: 'lockstep_cell_memory_bytes{cell="0",kind="watches"}', values: 80+0x30}
+      - {series: 'lockstep_cell_memory_bytes{cell="1",kind="watches"}', values: 70+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="0",kind="watches"}', values: 100+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="1",kind="watches"}', values: 100+0x30}
     alert_rule_test:
       - {alertname: LockstepCellMemoryHigh, eval_time: 4m, exp_alerts: []}
       - alertname: LockstepCellMemoryHigh
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {cell: "0", kind: state, severity: warning}
+          - exp_labels: {cell: "0", kind: watches, severity: warning}
             exp_annotations:
-              summary: Cell 0 uses 80% of its memory for state.
+              summary: Cell 0 uses 80% of its memory for watches.
               runbook_url: docs/ops/runbook.md#requests-are-rejected
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCellMemoryHigh",alertstate="firing"})'
         eval_time: 5m
-        exp_samples: [{labels: '{cell="0",kind="state"}', value: 1}]
+        exp_samples: [{labels: '{cell="0",kind="watches"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -583,3 +583,25 @@ tests:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepNamespacesHidden",alertstate="firing"})'
         eval_time: 16m
         exp_samples: [{labels: '{cluster="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_fullness_ratio{cell="0",instance="a"}', values: 0.69 0.7}
+      - {series: 'lockstep_cell_fullness_ratio{cell="0",instance="b"}', values: 0.69 0.69}
+      - {series: 'lockstep_cell_fullness_ratio{cell="1",instance="a"}', values: 0.1 0.8}
+      - {series: 'lockstep_namespace_largest{cell="0",lock_namespace="billing"}', values: 1 1}
+      - {series: 'lockstep_namespace_largest{cell="0",lock_namespace="shop"}', values: 0 0}
+      - {series: 'lockstep_namespace_largest{cell="1",lock_namespace="pay"}', values: 0 0}
+    alert_rule_test:
+      - {alertname: LockstepCellNearlyFull, eval_time: 0m, exp_alerts: []}
+      - alertname: LockstepCellNearlyFull
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {cell: "0", lock_namespace: billing, severity: warning}
+            exp_annotations:
+              summary: Cell 0 is 70% full. Namespace billing uses the most.
+              runbook_url: docs/ops/runbook.md#a-cell-is-nearly-full
+          - exp_labels: {cell: "1", severity: warning}
+            exp_annotations:
+              summary: Cell 1 is 80% full. `lockstep top` names its largest user.
+              runbook_url: docs/ops/runbook.md#a-cell-is-nearly-full

@@ -7,12 +7,15 @@ mod tests;
 use lockstep_client::admin::Diagnosis;
 use lockstep_client::{Client, Error};
 use lockstep_wire::CellId;
-use lockstep_wire::diagnosis::{Findings, Overview, Topic, UsageRow};
+use lockstep_wire::diagnosis::{Findings, Fullness, Overview, Topic, UsageRow};
 use serde_json::{Value, json};
 
 use self::incidents::Incident;
 use crate::table;
 use crate::workers::{self, Worker, Workers};
+
+/// A namespace with this much of its cell sorts before the busy ones, because a leak is idle once it is refused.
+const LARGE: Fullness = Fullness { permille: 200 };
 
 /// The replies of one cell's leader.
 #[derive(Debug)]
@@ -49,6 +52,12 @@ impl CellActivity {
     fn covers(&self, pool: &str) -> bool {
         let rest = pool.strip_prefix(self.path.trim_end_matches('/'));
         !self.workers.is_partial && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// Names the largest user, if the cell is nearly full and the caller may read that user.
+    pub(crate) fn describe_largest_user(&self) -> Option<String> {
+        let subject = incidents::of_fullness(self)?.subject;
+        Some(format!("{subject} uses {}", self.overview().largest_user.fullness))
     }
 
     /// Returns the cell's load and contention.
@@ -90,7 +99,7 @@ impl<'a> Load<'a> {
         Some(self.row.namespace).filter(|name| !name.is_empty())
     }
 
-    fn columns(&self) -> [String; 9] {
+    fn columns(&self) -> [String; 10] {
         [
             self.name().map_or("(others)".to_owned(), |name| name.escape_debug().to_string()),
             self.cell.to_string(),
@@ -101,6 +110,7 @@ impl<'a> Load<'a> {
             self.row.expired_holders.to_string(),
             self.row.holds.to_string(),
             self.row.waits.to_string(),
+            self.name().map_or("-".to_owned(), |_| self.row.fullness.to_string()),
         ]
     }
 
@@ -115,6 +125,7 @@ impl<'a> Load<'a> {
             "expired_holders": self.row.expired_holders,
             "holds": self.row.holds,
             "waits": self.row.waits,
+            "fullness": self.name().map(|_| self.row.fullness.ratio()),
         })
     }
 }
@@ -126,7 +137,7 @@ fn format_rate(rate: f64) -> String {
 /// The activity in all cells that replied.
 #[derive(Debug)]
 pub struct Activity<'a> {
-    /// Busiest first.
+    /// Large ones first, and then the busiest.
     loads: Vec<Load<'a>>,
     workers: Vec<&'a Worker>,
     has_more_workers: bool,
@@ -144,11 +155,14 @@ impl<'a> Activity<'a> {
         }
         loads.sort_by(|a, b| {
             let state = |load: &Load<'_>| (load.row.expired_holders, load.row.waits, load.row.holds);
-            (b.writes + b.refusals).total_cmp(&(a.writes + a.refusals)).then(state(b).cmp(&state(a)))
+            let by_size = b.row.fullness.max(LARGE).cmp(&a.row.fullness.max(LARGE));
+            let by_rate = (b.writes + b.refusals).total_cmp(&(a.writes + a.refusals));
+            by_size.then(by_rate).then(state(b).cmp(&state(a)))
         });
         let workers: Vec<&Worker> = cells.iter().flat_map(|reply| &reply.workers.list).collect();
-        let incidents =
-            incidents::find(&loads, &workers, |pool| cells.iter().all(|reply| reply.covers(pool)));
+        let mut incidents: Vec<Incident> = cells.iter().filter_map(incidents::of_fullness).collect();
+        incidents
+            .extend(incidents::find(&loads, &workers, |pool| cells.iter().all(|reply| reply.covers(pool))));
         let has_more_workers = cells.iter().any(|reply| reply.workers.is_partial);
         Activity { loads, workers, has_more_workers, incidents }
     }
@@ -176,6 +190,7 @@ impl<'a> Activity<'a> {
             "EXPIRED/5M",
             "HOLDS",
             "WAITERS",
+            "OF-CELL",
         ];
         let rows = self.loads.iter().take(rows_max).map(Load::columns);
         lines.extend(table::align([heading.map(str::to_owned)].into_iter().chain(rows), &[]));

@@ -7,18 +7,21 @@ use std::time::Duration;
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
+use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::stream::describe_lost_probe;
 use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
+use crate::activity::CellActivity;
 use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
 use crate::status::nodes::Node;
 use crate::status::{self, StatusReplies};
 use crate::text::{format_cells, pluralize};
 
 const WAITING_FOR_INIT: &str = "waiting for init";
+const NEARLY_FULL: &str = "cell nearly full";
 
 /// The next step for a group whose members are empty, for `health` and for their own logs.
 pub const LOST_GROUP_ADVICE: &str = "If most nodes of a group have lost their data for good, the whole cluster needs \
@@ -105,6 +108,20 @@ impl Health {
             is_drill: false,
             findings: vec![Finding::of_cluster(kind, text)],
             nodes: Vec::new(),
+        }
+    }
+
+    /// Adds the largest user of each nearly full cell, if its leader replies and the caller may read that user.
+    /// Unlike the result of [`check`], the findings then depend on the caller's permissions.
+    pub async fn name_largest_users(&mut self, cluster: &Cluster) {
+        for finding in self.findings.iter_mut().filter(|finding| finding.kind == NEARLY_FULL) {
+            let Ok(client) = cluster.connect().await else { return };
+            for cell in finding.cells.iter().rev() {
+                let reply = CellActivity::read(&client, *cell, "", 0).await;
+                if let Some(user) = reply.ok().and_then(|reply| reply.describe_largest_user()) {
+                    finding.text.insert_str(0, &format!("{user} of cell {cell}; "));
+                }
+            }
         }
     }
 
@@ -424,6 +441,13 @@ impl CellFindings {
                 grace_left.as_secs()
             );
             self.unavailable("grace period", text);
+        }
+        if leader.fullness >= Fullness::HIGH {
+            let text = format!(
+                "{} is in use. From 80%, the largest user can be refused; see \"A cell is nearly full\" in docs/ops/runbook.md",
+                leader.fullness
+            );
+            self.degraded(NEARLY_FULL, None, text);
         }
         for member in &leader.members {
             self.check_entry(member);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep_core::raft::Stall;
 use lockstep_core::{CacheBytes, Cell, Histogram, LeaderStats, MemoryUse, Report, RequestTime, Span, Time};
+use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
 use lockstep_wire::{CellId, FeatureLevel, LogIndex, NodeId, Status, Term};
@@ -187,6 +188,8 @@ pub struct CellStatus {
     pub moves: u64,
     /// Memory of the replicated state.
     pub state_memory: MemoryUse,
+    /// How close that state is to the nearest of its limits.
+    pub fullness: Fullness,
     /// Memory of the registered watches.
     pub watch_memory: MemoryUse,
     /// Memory of the caches.
@@ -246,6 +249,7 @@ impl CellStatus {
             routes: table.routes().len() as u64,
             moves: table.moves().len() as u64,
             state_memory: cell.state_memory(),
+            fullness: cell.fullness(),
             watch_memory: cell.watch_memory(),
             caches: cell.cache_bytes(),
             locks: table.locks_len() as u64,

@@ -1,5 +1,6 @@
 //! The state of locks, sessions and members, as replies report it.
 
+use crate::diagnosis::Fullness;
 use crate::field::{Detail, Max};
 use crate::lease::DelayView;
 use crate::limit::{
@@ -186,6 +187,8 @@ structs! {
         pub sessions: u64,
         /// Number of locks.
         pub locks: u64,
+        /// How full the cell is, by this node's `cell_memory_mib`.
+        pub fullness: Fullness,
         /// The digest of its replicated state at `applied`.
         pub digest: u64,
         /// Whether the node has no disk space for another log segment.

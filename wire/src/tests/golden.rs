@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 
 use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
 use crate::diagnosis::{
-    BlockedRow, BucketRow, Example, Findings, HistoryRow, Overview, RecentCounts, RegistrationRow, Topic,
-    UsageRow,
+    BlockedRow, BucketRow, Example, Findings, Fullness, HistoryRow, LargestUser, Overview, RecentCounts,
+    RegistrationRow, Topic, UsageRow,
 };
 use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
@@ -288,6 +288,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     election_ms_max: 1_000,
     policy: POLICY.id,
     access_checksum: 9,
+    fullness: Fullness { permille: 750 },
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
@@ -344,11 +345,14 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         blocked: Rows::Slice(&[]),
         late: Rows::Slice(leak(session)),
         window_ms: 7_000,
+        fullness: Fullness { permille: 750 },
+        largest_user: LargestUser { namespace: "demo", caller: "", fullness: Fullness { permille: 600 } },
         namespaces: Rows::Slice(&[UsageRow {
             namespace: "demo",
             holds: 2,
             waits: 1,
             recent: RecentCounts { writes: 9, grants: 4, failures: 1, refusals: 2 },
+            fullness: Fullness { permille: 600 },
             expired_holders: 3,
             latest_busy: Example { lock: "/ls/demo/a", client_id: "host-2/43" },
             latest_expiry: Example { lock: "/ls/demo/b", client_id: "" },

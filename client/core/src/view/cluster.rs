@@ -1,5 +1,6 @@
 //! Owned copies of the views that administrators read: status, members, snapshot chunks and the policy.
 
+use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::policy::{Policy, PolicyId};
 use lockstep_wire::reply;
 use lockstep_wire::{
@@ -62,6 +63,8 @@ pub struct StatusInfo {
     pub sessions: u64,
     /// Number of lock records.
     pub locks: u64,
+    /// How full the cell is.
+    pub fullness: Fullness,
     /// The digest of its replicated state at `applied`.
     pub digest: u64,
     /// The disk lacks space for another WAL segment.
@@ -226,6 +229,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             durable: view.durable,
             sessions: view.sessions,
             locks: view.locks,
+            fullness: view.fullness,
             digest: view.digest,
             is_low_on_space: view.is_low_on_space,
             in_grace_period: view.in_grace_period,

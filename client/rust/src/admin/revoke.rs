@@ -33,6 +33,25 @@ impl Client {
         self.revoke_with(name, token, session, query).await
     }
 
+    /// Like [`Client::revoke`], for one hold that [`Client::holders`] reported. It takes a single request.
+    ///
+    /// # Errors
+    /// See [`Client::revoke`].
+    #[doc(hidden)]
+    pub async fn revoke_hold(
+        &self,
+        name: &str,
+        session: SessionName,
+        acquire_id: RequestId,
+    ) -> Result<bool, Error> {
+        let operation = format!("revoking a hold of {name}");
+        let query = Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
+        match self.query_cell(session.cell, query, &operation).await? {
+            Outcome::Revoked { was_held } => Ok(was_held),
+            other => Err(unexpected_outcome(&operation, &other)),
+        }
+    }
+
     async fn revoke_with(
         &self,
         name: &str,

@@ -4,6 +4,7 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_inspect::health::{self, Health};
 use lockstep_inspect::status;
+use tokio::time::{Instant, timeout_at};
 
 use crate::connection::ClusterArgs;
 use crate::exit;
@@ -28,7 +29,9 @@ pub struct HealthArgs {
 }
 
 pub(crate) async fn run(args: HealthArgs) -> Result<u8, Error> {
-    let health = match health::check(&args.cluster, args.cell).await {
+    // The rest of the timeout is for process startup and exit.
+    let end = Instant::now() + args.cluster.timeout * 9 / 10;
+    let mut health = match health::check(&args.cluster, args.cell).await {
         Ok(health) => health,
         Err(error @ (Error::Invalid { .. } | Error::Rejected { .. })) => {
             print_stderr(&error.to_string());
@@ -36,6 +39,7 @@ pub(crate) async fn run(args: HealthArgs) -> Result<u8, Error> {
         }
         Err(error) => Health::unreachable(&args.cluster.endpoints, &status::error_cause(&error)),
     };
+    _ = timeout_at(end, health.name_largest_users(&args.cluster)).await;
     print(&if args.json { health.as_json().to_string() } else { health.describe() });
     Ok(health.state().exit_code())
 }

@@ -1,6 +1,6 @@
 //! `lockstep revoke`: asks a holder to release, or forcibly ends its hold.
 //!
-//! Only the specified hold is affected, so the command is idempotent.
+//! With a token, only that hold is affected, so the command is idempotent.
 
 use clap::Args;
 use lockstep_client::{Error, FencingToken, HolderInfo, SessionName};
@@ -9,6 +9,7 @@ use lockstep_inspect::timestamp::ago;
 use serde_json::json;
 
 use super::partitions::explain_revoke;
+use super::prefix::{self, Kind, PrefixArgs};
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{format_claimant, format_label, print, print_stderr};
@@ -22,16 +23,23 @@ use crate::output::{format_claimant, format_label, print, print_stderr};
 /// The holder may keep running, so only resources that check fences are protected.
 ///
 /// Only the hold with the given token is affected, so the command is safe to retry.
+///
+/// --prefix cleans up after a leak: it ends all matching holds, as --force does. It exits with 1 if none match, and
+/// with 2 without confirmation. A second run also ends the holds that were granted since the first.
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
     /// Lock name (/ls/<namespace>/...)
-    name: String,
+    #[arg(required_unless_present = "prefix")]
+    name: Option<String>,
     /// Token of the hold, as shown by `lockstep get`.
-    token: u64,
+    #[arg(required_unless_present = "prefix")]
+    token: Option<u64>,
     /// Holder's session or lease id, such as 3:42; required for shared locks and semaphores, whose holders can
     /// have the same token. All holds of this session with the token are revoked.
     #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
+    #[command(flatten)]
+    many: PrefixArgs,
     /// End the hold without waiting for its holder.
     #[arg(long)]
     force: bool,
@@ -44,7 +52,9 @@ pub struct RevokeArgs {
 
 pub(crate) async fn run(args: RevokeArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    let (name, token) = (&args.name, FencingToken(args.token));
+    let (Some(name), Some(token)) = (&args.name, args.token.map(FencingToken)) else {
+        return prefix::run(&client, &args.many, Kind::Hold, args.json).await;
+    };
     let holders = match client.holders(name).await {
         Ok(holders) => holders,
         Err(error) => return Err(diagnose(&args.cluster, name, error).await),

@@ -7,6 +7,7 @@ use lockstep_inspect::status::{diagnose, diagnose_cell};
 use lockstep_inspect::text::{format_cells, pluralize};
 use serde_json::json;
 
+use super::prefix::{self, Kind, PrefixArgs};
 use crate::connection::ClusterArgs;
 use crate::exit::{self, exit_code};
 use crate::output::{print, print_stderr};
@@ -14,16 +15,20 @@ use crate::output::{print, print_stderr};
 /// End a lock-delay or min-hold early.
 ///
 /// The next waiter is granted the lock immediately, so make sure that the previous holder has stopped, and that
-/// its job may run again. Exits with 1 if no delay has the token.
+/// its job may run again. Exits with 1 if no delay matches, and with 2 if --prefix is not confirmed.
 #[derive(Args, Debug)]
 pub struct ClearDelayArgs {
     /// Lock name (/ls/<namespace>/...)
-    name: String,
+    #[arg(required_unless_present = "prefix")]
+    name: Option<String>,
     /// Token of the delay, as shown by `lockstep get`.
-    token: u64,
+    #[arg(required_unless_present = "prefix")]
+    token: Option<u64>,
     /// Clear only the delay of this session or lease; shared and semaphore holds can have the same token.
     #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
+    #[command(flatten)]
+    many: PrefixArgs,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
@@ -32,7 +37,10 @@ pub struct ClearDelayArgs {
 }
 
 pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
-    let (client, name, token) = (args.cluster.connect().await?, &args.name, args.token);
+    let client = args.cluster.connect().await?;
+    let (Some(name), Some(token)) = (&args.name, args.token) else {
+        return prefix::run(&client, &args.many, Kind::Delay, args.json).await;
+    };
     let lock = match client.get(name).await {
         Ok(lock) => lock,
         Err(error) => return Err(diagnose(&args.cluster, name, error).await),

@@ -1,7 +1,7 @@
 //! Admission of writes: whether the cell has room for a client's entry (`docs/design/overload.md`).
 //!
-//! [`quota::QuotaCheck`] and [`backlog::Admission`] decide. This file turns their decisions into entries and
-//! rejections.
+//! [`quota::QuotaCheck`], [`share::Capacity`] and [`backlog::Admission`] decide. This file turns their decisions
+//! into entries and rejections.
 //!
 //! Invariants:
 //! - A request rejected here was not executed and changed nothing.
@@ -9,9 +9,10 @@
 
 pub(super) mod backlog;
 pub(super) mod quota;
+pub(super) mod share;
 
 use lockstep_flow::Class;
-use lockstep_wire::entry::{Command, SessionCommand};
+use lockstep_wire::entry::Command;
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, Status, mutant};
 
@@ -20,12 +21,14 @@ use super::apply::send_response;
 use super::calls::{Call, Proposed};
 use crate::effect::{AuditOutcome, Effects};
 use crate::limits::RETRY_AFTER_MS;
+use crate::quota::Quota;
 use crate::time::Time;
 
 use backlog::{Write, WriteBacklog};
 use quota::{Excess, QuotaCheck, Usage};
+use share::{Capacity, Shortage};
 
-/// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
+/// Unseen outcomes to which releases, cancels and values are limited per session, from 125% of the memory quota.
 const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
 /// Retry hint for `NoSpace`. Free space is checked once per second.
 const SPACE_RETRY_AFTER_MS: u32 = 500;
@@ -73,8 +76,18 @@ impl Cell {
             return None;
         }
         let usage = self.check_quotas(call, command, now, fx)?;
+        let flow = self.access.flow(call);
+        self.leader_state.shares.on_applied(self.table.applied());
+        let reservation = match self.table.growth(command).map(|growth| self.capacity().reserve(growth, flow))
+        {
+            Some(Err(shortage)) if !self.table.is_retry(command) => {
+                self.reject_shortage(call, command, shortage, fx);
+                return None;
+            }
+            result => result.and_then(Result::ok),
+        };
         let write = Write {
-            flow: self.access.flow(call),
+            flow,
             connection: call.connection,
             class: call.class,
             cost: self.table.cost(command, self.leader_state.last_end),
@@ -91,6 +104,9 @@ impl Cell {
         };
         self.admission.on_proposed(admitted, index, bytes, backlog);
         self.leader_state.meters.on_proposed(index, usage);
+        if let Some(reservation) = reservation {
+            self.leader_state.shares.on_proposed(index, reservation);
+        }
         if let Some(namespace) = call.namespace {
             self.activity.get_mut().counts(namespace).on_write();
         }
@@ -116,25 +132,19 @@ impl Cell {
     /// that free resources and for the leader's own entries. Retries of executed requests add no state and
     /// are admitted.
     fn lacks_space_for(&self, class: Class, command: &Command<'_>, now: Time) -> bool {
-        if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
-            return false;
-        }
-        let frees = class == Class::Release && !self.would_bloat_window(command);
+        let frees = class == Class::Release;
         mutant!(ReleaseRejectedForSpace, frees = false);
-        let is_duplicate = if let Command::Session(SessionCommand::OpenSession { nonce, .. }) = command {
-            self.table.session_by_nonce(nonce).is_some()
-        } else if let Command::Lease(lease) = command {
-            self.table.knows_key(lease.key)
-        } else {
-            self.table.replay(command).is_some()
-        };
-        !frees && !is_duplicate
+        let lacks_disk = !frees && !self.raft.has_space(now);
+        (lacks_disk || self.would_bloat_window(command)) && !self.table.is_retry(command)
     }
 
-    /// Whether a release or cancel would add to a session's unseen outcomes, although those have already taken
+    /// Whether a release, cancel or value would add to a session's unseen outcomes, although those have already taken
     /// the cell well over its memory quota.
     fn would_bloat_window(&self, command: &Command<'_>) -> bool {
-        let (Command::Release { mutation, .. } | Command::Cancel { mutation, .. }) = command else {
+        let (Command::Release { mutation, .. }
+        | Command::Cancel { mutation, .. }
+        | Command::SetValue { mutation, .. }) = command
+        else {
             return false;
         };
         self.table.memory_bytes() >= self.well_over_quota_bytes()
@@ -146,6 +156,28 @@ impl Cell {
     /// 125% of the memory quota.
     fn well_over_quota_bytes(&self) -> usize {
         self.config.state_bytes_max.saturating_add(self.config.state_bytes_max / 4)
+    }
+
+    pub(super) fn capacity(&self) -> Capacity<'_> {
+        Capacity::new(&self.table, &self.leader_state.shares, self.config.state_bytes_max)
+    }
+
+    fn reject_shortage(&mut self, call: Call, command: &Command<'_>, shortage: Shortage, fx: &mut Effects) {
+        let cell = self.config.cell;
+        let used = match shortage {
+            // A new leader recognizes a retry only after it has applied the earlier entries.
+            Shortage::Stored { used } if self.leader_state.is_serving() => self.capacity().describe(used),
+            Shortage::Stored { .. } | Shortage::Pending => {
+                let detail = format!("cell {cell} is nearly full, and earlier writes are still pending");
+                return self.reject_overloaded(call, &detail, fx);
+            }
+        };
+        let detail = match self.table.growth(command).and_then(|growth| growth.namespace) {
+            Some(namespace) => format!("cell {cell} is full for namespace {namespace:?}, which uses {used}"),
+            None => format!("cell {cell} is full for this caller, whose sessions use {used}"),
+        };
+        self.counts.quota_rejections[Quota::Share as usize] += 1;
+        self.reject_over_quota(call, detail + "; see `lockstep top`", fx);
     }
 
     pub(super) fn quotas(&self) -> QuotaCheck<'_> {
@@ -193,6 +225,10 @@ impl Cell {
             Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
             None => format!("{} has reached {quota} = {limit}", self.authorizer().name_of(call)),
         };
+        self.reject_over_quota(call, detail, fx);
+    }
+
+    fn reject_over_quota(&self, call: Call, detail: String, fx: &mut Effects) {
         let rejection = Rejection {
             retry_after_ms: QUOTA_RETRY_AFTER_MS,
             ..Rejection::new(Status::QuotaExceeded, &detail)

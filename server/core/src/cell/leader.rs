@@ -10,6 +10,7 @@ use super::admin::moves::Steps;
 use super::admin::policy::Sweep;
 use super::admission::backlog::WriteBacklog;
 use super::admission::quota::Meters;
+use super::admission::share::Shares;
 use crate::effect::{Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
@@ -28,6 +29,7 @@ pub(crate) struct LeaderState {
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
     pub(crate) meters: Meters,
+    pub(crate) shares: Shares,
     pub(crate) sweep: Sweep,
     pub(crate) steps: Steps,
     /// After a failed proposal, the leader proposes nothing of its own until this time.
@@ -99,7 +101,9 @@ impl Cell {
     fn start_leading(&mut self, now: Time, fx: &mut Effects) {
         self.timers.start_serving();
         self.digests.clear_reports();
-        self.leader_state = LeaderState { is_serving: true, ..LeaderState::default() };
+        // Entries that were proposed since the election are still in flight.
+        let shares = std::mem::take(&mut self.leader_state.shares);
+        self.leader_state = LeaderState { is_serving: true, shares, ..LeaderState::default() };
         if self.table.in_grace_period() {
             fx.push(Effect::Report(Report::GracePeriod {
                 left: Span::from_ms(self.table.grace_left_ms().into()),

@@ -5,6 +5,7 @@
 //! - A report names only the namespaces that its caller may read under the current policy.
 
 use lockstep_flow::Class;
+use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::entry::{Command, SessionCommand};
 use lockstep_wire::lease::{Lease, LeaseAction};
 use lockstep_wire::policy::{Permission, namespace_of};
@@ -39,6 +40,10 @@ pub struct NamespaceReport {
     pub holds: u64,
     /// Number of waits.
     pub waits: u64,
+    /// The part of the cell that it uses. It is zero for the untracked namespaces.
+    pub fullness: Fullness,
+    /// Whether no other namespace, and no caller's sessions, use more of the cell.
+    pub is_largest: bool,
     /// Its shared holds that have a value, from among the cell's oldest 4,096.
     pub registrations: Vec<Registration>,
 }
@@ -73,7 +78,10 @@ impl Cell {
             authorizer.restricted_reader(authorizer.subject_of(&self.authenticate(transport, token)?));
         let views = self.views();
         let is_leader = self.leader_state.is_serving();
-        let report = |name, stats: &NamespaceStats, holds: u32, waits: u32| NamespaceReport {
+        let largest = views.largest_user().namespace;
+        let report = |name: Option<String>, stats: &NamespaceStats, holds: u32, waits: u32| NamespaceReport {
+            fullness: name.as_ref().map(|name| self.capacity().namespace_fullness(name)).unwrap_or_default(),
+            is_largest: name.as_deref() == Some(largest),
             name,
             stats: stats.clone(),
             is_leader,

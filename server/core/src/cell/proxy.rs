@@ -174,14 +174,19 @@ impl Cell {
         for &PendingRenewal { index, proof, subject } in pending {
             let session = proof.session;
             let rejected = |status| RenewedRow { index, session, status, ttl_ms: 0, changes: 0 };
-            match subject.map(|it| self.authorizer().visible_session(it, session)) {
-                None => rows.push(rejected(Status::Unauthenticated)),
-                Some(Err(response)) => rows.push(rejected(response.status())),
-                Some(Ok(view)) if !is_proven(view, &proof) => rows.push(rejected(Status::Denied)),
-                Some(Ok(view)) => {
+            let Some(subject) = subject else {
+                rows.push(rejected(Status::Unauthenticated));
+                continue;
+            };
+            match self.authorizer().visible_session(subject, session) {
+                Err(response) => rows.push(rejected(response.status())),
+                Ok(view) if !is_proven(view, &proof) => rows.push(rejected(Status::Denied)),
+                Ok(view) => {
                     let ttl_ms = view.ttl_ms();
                     let changes = view.changes();
-                    match self.renew(view.slot()) {
+                    let slot = view.slot();
+                    self.count_session(slot, Call { subject, ..call });
+                    match self.renew(slot) {
                         Renewal::Renewed => {
                             rows.push(RenewedRow { index, session, status: Status::Ok, ttl_ms, changes })
                         }

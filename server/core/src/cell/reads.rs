@@ -153,6 +153,7 @@ impl Cell {
             config: &self.config,
             table: &self.table,
             authorizer: self.authorizer(),
+            capacity: self.capacity(),
             timers: &self.timers,
             history: self.watches.history(),
             counts: &self.counts,

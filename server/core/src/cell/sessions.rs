@@ -80,6 +80,7 @@ impl Cell {
             self.timers.open(slot, view.principal(), ttl);
         }
         let Some(call) = call else { return };
+        self.count_session(slot, call);
         if !call.subject.is_relayed() {
             self.attach(session, slot, call, fx);
         }
@@ -97,6 +98,12 @@ impl Cell {
                 self.reject(call, Status::OutcomeUnknown, "the session was silent; open it again", fx);
             }
         }
+    }
+
+    /// Counts a live session against the share of its caller.
+    pub(crate) fn count_session(&mut self, slot: SessionSlot, call: Call) {
+        let session = self.table.session_at(slot).expect("the session is live");
+        self.leader_state.shares.on_session_seen(session, self.access.flow(call));
     }
 
     /// Renews the timer of the session in `slot` for a full TTL, if it may be acknowledged now.
@@ -137,6 +144,7 @@ impl Cell {
         }
         let slot = self.apply.take_ended_slot(session);
         self.timers.close(slot);
+        self.leader_state.shares.on_session_ended(slot);
         if let Some(connection) = self.attachments.connection(session, slot)
             && closing.is_none_or(|closing| closing.connection != connection)
         {
@@ -166,6 +174,7 @@ impl Cell {
                     let slot = view.slot();
                     let ttl_ms = view.ttl_ms();
                     let next_request_id = view.next_request_id();
+                    self.count_session(slot, call);
                     self.attach(session, slot, call, fx);
                     match self.renew(slot) {
                         Renewal::Renewed => Attached { session, status: Status::Ok, ttl_ms, next_request_id },

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::reply::{MemberView, Reply, StatusView};
 use lockstep_wire::{NodeId, Rows};
 
@@ -96,6 +97,7 @@ impl Cell {
             durable: self.raft.durable(),
             sessions: self.table.sessions_len() as u64,
             locks: self.table.locks_len() as u64,
+            fullness: self.fullness(),
             digest: self.table.digest(),
             is_low_on_space: self.raft.is_low_on_space(),
             in_grace_period: self.table.in_grace_period(),
@@ -118,6 +120,11 @@ impl Cell {
     /// Records one sample of the latency from append to commit.
     pub fn on_commit_sampled(&mut self, latency: Span) {
         self.counts.commits.observe(latency);
+    }
+
+    /// How close the replicated state is to the nearest of its limits.
+    pub fn fullness(&self) -> Fullness {
+        self.capacity().fullness_of(self.table.footprint())
     }
 
     /// The memory of the replicated state.

@@ -22,6 +22,7 @@ mod requests;
 mod restore;
 mod revoke;
 mod sessions;
+mod shares;
 mod silence;
 mod snapshot;
 mod space;

@@ -1,4 +1,4 @@
-//! The replicated policy, and the usage counters that the leader checks quotas against.
+//! The replicated policy, and the lookups that the leader needs to enforce it.
 //!
 //! Applying an entry never checks permissions or quotas.
 
@@ -133,23 +133,10 @@ impl Tally {
             count.remove();
         }
     }
-}
 
-/// Counters derived from the records. They are kept even without a policy, so a new one needs no scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
-    /// Live sessions, by principal.
-    pub(crate) sessions: Tally,
-    /// By [`namespace_key`].
-    pub(crate) holds: Tally,
-    /// By [`namespace_key`].
-    pub(crate) waits: Tally,
-}
-
-impl Usage {
-    /// Frees one key of each tally. Returns `false` if all were empty.
-    pub(crate) fn free_one(&mut self) -> bool {
-        self.sessions.0.pop_first().or(self.holds.0.pop_first()).or(self.waits.0.pop_first()).is_some()
+    /// Frees one key. Returns `false` if there was none.
+    pub(super) fn free_one(&mut self) -> bool {
+        self.0.pop_first().is_some()
     }
 }
 

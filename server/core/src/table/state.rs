@@ -20,7 +20,7 @@ use super::collections::slab::Slab;
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
 use super::locks::contention::Contention;
-use super::policy::{PolicyState, Usage};
+use super::policy::PolicyState;
 use super::record::{
     Claim, ClaimState, Hold, HoldSlot, Lock, LockSlot, Retained, Session, SessionSlot, Wait, WaitSlot,
 };
@@ -28,6 +28,7 @@ use super::routes::rows::Routes;
 use super::sessions::reaping::Owner;
 use super::snapshot::SnapshotWriter;
 use super::time::timers::Timer;
+use super::usage::Usage;
 use crate::grouped_queue::GroupedQueue;
 use crate::members::Membership;
 
@@ -79,8 +80,6 @@ pub struct Table {
     pub(crate) pending_promotions: GroupedQueue<u64, u64, LockSlot>,
     last_promotion_seq: u64,
     digest: Digest,
-    /// Total size of all values and terms, and of both copies of each lock name.
-    pub(super) payload_bytes: usize,
     /// The sum of [`Session::window_bytes`].
     pub(super) window_bytes: usize,
     /// The snapshot in progress.
@@ -178,7 +177,6 @@ impl Table {
             pending_promotions: GroupedQueue::default(),
             last_promotion_seq,
             digest: Digest::default(),
-            payload_bytes: 0,
             window_bytes: 0,
             snapshot: None,
             snapshot_generation: 0,
@@ -246,16 +244,6 @@ impl Table {
     /// Returns the number of waits, including unreaped waits of ended sessions.
     pub fn waits_len(&self) -> usize {
         self.waits.len()
-    }
-
-    /// Estimates the table's memory from typical record sizes, including indexes, and actual payload sizes.
-    pub fn memory_bytes(&self) -> usize {
-        let records = self.holds.len() + self.waits.len() + self.ended_keys_len();
-        self.sessions.len() * 512
-            + self.locks.len() * 128
-            + records * 160
-            + self.payload_bytes
-            + self.window_bytes
     }
 
     /// Returns a running count of the records visited by scans. The difference across an operation measures

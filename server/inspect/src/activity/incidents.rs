@@ -1,10 +1,12 @@
 //! The rules that turn load and workers into incidents. `docs/ops/monitoring.md` lists them.
 
+use std::fmt;
+
 use lockstep_client::internal::format_label;
-use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example, UsageRow};
+use lockstep_wire::diagnosis::{EXPIRY_WINDOW_MINUTES, Example, Fullness, LargestUser, Overview, UsageRow};
 use serde_json::{Value, json};
 
-use super::{Load, format_rate};
+use super::{CellActivity, Load, format_rate};
 use crate::workers::{self, Condition, Worker};
 
 /// Below this rate per second, writes and failed acquires are not worth reporting.
@@ -19,6 +21,7 @@ const EXPIRED_HOLDERS_MIN: u32 = 3;
 /// In order of decreasing urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
+    FillsCell,
     WorkerStuck,
     WorkerSilent,
     HoldersExpiring,
@@ -31,6 +34,7 @@ pub(super) enum Kind {
 impl Kind {
     fn name(self) -> &'static str {
         match self {
+            Kind::FillsCell => "fills cell",
             Kind::WorkerStuck => "worker stuck",
             Kind::WorkerSilent => "worker silent",
             Kind::HoldersExpiring => "holders expiring",
@@ -47,11 +51,31 @@ impl Kind {
     }
 }
 
+/// The cause of an incident.
+#[derive(Clone, Debug)]
+pub(super) enum Subject {
+    /// A namespace or pool.
+    Path(String),
+    /// A principal or host.
+    Caller(String),
+    /// A cell's unlisted namespaces.
+    Others,
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Subject::Path(path) => write!(f, "{}", path.escape_debug()),
+            Subject::Caller(name) => write!(f, "{} (sessions)", name.escape_debug()),
+            Subject::Others => f.write_str("other namespaces"),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Incident {
     pub(super) kind: Kind,
-    /// The namespace or pool. `None` for a cell's unlisted namespaces.
-    path: Option<String>,
+    pub(super) subject: Subject,
     text: String,
     /// Time since it last happened, or 0 if it continues.
     age_ms: u32,
@@ -60,12 +84,18 @@ pub(super) struct Incident {
 impl Incident {
     pub(super) fn describe(&self) -> String {
         let severity = if self.kind.is_warning() { "warning" } else { "notice" };
-        let path = self.path.as_deref().unwrap_or("other namespaces");
-        format!("{severity}: {}: {}", path.escape_debug(), self.text)
+        format!("{severity}: {}: {}", self.subject, self.text)
     }
 
     pub(super) fn as_json(&self) -> Value {
-        json!({ "kind": self.kind.name(), "warning": self.kind.is_warning(), "path": self.path, "message": self.text })
+        let path = if let Subject::Path(path) = &self.subject { Some(path) } else { None };
+        json!({
+            "kind": self.kind.name(),
+            "warning": self.kind.is_warning(),
+            "path": path,
+            "subject": self.subject.to_string(),
+            "message": self.text,
+        })
     }
 }
 
@@ -78,13 +108,14 @@ pub(super) fn find(
     let mut incidents: Vec<Incident> = workers.iter().filter_map(|worker| of_worker(worker)).collect();
     let all_writes: f64 = loads.iter().map(|load| load.writes).sum();
     for load in loads {
-        let path = load.name().map(|name| format!("/ls/{name}"));
+        let subject = load.name().map_or(Subject::Others, |name| Subject::Path(format!("/ls/{name}")));
         let row = &load.row;
         let is_empty = |pool: &str| is_listed(pool) && workers.iter().all(|worker| worker.pool != pool);
         if let Some((kind, text)) = describe_expiries(row, is_empty) {
-            incidents.push(Incident { kind, path: path.clone(), text, age_ms: row.expiry_age_ms });
+            incidents.push(Incident { kind, subject: subject.clone(), text, age_ms: row.expiry_age_ms });
         }
-        let mut report = |kind, text| incidents.push(Incident { kind, path: path.clone(), text, age_ms: 0 });
+        let mut report =
+            |kind, text| incidents.push(Incident { kind, subject: subject.clone(), text, age_ms: 0 });
         if load.refusals >= REFUSAL_RATE_MIN {
             let rate = format_rate(load.refusals);
             report(
@@ -102,7 +133,10 @@ pub(super) fn find(
                 ),
             );
         }
-        if loads.len() > 1 && path.is_some() && load.writes >= RATE_MIN.max(WRITE_SHARE_MIN * all_writes) {
+        if loads.len() > 1
+            && load.name().is_some()
+            && load.writes >= RATE_MIN.max(WRITE_SHARE_MIN * all_writes)
+        {
             let percent = 100.0 * load.writes / all_writes;
             report(
                 Kind::MostWrites,
@@ -112,6 +146,18 @@ pub(super) fn find(
     }
     incidents.sort_by_key(|incident| (!incident.kind.is_warning(), incident.age_ms, incident.kind));
     incidents
+}
+
+/// Reports the largest user of a cell that is nearly full.
+pub(super) fn of_fullness(reply: &CellActivity) -> Option<Incident> {
+    let Overview { fullness, largest_user, .. } = reply.overview();
+    let subject = match largest_user {
+        LargestUser { namespace: "", caller: "", .. } => return None,
+        LargestUser { namespace: "", caller, .. } => Subject::Caller(caller.to_owned()),
+        LargestUser { namespace, .. } => Subject::Path(format!("/ls/{namespace}")),
+    };
+    let text = format!("uses {} of cell {}, which is {fullness} full", largest_user.fullness, reply.cell);
+    (fullness >= Fullness::HIGH).then_some(Incident { kind: Kind::FillsCell, subject, text, age_ms: 0 })
 }
 
 fn describe_expiries(row: &UsageRow<'_>, is_empty: impl Fn(&str) -> bool) -> Option<(Kind, String)> {
@@ -138,7 +184,12 @@ fn describe_expiries(row: &UsageRow<'_>, is_empty: impl Fn(&str) -> bool) -> Opt
 
 fn of_worker(worker: &Worker) -> Option<Incident> {
     let kind = if worker.condition == Condition::Stuck { Kind::WorkerStuck } else { Kind::WorkerSilent };
-    Some(Incident { kind, path: Some(worker.pool.clone()), text: worker.describe_problem()?, age_ms: 0 })
+    Some(Incident {
+        kind,
+        subject: Subject::Path(worker.pool.clone()),
+        text: worker.describe_problem()?,
+        age_ms: 0,
+    })
 }
 
 fn describe_latest(Example { lock, client_id }: Example<'_>) -> String {

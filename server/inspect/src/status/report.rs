@@ -186,6 +186,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "commit_stalled": status.is_commit_stalled,
                 "disk_stalled": status.is_disk_stalled,
                 "wal_write_ms": status.wal_write_ms,
+                "fullness": status.fullness.ratio(),
                 "wal_latency_us": status.wal_latency_us,
                 "disk_slow": status.is_disk_slow,
                 "replication_stalled": is_replication_stalled(status.node, members),

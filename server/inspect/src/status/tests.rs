@@ -38,6 +38,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         election_ms_max: 1_000,
         policy: Default::default(),
         access_checksum: 0,
+        fullness: Default::default(),
         members: match role {
             "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
             _ => Vec::new(),

@@ -282,6 +282,12 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     })?;
     members.encode(out, "raft_member_lag_entries", "Entries behind the leader.", |it| gauge(it.lag))?;
 
+    cells.encode(
+        out,
+        "cell_fullness_ratio",
+        "Highest use of any limit: memory, locks or sessions.",
+        |it| ConstGauge::new(it.fullness.ratio()),
+    )?;
     let memory = cells.split("kind", |it| [("state", it.state_memory), ("watches", it.watch_memory)]);
     memory.encode(out, "cell_memory_bytes", "Estimated memory use.", |it| gauge(it.bytes as u64))?;
     memory.encode(out, "cell_memory_limit_bytes", "Memory use at which requests are rejected.", |it| {

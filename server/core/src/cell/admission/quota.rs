@@ -323,8 +323,8 @@ impl QuotaCheck<'_> {
         }
         let excess = |quota, limit| Err(Excess { quota, limit, namespace: Some(namespace) });
         let key = key_of(namespace);
-        let waits = self.table.usage.waits.get(key);
-        if self.table.usage.holds.get(key) + waits + meters.locks.tally.get(key) >= quotas.locks_max {
+        let (holds, waits) = self.table.namespace_load(namespace);
+        if holds + waits + meters.locks.tally.get(key) >= quotas.locks_max {
             return excess(Quota::Locks, quotas.locks_max);
         }
         let mut usage = Usage { lock: Some(key), ..Usage::default() };

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::cursor::Writer;
 use lockstep_wire::diagnosis::{
-    BlockedRow, BucketRow, Findings, Overview, RANKING_ROWS_MAX, RegistrationRow, Topic, UsageRow,
+    BlockedRow, BucketRow, Findings, LargestUser, Overview, RANKING_ROWS_MAX, RegistrationRow, Topic,
+    UsageRow,
 };
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page, SessionRow};
@@ -134,6 +135,9 @@ impl Views<'_> {
         // Unless `contended` is full, it has every lock that `blocked` missed.
         let has_unseen_waits =
             more.is_some() && blocked.len() < RANKING_ROWS_MAX && contended.len() == RANKING_ROWS_MAX;
+        let largest_user = self.largest_user();
+        let is_readable =
+            filter.reader.is_none_or(|reader| reader.grants.contains_key(largest_user.namespace));
         let overview = Overview {
             term: self.term.0,
             requests: self.requests,
@@ -144,6 +148,8 @@ impl Views<'_> {
             late: Rows::Slice(&late),
             window_ms: u32::try_from(self.activity.window(self.timers.last_step()).ms()).unwrap_or(u32::MAX),
             namespaces: Rows::Slice(&namespaces),
+            fullness: self.capacity.fullness_of(self.table.footprint()),
+            largest_user: if is_readable { largest_user } else { LargestUser::default() },
         };
         self.reply_findings(call, Findings::Overview(overview), None, fx);
     }
@@ -185,6 +191,23 @@ impl Views<'_> {
         })
     }
 
+    /// Returns the namespace or flow that uses the most of the cell, whoever may read it.
+    pub(crate) fn largest_user(&self) -> LargestUser<'_> {
+        let names = self.activity.tracked().map(|it| &*it.name).chain(self.table.usage.largest());
+        let namespaces = names.map(|namespace| LargestUser {
+            namespace,
+            caller: "",
+            fullness: self.capacity.namespace_fullness(namespace),
+        });
+        let flow = self.capacity.largest_flow().map(|(caller, fullness)| LargestUser {
+            namespace: "",
+            caller,
+            fullness,
+        });
+        let users = namespaces.chain(flow).filter(|user| user.fullness.permille > 0);
+        users.max_by_key(|user| user.fullness).unwrap_or_default()
+    }
+
     /// Lists the tracked namespaces first, so that idle ones cannot crowd them out.
     fn namespaces<'a>(&'a self, filter: Filter<'a>) -> Vec<UsageRow<'a>> {
         let mut tracked: Vec<&str> = self.activity.tracked().map(|it| &*it.name).collect();
@@ -199,7 +222,8 @@ impl Views<'_> {
         };
         let mut seen = BTreeSet::new();
         let rows = names.into_iter().filter(|name| seen.insert(*name)).map(|name| {
-            let usage = self.table.usage_of(name);
+            let usage =
+                UsageRow { fullness: self.capacity.namespace_fullness(name), ..self.table.usage_of(name) };
             self.activity.get(name).map_or(usage, |activity| activity.fill(usage, self.timers.last_step()))
         });
         let is_used = |row: &UsageRow<'_>| {

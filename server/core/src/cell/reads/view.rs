@@ -10,6 +10,7 @@ use lockstep_wire::{FencingToken, Rows, SessionId, Status, Term};
 
 use crate::activity::Activity;
 use crate::cell::access::state::Authorizer;
+use crate::cell::admission::share::Capacity;
 use crate::cell::calls::Call;
 use crate::cell::config::CellConfig;
 use crate::cell::sessions::timers::SessionTimers;
@@ -23,6 +24,7 @@ pub(crate) struct Views<'a> {
     pub(super) config: &'a CellConfig,
     pub(super) table: &'a Table,
     pub(super) authorizer: Authorizer<'a>,
+    pub(super) capacity: Capacity<'a>,
     pub(super) timers: &'a SessionTimers,
     pub(super) history: &'a History,
     pub(super) counts: &'a LeaderStats,

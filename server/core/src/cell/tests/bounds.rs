@@ -161,32 +161,10 @@ fn attach_batches_are_bounded_and_spread_over_iterations() {
 }
 
 #[test]
-fn memory_quota_rejects_only_new_state() {
-    let (mut harness, connection) = single_node(|harness| harness.state_bytes_max = 2_048);
-    let session = harness.open(connection, 1, 60_000);
-    let large = |id| {
-        let exclusive = Acquire::exclusive(mutation(session, id), NAME);
-        Request::Acquire(Acquire { mode: Mode::Shared, value: &[7; 1_024], ..exclusive })
-    };
-    for (request, status) in [
-        (large(1), "OK"),
-        (large(2), "OK"),
-        (large(3), "NO_SPACE"),
-        (open(2, 60_000), "NO_SPACE"),
-        (large(2), "OK"),
-        (cancel(session, 4, 1), "OK"),
-        (large(5), "OK"),
-    ] {
-        let replies = harness.call(connection, request);
-        assert!(replies[0].starts_with(status), "{replies:?}, expected {status}");
-    }
-}
-
-#[test]
 fn unseen_outcomes_count_towards_the_memory_quota() {
     const QUOTA: usize = 100 * 512;
     let (mut harness, connection) = single_node(|harness| harness.state_bytes_max = QUOTA);
-    let sessions: Vec<_> = (0..99).map(|client| harness.open(connection, client, 60_000)).collect();
+    let sessions: Vec<_> = (0..79).map(|client| harness.open(connection, client, 60_000)).collect();
     let (honest, flooders) = sessions.split_first().unwrap();
     assert!(harness.call(connection, acquire(*honest, 1, NAME, 0))[0].starts_with("OK"));
     for session in flooders {

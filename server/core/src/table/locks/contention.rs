@@ -15,7 +15,6 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use crate::table::collections::slab::Slot;
-use crate::table::policy::key_of;
 use crate::table::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot, WaitSlot};
 use crate::table::state::Table;
 use crate::table::view::{HoldRef, SessionRef};
@@ -134,13 +133,8 @@ impl Table {
     /// Returns a namespace's counts, which include the unreaped claims of ended sessions.
     pub(crate) fn usage_of<'a>(&self, namespace: &'a str) -> UsageRow<'a> {
         self.locks.count_scan();
-        let key = key_of(namespace);
-        UsageRow {
-            namespace,
-            holds: self.usage.holds.get(key),
-            waits: self.usage.waits.get(key),
-            ..UsageRow::default()
-        }
+        let records = self.usage.of(namespace);
+        UsageRow { namespace, holds: records.holds, waits: records.waits, ..UsageRow::default() }
     }
 
     /// Like [`Table::usage_of`], for the whole cell.

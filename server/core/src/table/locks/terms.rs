@@ -12,7 +12,7 @@ use crate::table::digest::{self, Fact};
 use crate::table::time::timers::deadline;
 
 /// Estimated memory of a record's terms and their index entries, excluding the names.
-const TERMS_BYTES: usize = 256;
+pub(in crate::table) const TERMS_BYTES: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {

@@ -16,7 +16,6 @@ use lockstep_wire::{Revision, validate_namespace};
 
 use super::rows::RouteRow;
 use crate::table::outcome::{Outcome, Outcomes};
-use crate::table::policy::key_of;
 use crate::table::record::Hold;
 use crate::table::state::Table;
 use crate::table::view::LockRef;
@@ -92,7 +91,8 @@ impl Table {
 
     /// Returns the number of holds and delays in a namespace, and its number of waits.
     pub fn namespace_load(&self, namespace: &str) -> (u32, u32) {
-        (self.usage.holds.get(key_of(namespace)), self.usage.waits.get(key_of(namespace)))
+        let records = self.usage.of(namespace);
+        (records.holds, records.waits)
     }
 
     /// Iterates in order over a namespace's locks with a name above `after`.

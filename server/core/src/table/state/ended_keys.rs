@@ -43,6 +43,10 @@ impl EndedKeys {
         self.by_key.get(&key).map(|seq| &self.by_seq[seq])
     }
 
+    pub(crate) fn len_in(&self, namespace_hash: u64) -> usize {
+        self.by_namespace.get(&namespace_hash).map_or(0, VecDeque::len)
+    }
+
     /// The newest key's sequence number, or 0 if there is none.
     pub(crate) fn last_seq(&self) -> u64 {
         self.by_seq.last_key_value().map_or(0, |(seq, _)| *seq)

@@ -17,6 +17,7 @@ use crate::table::locks::terms::{Payload, Terms};
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
 };
+use crate::table::usage::Records;
 
 /// An acquire that is about to be granted or enqueued.
 pub(crate) struct Candidate {
@@ -44,7 +45,7 @@ impl Table {
     }
 
     fn insert_lock(&mut self, name: &str, name_hash: u64) -> LockSlot {
-        self.payload_bytes += 2 * name.len();
+        self.usage.add(name, Records::lock(name));
         self.locks.insert(Lock {
             name: Arc::from(name),
             name_hash,
@@ -61,7 +62,7 @@ impl Table {
         if self.locks[slot].is_empty() {
             self.clear_promotion(slot);
             let lock = self.locks.remove(slot);
-            self.payload_bytes -= 2 * lock.name.len();
+            self.usage.remove(&lock.name, Records::lock(&lock.name));
             self.locks_by_name.remove(&lock.name);
         }
     }
@@ -134,7 +135,6 @@ impl Table {
             is_seen,
             links,
         };
-        self.usage.holds.add(self.namespace_key(lock));
         let slot = self.holds.insert(hold);
         self.index_hold(slot);
         self.locks[lock].holds.push(&mut self.holds, slot);
@@ -160,7 +160,7 @@ impl Table {
     fn index_hold(&mut self, slot: HoldSlot) {
         let hold = &self.holds[slot];
         self.digest.add(hold.fact(self.locks[hold.lock].name_hash));
-        self.payload_bytes += hold.payload.bytes();
+        self.usage.add(&self.locks[hold.lock].name, Records::hold(&hold.payload));
         self.contention.registrations.extend(RegistrationKey::of(slot, hold));
         // Leases and delays always have a timer.
         let Some(timer) = hold.timer() else { return };
@@ -179,7 +179,7 @@ impl Table {
     fn unindex_hold(&mut self, slot: HoldSlot) {
         let hold = &self.holds[slot];
         self.digest.remove(hold.fact(self.locks[hold.lock].name_hash));
-        self.payload_bytes -= hold.payload.bytes();
+        self.usage.remove(&self.locks[hold.lock].name, Records::hold(&hold.payload));
         if let Some(key) = RegistrationKey::of(slot, hold) {
             self.contention.registrations.remove(&key);
         }
@@ -200,7 +200,7 @@ impl Table {
     fn index_wait(&mut self, slot: WaitSlot) {
         let wait = &self.waits[slot];
         self.digest.add(wait.fact(self.locks[wait.lock].name_hash));
-        self.payload_bytes += wait.payload.bytes();
+        self.usage.add(&self.locks[wait.lock].name, Records::wait(&wait.payload));
         self.timers.insert(self.namespace_key(wait.lock), wait.timer(), ClaimState::Waiting(slot));
         if let Some(lease) = wait.payload.lease() {
             self.leases.insert(lease.key, ClaimState::Waiting(slot));
@@ -210,7 +210,7 @@ impl Table {
     fn unindex_wait(&mut self, slot: WaitSlot) {
         let wait = &self.waits[slot];
         self.digest.remove(wait.fact(self.locks[wait.lock].name_hash));
-        self.payload_bytes -= wait.payload.bytes();
+        self.usage.remove(&self.locks[wait.lock].name, Records::wait(&wait.payload));
         self.timers.remove(self.namespace_key(wait.lock), wait.timer());
         if let Some(lease) = wait.payload.lease() {
             self.leases.remove(&lease.key);
@@ -239,7 +239,6 @@ impl Table {
         self.unclaim_hold(slot);
         self.wide_locks -= usize::from(self.locks[lock].holds.len() == WIDE_HOLDS_MIN);
         self.locks[lock].holds.unlink(&mut self.holds, slot);
-        self.usage.holds.remove(self.namespace_key(lock));
         self.holds.remove(slot)
     }
 
@@ -297,7 +296,6 @@ impl Table {
             since_ms,
             links,
         };
-        self.usage.waits.add(self.namespace_key(lock));
         let slot = self.waits.insert(wait);
         self.index_wait(slot);
         self.locks[lock].waits.push(&mut self.waits, slot);
@@ -320,7 +318,6 @@ impl Table {
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
         self.contention.on_dequeued((wait.enqueue_index, slot), lock, self.locks[lock].waits.len());
-        self.usage.waits.remove(self.namespace_key(lock));
         if let Some(session) = wait.session {
             let session = &mut self.sessions[session];
             session.waiting -= 1;

@@ -11,22 +11,19 @@ use crate::table::Table;
 use crate::table::locks::contention::{Contention, RegistrationKey};
 use crate::table::locks::cost::WIDE_HOLDS_MIN;
 use crate::table::locks::promotion::Occupancy;
-use crate::table::policy::{Usage, namespace_key};
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
+use crate::table::usage::{Records, Usage};
 
 pub(super) fn assert_invariants(table: &Table) {
-    let names = table.locks.iter().map(|(_, lock)| 2 * lock.name.len());
-    let holds = table.holds.iter().map(|(_, hold)| hold.payload.bytes());
-    let waits = table.waits.iter().map(|(_, wait)| wait.payload.bytes());
-    assert_eq!(table.payload_bytes, names.chain(holds).chain(waits).sum::<usize>());
     assert_eq!(table.window_bytes, table.sessions.iter().map(|(_, it)| usize::from(it.window_bytes)).sum());
     let wide = table.locks.iter().filter(|(_, lock)| lock.holds.len() >= WIDE_HOLDS_MIN);
     assert_eq!(table.wide_locks, wide.count());
     assert_eq!(table.digest(), table.recomputed_digest(), "incremental digest is out of date");
     let mut usage = Usage::default();
     table.sessions_by_nonce.values().for_each(|slot| usage.sessions.add(table.sessions[*slot].principal.0));
-    table.holds.iter().for_each(|(_, it)| usage.holds.add(namespace_key(&table.locks[it.lock].name)));
-    table.waits.iter().for_each(|(_, it)| usage.waits.add(namespace_key(&table.locks[it.lock].name)));
+    table.holds.iter().for_each(|(_, it)| usage.add(&table.locks[it.lock].name, Records::hold(&it.payload)));
+    table.waits.iter().for_each(|(_, it)| usage.add(&table.locks[it.lock].name, Records::wait(&it.payload)));
+    table.locks.iter().for_each(|(_, it)| usage.add(&it.name, Records::lock(&it.name)));
     assert_eq!(table.usage, usage);
     assert_index_invariants(table);
     assert_eq!(table.contention, recomputed_contention(table));

@@ -76,7 +76,7 @@ function incidents({ activity }) {
   if (activity.incidents.length === 0) return false;
   const hasWarning = activity.incidents.some((incident) => incident.warning);
   const kinds = groupBy(activity.incidents, 'kind');
-  const item = ({ path, message }) => h('li', path ? pathLink(path) : 'Other namespaces', ': ', h('bdi', message));
+  const item = ({ path, subject, message }) => h('li', path ? pathLink(path) : h('bdi', capitalize(subject)), ': ', h('bdi', message));
   return h(`section.banner.${hasWarning ? 'warn' : 'accent'}`, { id: 'incidents' },
     h('p', h('strong', hasWarning ? 'Clients need attention' : 'Uneven load')),
     h('ul', kinds.map(([kind, rows]) => [
@@ -163,6 +163,7 @@ function namespaces(overview) {
     ['Expired, 5 min', (row) => count(row.expired_holders), '.number.wide'],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Waiters', (row) => count(row.waits), '.number'],
+    ['Of cell', (row) => (row.name ? `${Math.round(100 * row.fullness)}%` : '–'), '.number.wide'],
   ], 'No readable namespace is in use.'));
 }
 

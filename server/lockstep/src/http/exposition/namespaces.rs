@@ -8,6 +8,7 @@ use lockstep_node::status::CellReport;
 use lockstep_wire::Status;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::{ConstHistogram, Series, durations, gauge};
 
@@ -46,6 +47,12 @@ pub(super) fn encode(out: &mut DescriptorEncoder<'_>, cells: Option<&[CellReport
         cells.split(LABEL, |cell| cell.namespaces.iter().flatten().filter(|it| it.is_leader).map(labelled));
     led.encode(out, "namespace_holds", "Holds and lock-delays.", |it| gauge(it.holds))?;
     led.encode(out, "namespace_waiters", "Queued acquires.", |it| gauge(it.waits))?;
+    led.encode(out, "namespace_fullness_ratio", "The part of its cell that it uses.", |it| {
+        ConstGauge::new(it.fullness.ratio())
+    })?;
+    led.encode(out, "namespace_largest", "Whether it is the largest user of its cell.", |it| {
+        gauge(it.is_largest)
+    })?;
     led.split("state", count_workers).encode(out, "namespace_workers", "Partition workers.", gauge)
 }
 

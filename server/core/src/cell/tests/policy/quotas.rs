@@ -50,7 +50,7 @@ fn sessions_and_watches_count_per_principal() {
     assert_eq!(harness.call(second, watch(JOB)), ["QUOTA_EXCEEDED (token:shop has reached max_watches = 1)"]);
     harness.disconnect(first);
     assert_eq!(harness.status_of(second, watch(JOB)), "state");
-    assert_eq!(harness.cell(harness.leader()).counts().quota_rejections, [1, 1, 0, 0, 0]);
+    assert_eq!(harness.cell(harness.leader()).counts().quota_rejections, [1, 1, 0, 0, 0, 0]);
 }
 
 #[test]

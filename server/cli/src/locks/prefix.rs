@@ -1,0 +1,233 @@
+//! `--prefix` of `lockstep revoke` and `lockstep clear-delay`.
+//!
+//! Invariant: only the holds or delays that the summary counted are ended, never later ones with the same names.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use lockstep_client::admin::{Listing, LockSummary, PageRows};
+use lockstep_client::{Client, DelayInfo, Error, SessionName};
+use lockstep_inspect::text::pluralize;
+use lockstep_wire::{RequestId, routing_name};
+use serde_json::json;
+
+use crate::exit::{self, exit_code};
+use crate::output::{escape, format_client, print, print_stderr};
+
+/// Enough to share each commit among many requests, and well within one flow's write backlog.
+const REQUESTS_IN_FLIGHT: usize = 128;
+const SUMMARY_ROWS_MAX: usize = 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Args, Debug)]
+pub(super) struct PrefixArgs {
+    /// Select every lock of one namespace whose name starts with this text, such as /ls/billing/job-. Shows a
+    /// summary, and asks for confirmation.
+    #[arg(long, value_parser = parse_prefix, conflicts_with_all = ["name", "token", "session"])]
+    prefix: Option<String>,
+    /// Confirm --prefix without being asked.
+    #[arg(long, requires = "prefix", conflicts_with = "name")]
+    yes: bool,
+}
+
+fn parse_prefix(text: &str) -> Result<String, &'static str> {
+    match text.strip_prefix("/ls/").filter(|rest| !rest.is_empty() && !rest.starts_with('/')) {
+        Some(rest) if rest.contains('/') => Ok(text.to_owned()),
+        Some(_) => Ok(format!("{text}/")),
+        None => Err("must start with /ls/ and a namespace"),
+    }
+}
+
+/// The kind of record to end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Hold,
+    Delay,
+}
+
+impl Kind {
+    fn count(self, count: usize) -> String {
+        pluralize(count as u64, if self == Kind::Hold { "hold" } else { "delay" })
+    }
+
+    fn condition(self) -> &'static str {
+        match self {
+            Kind::Hold => "their holders have stopped, or every resource checks fences",
+            Kind::Delay => "their former holders have stopped, and their jobs may run again",
+        }
+    }
+}
+
+struct Target {
+    name: String,
+    record: Record,
+}
+
+enum Record {
+    Hold { session: SessionName, acquire_id: RequestId, holder: String },
+    Delay(DelayInfo),
+}
+
+impl Target {
+    /// Returns whether the record still existed.
+    async fn end(&self, client: &Client) -> Result<bool, Error> {
+        match &self.record {
+            Record::Hold { session, acquire_id, .. } => {
+                client.revoke_hold(&self.name, *session, *acquire_id).await
+            }
+            Record::Delay(delay) => client.clear_delay(&self.name, delay).await,
+        }
+    }
+}
+
+pub(super) async fn run(client: &Client, args: &PrefixArgs, kind: Kind, is_json: bool) -> Result<u8, Error> {
+    let prefix = args.prefix.as_deref().expect("the command has a name or a prefix");
+    let lookups = stream::iter(list(client, prefix).await?).map(|lock| targets_of(client, lock, kind));
+    let targets: Vec<Target> = lookups.buffered(REQUESTS_IN_FLIGHT).try_concat().await?;
+    let total = kind.count(targets.len());
+    print_stderr(&format!("found {total} whose lock name starts with {}", escape(prefix)));
+    summarize(&targets).iter().for_each(|line| print_stderr(line));
+    let mut ended = 0;
+    let code = if targets.is_empty() {
+        exit::STALE
+    } else if !args.yes && !confirm(kind).await {
+        exit::USAGE
+    } else if let Err(error) = end_all(client, &targets, &mut ended).await {
+        print_stderr(&format!("{error}; requests in flight may have ended more. Rerun to see what remains"));
+        exit_code(&error)
+    } else {
+        0
+    };
+    print(&if is_json {
+        json!({ "prefix": prefix, "found": targets.len(), "ended": ended }).to_string()
+    } else {
+        format!("ended {ended} of {total}")
+    });
+    if matches!(code, 0 | exit::STALE) {
+        report_remainder(&list(client, prefix).await?);
+    }
+    Ok(code)
+}
+
+async fn list(client: &Client, prefix: &str) -> Result<Vec<LockSummary>, Error> {
+    let (path, _) = prefix.rsplit_once('/').expect("a prefix has a namespace");
+    let cell = client.cell(&routing_name(path)).await?;
+    let mut pages = client.list(cell, Listing::Locks { path: path.to_owned() });
+    let mut locks = Vec::new();
+    while let Some(page) = pages.next().await? {
+        if let PageRows::Locks(rows) = page.rows {
+            locks.extend(rows.into_iter().filter(|lock| lock.name.starts_with(prefix)));
+        }
+    }
+    Ok(locks)
+}
+
+async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Vec<Target>, Error> {
+    let records = match kind {
+        // The row already identifies a single lease.
+        Kind::Hold if lock.holders == 1 && lock.is_lease => {
+            let holder = format_client(&lock.client_id, &lock.principal);
+            vec![Record::Hold { session: lock.session, acquire_id: RequestId::LEASE, holder }]
+        }
+        Kind::Hold if lock.holders > 0 => {
+            let holds = client.holders(&lock.name).await?.into_iter().map(|hold| Record::Hold {
+                session: hold.session,
+                acquire_id: hold.acquire_id,
+                holder: format_client(&hold.client_id, &hold.principal),
+            });
+            holds.collect()
+        }
+        Kind::Delay if lock.delays > 0 => {
+            client.get(&lock.name).await?.delays.into_iter().map(Record::Delay).collect()
+        }
+        Kind::Hold | Kind::Delay => Vec::new(),
+    };
+    Ok(records.into_iter().map(|record| Target { name: lock.name.clone(), record }).collect())
+}
+
+/// Returns one line per holder, so that a leak cannot hide a live service among its locks.
+fn summarize(targets: &[Target]) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for target in targets {
+        let group = match &target.record {
+            Record::Hold { acquire_id: RequestId::LEASE, holder, .. } => format!("leased by {holder}"),
+            Record::Hold { holder, .. } => format!("held by a live session of {holder}"),
+            Record::Delay(_) => "delayed".to_owned(),
+        };
+        groups.entry(group).or_default().push(&target.name);
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, names)| Reverse(names.len()));
+    let mut lines = Vec::new();
+    for (group, names) in groups.iter().take(SUMMARY_ROWS_MAX) {
+        let last = names[1..].last().map(|name| format!(" to {}", escape(name))).unwrap_or_default();
+        lines.push(format!("  {} {group}: {}{last}", names.len(), escape(names[0])));
+    }
+    if groups.len() > SUMMARY_ROWS_MAX {
+        lines.push(format!(
+            "  and {} more holders; `lockstep list` shows all",
+            groups.len() - SUMMARY_ROWS_MAX
+        ));
+    }
+    lines
+}
+
+async fn confirm(kind: Kind) -> bool {
+    if !std::io::stdin().is_terminal() {
+        print_stderr(&format!("nothing changed. If {}, add --yes to end them", kind.condition()));
+        return false;
+    }
+    print_stderr(&format!("if {}, type yes to end them:", kind.condition()));
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
+    matches!(answer, Ok(Some(Ok(line))) if line.trim() == "yes")
+}
+
+async fn end_all(client: &Client, targets: &[Target], ended: &mut usize) -> Result<(), Error> {
+    let mut replies =
+        stream::iter(targets).map(|target| target.end(client)).buffer_unordered(REQUESTS_IN_FLIGHT);
+    let mut reported_at = Instant::now();
+    while let Some(existed) = replies.try_next().await? {
+        *ended += usize::from(existed);
+        if reported_at.elapsed() >= PROGRESS_INTERVAL {
+            reported_at = Instant::now();
+            print_stderr(&format!("ended {ended} of {}", targets.len()));
+        }
+    }
+    Ok(())
+}
+
+fn report_remainder(locks: &[LockSummary]) {
+    let holds: usize = locks.iter().map(|lock| lock.holders as usize).sum();
+    let delays: usize = locks.iter().map(|lock| lock.delays as usize).sum();
+    if holds > 0 {
+        print_stderr(&format!(
+            "the prefix now has {}, so a client may still be running",
+            Kind::Hold.count(holds)
+        ));
+    }
+    if delays > 0 {
+        print_stderr(&format!(
+            "the prefix now has {}. If {}, `lockstep clear-delay --prefix` ends them early",
+            Kind::Delay.count(delays),
+            Kind::Delay.condition()
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_prefix;
+
+    #[test]
+    fn prefix_stays_within_one_namespace() {
+        assert_eq!(parse_prefix("/ls/a").as_deref(), Ok("/ls/a/"));
+        assert_eq!(parse_prefix("/ls/a/job-").as_deref(), Ok("/ls/a/job-"));
+        for text in ["", "/", "/ls", "/ls/", "/ls//", "a/b"] {
+            assert!(parse_prefix(text).is_err(), "{text:?}");
+        }
+    }
+}
