@@ -73,6 +73,9 @@ pub(crate) struct Report {
     /// The text form of `results`, as lines or paragraphs.
     #[serde(skip)]
     pub(crate) notes: Vec<String>,
+    /// The answer that ends the text and HTML forms. `results` has its data.
+    #[serde(skip)]
+    pub(crate) conclusion: Option<String>,
     /// The main results, most important first.
     #[serde(skip)]
     pub(crate) highlights: Vec<Highlight>,

@@ -306,15 +306,27 @@ fn deploy_takes_every_lock_over_and_agrees_with_the_nodes_metrics() {
 #[test]
 fn capacity_is_not_confirmed_without_a_snapshot() {
     let run = Loadgen::run(format!(
-        "{SMALL_CAPACITY_RUN} --seconds 10 --cells 2 --p99 10s --max-writes 2000 --disk ."
+        "{SMALL_CAPACITY_RUN} --seconds 10 --cells 2 --p99 10s --max-writes 2000 --disk . --html page.html"
     ));
     let results = &run.report["results"];
     assert!(run.report["flaws"] == json!([]) && results["nodes_share_a_host"] == true);
     assert!(run.code != Some(0) && results["is_confirmed"] == false);
     assert!(run.number("/results/connections/per_cluster") > 0.0);
     let node = &results["scenarios"][0]["passes"][0]["usage"]["nodes"][4];
-    assert!(["memory_mib", "wal_mib_per_second"].iter().all(|key| node[key].as_f64() > Some(0.0)));
+    assert!(
+        ["memory_mib", "cell_state_mib", "wal_mib_per_second"]
+            .iter()
+            .all(|key| node[key].as_f64() > Some(0.0))
+    );
+    let page = run.read("page.html");
+    let ending = Vec::from_iter(page.rsplit("\n\n").take(2));
+    assert!(ending[0].starts_with("result: ") && ending[1].starts_with("Hardware: "), "{ending:?}");
     // On a busy machine, a growing backlog can end the search early.
+    if checks_latency() || results["extrapolated"].is_object() {
+        assert_eq!(results["extrapolated"]["cells"], 8);
+        assert_eq!(results["hardware"]["machines"], json!({ "value": 5, "basis": "extrapolated" }));
+        assert!(ending[1].starts_with("Hardware: 5 machines, each with 3 physical cores"));
+    }
     if checks_latency() || results["recommended_per_second"].is_u64() {
         let rate = run.number("/results/scenarios/0/rate").min(run.number("/results/scenarios/2/rate"));
         let confirmed = run.number("/results/confirmations/0/target_per_second");

@@ -118,7 +118,8 @@ impl ReportOptions {
         let mut warnings: Vec<String> = report.flaws.iter().map(|flaw| format!("FAILED: {flaw}")).collect();
         warnings.extend(setting.warnings.iter().chain(missed.iter().flatten()).cloned());
         let lines: String = notes.iter().chain(&warnings).map(|line| format!("{line}\n")).collect();
-        let summary = format!("{report}\n{lines}result: {}\n", verdict.name());
+        let conclusion = report.conclusion.as_ref().map(|text| format!("\n{text}\n\n")).unwrap_or_default();
+        let summary = format!("{report}\n{lines}{conclusion}result: {}\n", verdict.name());
 
         // Attempt every output even if an earlier one fails.
         let printed = if self.json {

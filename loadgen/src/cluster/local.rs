@@ -23,7 +23,7 @@ use crate::console::progress;
 /// The size of a typical production group.
 const GROUP_SIZE: u16 = 5;
 /// The server's default cell count.
-const CELLS: u16 = 8;
+pub(crate) const CELLS: u16 = 8;
 /// The server's default WAL segment size.
 const SEGMENT_MIB: u64 = 64;
 /// A WAL needs the active segment and the next one.

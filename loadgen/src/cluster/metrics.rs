@@ -65,8 +65,17 @@ impl Metrics {
 
     /// Sums the series that have all of the given labels.
     pub(crate) fn sum(&self, name: &str, filter: &[(&str, &str)]) -> f64 {
-        let is_match = |labels| filter.iter().all(|(key, value)| label(labels, key) == Some(value));
-        self.series(name).filter(|(labels, _)| is_match(labels)).fold(0.0, |sum, (_, value)| sum + value)
+        self.values(name, filter).fold(0.0, |sum, value| sum + value)
+    }
+
+    /// Returns the largest of the series that have all of the given labels, or 0.
+    pub(crate) fn max(&self, name: &str, filter: &[(&str, &str)]) -> f64 {
+        self.values(name, filter).fold(0.0, f64::max)
+    }
+
+    fn values(&self, name: &str, filter: &[(&str, &str)]) -> impl Iterator<Item = f64> {
+        let is_match = move |labels| filter.iter().all(|(key, value)| label(labels, key) == Some(value));
+        self.series(name).filter(move |(labels, _)| is_match(labels)).map(|(_, value)| value)
     }
 
     /// Returns the upper bound of the histogram bucket that contains the 99th percentile.

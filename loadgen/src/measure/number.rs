@@ -10,6 +10,11 @@ pub(crate) fn rounded(value: f64) -> u32 {
     value.round() as u32
 }
 
+/// Rounds up to a `u32`, saturating.
+pub(crate) fn rounded_up(value: f64) -> u32 {
+    rounded(value.ceil())
+}
+
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are not negative")]
 pub(crate) fn format_count(count: f64) -> String {
     if count > 0.0 && count < 10.0 { format!("{count:.1}") } else { grouped(count.round() as u64) }

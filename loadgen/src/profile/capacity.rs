@@ -1,6 +1,7 @@
 //! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
+mod hardware;
 mod results;
 mod scenario;
 mod search;

@@ -11,7 +11,7 @@ use crate::cluster::metrics::Metrics;
 use crate::host::environment::CpuTimes;
 use crate::measure::{format_us, rounded};
 
-const MIB: f64 = 1024.0 * 1024.0;
+pub(super) const MIB: f64 = 1024.0 * 1024.0;
 const SNAPSHOTS: &str = "lockstep_snapshots_total";
 const SHARD_CPU: &str = "lockstep_shard_cpu_seconds_total";
 /// CPU utilization at which queueing dominates the tail latency.
@@ -52,6 +52,8 @@ pub(super) struct NodeUsage {
     /// Of the busiest shard.
     pub(super) shard_cpu: f64,
     pub(super) memory_mib: f64,
+    /// The state of the largest cell, as it counts against `cell_memory_mib`.
+    pub(super) cell_state_mib: f64,
     pub(super) wal_mib_per_second: f64,
     pub(super) peer_mib_per_second: f64,
     /// Rounded up to a histogram bucket.
@@ -102,6 +104,7 @@ impl Sample {
                 cpu: increase.sum("process_cpu_seconds_total", &[]) / seconds,
                 shard_cpu: increase.series(SHARD_CPU).map(|(_, cpu)| cpu / seconds).fold(0.0, f64::max),
                 memory_mib: now.sum("process_resident_memory_bytes", &[]) / MIB,
+                cell_state_mib: now.max("lockstep_cell_memory_bytes", &[("kind", "state")]) / MIB,
                 wal_mib_per_second: increase.sum("lockstep_wal_written_bytes_total", &[]) / MIB / seconds,
                 peer_mib_per_second: increase.sum("lockstep_peer_sent_bytes_total", &[]) / MIB / seconds,
                 wal_p99_us: rounded(increase.p99("lockstep_wal_write_duration_seconds") * 1e6).into(),
@@ -147,18 +150,31 @@ impl Usage {
         self.caps.iter().flat_map(|caps| caps.servers.values()).any(|cap| cap.quota_used >= SATURATED)
     }
 
+    fn wal_p99_us(&self) -> u64 {
+        self.nodes.iter().map(|node| node.wal_p99_us).max().unwrap_or(0)
+    }
+
+    /// Group commit keeps the disk busy at any rate, so its latency matters, not its utilization. A request
+    /// waits for the write in progress and then for its own.
+    fn is_disk_slow(&self, slo_us: u64) -> bool {
+        2 * self.wal_p99_us() >= slo_us
+    }
+
+    /// Returns whether [`Usage::bottleneck`] names the generator or its host, even without lag.
+    pub(super) fn lacks_generator_cpu(&self, slo_us: u64) -> bool {
+        let is_cluster_saturated = self.is_shard_saturated() || self.is_disk_slow(slo_us);
+        self.host_cpu >= SATURATED || (self.generator_cpu >= SATURATED && !is_cluster_saturated)
+    }
+
     /// Names the likely cause of a missed objective, with the evidence.
     pub(super) fn bottleneck(&self, slo_us: u64, has_high_lag: bool) -> String {
         let shard_cpu = self.nodes.iter().map(|node| node.shard_cpu).fold(0.0, f64::max);
-        let wal_us = self.nodes.iter().map(|node| node.wal_p99_us).max().unwrap_or(0);
-        // Group commit keeps the disk busy at any rate, so its latency matters, not its utilization. A request
-        // waits for the write in progress and then for its own.
         let causes = [
             (self.host_cpu >= SATURATED, "CPU of the generator's host"),
             (has_high_lag, "the generator"),
             (self.is_cap_saturated(), "--cpu-percent"),
             (self.is_shard_saturated(), "shard CPU"),
-            (2 * wal_us >= slo_us, "disk latency"),
+            (self.is_disk_slow(slo_us), "disk latency"),
             (self.generator_cpu >= SATURATED, "the generator"),
             (self.nodes.is_empty(), "unknown without --metrics"),
         ];
@@ -168,7 +184,7 @@ impl Usage {
             .map_or("no saturated resource; check the network", |cause| cause.1);
         let [host, generator, shard] =
             [self.host_cpu, self.generator_cpu, shard_cpu].map(|cpu| rounded(cpu * 100.0));
-        let nodes = format!(", busiest shard {shard}%, WAL p99 under {}", format_us(wal_us));
+        let nodes = format!(", busiest shard {shard}%, WAL p99 under {}", format_us(self.wal_p99_us()));
         format!(
             "{cause} (host {host}%, generator {generator}%{})",
             if self.nodes.is_empty() { "" } else { &nodes }

@@ -1,5 +1,8 @@
 //! The results of a capacity run, and the conclusions drawn from them.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -8,6 +11,7 @@ use lockstep_wire::limit::CELLS_MAX;
 use serde::Serialize;
 
 use super::SAMPLES_MIN;
+use super::hardware::{Basis, Evidence, Hardware};
 use super::scenario::{Contradiction, Pass, Scenario};
 use super::search::Limit;
 use super::sizing::{Measured, Sizing};
@@ -28,6 +32,8 @@ pub(super) struct Results {
     locks: u32,
     pub(super) cells: u16,
     groups: u32,
+    /// The members of the smallest group.
+    group_size: u32,
     nodes_share_a_host: bool,
     /// The result of the slower all-cells scenario.
     limit: Limit,
@@ -40,6 +46,9 @@ pub(super) struct Results {
     is_confirmed: bool,
     target_fits: bool,
     extrapolated: Option<Sizing>,
+    hardware: Option<Hardware>,
+    /// The caveats of `hardware`, or the reason for its absence.
+    hardware_notes: Vec<&'static str>,
     connections: Connections,
     pub(super) scenarios: Vec<Scenario>,
     pub(super) confirmations: Vec<Pass>,
@@ -64,6 +73,7 @@ impl Results {
             locks: population.locks(),
             cells: cluster.cells,
             groups: cluster.groups,
+            group_size: cluster.group_size_min,
             nodes_share_a_host: hosts.len() < cluster.members.len(),
             connections,
             ..Results::default()
@@ -95,24 +105,22 @@ impl Results {
         self.recommended_per_second = held.map(Pass::rate);
         self.is_confirmed = held.is_some_and(Pass::has_full_snapshot);
         self.target_fits = self.is_confirmed && self.recommended_per_second >= Some(self.target_per_second);
-        // More groups or shards cannot help if the generator was the limit.
-        let is_generator_bound = self.weakest(false).is_some_and(|it| it.is_lower_bound) && !self.target_fits;
-        self.extrapolated = held.filter(|_| !is_generator_bound).and_then(|pass| {
+        self.extrapolated = held.and_then(|pass| {
             let measured = Measured {
                 groups: self.groups,
                 shards: pass.usage.nodes.iter().map(|node| node.shards).max()?,
+                cells: self.cells.into(),
+                sessions: self.sessions,
+                locks: self.locks,
                 rate: pass.rate(),
                 hot_cell_rate: self.weakest(self.cells > 1)?.limit.rate?,
             };
             Some(Sizing::new(measured, self.target_per_second, shards_max))
         });
+        self.hardware = held.and_then(|pass| self.size_hardware(pass));
+        self.hardware_notes = self.explain_hardware();
         let mut deciding = self.scenarios.iter().filter_map(Scenario::deciding_pass);
         let notes = [
-            (
-                held.is_some() && is_generator_bound && self.limit.is_settled,
-                "The generator or --max-writes ended the search, so the cluster may sustain more, and no layout is \
-                 suggested. Run the generator on its own machine, with more --cores or --writers.",
-            ),
             (
                 self.limit.rate.is_some() && !self.limit.is_settled,
                 "The results were too unstable for the search to settle, so the cluster may sustain more.",
@@ -132,18 +140,79 @@ impl Results {
                 "The confirmation saw no full snapshot; raise --seconds, and use --metrics with --endpoints.",
             ),
             (
-                self.extrapolated.as_ref().is_some_and(|it| it.cells as usize > CELLS_MAX),
-                "The target needs more cells than one cluster can have.",
-            ),
-            (
                 self.extrapolated.is_some(),
                 "The layout assumes that throughput grows linearly, that every node has its own machine, and that \
                  the load is even over the cells. A cluster has at most one group per cell. A namespace stays in \
                  one cell, so no layout lets it exceed the hot-cell rate.",
             ),
-            (true, "The cell count is fixed when a cluster is formatted. Extra cells cost little."),
+            (true, "The cell count is fixed when a cluster is formatted. Extra cells cost little CPU time."),
         ];
         self.notes = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
+    }
+
+    /// Returns whether the rate is below the target, but the cluster may not be the cause.
+    fn is_rate_understated(&self) -> bool {
+        self.recommended_per_second < Some(self.target_per_second) && self.is_inconclusive()
+    }
+
+    fn size_hardware(&self, confirmation: &Pass) -> Option<Hardware> {
+        let sizing = self.extrapolated.as_ref().filter(|sizing| sizing.cells as usize <= CELLS_MAX)?;
+        let evidence = Evidence {
+            nodes: &confirmation.usage.nodes,
+            group_size: self.group_size,
+            fits_on_separate_hosts: self.target_fits && !self.nodes_share_a_host,
+            is_rate_understated: self.is_rate_understated(),
+        };
+        Some(Hardware::new(sizing, &evidence))
+    }
+
+    fn explain_hardware(&self) -> Vec<&'static str> {
+        let mut notes = Vec::new();
+        if self.hardware.is_none() {
+            notes.push(self.explain_missing_hardware());
+        }
+        let is_lower_bound = self.weakest(false).is_some_and(|scenario| scenario.is_lower_bound);
+        if (is_lower_bound || self.recommended_per_second.is_some()) && self.is_rate_understated() {
+            notes.push(
+                "The result is a lower bound, so the cluster may sustain far more. Run again with the \
+                 generator on its own machine, and enough --cores, --writers and --max-writes.",
+            );
+        }
+        let Some(hardware) = &self.hardware else { return notes };
+        if self.nodes_share_a_host {
+            notes.push("The nodes shared a host, which does not predict dedicated machines.");
+        }
+        if !self.is_confirmed {
+            notes.push("The confirmation saw no full snapshot, so the target may need more hardware.");
+        }
+        if !self.scenarios.iter().any(Scenario::has_node_down) {
+            notes.push("No node was down, so sustaining the target during a failure may need more hardware.");
+        }
+        if self.sessions > self.connections.per_cluster {
+            notes.push(
+                "The sessions exceed the measured limit on direct clients. If each has its own connection, \
+                 they also need proxies, which are not included.",
+            );
+        }
+        notes.push(match hardware.machines.basis {
+            Basis::Measured => "These figures apply to the measured models of CPU and drive.",
+            Basis::Extrapolated => "Before you buy, measure this layout on a test cluster of such machines.",
+        });
+        notes
+    }
+
+    fn explain_missing_hardware(&self) -> &'static str {
+        if self.recommended_per_second.is_none() {
+            "No rate passed the confirmation, or sessions were lost. See the `limit` and `sessions` lines."
+        } else if self.confirmations.iter().all(|pass| pass.usage.nodes.is_empty()) {
+            "The nodes' resource usage is unknown. Run again with --metrics."
+        } else if self.extrapolated.is_none() {
+            "No rate met the objective on one hot cell. See the `limit` line of that search."
+        } else if self.is_rate_understated() {
+            "At the measured rate, the layout needs more cells than a cluster can have."
+        } else {
+            "The layout needs more cells than a cluster can have. Plan for faster machines or several clusters."
+        }
     }
 
     fn fit(&self) -> &'static str {
@@ -197,6 +266,12 @@ impl Results {
         report.highlight(grouped(self.connections.per_cluster), "direct clients");
         report.highlight(format_us(self.slo_p99_us), "p99 objective");
         report.highlight(self.fit().to_owned(), "(target rate)");
+        let mut purchase = "Hardware: no recommendation".to_owned();
+        if let Some(hardware) = &self.hardware {
+            report.highlight(hardware.machine_count(), format!("machines ({})", hardware.machines.basis));
+            purchase = hardware.to_string();
+        }
+        report.conclusion = Some(format!("{purchase}\n{}", self.hardware_notes.join("\n")));
         report.check("target rate", self.target_fits, self.fit());
         report.inconclusive_override = Some(self.is_inconclusive());
         report.figure = Some(self.figure());
@@ -205,10 +280,11 @@ impl Results {
     fn is_inconclusive(&self) -> bool {
         let Some(scenario) = self.weakest(false).filter(|it| it.limited_by.is_some()) else { return true };
         let is_unfinished = scenario.limit.rate.is_some() && self.confirmations.is_empty();
-        let miss = self.confirmations.iter().rfind(|pass| Some(pass.rate()) > self.recommended_per_second);
+        let misses = Vec::from_iter(self.confirmations.iter().filter(|pass| !pass.is_met));
         is_unfinished
             || self.recommended_per_second >= Some(self.target_per_second)
-            || miss.map_or(scenario.is_lower_bound, Pass::is_generator_bound)
+            || (scenario.is_lower_bound && misses.is_empty())
+            || misses.into_iter().chain(scenario.deciding_miss()).any(Pass::is_generator_bound)
     }
 
     fn figure(&self) -> String {

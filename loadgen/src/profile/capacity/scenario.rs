@@ -21,6 +21,8 @@ pub(super) struct Pass {
     has_high_lag: bool,
     /// Whether acquires waited for a free writer, while the cluster itself answered in time.
     lacks_writers: bool,
+    /// Whether the generator or its host was short of CPU.
+    lacks_generator_cpu: bool,
     /// Whether any node was writing a snapshot at some point.
     overlaps_snapshot: bool,
     pub(super) usage: Usage,
@@ -36,7 +38,16 @@ impl Pass {
         // Lag that is small beside the objective cannot explain a miss.
         let has_high_lag = phase.send_lag.p99_us > LAG_US_MAX.clamp(slo_us / 10, slo_us / 2);
         let overlaps_snapshot = usage.nodes.iter().any(|node| node.snapshot_mib_per_second > 0.0);
-        let pass = Pass { phase, is_met: false, has_high_lag, lacks_writers, overlaps_snapshot, usage };
+        let lacks_generator_cpu = usage.lacks_generator_cpu(slo_us);
+        let pass = Pass {
+            phase,
+            is_met: false,
+            has_high_lag,
+            lacks_writers,
+            lacks_generator_cpu,
+            overlaps_snapshot,
+            usage,
+        };
         Pass { is_met: pass.p99_us() <= slo_us && !pass.phase.is_backlog_growing, ..pass }
     }
 
@@ -53,9 +64,9 @@ impl Pass {
         }
     }
 
-    /// Returns whether the generator may have caused a miss.
+    /// Returns whether the generator or its host may have caused a miss.
     pub(super) fn is_generator_bound(&self) -> bool {
-        self.has_high_lag || self.lacks_writers
+        self.has_high_lag || self.lacks_writers || self.lacks_generator_cpu
     }
 
     /// Returns the result, and whether a snapshot was being written.
@@ -111,6 +122,11 @@ impl Scenario {
             Some(pass) => pass.usage.bottleneck(slo_us, pass.has_high_lag),
             None => "--max-writes".to_owned(),
         });
+    }
+
+    /// Returns whether this run or the operator had stopped a node.
+    pub(super) fn has_node_down(&self) -> bool {
+        self.is_degraded || self.members.values().any(|is_up| !is_up)
     }
 
     /// Returns the last pass at the top of the resulting range.
