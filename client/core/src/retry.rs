@@ -22,7 +22,8 @@ const DELAY_DOUBLINGS_MAX: u32 = 5;
 const NO_SPACE_MS_MAX: u64 = 3_000;
 /// How long a client retries `MOVING`. This covers a move with short holds.
 const MOVING_MS_MAX: u64 = 1_000;
-/// How long a client retries `QUOTA_EXCEEDED`. This absorbs a burst, but reports sustained overuse.
+/// How long a client retries `QUOTA_EXCEEDED`, except for an open or acquire. This absorbs a burst, but reports
+/// sustained overuse.
 const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// How often the relay retries `OVERLOADED`, which is brief after an election or a policy change.
 const RELAY_OVERLOADED_RETRIES_MAX: u32 = 3;
@@ -45,6 +46,8 @@ pub enum Sender {
 pub enum Effect {
     /// It changes nothing, so a lost reply leaves no doubt.
     Read,
+    /// It may leave an empty session.
+    Open,
     /// It may leave a hold or a wait.
     Acquire,
     /// It ends a session's hold or wait, and continues in the background after its timeout.
@@ -121,7 +124,9 @@ impl Attempts {
         match self.effect {
             Effect::Read => false,
             Effect::Release => true,
-            Effect::Acquire | Effect::Write | Effect::WriteOnce => self.is_in_doubt || is_in_flight,
+            Effect::Open | Effect::Acquire | Effect::Write | Effect::WriteOnce => {
+                self.is_in_doubt || is_in_flight
+            }
         }
     }
 
@@ -209,6 +214,13 @@ impl Attempts {
         // A quota must not stop a call on which a hold may depend.
         let must_finish = self.is_in_doubt
             || matches!((self.sender, self.effect), (_, Effect::Release) | (Sender::Lease, Effect::Write));
+        // The caller retries these while its wait lasts. Here they would occupy a session that other locks need.
+        if status == Status::QuotaExceeded
+            && matches!(self.effect, Effect::Open | Effect::Acquire)
+            && !must_finish
+        {
+            return Decision::NotExecuted;
+        }
         let Rejections { no_space_since, moving_since, over_quota_since, .. } =
             &mut **self.rejections.get_or_insert_default();
         let elapsed_ms = |since: &mut Option<Time>| now.ms_since(*since.get_or_insert(now));

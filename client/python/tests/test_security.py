@@ -102,3 +102,5 @@ def test_quota() -> None:
     with Client(tls=Tls("certs/ca.crt"), token_file="shop.token") as client, client.lock(NAME):
         with pytest.raises(QuotaExceededError, match="max_locks"):
             client.lock("/ls/shop/other").try_acquire()
+        with pytest.raises(QuotaExceededError, match="max_locks"):
+            client.lock("/ls/shop/other", timeout=0.5).acquire()

@@ -138,10 +138,10 @@ pub enum Error {
         /// The next step, by the client or the caller.
         advice: &'static str,
     },
-    /// The cell's disks are full, or its state has reached the memory quota.
+    /// The cell's disks are full.
     #[error(
-        "{operation}: the cluster's disks are full or it is at its memory quota; not executed. Existing \
-         locks remain held and can be released. Retry after freeing disk space (see `lockstep status`) or locks"
+        "{operation}: the cluster's disks are full; not executed. Existing locks remain held and can be \
+         released. Retry after freeing disk space (see `lockstep status`)"
     )]
     NoSpace {
         /// The attempted operation.

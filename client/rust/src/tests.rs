@@ -8,6 +8,7 @@ mod lease;
 mod listener;
 mod lock;
 mod partition;
+mod quota;
 mod session;
 mod tcp;
 mod watch;

@@ -20,7 +20,7 @@ use crate::workload::paced::{Pacing, WRITES_MAX};
 /// The noisy tenant's attempts, as a multiple of its quota.
 const OVERUSE: u32 = 10;
 const RATIO_MAX: f64 = 2.0;
-/// Pause between rounds. The client retries an over-quota acquire for up to 4.5 s.
+/// Pause between rounds, in which the noisy tenant's backlog drains.
 const PAUSE_S: u32 = 5;
 const TTL_MS: u32 = 30_000;
 
@@ -46,7 +46,7 @@ pub(crate) struct Options {
 struct Round {
     /// The victim's p99 beside the noisy tenant, divided by its p99 alone.
     p99_ratio: f64,
-    /// Answered acquires of the noisy tenant, including retries.
+    /// Answered acquires of the noisy tenant, including refused ones.
     noisy_attempts_per_second: f64,
     noisy_grants_per_second: f64,
 }
@@ -68,7 +68,7 @@ pub(crate) fn run(options: &Options, cluster: &Cluster) -> anyhow::Result<Report
     let noisy_clients = FleetOptions {
         prefer_leader: false,
         endpoints: local::endpoints(cluster),
-        // A refused client backs off for less than a second on average.
+        // Each client makes about one attempt per second.
         clients: (quota * OVERUSE).next_multiple_of(WRITES_MAX),
         sessions_per_connection: WRITES_MAX,
         seconds,

@@ -13,9 +13,7 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::SessionEnded(loss)) => ("SESSION_ENDED", loss.to_string()),
         Outcome::Failed(Failure::NotExecuted { last_error }) => ("NOT_EXECUTED", last_error.clone()),
         Outcome::Failed(Failure::OutcomeUnknown { last_error }) => ("OUTCOME_UNKNOWN", last_error.clone()),
-        Outcome::Failed(Failure::NoSpace) => {
-            ("NO_SPACE", "disks or memory quotas are full; free up space".to_owned())
-        }
+        Outcome::Failed(Failure::NoSpace) => ("NO_SPACE", "disks are full; free up space".to_owned()),
         Outcome::Failed(Failure::Moved(route)) => ("WRONG_CELL", format!("moved to cell {}", route.cell)),
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
         Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),

@@ -29,8 +29,7 @@ pub(crate) struct Pacing {
     pub(crate) step_ms: u64,
     /// A pair counts as unsent if no client becomes free within this time.
     pub(crate) backlog_timeout_ms: u64,
-    /// Marks load that only disturbs another group. Its retries replace new arrivals, so that the rate is one of
-    /// attempts, and its writes stay out of the run's tally.
+    /// Marks load that only disturbs another group. Its writes stay out of the run's tally.
     pub(crate) is_noise: bool,
 }
 
@@ -74,8 +73,6 @@ pub(super) struct Paced {
     next: Option<Time>,
     /// The core's refusals that have been recorded.
     refusals: u64,
-    /// Arrivals to skip; see [`Pacing::is_noise`].
-    retries: u64,
 }
 
 impl Paced {
@@ -93,7 +90,6 @@ impl Paced {
             phases_started: 0,
             next: None,
             refusals: 0,
-            retries: 0,
         }
     }
 
@@ -138,7 +134,6 @@ impl Paced {
             self.next = Some(self.next_arrival(phase.from, &phase));
             self.phase = Some(phase);
             self.phases_started += 1;
-            self.retries = 0;
             return;
         };
         let due = self.scheduled_time(arrival);
@@ -146,10 +141,6 @@ impl Paced {
             return phase.on_connection_done();
         }
         self.next = Some(self.next_arrival(arrival, &phase));
-        if self.retries > 0 {
-            self.retries -= 1;
-            return;
-        }
         let is_read = self.uniform() * self.arrival_rate(&phase) < f64::from(self.pacing.reads);
         let operation = if is_read { Operation::Read } else { Operation::Acquire };
         phase.on_scheduled(operation, due, now);
@@ -198,8 +189,7 @@ impl Paced {
         let Some(phase) = &self.phase else { return };
         for _ in recorded..self.refusals {
             if self.pacing.is_noise {
-                self.retries += 1;
-                // Later retries would inflate the rate of attempts.
+                // Later refusals would inflate the rate of attempts.
                 if now < phase.until() {
                     phase.on_refused(now);
                 }

@@ -160,14 +160,18 @@ fn timeout_releases_only_a_new_key() {
 }
 
 #[test]
-fn quota_is_retried_on_the_same_connection_and_then_reported() {
+fn quota_ends_a_new_acquire_but_not_a_renewal() {
     let mut script = Script::start(LeaseOperation::Acquire(options(1_000)));
     let over_quota = Reply::Rejected(Rejection::new(Status::QuotaExceeded, ""));
+    assert!(matches!(script.reply(&over_quota), Some(Outcome::Failed(Failure::Rejected { .. }))));
+    assert_eq!(script.leases.outstanding_total(), 0);
+
+    let mut script = Script::start(LeaseOperation::Renew { ttl_ms: 60_000 });
     while script.now < Time(0).plus_ms(3_000) {
         assert_eq!(script.reply(&over_quota), None);
         script.await_retry();
     }
-    assert!(matches!(script.reply(&over_quota), Some(Outcome::Failed(Failure::Rejected { .. }))));
+    assert_eq!(script.reply(&over_quota), None);
     assert!(script.sent.iter().all(|(connection, _)| *connection == script.sent[0].0));
     assert_eq!(script.leases.refusals(), script.sent.len() as u64);
 }

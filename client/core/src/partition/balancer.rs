@@ -146,10 +146,14 @@ impl Balancer {
         let Some(started) = self.waiting.remove(&claim) else { return };
         let failures = self.failures.get_or_insert(Failures { since: started, backoff: Backoff::default() });
         let gives_up_at = failures.since.plus_ms(self.ttl_ms);
-        if now >= gives_up_at {
+        if now < gives_up_at {
+            self.paused_until
+                .get_or_insert_with(|| now.plus_ms(failures.backoff.next_ms(0)).min(gives_up_at));
+        } else if self.waiting.values().any(|other| *other < started) {
+            // An older acquire may be queued, which only its outcome shows.
+            self.paused_until.get_or_insert(now.plus_ms(BACKOFF_MS_MIN));
+        } else {
             self.leave(Departure::CannotAcquire);
-        } else if self.paused_until.is_none() {
-            self.paused_until = Some(now.plus_ms(failures.backoff.next_ms(0)).min(gives_up_at));
         }
     }
 

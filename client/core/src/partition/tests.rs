@@ -171,6 +171,18 @@ fn waiting_in_the_queue_is_not_a_failure() {
 }
 
 #[test]
+fn refused_worker_awaits_the_outcome_of_an_older_acquire() {
+    let mut balancer = sole_worker("count=2", 0);
+    let later = START.plus_ms(TTL_MS);
+    balancer.on_failed(ClaimId(2), START);
+    assert_eq!(steps(&mut balancer, later), [Acquire(ClaimId(3))]);
+    balancer.on_failed(ClaimId(3), later);
+    assert_eq!(steps(&mut balancer, later), []);
+    balancer.on_failed(ClaimId(1), later);
+    assert_eq!(balancer.departure(), Some(Departure::CannotAcquire));
+}
+
+#[test]
 fn worker_leaves_one_ttl_after_its_watch_times_out() {
     let mut balancer = sole_worker("count=1", 1);
     balancer.on_contact(START.plus_ms(5_000));

@@ -87,7 +87,8 @@ impl Body {
             Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_) => Effect::Read,
             Body::Acquire { .. } => Effect::Acquire,
             Body::Cancel { .. } | Body::Release { .. } => Effect::Release,
-            Body::Open | Body::Close | Body::SetValue { .. } => Effect::Write,
+            Body::Open => Effect::Open,
+            Body::Close | Body::SetValue { .. } => Effect::Write,
         }
     }
 }

@@ -299,8 +299,24 @@ impl ClientCore {
         let Some(state) = self.calls.get_mut(&call) else { return };
         let Rejection { status, detail, retry_after_ms, .. } = *rejection;
         self.refusals += u64::from(retry::is_refusal(status));
+        // Rejected acquires leave gaps, which can push a delayed request out of the window. That request had no
+        // effect, or the cell would have retained its outcome.
+        if status == Status::StaleRequest
+            && !state.is_cancelled
+            && let (Some(key), Some(id)) = (state.session, state.request_id)
+            && let Some(session) = self.sessions.get_mut(&key)
+        {
+            state.request_id = Some(session.renumber(call, id));
+            return self.requeue(call);
+        }
         match state.attempts.on_rejected(rejection, self.now) {
-            Decision::BackOff => self.back_off(call, retry_after_ms),
+            Decision::BackOff => {
+                if matches!(status, Status::NoSpace | Status::QuotaExceeded) {
+                    // A caller that gives up first asks the link for the cause.
+                    self.link.record_error(&describe_rejection(status, detail));
+                }
+                self.back_off(call, retry_after_ms);
+            }
             Decision::Reattach => {
                 if let Some(key) = state.session {
                     self.detach(key);

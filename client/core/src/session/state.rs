@@ -126,6 +126,13 @@ impl Session {
         id
     }
 
+    /// Replaces the id of an unfinished request, and queues it.
+    pub(super) fn renumber(&mut self, call: CallId, old: RequestId) -> RequestId {
+        self.unfinished.remove(&old);
+        self.unprocessed.remove(&old);
+        self.assign_request_id(call)
+    }
+
     /// Advances to the next request id reported by the cell. Ignores out-of-range values.
     pub(super) fn skip_to(&mut self, next: RequestId) {
         if next.0 < REQUEST_ID_LIMIT {

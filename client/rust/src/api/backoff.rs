@@ -3,14 +3,59 @@
 use std::time::Duration;
 
 use lockstep_client_core::Time;
+use lockstep_wire::Status;
 
+use crate::error::Error;
 use crate::runtime::host::Host;
+use crate::runtime::random::random_seed;
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Delays before asking a cell again that has yet to adopt a namespace. Adopting usually takes one commit.
 const REDIRECT_DELAY_MIN: Duration = Duration::from_millis(2);
 const REDIRECT_DELAY_MAX: Duration = Duration::from_millis(200);
+/// The shortest delay that a cell requests with `QUOTA_EXCEEDED`.
+const OVER_QUOTA_BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// How long after the end of its wait an acquire may still get its reply, which settles whether it was granted.
+pub(crate) const REPLY_GRACE: Duration = Duration::from_secs(2);
+
+/// The failed attempts of one acquire.
+#[derive(Debug, Default)]
+pub(crate) struct Retries {
+    backoff: Duration,
+    /// The cell's explanation, if a quota or a full cell refused the latest attempt.
+    refusal: Option<String>,
+}
+
+impl Retries {
+    /// Returns the delay before the next attempt, or `None` if too little of the wait is `left`.
+    pub(crate) fn next_delay(&mut self, error: &Error, left: Duration) -> Option<Duration> {
+        self.backoff = (self.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        let Error::Rejected { status: Status::QuotaExceeded, detail, .. } = error else {
+            self.refusal = None;
+            return (self.backoff < left).then_some(self.backoff);
+        };
+        self.refusal = Some(detail.clone());
+        self.backoff = self.backoff.max(OVER_QUOTA_BACKOFF_MIN);
+        // Acquires that retry together would fill their session each time.
+        let jitter_percent = random_seed().map_or(0, |seed| (seed % 50) as u32);
+        let delay = self.backoff + self.backoff * jitter_percent / 100;
+        (!left.is_zero()).then_some(delay.min(left))
+    }
+
+    /// Returns when to abandon an attempt. After a refusal, the last attempt starts at the end of the wait.
+    pub(crate) fn cutoff(&self, deadline: Time) -> Time {
+        if self.refusal.is_some() { deadline.plus_ms(REPLY_GRACE.as_secs() * 1_000) } else { deadline }
+    }
+
+    /// Explains an attempt that was abandoned.
+    pub(crate) fn describe_silence(&self, wait: Duration, cause: &str) -> String {
+        match &self.refusal {
+            Some(detail) => format!("{detail}, and the last retry was not answered; {cause}"),
+            None => format!("no response within {wait:?}; {cause}"),
+        }
+    }
+}
 
 /// Paces the retries of one call after redirects.
 #[derive(Debug, Default)]

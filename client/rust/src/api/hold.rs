@@ -28,8 +28,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid or in another cell, the wait times out, the session ends, or the cell is
-    /// unavailable.
+    /// Fails if the name is invalid or in another cell, the wait times out, the session ends, the cell is
+    /// unavailable, or a quota refuses the acquire.
     pub async fn acquire(&self, name: &str) -> Result<Hold, Error> {
         let options = AcquireOptions {
             name: name.to_owned(),

@@ -13,7 +13,7 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::{FencingToken, Status};
 
 pub use self::key::LeaseKey;
-use crate::api::backoff::{BACKOFF_MAX, BACKOFF_MIN, Redirects};
+use crate::api::backoff::{REPLY_GRACE, Redirects, Retries};
 use crate::api::client::Client;
 use crate::api::lock::Lock;
 use crate::api::shutdown::unless;
@@ -21,8 +21,6 @@ use crate::driver::handle::{Command, Handle, TICKETS};
 use crate::error::{Error, ErrorKind, unexpected_outcome};
 use crate::listener::AcquireTimer;
 
-/// How long after the end of its wait an acquire may still get its reply, which settles whether it was granted.
-const REPLY_GRACE: Duration = Duration::from_secs(2);
 const UNDO_ADVICE: &str = "any lease is being released, or expires with its TTL";
 
 impl Lock {
@@ -85,12 +83,13 @@ impl LeaseBuilder {
     /// See [`Lock::acquire`]. Returns [`Error::LeaseEnded`] if the [key](LeaseBuilder::key) has ended.
     pub async fn acquire(&self) -> Result<Lease, Error> {
         let host = self.lock.client.host();
-        let (deadline, mut backoff) = (host.after(self.lock.wait), BACKOFF_MIN);
+        let deadline = host.after(self.lock.wait);
+        let mut retries = Retries::default();
         let cutoff = self.cutoff();
         let (name, _) = self.lock.single("a lease")?;
         let timer = AcquireTimer::start(self.lock.client.reporter(), name);
         loop {
-            let error = match self.attempt_until(cutoff, deadline).await {
+            let error = match self.attempt_until(cutoff, deadline, &retries).await {
                 Ok(lease) => return timer.finish(Ok(lease)),
                 Err(error) => error,
             };
@@ -99,12 +98,11 @@ impl LeaseBuilder {
                 ErrorKind::Unavailable => true,
                 ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
             };
-            if !can_retry || host.until(deadline) <= backoff {
+            let Some(delay) = retries.next_delay(&error, host.until(deadline)).filter(|_| can_retry) else {
                 return timer.finish(Err(self.lock.client.explain_busy(error).await));
-            }
+            };
             self.lock.client.on_acquire_retried(name, &error);
-            host.sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            host.sleep(delay).await;
         }
     }
 
@@ -115,7 +113,7 @@ impl LeaseBuilder {
     pub async fn try_acquire(&self) -> Result<Option<Lease>, Error> {
         let (name, _) = self.lock.single("a lease")?;
         let timer = AcquireTimer::start(self.lock.client.reporter(), name);
-        match timer.finish(self.attempt_until(self.cutoff(), Time(0)).await) {
+        match timer.finish(self.attempt_until(self.cutoff(), Time(0), &Retries::default()).await) {
             Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
             result => result.map(Some),
         }
@@ -131,7 +129,7 @@ impl LeaseBuilder {
     }
 
     /// Makes an attempt that queues until `deadline`, and abandons it at `cutoff`.
-    async fn attempt_until(&self, cutoff: Time, deadline: Time) -> Result<Lease, Error> {
+    async fn attempt_until(&self, cutoff: Time, deadline: Time, retries: &Retries) -> Result<Lease, Error> {
         if let Some(result) = self.lock.with_deadline(cutoff, self.attempt(deadline)).await {
             return result;
         }
@@ -139,7 +137,7 @@ impl LeaseBuilder {
         let cause = self.lock.client.last_error(name).await?;
         Err(Error::OutcomeUnknown {
             operation: format!("acquiring a lease on {name}"),
-            last_error: format!("no response within {:?}; {cause}", self.lock.wait),
+            last_error: retries.describe_silence(self.lock.wait, &cause),
             advice: UNDO_ADVICE,
         })
     }

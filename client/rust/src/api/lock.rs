@@ -16,7 +16,7 @@ use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
-use crate::api::backoff::{BACKOFF_MAX, BACKOFF_MIN, Redirects};
+use crate::api::backoff::{Redirects, Retries};
 use crate::api::claim::Claim;
 use crate::api::client::Client;
 use crate::api::guard::{LockGuard, LockHandle};
@@ -84,6 +84,9 @@ impl Lock {
     /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
     /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 500 ms. This does not limit
     /// how long the lock is held.
+    ///
+    /// A quota or a full cell is retried for this time, and is then [`ErrorKind::Unavailable`]. The last of those
+    /// retries has 2 s more to get its reply.
     ///
     /// By default the client waits indefinitely, rejoining the wait queue once a day. Zero tries once without
     /// queueing, which may take up to [`Config::call_timeout`](crate::Config::call_timeout).
@@ -194,6 +197,7 @@ impl Lock {
     async fn acquire_all(&self, queue_max: Duration) -> Result<LockGuard, Error> {
         let mode = self.validate()?;
         let deadline = if self.wait.is_zero() { Time::NEVER } else { self.client.host().after(self.wait) };
+        let mut retries = Retries::default();
         loop {
             let mut claims = Vec::new();
             for name in &self.names {
@@ -203,7 +207,8 @@ impl Lock {
                 };
                 if claim.hold.get().is_none() {
                     let timer = AcquireTimer::start(self.client.reporter(), name);
-                    let hold = timer.finish(self.acquire_one(name, mode, deadline, queue_max).await)?;
+                    let hold = timer
+                        .finish(self.acquire_one(name, mode, deadline, queue_max, &mut retries).await)?;
                     hold.start_timer();
                     claim.hold.get_or_init(|| Arc::new(hold));
                 }
@@ -232,7 +237,7 @@ impl Lock {
     }
 
     /// Acquires the lock in an explicit [session](crate::session). This makes a single attempt, in which
-    /// [`Lock::wait`] limits only the time in the wait queue, to at most one day.
+    /// [`Lock::wait`] limits only the time in the wait queue, to at most one day. A quota is not retried.
     ///
     /// # Errors
     /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
@@ -296,11 +301,12 @@ impl Lock {
         mode: Mode,
         deadline: Time,
         queue_max: Duration,
+        retries: &mut Retries,
     ) -> Result<Hold, Error> {
         let host = self.client.host();
-        let (mut backoff, mut redirects) = (BACKOFF_MIN, Redirects::default());
+        let mut redirects = Redirects::default();
         loop {
-            let error = match self.try_one(name, mode, deadline, queue_max).await {
+            let error = match self.try_one(name, mode, deadline, queue_max, retries).await {
                 Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
@@ -308,12 +314,12 @@ impl Lock {
             if self.client.is_closed() {
                 return Err(Error::Closed { operation: format!("acquiring {name}") });
             }
-            if queue_max.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
+            if queue_max.is_zero() || error.kind() == ErrorKind::Invalid {
                 return Err(error);
             }
+            let Some(delay) = retries.next_delay(&error, host.until(deadline)) else { return Err(error) };
             self.client.on_acquire_retried(name, &error);
-            host.sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            host.sleep(delay).await;
         }
     }
 
@@ -324,12 +330,14 @@ impl Lock {
         mode: Mode,
         deadline: Time,
         queue_max: Duration,
+        retries: &Retries,
     ) -> Result<Hold, Error> {
+        let cutoff = retries.cutoff(deadline);
         let operation = || format!("acquiring {name}");
-        let no_response = |cause| format!("no response within {:?}; {cause}", self.wait);
+        let no_response = |cause: String| retries.describe_silence(self.wait, &cause);
         let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait, state: None };
         let unavailable = |last_error| Err(Error::Unavailable { operation: operation(), last_error });
-        let session = match self.with_deadline(deadline, self.client.session(name)).await {
+        let session = match self.with_deadline(cutoff, self.client.session(name)).await {
             // No acquire was sent, and an unconfirmed session expires on its own.
             Some(Err(Error::OutcomeUnknown { last_error, .. })) => return unavailable(last_error),
             Some(session) => session?,
@@ -339,7 +347,7 @@ impl Lock {
         let state = HoldState::new(name);
         let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&state));
         // Dropping the future cancels the acquire.
-        match self.with_deadline(deadline, acquire).await {
+        match self.with_deadline(cutoff, acquire).await {
             Some(Err(error)) if error.kind() == ErrorKind::Busy && deadline < Time::NEVER => Err(timed_out()),
             Some(outcome) => outcome,
             None if state.is_queued.load(Ordering::Relaxed) => Err(timed_out()),

@@ -32,20 +32,37 @@ fn unsent_call_fails_as_not_executed() {
 }
 
 #[test]
-fn quota_is_retried_with_backoff_then_reported() {
+fn refused_open_or_acquire_is_reported_at_once() {
     let mut harness = Harness::new();
     let key = harness.open(60_000);
-    harness.cell.faults.rejections.extend([(kind::ACQUIRE, Status::QuotaExceeded); 14]);
-    let call = harness.acquire(key, NAME, 60_000);
-    harness.advance_ms(5_000);
-    assert!(matches!(
-        harness.outcome(call),
-        Some(Outcome::Failed(Failure::Rejected { status: Status::QuotaExceeded, .. }))
-    ));
-    harness.cell.faults.rejections.truncate(2);
-    let call = harness.acquire(key, NAME, 0);
-    harness.advance_ms(1_000);
-    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
+    let status = Status::QuotaExceeded;
+    harness.cell.faults.rejections.extend([(kind::ACQUIRE, status), (kind::OPEN_SESSION, status)]);
+    let acquire = harness.acquire(key, NAME, 60_000);
+    let (_, open) = harness.core.open_session(10_000, Nonce([251; 16]), harness.now);
+    harness.settle();
+    for call in [acquire, open] {
+        let failure = Failure::Rejected { status, detail: "injected".to_owned() };
+        assert_eq!(harness.outcome(call), Some(Outcome::Failed(failure)));
+    }
+    assert_eq!(harness.core.outstanding_total(), 0);
+}
+
+#[test]
+fn delayed_release_survives_the_gaps_of_rejected_acquires() {
+    for status in [Status::Denied, Status::QuotaExceeded] {
+        let mut harness = Harness::new();
+        let key = harness.open(60_000);
+        let hold = harness.hold(key, NAME);
+        harness.cell.faults.rejections.extend([(kind::RELEASE, Status::Overloaded); 20]);
+        harness.cell.faults.rejections.extend([(kind::ACQUIRE, status); 100]);
+        let release = harness.core.release(hold, harness.now);
+        for _ in 0..=100 {
+            harness.acquire(key, "/ls/a/c", 0);
+        }
+        harness.advance_ms(2_000);
+        assert_eq!(harness.outcome(release), Some(Outcome::Released));
+        assert_eq!(harness.cell.claims(NAME), 0);
+    }
 }
 
 #[test]
@@ -64,6 +81,7 @@ fn no_space_is_retried_then_reported() {
     let call = harness.acquire(key, "/ls/a/c", 60_000);
     harness.advance_ms(2_900);
     assert_eq!(harness.outcome(call), None);
+    assert!(harness.core.last_error().ends_with("NO_SPACE: injected"));
     harness.advance_ms(500);
     assert_eq!(
         harness.outcome(call),
