@@ -119,7 +119,10 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 	ctx, cancel = settings.limit(ctx)
 	defer cancel()
 
+	// refusal explains a timeout that falls between two requests, or before the reply to the next.
+	var refusal error
 	for attempt := 1; ctx.Err() == nil; attempt++ {
+		startedAt := time.Now()
 		r := settings.request(name)
 		lock, err := once(ctx, namespace, r)
 		switch {
@@ -129,14 +132,22 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 			}
 		case c.open.Err() != nil && err != nil:
 			return nil, ErrClosed
+		case isOverQuota(err) && settings.waitUntil.remaining() > 0:
+			refusal = err
+			c.transport.onRetry(ctx, r, err)
+			sleep(ctx, max(backoff(attempt, time.Second), millis(err.(*ServerError).RetryAfterMS)))
+		case ctx.Err() != nil && err != nil && refusal != nil && time.Since(startedAt) < waitMargin:
+			// A refusal is prompt, so an older request was queued or has failed for another reason.
+			return nil, interrupted(ctx, refusal)
 		case ctx.Err() == nil && (errors.Is(err, errAcquireAgain) || errors.Is(err, ErrLost)):
+			refusal = r.refusal
 			c.transport.onRetry(ctx, r, err)
 			sleep(ctx, backoff(attempt, time.Second))
 		case !errors.Is(err, errAcquireAgain):
 			return lock, err
 		}
 	}
-	return nil, interrupted(ctx, nil)
+	return nil, interrupted(ctx, refusal)
 }
 
 // poll repeats an acquire while it is queued.

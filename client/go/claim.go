@@ -40,7 +40,7 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 		return c.lock, nil
 	}
 
-	if !r.isSent() || err == ErrBusy || reasonOf(err) == "STALE_REQUEST" {
+	if !r.needsCancel(err) || reasonOf(err) == "STALE_REQUEST" {
 		s.client.unreserve(s)
 	} else {
 		s.client.spawn(func() { _ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil) })

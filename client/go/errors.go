@@ -21,8 +21,8 @@ var (
 	// ErrReleaseRequested is the cause with which [Client.Lead] stops a leader that was asked to release its lock,
 	// and [Client.Partitions] stops the work of a partition that must move.
 	ErrReleaseRequested = errors.New("the holder was asked to release the lock")
-	// ErrUnavailable means that the cluster could not serve the call in time, or has yet to confirm a lock after a
-	// suspend. It is safe to retry.
+	// ErrUnavailable means that the cluster could not serve the call in time, has no room for it, or has yet to
+	// confirm a lock after a suspend. It is safe to retry.
 	ErrUnavailable = errors.New("the cluster is unavailable")
 	// ErrInvalid means that a name, option or setting is wrong.
 	ErrInvalid = errors.New("invalid argument")
@@ -109,6 +109,9 @@ func reasonOf(err error) string {
 	}
 	return ""
 }
+
+// isOverQuota reports whether a proxy has responded that a quota or a full cell leaves no room for the request.
+func isOverQuota(err error) bool { return reasonOf(err) == "QUOTA_EXCEEDED" }
 
 // isEnded reports whether a proxy has responded that the request's hold or session has ended.
 func isEnded(err error) bool {

@@ -4,6 +4,7 @@ package lockstep_test
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log"
 	"log/slog"
@@ -66,6 +67,34 @@ func TestOutageBoundsEveryTimedCall(t *testing.T) {
 	resume()
 	expect(t, receive(t, standby), nil)
 	expect(t, lock.Release(background), lockstep.ErrLost)
+}
+
+func TestFullCellIsUnavailableAndNamed(t *testing.T) {
+	t.Parallel()
+	const name = "/ls/test/full"
+	var requests atomic.Int32
+	full := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		requests.Add(1)
+		http.Error(w, `{"status":429,"reason":"QUOTA_EXCEEDED","detail":"full","retry_after_ms":100}`, 429)
+	}))
+	t.Cleanup(full.Close)
+	expectRefusal := func(_ any, err error) {
+		t.Helper()
+		expect(t, err, lockstep.ErrUnavailable)
+		if refusal := new(lockstep.ServerError); !errors.As(err, &refusal) || refusal.Detail != "full" {
+			t.Errorf("the error lacks the refusal: %v", err)
+		}
+	}
+	client := connect(t, full.URL)
+	expectRefusal(client.AcquireLease(background, name, time.Second, lockstep.Try()))
+	expectRefusal(client.Acquire(background, name, lockstep.Try()))
+	if count := requests.Load(); count != 2 {
+		t.Errorf("two tries made %d requests", count)
+	}
+	expectRefusal(client.Acquire(background, name, lockstep.Wait(300*time.Millisecond)))
+	ctx, cancel := context.WithTimeout(background, time.Second)
+	defer cancel()
+	expectRefusal(client.Acquire(ctx, name))
 }
 
 // A lineCounter counts the records of a log.

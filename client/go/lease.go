@@ -57,7 +57,7 @@ func (c *Client) acquireLease(ctx context.Context, r *request, ttl time.Duration
 	if err == nil {
 		lease, err = c.newLease(r.name, key, grant, r.hasLockDelay)
 	}
-	if err != nil && err != ErrBusy && r.isSent() {
+	if err != nil && r.needsCancel(err) {
 		c.spawn(func() { _ = c.releaseLease(r.name, key, ttl) })
 	}
 	return lease, err

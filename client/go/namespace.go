@@ -80,11 +80,13 @@ func (c *Client) unreserve(s *session) {
 }
 
 func (c *Client) addSession(ctx context.Context, name string, n *namespace) error {
-	s, err := c.openSession(ctx, name, func(failure error) {
+	onRetry := func(failure error) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		n.failure = failure
-	})
+	}
+	// Each acquire retries a quota for its own wait, so that a try never queues behind a longer one.
+	s, err := c.openSession(ctx, &request{name: name, onRetry: onRetry, quotaDeadline: waitUntil(time.Now())})
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -139,11 +139,12 @@ func (s settings) request(name string) *request {
 		}
 	}
 	return &request{
-		method:       methodAcquire,
-		name:         name,
-		body:         body,
-		isLongPoll:   s.waitUntil.remaining() > 0,
-		hasLockDelay: s.lockDelay != 0,
+		method:        methodAcquire,
+		name:          name,
+		body:          body,
+		isLongPoll:    s.waitUntil.remaining() > 0,
+		hasLockDelay:  s.lockDelay != 0,
+		quotaDeadline: s.waitUntil,
 	}
 }
 

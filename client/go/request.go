@@ -72,15 +72,25 @@ type request struct {
 	onSend func()
 	// onRetry, if set, is called for each failed attempt that will be repeated.
 	onRetry func(error)
+	// quotaDeadline is when a refusal for a quota starts to end the call. By default, it is always retried.
+	quotaDeadline waitUntil
 
 	// sentAt is the time just before the last attempt, from which its reply's validity counts.
 	sentAt clock.Instant
 	// mayHaveExecuted means that the outcome of a failed attempt is unknown.
 	mayHaveExecuted bool
 	timeouts        int
+	// refusal is the latest refusal for a quota, unless the request was accepted since.
+	refusal error
 }
 
 func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }
+
+// needsCancel reports whether an acquire that failed with err may hold or await the lock.
+func (r *request) needsCancel(err error) bool {
+	isRefusedTry := isOverQuota(err) && !r.isLongPoll && !r.mayHaveExecuted
+	return r.isSent() && err != ErrBusy && !isRefusedTry
+}
 
 // timeout limits the silence of the next attempt. It starts short, to leave a dead connection, and then grows, so that
 // a slow cluster can still answer.

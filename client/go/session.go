@@ -43,15 +43,16 @@ type session struct {
 	locks   map[uint64]*claim
 }
 
-func (c *Client) openSession(ctx context.Context, namespace string, onRetry func(error)) (*session, error) {
+// openSession completes and sends r, whose name is the namespace.
+func (c *Client) openSession(ctx context.Context, r *request) (*session, error) {
 	var reply struct {
 		validity
 		Session string `json:"session"`
 		ID      string `json:"session_id"`
 		TTLMS   int64  `json:"ttl_ms"`
 	}
-	body := fields{"namespace": namespace, "client_id": c.id, "ttl_ms": toMillis(c.ttl)}
-	r := &request{method: methodOpenSession, name: namespace, body: body, onRetry: onRetry}
+	r.method = methodOpenSession
+	r.body = fields{"namespace": r.name, "client_id": c.id, "ttl_ms": toMillis(c.ttl)}
 	if err := c.transport.call(ctx, r, &reply); err != nil {
 		return nil, err
 	}
@@ -62,7 +63,7 @@ func (c *Client) openSession(ctx context.Context, namespace string, onRetry func
 	s := &session{
 		lifetime:  newLifetime(c.open, fmt.Errorf("it could not be renewed within its TTL of %v", ttl)),
 		client:    c,
-		namespace: namespace,
+		namespace: r.name,
 		handle:    reply.Session,
 		id:        reply.ID,
 		ttl:       ttl,
@@ -87,7 +88,7 @@ func (c *Client) openPrivateSession(ctx context.Context, namespace string) (*ses
 	defer c.tasks.Done()
 	ctx, cancel := join(ctx, c.open)
 	defer cancel()
-	s, err := c.openSession(ctx, namespace, nil)
+	s, err := c.openSession(ctx, &request{name: namespace})
 	if err != nil {
 		return nil, nil, err
 	}

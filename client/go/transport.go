@@ -82,6 +82,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 		}
 		if err == nil {
 			t.onAuthenticated()
+			r.refusal = nil
 			return nil
 		}
 		if ctx.Err() != nil {
@@ -104,12 +105,19 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 				return err
 			}
 		case !isResponse:
+		case isOverQuota(err) && r.quotaDeadline.remaining() == 0:
+			return err
 		case errors.Is(err, ErrUnavailable):
 			delay = max(delay, millis(response.RetryAfterMS))
 		default:
 			return err
 		}
-		t.pool.Leave(route)
+		if isOverQuota(err) {
+			// This proxy works, so the client's other calls should stay with it.
+			r.refusal = err
+		} else {
+			t.pool.Leave(route)
+		}
 		// A proxy need not listen on all addresses of its name, such as ::1 for localhost.
 		if dial, isNetwork := err.(*net.OpError); isNetwork && dial.Op == "dial" && attempt < route.Candidates {
 			continue

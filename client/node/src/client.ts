@@ -354,7 +354,7 @@ export class Client implements AsyncDisposable {
   ): Promise<T | null> {
     const acquired = this.#run(request.options, async (scope) => {
       const limitMs = request.limitMs(this.#transport.settings.callTimeoutMs);
-      scope.abortAfter(limitMs, () => this.#transport.unavailable(`acquiring ${request.name}`));
+      scope.abortAfter(limitMs, () => request.unavailable(this.#transport));
       for (;;) {
         const result = await attempt(scope);
         if (typeof result === "object") return result;

@@ -39,7 +39,7 @@ export class LockLostError extends LockstepError {
   override name = "LockLostError";
 }
 
-/** The cluster did not answer in time. The call is safe to repeat. */
+/** The cluster did not answer in time, or has no room (`code` is `QUOTA_EXCEEDED`). The call is safe to repeat. */
 export class UnavailableError extends LockstepError {
   /** The name of the error's class. */
   override name = "UnavailableError";

@@ -125,6 +125,7 @@ export async function acquireLease(
     return "interrupted";
   } catch (error) {
     if (hasCode(error, ["LOST"])) return "interrupted";
+    if (request.isRefusedTry) throw error;
     // An earlier attempt may be queued, granted or in transit.
     const abandoned = abandon(transport, id, ttlMs);
     if (!(error instanceof UnavailableError)) await abandoned;

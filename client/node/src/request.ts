@@ -74,6 +74,9 @@ export class LockRequest {
   readonly #isTry: boolean;
   readonly #waitUntilMs: number;
   readonly #fields: object;
+  /** The latest refusal for a quota, unless the acquire was accepted since. */
+  #overQuota: Error | undefined;
+  #isInDoubt = false;
 
   constructor(name: string, options: LockOptions, validKeys = LOCK_KEYS) {
     this.name = name;
@@ -118,6 +121,22 @@ export class LockRequest {
     return performance.now() >= this.#waitUntilMs;
   }
 
+  /** Whether this is a try that a quota has refused, and that certainly left nothing to cancel. */
+  get isRefusedTry(): boolean {
+    return this.#isTry && this.#overQuota !== undefined && !this.#isInDoubt;
+  }
+
+  /** Returns the error for an acquire that got no verdict on its lock. */
+  unavailable(transport: Transport): Error {
+    return transport.unavailable(`acquiring ${this.name}`, this.#overQuota);
+  }
+
+  /** Records a refusal of the acquire or its session. Once the wait is over, it aborts `scope`. */
+  onOverQuota(transport: Transport, refusal: Error, scope: Scope): void {
+    this.#overQuota = refusal;
+    if (this.isWaitOver) scope.abort(this.unavailable(transport));
+  }
+
   /** Repeats an acquire, which keeps its place in the queue, until it has an outcome. */
   async poll(
     transport: Transport,
@@ -127,9 +146,23 @@ export class LockRequest {
     onRetry?: () => void,
   ): Promise<Reply<Replies["acquire"]>> {
     const body = () => Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
+    const onOverQuota = (refusal: Error) => {
+      this.onOverQuota(transport, refusal, scope);
+      scope.throwIfAborted();
+    };
+    const onUnknownOutcome = () => {
+      this.#isInDoubt = true;
+    };
     for (;;) {
       const pollMs = Math.min(this.#waitMs(), POLL_MS);
-      const reply = await transport.call(method, body, { scope, pollMs, onRetry });
+      const reply = await transport.call(method, body, {
+        scope,
+        pollMs,
+        onRetry,
+        onOverQuota,
+        onUnknownOutcome,
+      });
+      this.#overQuota = undefined;
       scope.throwIfAborted();
       if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
     }

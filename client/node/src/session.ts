@@ -33,6 +33,12 @@ interface Claim {
   changeCounter: string;
 }
 
+interface OpenWaiter {
+  request: LockRequest;
+  scope: Scope;
+  resolve: (opened: Promise<Deadline>) => void;
+}
+
 /** Whether a hold must keep its lock-delay because its set is lost. */
 function owesSetDelay({ hold, request }: Claim): boolean {
   return Boolean(request.options.lockDelayMs && hold?.isInLostSet);
@@ -45,7 +51,7 @@ export class Session {
   /** Outlasts a session that the cluster has ended, so that each pending release learns whether it was in time. */
   readonly #calls = new Scope();
   /** The acquires that wait for the open. A shared promise would retain abandoned ones throughout an outage. */
-  readonly #openWaiters = new Set<(opened: Promise<Deadline>) => void>();
+  readonly #openWaiters = new Set<OpenWaiter>();
   readonly #claims = new Set<Claim>();
   readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
   readonly #idleTimer = setTimeout(() => this.#endIfIdle(), IDLE_MS_MAX).unref();
@@ -67,7 +73,7 @@ export class Session {
     this.#onEnd = onEnd;
     const opened = this.#open(namespace);
     const notify = () => {
-      for (const resolve of this.#openWaiters) resolve(opened);
+      for (const { resolve } of this.#openWaiters) resolve(opened);
       this.#openWaiters.clear();
     };
     opened.then(notify, () => {
@@ -90,7 +96,7 @@ export class Session {
     this.#claims.add(claim);
     const scope = new Scope(caller, this.#life);
     try {
-      const deadline = this.#deadline ?? (await this.#awaitOpen(scope));
+      const deadline = this.#deadline ?? (await this.#awaitOpen(request, scope));
       const { body, sentAt } = await this.#send(claim, scope, onRetry);
       if (!body.grant) return missOf(body.outcome);
       if (deadline.hasPassed) this.end(NOT_RENEWED);
@@ -100,7 +106,7 @@ export class Session {
     } catch (error) {
       this.#endIfGone(error);
       if (this.#life.hasCaused(error) || hasCode(error, ACQUIRE_ENDED)) return "interrupted";
-      if (claim.requestId !== 0) {
+      if (claim.requestId !== 0 && !request.isRefusedTry) {
         // An earlier attempt may be queued, granted or in transit.
         const cancelled = this.#deliver("cancel", { request_id: claim.requestId });
         if (!(error instanceof UnavailableError)) await cancelled;
@@ -151,7 +157,12 @@ export class Session {
   async #open(namespace: string): Promise<Deadline> {
     const { clientId, ttlMs } = this.#transport.settings;
     const request = { namespace, client_id: clientId, ttl_ms: ttlMs };
-    const { body, sentAt } = await this.#transport.call("open-session", request, { scope: this.#life });
+    const onOverQuota = (refusal: Error) => {
+      for (const waiter of this.#openWaiters)
+        waiter.request.onOverQuota(this.#transport, refusal, waiter.scope);
+    };
+    const options = { scope: this.#life, onOverQuota };
+    const { body, sentAt } = await this.#transport.call("open-session", request, options);
     this.#life.throwIfAborted();
     this.#handle = body.session;
     this.#publicId = body.session_id;
@@ -163,11 +174,12 @@ export class Session {
     return this.#deadline;
   }
 
-  #awaitOpen(scope: Scope): Promise<Deadline> {
+  #awaitOpen(request: LockRequest, scope: Scope): Promise<Deadline> {
     return new Promise((resolve, reject) => {
-      this.#openWaiters.add(resolve);
+      const waiter = { request, scope, resolve };
+      this.#openWaiters.add(waiter);
       scope.subscribe((reason) => {
-        this.#openWaiters.delete(resolve);
+        this.#openWaiters.delete(waiter);
         reject(reason);
       });
     });

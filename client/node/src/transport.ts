@@ -25,6 +25,8 @@ export interface CallOptions {
   onUnknownOutcome?: () => void;
   /** Called for each failed attempt that will be repeated. */
   onRetry?: () => void;
+  /** Called before that if a quota or a full cell refused the attempt. It can throw to end the call. */
+  onOverQuota?: (refusal: Error) => void;
 }
 
 export interface Reply<T> {
@@ -43,6 +45,8 @@ interface Call {
   scope: Scope;
   attempts: Attempts;
   wasRefused?: boolean;
+  /** Set if the latest failure was a quota's refusal. */
+  overQuota?: Error;
 }
 
 /** How far one attempt has come. */
@@ -114,7 +118,12 @@ export class Transport {
     }
   }
 
-  unavailable(operation: string): UnavailableError {
+  /** Explains a call that ran out of time, with the quota's refusal if it got one. */
+  unavailable(operation: string, overQuota?: Error): UnavailableError {
+    if (overQuota) {
+      const options = { code: "QUOTA_EXCEEDED", cause: overQuota };
+      return new UnavailableError(`${operation} was refused: ${overQuota.message}`, options);
+    }
     const cause = this.#lastFailure ?? `no response from proxy ${this.#candidates.current.url.host}`;
     return new UnavailableError(`${operation} timed out (${cause}); check that the proxy and cluster are up`);
   }
@@ -135,9 +144,10 @@ export class Transport {
 
   #begin(method: Method, body: Body, options: CallOptions): Call {
     const scope = new Scope(this.#closed, options.scope);
-    scope.abortAfter(options.timeoutMs ?? Infinity, () => this.unavailable(method));
     const attempts = new Attempts(this.settings, this.#candidates, options.isPersistent);
-    return { method, body, options, scope, attempts };
+    const call: Call = { method, body, options, scope, attempts };
+    scope.abortAfter(options.timeoutMs ?? Infinity, () => this.unavailable(method, call.overQuota));
+    return call;
   }
 
   async #send({ method, body, options, scope, attempts }: Call, attempt: Attempt): Promise<Exchange> {
@@ -186,7 +196,9 @@ export class Transport {
     if (sentAt && (code === undefined || code === "OUTCOME_UNKNOWN")) call.options.onUnknownOutcome?.();
     if (code === "UNAUTHENTICATED" || code === "DENIED") this.settings.credentials.invalidate();
     const delayMs = call.attempts.onFailure(failure, this.#hasAuthenticated);
-    if (code !== "QUOTA_EXCEEDED") this.#candidates.onFailure(endpoint, peer);
+    call.overQuota = code === "QUOTA_EXCEEDED" ? failure : undefined;
+    if (call.overQuota) call.options.onOverQuota?.(failure);
+    else this.#candidates.onFailure(endpoint, peer);
     this.#lastFailure = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure, this.#hasAuthenticated)}`;
     this.log.onRetry(call.method, this.#lastFailure);
     this.listener.onRetry?.(call.method, new UnavailableError(this.#lastFailure, { code, cause: failure }));

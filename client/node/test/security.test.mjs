@@ -228,3 +228,12 @@ test("a TLS alert that rejects no certificate is retried, even on the first call
     message: /alert internal error\)/,
   });
 });
+
+test("a quota fails a try at once, and a wait at its end", async (t) => {
+  const { client, warnings } = setUp(t);
+  await client.acquireAll(["/ls/small/a", "/ls/small/b", "/ls/small/c"]);
+  const refusal = { name: "UnavailableError", code: "QUOTA_EXCEEDED", message: /max_locks = 3/ };
+  await assert.rejects(client.tryAcquire("/ls/small/d"), refusal);
+  assert.doesNotMatch(warnings.join(), /max_locks/);
+  await assert.rejects(client.acquire("/ls/small/d", { timeoutMs: 300 }), refusal);
+});

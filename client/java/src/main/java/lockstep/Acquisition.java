@@ -27,6 +27,8 @@ final class Acquisition {
     private final Deadline waitUntil;
     private final Deadline limit;
     private boolean isBusy;
+    /** Whether a quota still refused the acquire after the end of its wait. */
+    private boolean isRefused;
     /** Whether the current attempt may hold or await the lock. */
     private boolean needsCancel;
 
@@ -89,7 +91,7 @@ final class Acquisition {
                     return granted;
                 }
             } catch (UnavailableException error) {
-                if (limit.hasPassed()) {
+                if (isRefused || limit.hasPassed()) {
                     throw new UnavailableException(
                         "cannot acquire " + request.name() + ": " + error.getMessage(), error.getCause());
                 }
@@ -101,7 +103,7 @@ final class Acquisition {
     private Hold attemptHold(Session.Claim claim, Outage outage) throws InterruptedException {
         Session session = claim.session();
         try {
-            Reply grant = poll(session.acquire(claim, limit).reportingTo(outage));
+            Reply grant = poll(session.acquire(claim, limit, this::onOverQuota).reportingTo(outage));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!session.onError(error)) {
@@ -135,7 +137,8 @@ final class Acquisition {
 
     /** Repeats a request while it is queued. Returns its grant, or null if it has ended without one. */
     private Reply poll(Call call) throws InterruptedException {
-        request.addFields(call).waitingUntil(waitUntil);
+        boolean isTry = waitUntil.hasPassed();
+        request.addFields(call).waitingUntil(waitUntil).onOverQuota(this::onOverQuota);
         try {
             Reply reply = call.send();
             while (reply.text("outcome").equals("OUTCOME_QUEUED")) {
@@ -152,7 +155,15 @@ final class Acquisition {
             }
             throw error;
         } finally {
-            needsCancel = call.wasSent() && !isBusy;
+            boolean isRefusedTry = isTry && isRefused && !call.mayHaveExecuted();
+            needsCancel = call.wasSent() && !isBusy && !isRefusedTry;
+        }
+    }
+
+    private void onOverQuota(LockstepException refusal) {
+        if (waitUntil.hasPassed()) {
+            isRefused = true;
+            throw UnavailableException.overQuota(refusal);
         }
     }
 }

@@ -13,6 +13,7 @@ import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
 
 /**
@@ -38,6 +39,7 @@ final class Call implements AutoCloseable {
     private Deadline waitUntil;
     private boolean isPersistent;
     private Outage outage = Outage.unlimited();
+    private Consumer<LockstepException> onOverQuota = refusal -> {};
 
     private int proxyIndex;
     private int failures;
@@ -45,6 +47,8 @@ final class Call implements AutoCloseable {
     private int rejections;
     private boolean wasSent;
     private boolean mayHaveExecuted;
+    /** Null unless a quota refused the latest attempt that has ended. */
+    private LockstepException overQuota;
     /** When the current attempt began to wait for a connection, or when its backoff ends. */
     private Deadline attemptStart = Deadline.now();
     private Exchange exchange;
@@ -83,6 +87,12 @@ final class Call implements AutoCloseable {
     /** Reports each answer, and each failure that is retried. */
     Call reportingTo(Outage observer) {
         outage = observer;
+        return this;
+    }
+
+    /** Reports each refusal by a quota or a full cell before its retry. The observer can throw to end the call. */
+    Call onOverQuota(Consumer<LockstepException> observer) {
+        onOverQuota = observer;
         return this;
     }
 
@@ -164,6 +174,7 @@ final class Call implements AutoCloseable {
             }
             timeouts = 0;
             rejections = 0;
+            overQuota = null;
             outage.end();
             transport.onSuccess(proxyIndex);
             return reply;
@@ -293,10 +304,15 @@ final class Call implements AutoCloseable {
     }
 
     private void failOver(LockstepException failure, long delayMs) {
+        overQuota = failure.reason().equals("QUOTA_EXCEEDED") ? failure : null;
+        if (overQuota == null) {
+            proxyIndex = (proxyIndex + 1) % transport.proxies.size();
+        } else {
+            onOverQuota.accept(failure);
+        }
         transport.onRetry(method, failure);
         outage.onFailure();
         failures++;
-        proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         long backoffMs = Math.min(25L * failures, transport.attemptTimeout.toMillis() / 4);
         long jitteredMs = ThreadLocalRandom.current().nextLong(backoffMs / 2, backoffMs + 1);
         attemptStart = Deadline.after(Duration.ofMillis(Math.max(delayMs, jitteredMs)));
@@ -311,7 +327,7 @@ final class Call implements AutoCloseable {
             throw new InterruptedException();
         }
         if (!isWanted()) {
-            throw transport.unavailable();
+            throw overQuota == null ? transport.unavailable() : UnavailableException.overQuota(overQuota);
         }
     }
 }

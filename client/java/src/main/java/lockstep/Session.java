@@ -10,6 +10,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.Condition;
+import java.util.function.Consumer;
 
 /**
  * Keeps a client's locks in one namespace alive. Its thread opens it, and renews it until it ends.
@@ -48,6 +49,8 @@ final class Session implements Runnable {
     private long changes;
     private boolean hasEnded;
     private LockstepException openFailure;
+    /** The latest refusal of the open by a quota. */
+    private LockstepException openRefusal;
 
     Session(LockstepClient client, String namespace, boolean isPrivate) {
         this.client = client;
@@ -91,13 +94,20 @@ final class Session implements Runnable {
         return new Claim(this, lastId, changes);
     }
 
-    /** Waits until the session is open and not in doubt, and returns the call that acquires a lock. */
-    Call acquire(Claim claim, Deadline limit) throws InterruptedException {
+    /**
+     * Waits until the session is open and not in doubt, and returns the call that acquires a lock. Meanwhile, it reports
+     * new refusals of the open as {@link Call#onOverQuota} does.
+     */
+    Call acquire(Claim claim, Deadline limit, Consumer<LockstepException> onOverQuota) throws InterruptedException {
         mutex.lock();
         try {
             confirm();
             while ((handle == null || validity.isInDoubt()) && !hasEnded && !limit.hasPassed()) {
+                LockstepException earlier = openRefusal;
                 changed.awaitNanos(limit.remaining().toNanos());
+                if (handle == null && openRefusal != earlier) {
+                    onOverQuota.accept(openRefusal);
+                }
             }
             if (openFailure != null) {
                 throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
@@ -221,7 +231,7 @@ final class Session implements Runnable {
         try {
             Reply reply = new Call(client.transport, Method.OPEN_SESSION, Deadline.never(), this::isOver)
                 .with("namespace", namespace).with("client_id", client.clientId).with("ttl_ms", client.ttl.toMillis())
-                .send();
+                .onOverQuota(this::onOpenRefused).send();
             publicId = reply.text("session_id");
             mutex.run(() -> {
                 validity = reply.validity();
@@ -232,6 +242,13 @@ final class Session implements Runnable {
             mutex.run(() -> openFailure = error instanceof UnavailableException ? null : error);
             throw error;
         }
+    }
+
+    private void onOpenRefused(LockstepException refusal) {
+        mutex.run(() -> {
+            openRefusal = refusal;
+            changed.signalAll();
+        });
     }
 
     /** Waits until a third of the TTL has passed or the session is in doubt, and returns the call that renews it. */

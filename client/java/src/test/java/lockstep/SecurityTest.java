@@ -58,6 +58,7 @@ class SecurityTest {
         Files.writeString(directory.resolve("policy.toml"), """
             principals."token:shop".tokens = ["%s"]
             namespaces.shop.lock = ["token:shop"]
+            namespaces.full = { lock = ["token:shop"], max_locks = 0 }
             """.formatted(run("token create shop.token")));
         token = Files.readString(directory.resolve("shop.token"));
         node = lockstep("serve --config node.toml");
@@ -98,6 +99,18 @@ class SecurityTest {
             Files.writeString(file, token);
             leadership.close();
             standby.await();
+        }
+    }
+
+    @Test
+    void quotaEndsATryOrAWaitAsUnavailable() {
+        // A try that is retried for this long exceeds the test's timeout.
+        try (var client = trusting(Map.of()).token(token).callTimeout(ofSeconds(120)).build()) {
+            LockRequest lock = client.lock("/ls/full/job");
+            for (var error : List.of(assertThrows(UnavailableException.class, lock::tryAcquire),
+                assertThrows(UnavailableException.class, () -> lock.acquire(ofSeconds(1))))) {
+                assertTrue(error.getMessage().endsWith("max_locks = 0 (QUOTA_EXCEEDED)"), error.getMessage());
+            }
         }
     }
 
