@@ -246,8 +246,8 @@ impl Fullness {
     }
 
     /// Returns the fraction, where 1 is full.
-    pub fn ratio(self) -> f64 {
-        f64::from(self.permille) / 1e3
+    pub const fn ratio(self) -> f64 {
+        self.permille as f64 / 1e3
     }
 }
 

@@ -21,6 +21,7 @@ mod health;
 mod hostile;
 mod identity;
 mod init;
+mod leak;
 mod leases;
 mod members;
 mod messages;

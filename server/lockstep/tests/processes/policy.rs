@@ -24,7 +24,7 @@ pub(crate) fn user(cluster: &Cluster, name: &str) -> Cli {
 }
 
 /// Starts one node with the admin `root`, and applies `both.toml`. `pay.toml` omits the tenant `shop`.
-fn two_tenants(extra_config: &str) -> Cluster {
+pub(crate) fn two_tenants(extra_config: &str) -> Cluster {
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let cli = Cli::of(&cluster);
     let [root, shop, pay] = ["root", "shop", "pay"]
