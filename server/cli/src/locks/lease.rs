@@ -35,7 +35,7 @@ const CREATE_ATTEMPTS_MAX: usize = 8;
 /// LOCKSTEP_VALID_MS.
 ///
 /// Exit codes: 2 invalid arguments or key file; 69 cluster unreachable; 70 request rejected or outcome
-/// unknown; 74 cluster out of disk space or memory quota; 75 lock not acquired or key file in use; 76 lease
+/// unknown; 74 cluster out of disk space; 75 lock not acquired or key file in use; 76 lease
 /// ended or key unknown; 77 permission denied.
 #[derive(Args, Debug)]
 pub struct LeaseArgs {

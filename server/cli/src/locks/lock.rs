@@ -14,6 +14,7 @@ use lockstep_client::clock::Time;
 use lockstep_client::session::{Condition, Hold, Session};
 use lockstep_client::{Client, EndReason, Error, ErrorKind, LossReason, clock};
 use lockstep_inspect::status::diagnose;
+use lockstep_wire::Status;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
@@ -32,6 +33,9 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for best-effort calls on exit: closing the session and checking why a lock was not granted.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Delay before another attempt at an acquire that a quota or a full cell has refused.
+const OVER_QUOTA_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a cell has to show that it is healthy after a missed renewal.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +62,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// the resource in those cases.
 ///
 /// Exits with the command's exit code, or 128+N if signal N killed it. Other exit codes: 69 cluster
-/// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space or memory quota;
+/// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space;
 /// 75 lock not acquired; 76 lock lost or revoked; 77 permission denied; 126 command not executable;
 /// 127 command not found.
 #[derive(Args, Debug)]
@@ -301,17 +305,25 @@ async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<H
 }
 
 /// Acquires one lock, rejoining the wait queue if the session ends, for example after a suspend longer than
-/// the TTL.
+/// the TTL. A quota is retried until the deadline.
 async fn acquire(
     args: &LockArgs,
     name: &str,
     client: &Client,
     deadline: Option<Time>,
 ) -> Result<Hold, Error> {
+    let time_left = || deadline.map_or(Duration::MAX, clock::until);
+    let mut is_quota_reported = false;
     loop {
-        match acquire_in_session(args, name, client, deadline.map(clock::until)).await {
+        match acquire_in_session(args, name, client, time_left()).await {
             Err(Error::SessionEnded { reason, .. }) => {
                 print_stderr(&format!("session ended ({reason}); waiting for {name} again"));
+            }
+            Err(Error::Rejected { status: Status::QuotaExceeded, detail, .. }) if !time_left().is_zero() => {
+                if !std::mem::replace(&mut is_quota_reported, true) {
+                    print_stderr(&format!("waiting for {name}; {detail}"));
+                }
+                tokio::time::sleep(OVER_QUOTA_DELAY.min(time_left())).await;
             }
             Err(Error::WrongCell { .. }) => {
                 print_stderr(&format!("the namespace of {name} was moved; waiting for it again"))
@@ -328,10 +340,10 @@ async fn acquire_in_session(
     args: &LockArgs,
     name: &str,
     client: &Client,
-    wait: Option<Duration>,
+    wait: Duration,
 ) -> Result<Hold, Error> {
     let session = client.open_session(name, args.ttl).await?;
-    let granted = args.options.lock(client, name).wait(wait.unwrap_or(Duration::MAX)).acquire_in(&session);
+    let granted = args.options.lock(client, name).wait(wait).acquire_in(&session);
     let guard = tokio::select! {
         guard = granted => guard,
         never = report_wait_status(client, name, &session) => match never {},
