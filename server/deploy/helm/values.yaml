@@ -47,6 +47,23 @@ backup:
 # only its backups keep the Job from creating a second cluster, whose fencing tokens would start from zero.
 initJob: false
 
+# The Jobs that check a new image and configuration, and then replace the outdated nodes.
+roll:
+  # With false, a node gets a change only when its pod is deleted, and without a check.
+  enabled: true
+  # For all nodes together. Allow a minute for each, and give Helm a longer --timeout.
+  timeoutSeconds: 900
+  # Needs a POSIX shell and utilities, curl, and a kubectl within one minor version of your cluster.
+  image: docker.io/alpine/kubectl:1.34.2
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+  # A check takes the following from its group instead.
+  podLabels: {}
+  podAnnotations: {}
+  priorityClassName: ""
+  nodeSelector: {}
+  tolerations: []
+
 # Objects for the Prometheus Operator.
 monitoring:
   podMonitor: false
@@ -70,7 +87,7 @@ groups:
 # The group on which the cluster was created or restored. Keep this value after you remove that group.
 initialGroup: a
 
-# The defaults for all groups. A change takes effect when the script `roll` replaces the pods.
+# The defaults for all groups. A change restarts the nodes, one at a time.
 node:
   # Kubernetes refuses to change this for an existing group. See "Resize a group" in the guide.
   replicas: 3

@@ -1,11 +1,11 @@
 {{/*
 The common parts of the workloads. Each helper takes a dict:
   root       the root context
-  component  node, proxy or init
+  component  node, proxy, init, check or roll
   suffix     the end of the object's name, if any
   group      the group's name, for a group's objects
   keep       whether running nodes need the object, so that no rollback, revert or uninstall may delete it
-  settings   a group, or the values under `node` or `proxy`
+  settings   a group, or the values under `node`, `proxy` or `roll`
   endpoints  LOCKSTEP_ENDPOINTS
 */}}
 
@@ -41,7 +41,10 @@ labels:
 {{- end }}
 
 {{- define "lockstep.pod" -}}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ eq .component "roll" }}
+{{- if and (eq .component "node") .settings.serviceAccountName }}
+serviceAccountName: {{ quote .settings.serviceAccountName }}
+{{- end }}
 {{- /* Service links would add variables that start with LOCKSTEP_. */}}
 enableServiceLinks: false
 securityContext:
@@ -92,17 +95,21 @@ affinity: {{ toJson . }}
 {{- end }}
 {{- end }}
 
+{{- define "lockstep.containerDefaults" -}}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
 {{/* The variables also serve commands under `kubectl exec`. */}}
 {{- define "lockstep.container" -}}
 {{- $image := .root.Values.image -}}
 name: lockstep
 image: "{{ $image.repository }}:{{ $image.tag | default .root.Chart.AppVersion }}"
 imagePullPolicy: {{ $image.pullPolicy }}
-terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{ include "lockstep.containerDefaults" . }}
 env:
   - name: LOCKSTEP_ENDPOINTS
     value: {{ quote .endpoints }}
@@ -151,6 +158,44 @@ readinessProbe:
 {{- $secret := include "lockstep.secret" . }}
 - {name: tls, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
 {{- end }}
+{{- end }}
+
+{{/* Unlike a ConfigMap, an annotation cannot change under a running pod, or while Kubernetes refuses the rest of an update. */}}
+{{- define "lockstep.nodeAnnotations" -}}
+{{ merge (dict "lockstep/config" (include "lockstep.config" .)) .settings.podAnnotations | toYaml }}
+{{- end }}
+
+{{- define "lockstep.nodeContainer" -}}
+{{ include "lockstep.container" . }}
+{{- with .settings.envFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/lockstep}
+  - {name: tmp, mountPath: /tmp}
+  - {name: config, mountPath: /etc/lockstep/config, readOnly: true}
+  {{- if .root.Values.backup.claim }}
+  - {name: backups, mountPath: /backups}
+  {{- end }}
+  {{- include "lockstep.mounts" . | nindent 2 }}
+{{- end }}
+
+{{- define "lockstep.nodeVolumes" -}}
+- {name: tmp, emptyDir: {}}
+- name: config
+  downwardAPI:
+    items: [{path: lockstep.toml, fieldRef: {apiVersion: v1, fieldPath: "metadata.annotations['lockstep/config']"}}]
+{{- with .root.Values.backup.claim }}
+- {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+{{- end }}
+{{- include "lockstep.volumes" . | nindent 0 }}
+{{- end }}
+
+{{/* Ties a StatefulSet to the check of its current settings, so that an earlier Job cannot roll out unchecked ones. */}}
+{{- define "lockstep.checkLabel" -}}
+{{- $pod := "" }}
+{{- range list "nodeAnnotations" "pod" "nodeContainer" "nodeVolumes" }}{{ $pod = print $pod (include (print "lockstep." .) $) }}{{ end -}}
+lockstep/check: {{ sha256sum $pod | trunc 16 | quote }}
 {{- end }}
 
 {{- define "lockstep.budget" -}}

@@ -24,12 +24,13 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "lockstep.metadata" $group | nindent 2 }}
+    {{- include "lockstep.checkLabel" $group | nindent 4 }}
 spec:
   serviceName: {{ include "lockstep.name" $ }}-nodes
   replicas: {{ .replicas }}
   # OrderedReady would create no other pod while pod 0 is down.
   podManagementPolicy: Parallel
-  # RollingUpdate would stop the last pod while an earlier one is down. The script `roll` uses evictions, which obey the budget.
+  # RollingUpdate would stop the last pod while an earlier one is down. The roll Job uses evictions, which obey the budget.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels:
@@ -39,45 +40,23 @@ spec:
       labels:
         {{- include "lockstep.podLabels" $group | nindent 8 }}
       annotations:
-        {{- /* Unlike a ConfigMap, this cannot change under a running pod, or while Kubernetes refuses the rest of an update. */}}
-        {{- merge (dict "lockstep/config" (include "lockstep.config" $group)) .podAnnotations | toYaml | nindent 8 }}
+        {{- include "lockstep.nodeAnnotations" $group | nindent 8 }}
     spec:
       # A stopping node serves its clients for up to 20 s.
       terminationGracePeriodSeconds: 30
       {{- include "lockstep.pod" $group | nindent 6 }}
       {{- include "lockstep.placement" $group | nindent 6 }}
-      {{- with .serviceAccountName }}
-      serviceAccountName: {{ quote . }}
-      {{- end }}
       containers:
-        - {{- include "lockstep.container" $group | nindent 10 }}
+        - {{- include "lockstep.nodeContainer" $group | nindent 10 }}
           args: [serve, --config, /etc/lockstep/config/lockstep.toml, --log-format, json]
-          {{- with .envFrom }}
-          envFrom: {{ toJson . }}
-          {{- end }}
           ports:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
             - {name: http, containerPort: 7402}
           {{- include "lockstep.probes" $group | nindent 10 }}
           resources: {{ toJson .resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/lockstep}
-            - {name: tmp, mountPath: /tmp}
-            - {name: config, mountPath: /etc/lockstep/config, readOnly: true}
-            {{- if $.Values.backup.claim }}
-            - {name: backups, mountPath: /backups}
-            {{- end }}
-            {{- include "lockstep.mounts" $group | nindent 12 }}
       volumes:
-        - {name: tmp, emptyDir: {}}
-        - name: config
-          downwardAPI:
-            items: [{path: lockstep.toml, fieldRef: {apiVersion: v1, fieldPath: "metadata.annotations['lockstep/config']"}}]
-        {{- with $.Values.backup.claim }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
-        {{- end }}
-        {{- include "lockstep.volumes" $group | nindent 8 }}
+        {{- include "lockstep.nodeVolumes" $group | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import yaml
 from host import KUBELET_SYSCTLS
 from shell import DEPLOY, run, wait
 
@@ -90,10 +91,11 @@ def start_control_plane():
     start(f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir api --token-auth-file tokens.csv
         --advertise-address {ADDRESS} --service-cluster-ip-range {SERVICES} --kubelet-preferred-address-types InternalIP
         --service-account-key-file accounts.key --service-account-signing-key-file accounts.key --service-account-issuer test
-        --disable-admission-plugins TaintNodesByCondition""")
+        --authorization-mode RBAC --disable-admission-plugins TaintNodesByCondition""")
     wait("the API server is ready", lambda: run("kubectl get --raw /readyz", None).strip() == "ok")
     common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
-    start(f"kube-controller-manager {common} --controllers *,-nodelifecycle --flex-volume-plugin-dir /run/plugins")
+    start(f"""kube-controller-manager {common} --controllers *,-nodelifecycle --flex-volume-plugin-dir /run/plugins
+        --root-ca-file api/apiserver.crt""")
     start(f"kube-scheduler {common}")
 
 
@@ -109,6 +111,19 @@ def load_image(directory, tag, entrypoint):
     }))
     Path(directory, "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": [tag], "Layers": ["layer.tar"]}]))
     run("tar -c layer.tar config.json manifest.json | ctr -n k8s.io images import -", cwd=directory)
+
+
+def load_roll_image():
+    """The cluster cannot pull the chart's default image, so this builds one with the same name and programs."""
+    run("""
+        mkdir -p roll/root/usr/local/bin
+        cd roll/root
+        programs=$(which busybox curl kubectl)
+        cp $programs usr/local/bin
+        { ldd $programs || true; } | grep -oP '/\\S+(?= \\()' | sort -u | xargs cp --parents -t .
+        for name in $(busybox --list | grep -vx busybox); do ln -s busybox "usr/local/bin/$name"; done
+    """)
+    load_image("roll", yaml.safe_load((DEPLOY / "helm/values.yaml").read_text())["roll"]["image"], "kubectl")
 
 
 def start_runtime():
@@ -130,6 +145,8 @@ def start_runtime():
     run("mkdir -p pause/root && cc -static -x c -o pause/root/pause -", input="#include <unistd.h>\nint main() { pause(); }")
     load_image("pause", f"{REGISTRY}/pause:1", "/pause")
     load_image("image", f"{REGISTRY}/lockstep:{run('lockstep --version').split()[-1]}", "lockstep")
+    load_image("image", f"{REGISTRY}/lockstep:next", "lockstep")
+    load_roll_image()
 
 
 def start_kubelet(cgroup):

@@ -11,6 +11,7 @@ from shell import DEPLOY, documented, run, wait
 
 CHART = DEPLOY / "helm"
 NODES = "-l app.kubernetes.io/component=node"
+ROLLS = "-l app.kubernetes.io/component=roll"
 # Longer than a pod takes to start and become ready.
 SETTLE_SECONDS = 25
 
@@ -20,6 +21,7 @@ class Release(contextlib.AbstractContextManager):
 
     def __init__(self, namespace):
         self.namespace = namespace
+        self.jobs = []
         self.endpoint = f"lockstep-client.{namespace}.svc.cluster.local:7400"
         use_namespace(namespace)
         for start in ["lockstep cert ca", "kubectl create -f", "cat > lockstep.yaml"]:
@@ -28,7 +30,7 @@ class Release(contextlib.AbstractContextManager):
 
     def __exit__(self, failure, *_):
         if failure:
-            print(run(f"kubectl get pods -o wide; kubectl logs {NODES} --prefix --tail -1 > nodes.log", None))
+            print(run(f"kubectl get pods -o wide; kubectl logs {ROLLS} --prefix; kubectl logs {NODES} --prefix --tail -1 > nodes.log", None))
         else:
             run(f"kubectl delete namespace {self.namespace} --wait=false")
 
@@ -50,7 +52,18 @@ class Release(contextlib.AbstractContextManager):
         return self.deploy(self.block("helm upgrade --install --atomic"), code, changes)
 
     def apply(self, code=0, **changes):
-        return self.deploy(f"helm template lockstep {CHART} -f lockstep.yaml | kubectl apply -f -", code, changes)
+        """Leaves earlier Jobs running, and also applies the hook, so that several Jobs overlap."""
+        output = self.deploy(f"helm template lockstep {CHART} -f lockstep.yaml | kubectl apply -f -", code, changes)
+        self.jobs = re.findall(r"(job.batch/lockstep-roll-\w+) created", output)
+        return output
+
+    def await_jobs(self, condition):
+        """Waits for the roll Jobs of the last `apply`, and returns their logs."""
+        run(f"kubectl wait {' '.join(self.jobs)} --for=condition={condition} --timeout 6m")
+        return "".join(run(f"kubectl logs {job}") for job in self.jobs)
+
+    def sync(self, code=0, **changes):
+        return self.deploy(self.block("helm template"), code, changes)
 
     def create(self, **changes):
         assert "lockstep init" in self.helm(**changes)
@@ -59,7 +72,7 @@ class Release(contextlib.AbstractContextManager):
 
     def verify(self, claim):
         """Waits until the release is up to date, ready and healthy, and returns a new token."""
-        self.follow("server/deploy/helm/roll")
+        wait("all nodes are up to date and ready", is_rolled_out, 400)
         run("kubectl rollout status deployment/lockstep-proxy --timeout 5m")
         pod = pods_of(self.values["groups"][0]["name"])[0]
         wait(claim, lambda: lockstep(pod, "health", None).startswith("healthy"))
@@ -96,6 +109,14 @@ class Release(contextlib.AbstractContextManager):
 
     def host(self, pod):
         return f"{pod}.{self.namespace}.svc.cluster.local"
+
+
+def is_rolled_out():
+    return all(
+        it["status"].get("observedGeneration") == it["metadata"]["generation"]
+        and it["status"].get("updatedReplicas") == it["status"].get("readyReplicas") == it["spec"]["replicas"]
+        for it in get("statefulsets")["items"]
+    )
 
 
 def pods_of(group):

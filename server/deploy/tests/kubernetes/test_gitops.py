@@ -1,13 +1,14 @@
-"""Applies the output of `helm template`, which has no hooks and no lookups, while nodes or manifests are broken."""
+"""Applies the output of `helm template`, which has no lookups, while nodes or manifests are broken."""
+
+import time
 
 from clients import Clients
 from cluster import get
-from release import CHART, NODES, SETTLE_SECONDS, Release, await_running, lockstep, pod_ids, pods_of
+from release import NODES, SETTLE_SECONDS, Release, await_running, is_rolled_out, lockstep, pod_ids, pods_of
 from shell import run, wait
 
 SURVIVORS = "lockstep-a-1 lockstep-a-2"
 JOB = "-l app.kubernetes.io/component=init"
-TIMED_OUT = 124
 
 
 def change_nodes(release, **settings):
@@ -15,7 +16,10 @@ def change_nodes(release, **settings):
 
 
 def expect_roll_to_wait(release):
-    run(f"timeout {SETTLE_SECONDS} {CHART}/roll {release.namespace} lockstep", TIMED_OUT)
+    for job in release.jobs:
+        wait("the roll waits", lambda: "waiting for" in run(f"kubectl logs {job} | grep '^waiting'", None))
+    time.sleep(SETTLE_SECONDS)
+    assert all(get(job)["status"].get("active") for job in release.jobs)
 
 
 def roll_without_first_pod(release, clients):
@@ -33,14 +37,28 @@ def roll_without_first_pod(release, clients):
     clients.check("the rollout finishes")
 
 
+def roll_forth_and_back(release, clients):
+    original = release.values["image"]
+    before = pod_ids(NODES)
+    release.sync(image=original | {"tag": "next"})
+    assert is_rolled_out()
+    assert not before & pod_ids(NODES)
+    before = pod_ids(NODES)
+    release.apply(image=original)
+    release.apply()
+    release.await_jobs("Complete")
+    assert is_rolled_out()
+    assert not before & pod_ids(NODES)
+    clients.check("an image reaches every node, and four overlapping Jobs revert it")
+
+
 def roll_invalid_configuration(release, clients):
-    before = pod_ids(SURVIVORS)
-    change_nodes(release, config="unknown = 1")
-    expect_roll_to_wait(release)
-    assert pod_ids(SURVIVORS) == before
-    change_nodes(release, config="")
-    release.verify("a revert repairs the crashing pod")
-    clients.check("an invalid configuration stops only one node")
+    before = pod_ids(NODES)
+    assert "misspelt" in release.sync(1, node=release.values["node"] | {"config": "misspelt = 1"})
+    assert "lockstep:missing" in release.sync(1, image=release.values["image"] | {"tag": "missing"})
+    release.sync()
+    assert pod_ids(NODES) == before
+    clients.check("an invalid configuration or image fails with its reason, and stops no node")
 
 
 def refuse_fixed_values(release, clients):
@@ -70,10 +88,11 @@ def start_cold_without_first_pod(release):
     print("ok: after all pods have failed, a corrected manifest starts the group without pod 0", flush=True)
 
     before = pod_ids(SURVIVORS)
+    release.values["roll"] = {"timeoutSeconds": 2 * SETTLE_SECONDS}
     change_nodes(release, podAnnotations={"changed": "again"})
-    expect_roll_to_wait(release)
+    assert "s, waiting for lockstep-a-0" in release.await_jobs("Failed")
     assert pod_ids(SURVIVORS) == before
-    print("ok: a valid manifest also waits for pod 0", flush=True)
+    print("ok: a valid manifest also waits for pod 0, until the timeout", flush=True)
 
 
 def refuse_second_history(release):
@@ -94,6 +113,7 @@ def main():
         with Clients(release) as clients:
             roll_without_first_pod(release, clients)
             roll_invalid_configuration(release, clients)
+            roll_forth_and_back(release, clients)
             refuse_fixed_values(release, clients)
         assert not clients.failures, clients.failures
         start_cold_without_first_pod(release)

@@ -21,21 +21,24 @@ def resize(release):
     before = pod_ids()
     orphan = "kubectl delete statefulset lockstep-a --cascade=orphan"
     run(orphan)
-    release.helm(groups=[{"name": "a", "replicas": 4}])
+    release.helm(groups=[{"name": "a", "replicas": 4}], roll={"enabled": False})
     await_running("lockstep-a-3")
     lockstep("lockstep-a-0", f"members add {release.host('lockstep-a-3')}:7400")
     time.sleep(SETTLE_SECONDS)
     assert not release.can_evict("lockstep-a-1"), "a learner counts as available"
     lockstep("lockstep-a-0", "members promote lockstep-a-3")
     assert before < pod_ids()
+    release.helm(roll={})
     release.verify("a group grows, and the initial members restart with the longer list")
     before = pod_ids()
     assert "are forbidden" in release.helm(1, groups=groups("a"))
+    assert revision()
     assert pod_ids() == before
     lockstep("lockstep-a-0", "members remove lockstep-a-3")
     run(orphan)
-    release.helm(groups=groups("a"))
+    release.helm(groups=groups("a"), roll={"enabled": False})
     run("kubectl delete pvc/data-lockstep-a-3 service/lockstep-a-3")
+    release.helm(roll={})
     release.verify("a group shrinks only on request")
 
 

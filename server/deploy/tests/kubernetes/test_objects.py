@@ -35,6 +35,7 @@ EVERYTHING = {
     "groups": [{"name": "a"}, {"name": "2", "replicas": 5, "storage": {"className": "fast"}}],
     "node": POD_SETTINGS | {"seccompProfile": "lockstep.json", "serviceAccountName": "s3", "envFrom": [{"secretRef": {"name": "aws"}}]},
     "proxy": POD_SETTINGS,
+    "roll": {key: value for key, value in POD_SETTINGS.items() if key not in ["affinity", "spread"]},
 }
 
 
@@ -45,7 +46,8 @@ def validate(values):
     objects = [it for it in yaml.safe_load_all(run(f"helm template lockstep {CHART} -f values.json")) if it]
     built_in = yaml.safe_dump_all(it for it in objects if it["kind"] not in MODELS)
     run("kubectl apply --dry-run=server --warnings-as-errors -f -", input=built_in)
-    assert "helm.sh/hook" not in built_in
+    hooks = [it["metadata"] for it in objects if "helm.sh/hook" in it["metadata"].get("annotations", {})]
+    assert [it["labels"]["app.kubernetes.io/component"] for it in hooks] == ["roll"]
     services = {it["metadata"]["name"] for it in objects if it["kind"] == "Service"}
     specs = {}
     for custom in (it for it in objects if it["kind"] in MODELS):
