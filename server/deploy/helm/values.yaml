@@ -56,7 +56,7 @@ roll:
   # Needs a POSIX shell and utilities, curl, and a kubectl within one minor version of your cluster.
   image: docker.io/alpine/kubectl:1.34.2
   resources:
-    requests: {cpu: 10m, memory: 64Mi}
+    requests: {cpu: 100m, memory: 64Mi}
   # A check takes the following from its group instead.
   podLabels: {}
   podAnnotations: {}

@@ -41,11 +41,11 @@ def upgrade_and_roll_back(release, clients):
     clients.check("an upgrade and a rollback reach every node")
 
 
-def fail(release, reason, **changes):
+def fail(release, reason, options="", **changes):
     """Returns the number of nodes that a failed upgrade has restarted."""
     before = pod_ids(NODES)
     run("kubectl delete events --field-selector reason=RollFailed")
-    print(release.helm(1, **changes))
+    release.deploy(f"{release.block('helm upgrade').strip()} {options}", 1, changes)
     assert reason in release.follow("kubectl get events")
     assert json.loads(run("helm status lockstep -o json"))["info"]["status"] == "deployed"
     release.verify("Helm has rolled back")
@@ -55,7 +55,8 @@ def fail(release, reason, **changes):
 def refuse_bad_changes(release, clients):
     assert fail(release, "misspelt", groups=[{"name": "a", "config": "# valid"}, {"name": "b", "config": "misspelt = 1"}]) == 0
     clients.check("one group's invalid configuration stops no node of any group")
-    assert fail(release, "lockstep:missing", image=release.values["image"] | {"tag": "missing"}) == 0
+    # Helm keeps waiting for the new proxy after the roll has failed.
+    assert fail(release, "lockstep:missing", "--timeout 2m", image=release.values["image"] | {"tag": "missing"}) == 0
     clients.check("a missing image stops no node")
     starved = release.values["node"] | {"resources": {"requests": {"cpu": "50m"}, "limits": {"memory": "8Mi"}}}
     assert fail(release, "lockstep-a-0 cannot start", node=starved, cellMemoryMib=6) == 1
