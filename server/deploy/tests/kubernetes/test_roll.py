@@ -58,7 +58,7 @@ def refuse_bad_changes(release, clients):
     # Helm keeps waiting for the new proxy after the roll has failed.
     assert fail(release, "lockstep:missing", "--timeout 2m", image=release.values["image"] | {"tag": "missing"}) == 0
     clients.check("a missing image stops no node")
-    starved = release.values["node"] | {"resources": {"requests": {"cpu": "50m"}, "limits": {"memory": "8Mi"}}}
+    starved = release.values["node"] | {"resources": {"requests": {"cpu": "50m", "memory": "8Mi"}, "limits": {"memory": "8Mi"}}}
     assert fail(release, "lockstep-a-0 cannot start", node=starved, cellMemoryMib=6) == 1
     clients.check("a fault that passes the check stops one node in the whole cluster")
 
