@@ -3,7 +3,6 @@
 //! The counters are derived from the records. Applying an entry never checks them against a limit.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::{Add, Sub};
 
 use lockstep_wire::entry::{Command, SessionCommand};
@@ -136,15 +135,12 @@ impl Usage {
 
     fn update(&mut self, namespace: &str, change: impl FnOnce(&mut Records)) {
         let key = key_of(namespace);
-        let mut entry = match self.namespaces.entry(key) {
-            Entry::Occupied(entry) => entry,
-            Entry::Vacant(entry) => entry.insert_entry(Records::default()),
-        };
-        let old_rank = entry.get().bytes / RANK_BYTES;
-        change(entry.get_mut());
-        let rank = entry.get().bytes / RANK_BYTES;
-        if entry.get().bytes == 0 {
-            entry.remove();
+        let records = self.namespaces.entry(key).or_default();
+        let old_rank = records.bytes / RANK_BYTES;
+        change(records);
+        let rank = records.bytes / RANK_BYTES;
+        if records.bytes == 0 {
+            self.namespaces.remove(&key);
         }
         if rank != old_rank {
             let name = self.ranking.remove(&(old_rank, key));
