@@ -605,3 +605,7 @@ tests:
             exp_annotations:
               summary: Cell 1 is 80% full. `lockstep top` names its largest user.
               runbook_url: docs/ops/runbook.md#a-cell-is-nearly-full
+    promql_expr_test:
+      - expr: 'count(ALERTS{alertname="LockstepCellNearlyFull",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{}', value: 2}]

@@ -224,11 +224,13 @@ impl fmt::Display for Hardware {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "Hardware: {} machines, each with {} physical cores, {} GiB of memory and {} GiB of NVMe",
+            "Hardware: {} machines, each with {} physical cores, {} GiB of memory and {} GiB of NVMe, \
+             if you set `cell_memory_mib = {}`",
             self.machine_count(),
             self.cores.value,
             self.memory_gib.value,
-            self.disk_gib.value
+            self.disk_gib.value,
+            self.cell_memory_mib
         )?;
         let mut row = |name: &str, Quantity { value, basis, derivation }: &Quantity| {
             writeln!(f, " {name:<21}{:>6}  {basis:<12}  {derivation}", grouped(*value))

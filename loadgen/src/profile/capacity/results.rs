@@ -174,7 +174,7 @@ impl Results {
         let is_lower_bound = self.weakest(false).is_some_and(|scenario| scenario.is_lower_bound);
         if (is_lower_bound || self.recommended_per_second.is_some()) && self.is_rate_understated() {
             notes.push(
-                "The result is a lower bound, so the cluster may sustain far more. Run again with the \
+                "The run did not find the cluster's limit, which may be far higher. Run again with the \
                  generator on its own machine, and enough --cores, --writers and --max-writes.",
             );
         }

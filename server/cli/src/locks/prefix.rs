@@ -16,11 +16,12 @@ use lockstep_wire::{RequestId, routing_name};
 use serde_json::json;
 
 use crate::exit::{self, exit_code};
-use crate::output::{escape, format_client, print, print_stderr};
+use crate::output::{escape, format_label, print, print_stderr};
 
 /// Enough to share each commit among many requests, and well within one flow's write backlog.
 const REQUESTS_IN_FLIGHT: usize = 128;
-const SUMMARY_ROWS_MAX: usize = 10;
+/// Per principal and kind of hold.
+const PATTERNS_MAX: usize = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
@@ -68,7 +69,7 @@ struct Target {
 }
 
 enum Record {
-    Hold { session: SessionName, acquire_id: RequestId, holder: String },
+    Hold { session: SessionName, acquire_id: RequestId, client_id: String, principal: String },
     Delay(DelayInfo),
 }
 
@@ -90,7 +91,7 @@ pub(super) async fn run(client: &Client, args: &PrefixArgs, kind: Kind, is_json:
     let targets: Vec<Target> = lookups.buffered(REQUESTS_IN_FLIGHT).try_concat().await?;
     let total = kind.count(targets.len());
     print_stderr(&format!("found {total} whose lock name starts with {}", escape(prefix)));
-    summarize(&targets).iter().for_each(|line| print_stderr(line));
+    summarize(&targets, prefix).iter().for_each(|line| print_stderr(line));
     let mut ended = 0;
     let code = if targets.is_empty() {
         exit::STALE
@@ -107,6 +108,9 @@ pub(super) async fn run(client: &Client, args: &PrefixArgs, kind: Kind, is_json:
     } else {
         format!("ended {ended} of {total}")
     });
+    if code == 0 && ended < targets.len() {
+        print_stderr("the others had already ended, possibly by an attempt whose reply was lost");
+    }
     if matches!(code, 0 | exit::STALE) {
         report_remainder(&list(client, prefix).await?);
     }
@@ -130,14 +134,19 @@ async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Ve
     let records = match kind {
         // The row already identifies a single lease.
         Kind::Hold if lock.holders == 1 && lock.is_lease => {
-            let holder = format_client(&lock.client_id, &lock.principal);
-            vec![Record::Hold { session: lock.session, acquire_id: RequestId::LEASE, holder }]
+            vec![Record::Hold {
+                session: lock.session,
+                acquire_id: RequestId::LEASE,
+                client_id: lock.client_id,
+                principal: lock.principal,
+            }]
         }
         Kind::Hold if lock.holders > 0 => {
             let holds = client.holders(&lock.name).await?.into_iter().map(|hold| Record::Hold {
                 session: hold.session,
                 acquire_id: hold.acquire_id,
-                holder: format_client(&hold.client_id, &hold.principal),
+                client_id: hold.client_id,
+                principal: hold.principal,
             });
             holds.collect()
         }
@@ -149,31 +158,47 @@ async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Ve
     Ok(records.into_iter().map(|record| Target { name: lock.name.clone(), record }).collect())
 }
 
-/// Returns one line per holder, so that a leak cannot hide a live service among its locks.
-fn summarize(targets: &[Target]) -> Vec<String> {
-    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+/// Groups the targets by principal and by the pattern of their names, so that a leak cannot hide a live service.
+fn summarize(targets: &[Target], prefix: &str) -> Vec<String> {
+    let mut groups: BTreeMap<String, BTreeMap<&str, Vec<&Target>>> = BTreeMap::new();
     for target in targets {
         let group = match &target.record {
-            Record::Hold { acquire_id: RequestId::LEASE, holder, .. } => format!("leased by {holder}"),
-            Record::Hold { holder, .. } => format!("held by a live session of {holder}"),
+            Record::Hold { acquire_id: RequestId::LEASE, principal, .. } => format!("leased by {principal}"),
+            Record::Hold { principal, .. } => format!("held by live sessions of {principal}"),
             Record::Delay(_) => "delayed".to_owned(),
         };
-        groups.entry(group).or_default().push(&target.name);
+        let pattern = before_first_id(&target.name[prefix.len()..]);
+        groups.entry(group).or_default().entry(pattern).or_default().push(target);
     }
-    let mut groups = Vec::from_iter(groups);
-    groups.sort_by_key(|(_, names)| Reverse(names.len()));
     let mut lines = Vec::new();
-    for (group, names) in groups.iter().take(SUMMARY_ROWS_MAX) {
-        let last = names[1..].last().map(|name| format!(" to {}", escape(name))).unwrap_or_default();
-        lines.push(format!("  {} {group}: {}{last}", names.len(), escape(names[0])));
-    }
-    if groups.len() > SUMMARY_ROWS_MAX {
-        lines.push(format!(
-            "  and {} more holders; `lockstep list` shows all",
-            groups.len() - SUMMARY_ROWS_MAX
-        ));
+    for (group, patterns) in groups {
+        let mut patterns = Vec::from_iter(patterns.into_values());
+        patterns.sort_by_key(|similar| Reverse(similar.len()));
+        lines.push(format!("  {} {}", patterns.iter().map(Vec::len).sum::<usize>(), escape(&group)));
+        for similar in patterns.iter().take(PATTERNS_MAX) {
+            let holder = match &similar[0].record {
+                Record::Hold { client_id, .. } => format!(" ({})", format_label(client_id)),
+                Record::Delay(_) => String::new(),
+            };
+            lines.push(format!("    {} like {}{holder}", similar.len(), escape(&similar[0].name)));
+        }
+        if patterns.len() > PATTERNS_MAX {
+            let rest = patterns.len() - PATTERNS_MAX;
+            lines.push(format!("    and {rest} other kinds of names; check them with `lockstep list`"));
+        }
     }
     lines
+}
+
+/// Returns the text before the first word that has a digit or is hexadecimal.
+fn before_first_id(name: &str) -> &str {
+    let is_id = |word: &str| {
+        word.contains(|it: char| it.is_ascii_digit())
+            || (!word.is_empty() && word.chars().all(|it| it.is_ascii_hexdigit()))
+    };
+    let words = name.split(|it: char| it.is_ascii_punctuation());
+    let len: usize = words.take_while(|word| !is_id(word)).map(|word| word.len() + 1).sum();
+    &name[..len.min(name.len())]
 }
 
 async fn confirm(kind: Kind) -> bool {
@@ -220,7 +245,34 @@ fn report_remainder(locks: &[LockSummary]) {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_prefix;
+    use lockstep_wire::{CellId, SessionId};
+
+    use super::*;
+
+    #[test]
+    fn summary_shows_a_bystander_among_many_leaking_clients() {
+        let hold = |name: &str, acquire_id, client_id: &str, principal: &str| Target {
+            name: format!("/ls/b2b/{name}"),
+            record: Record::Hold {
+                session: SessionName { cell: CellId(0), id: SessionId(1) },
+                acquire_id,
+                client_id: client_id.to_owned(),
+                principal: principal.to_owned(),
+            },
+        };
+        let leak = |job| hold(&format!("job-{job:x}"), RequestId::LEASE, &format!("pod-{job}"), "cert:b2b");
+        let mut targets: Vec<Target> = (0..200).map(leak).collect();
+        targets.push(hold("nightly", RequestId::LEASE, "cron", "cert:b2b"));
+        targets.push(hold("job-x1", RequestId(1), "laptop", "cert:ops"));
+        let expected = [
+            "  1 held by live sessions of cert:ops",
+            "    1 like /ls/b2b/job-x1 (laptop)",
+            "  201 leased by cert:b2b",
+            "    200 like /ls/b2b/job-0 (pod-0)",
+            "    1 like /ls/b2b/nightly (cron)",
+        ];
+        assert_eq!(summarize(&targets, "/ls/b2b/"), expected);
+    }
 
     #[test]
     fn prefix_stays_within_one_namespace() {

@@ -67,10 +67,7 @@ fn leak_is_named_contained_and_revoked_without_a_policy() {
     let waiter = cli.spawn("lock /ls/billing/report -- echo granted");
 
     let preview = cli.expect("revoke --prefix /ls/billing/job- --force", 2, "nothing changed");
-    assert!(
-        preview.contains("leased by invoicer") && preview.contains("/ls/billing/job-0000 to"),
-        "{preview:?}"
-    );
+    assert!(preview.contains("like /ls/billing/job-0000 (invoicer)"), "{preview:?}");
     let revoked = cli.json("revoke --prefix /ls/billing/job- --yes");
     assert!(revoked["ended"] == revoked["found"] && revoked["ended"].as_u64() > Some(960), "{revoked}");
     expect_exit(waiter, 0, "granted");
