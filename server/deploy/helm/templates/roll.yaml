@@ -11,7 +11,6 @@ ttlSecondsAfterFinished: {{ add .Values.roll.timeoutSeconds 3600 }}
 {{- $name := include "lockstep.name" . }}
 {{- $roll := dict "root" . "component" "roll" "suffix" "roll" "settings" .Values.roll }}
 {{- $statefulSets := list }}
-{{- $rendering := randAlphaNum 8 }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -26,7 +25,6 @@ rules:
   - {apiGroups: [""], resources: [pods], verbs: [get, list]}
   - {apiGroups: [""], resources: [pods], verbs: [delete], resourceNames: {{ include "lockstep.pods" . }}}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create], resourceNames: {{ include "lockstep.pods" . }}}
-  - {apiGroups: [batch], resources: [jobs], verbs: [list, delete]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -47,7 +45,6 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "lockstep.metadata" $check | nindent 2 }}
-    lockstep/rendering: {{ quote $rendering }}
   annotations: {argocd.argoproj.io/hook: Sync}
 spec:
   {{- include "lockstep.jobLimits" $ | nindent 2 }}
@@ -87,7 +84,6 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "lockstep.metadata" $job | nindent 2 }}
-    lockstep/rendering: {{ quote $rendering }}
   annotations: {{ toJson . }}
 spec:
   {{- include "lockstep.jobLimits" $ | nindent 2 }}
@@ -111,9 +107,8 @@ spec:
             - {name: HOME, value: /tmp}
             - {name: JOB, value: {{ $name }}-{{ $job.suffix }}}
             - {name: NAMESPACE, value: {{ quote $.Release.Namespace }}}
-            - {name: RENDERING, value: {{ quote $rendering }}}
             - {name: SCHEME, value: {{ ternary "http" "https" $.Values.insecure }}}
-            - {name: SELECTOR, value: "app.kubernetes.io/name=lockstep,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component in (node, check, roll)"}
+            - {name: SELECTOR, value: "app.kubernetes.io/name=lockstep,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component in (node, check)"}
             - {name: STATEFULSETS, value: {{ join "|" $statefulSets | quote }}}
             - {name: TIMEOUT_SECONDS, value: {{ int $.Values.roll.timeoutSeconds | quote }}}
           resources: {{ toJson $.Values.roll.resources }}

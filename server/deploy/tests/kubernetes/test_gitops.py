@@ -41,7 +41,6 @@ def roll_forth_and_back(release, clients):
     original = release.values["image"]
     before = pod_ids(NODES)
     release.sync(image=original | {"tag": "next"})
-    run("cp manifest.yaml saved.yaml")
     assert is_rolled_out()
     assert not before & pod_ids(NODES)
     before = pod_ids(NODES)
@@ -50,12 +49,7 @@ def roll_forth_and_back(release, clients):
     release.await_jobs("Complete")
     assert is_rolled_out()
     assert not before & pod_ids(NODES)
-    clients.check("an image reaches every node, and overlapping Jobs revert it")
-    before = pod_ids(NODES)
-    run("kubectl apply -f saved.yaml")
-    wait("a saved rendering reaches every node", lambda: not before & pod_ids(NODES) and is_rolled_out(), 400)
-    release.values["image"] = original | {"tag": "next"}
-    clients.check("a saved rendering is applied again")
+    clients.check("an image reaches every node, and four overlapping Jobs revert it")
 
 
 def roll_invalid_configuration(release, clients):

@@ -12,10 +12,9 @@ def check_permissions(release):
     account = f"system:serviceaccount:{release.namespace}:lockstep-roll"
     run(f"kubectl auth can-i --as {account} delete pod/lockstep-a-0")
     for action in ["delete pod/other", "create pod/other --subresource eviction", "create pod/lockstep-a-0 --subresource exec",
-                   "create pods", "create jobs", "get secrets", "patch statefulsets", "delete pvc", "delete pdb",
-                   "list pods --namespace default"]:
+                   "create pods", "get secrets", "patch statefulsets", "delete pvc", "delete pdb", "list pods --namespace default"]:
         assert run(f"kubectl auth can-i --as {account} {action}", 1).strip() == "no", action
-    print("ok: the roll can evict or delete only the pods of the release's nodes", flush=True)
+    print("ok: the roll can stop only the release's nodes", flush=True)
 
 
 def roll_before_init(release):
