@@ -22,7 +22,7 @@ tls:
     cluster: ""
     # More names for the proxies, such as that of a load balancer.
     proxyHosts: []
-  # Fingerprints from `lockstep cert show --fingerprint`.
+  # Fingerprints from `lockstep cert show --fingerprint`. All nodes share one key, so denying it stops the cluster: replace it first.
   denyList: []
 # Run without TLS. Every pod that can reach the nodes then controls the cluster.
 insecure: false

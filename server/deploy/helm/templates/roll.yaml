@@ -64,7 +64,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - {{- include "lockstep.nodeContainer" $group | nindent 10 }}
-          args: [serve, --config, /etc/lockstep/config/lockstep.toml, --check]
+          args: [serve, --config, /etc/lockstep/config/lockstep.toml, --check, --strict]
           resources: {{ toJson $.Values.roll.resources }}
       volumes:
         - {name: data, emptyDir: {}}

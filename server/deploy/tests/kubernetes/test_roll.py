@@ -12,7 +12,8 @@ def check_permissions(release):
     account = f"system:serviceaccount:{release.namespace}:lockstep-roll"
     run(f"kubectl auth can-i --as {account} delete pod/lockstep-a-0")
     for action in ["delete pod/other", "create pod/other --subresource eviction", "create pod/lockstep-a-0 --subresource exec",
-                   "create pods", "get secrets", "patch statefulsets", "delete pvc", "delete pdb", "list pods --namespace default"]:
+                   "create pods", "delete jobs", "get secrets", "patch statefulsets", "delete pvc", "delete pdb",
+                   "list pods --namespace default"]:
         assert run(f"kubectl auth can-i --as {account} {action}", 1).strip() == "no", action
     print("ok: the roll can stop only the release's nodes", flush=True)
 
@@ -55,6 +56,10 @@ def fail(release, reason, options="", **changes):
 def refuse_bad_changes(release, clients):
     assert fail(release, "misspelt", groups=[{"name": "a", "config": "# valid"}, {"name": "b", "config": "misspelt = 1"}]) == 0
     clients.check("one group's invalid configuration stops no node of any group")
+    run("lockstep cert node wrong --host elsewhere.example.com")
+    run("kubectl create secret generic wrong --from-file=certs/ca.crt,tls.crt=certs/wrong.crt,tls.key=certs/wrong.key")
+    assert fail(release, "not valid for this node", tls=release.values["tls"] | {"nodeSecret": "wrong"}) == 0
+    clients.check("a certificate for other hosts stops no node")
     # Helm keeps waiting for the new proxy after the roll has failed.
     assert fail(release, "lockstep:missing", "--timeout 2m", image=release.values["image"] | {"tag": "missing"}) == 0
     clients.check("a missing image stops no node")

@@ -38,6 +38,9 @@ pub(crate) struct ServeArgs {
     /// Validate the configuration, data directory, backup location, ports and host, then exit without starting. The node may be running
     #[arg(long)]
     check: bool,
+    /// With --check, also fail if the node's certificate is on the deny-list, or not valid for its client address
+    #[arg(long, requires = "check")]
+    strict: bool,
     /// I/O backend: auto, uring or epoll (default: `io` in the configuration, or auto)
     #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND")]
     io: Option<IoMode>,
@@ -93,7 +96,11 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let mut proxy_config = proxy::embedded(&settings)?;
     let http_address = http.as_ref().map(TcpListener::local_addr).transpose()?;
     let proxy_address = proxy_listener.as_ref().map(TcpListener::local_addr).transpose()?;
-    let tls = load_tls(&settings, &Addresses { client, peer, http: http_address, proxy: proxy_address })?;
+    let tls = load_tls(
+        arguments,
+        &settings,
+        &Addresses { client, peer, http: http_address, proxy: proxy_address },
+    )?;
     let placement = directory
         .as_ref()
         .map_or_else(|| settings.local.placement(&settings.node.data), LockedDirectory::placement);
@@ -189,16 +196,29 @@ struct Addresses {
 }
 
 /// Loads the TLS files, if any, and checks that no plaintext listener is exposed by accident.
-fn load_tls(settings: &ServeConfig, addresses: &Addresses) -> Result<Option<ServerTls>> {
+fn load_tls(
+    arguments: &ServeArgs,
+    settings: &ServeConfig,
+    addresses: &Addresses,
+) -> Result<Option<ServerTls>> {
     let mut tls = settings.tls.clone().map(ServerTls::load).transpose().map_err(NodeError::from)?;
     let own = &settings.local.own;
     if let Some(tls) = &mut tls
         && !tls.require_host(&own.client)
     {
+        ensure!(!arguments.strict, "`tls.cert` is not valid for this node's client address, {}", own.client);
         tracing::warn!(
             address = own.client,
             "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
              set --tls-server-name; check that the certificate belongs to this node"
+        );
+    }
+    if arguments.strict
+        && let Some(state) = tls.as_ref().map(ServerTls::state)
+    {
+        ensure!(
+            !state.denied.contains(&state.fingerprint),
+            "`tls.cert` is on the deny-list, so the other nodes reject this one; give it a new key"
         );
     }
     let mut plaintext = if tls.is_some() { Vec::new() } else { vec![addresses.client, addresses.peer] };
@@ -243,7 +263,7 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, placement: Place
         }
     }
     proxy::embedded(settings)?;
-    load_tls(settings, &addresses)?;
+    load_tls(arguments, settings, &addresses)?;
     check_requirements(arguments, settings, placement)?;
     check_backup_location(settings)?;
     print("the configuration is valid, and the node appears to be running; restart it to apply any changes");

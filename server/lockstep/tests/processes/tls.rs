@@ -221,3 +221,15 @@ fn http_port_rejects_requests_from_web_pages() {
         assert_eq!(http_request(http, &format!("{method} /livez HTTP/1.0")).0, 200, "{method}");
     }
 }
+
+#[test]
+fn strict_check_fails_for_a_certificate_that_others_would_reject() {
+    let cluster = tls::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
+    let check = "serve --check --strict --config node-1.toml";
+    cli.ok(check);
+    replace(&cluster.tls_file("denied"), &cli.ok("cert show --fingerprint certs/node-1.crt"));
+    cli.fails(check, 70, "is on the deny-list");
+    cluster.cert("certs", "node node-1 --force --host elsewhere.example.com");
+    cli.fails(check, 70, "not valid for this node's client address");
+}

@@ -188,7 +188,7 @@ fn a_run_without_a_recommendation_says_why() {
         assert!(results["hardware_notes"].to_string().contains(reason), "{reason}");
     };
     check(run(10_000_000, &usage()), "several clusters");
-    check(run(10_000_000, &busy_host()), "lower bound");
+    check(run(10_000_000, &busy_host()), "did not find the cluster's limit");
     check(Results { confirmations: Vec::new(), ..run(100, &usage()) }, "No rate");
     check(Results { confirmations: Vec::new(), ..run(100, &busy_host()) }, "generator on its own machine");
     let confirmations = vec![pass(CONFIRMED_PER_SECOND, true, Usage::default())];
