@@ -176,7 +176,10 @@ variants! {
             reason: EndReason,
         } = 0x0024 END_HOLD,
         /// Ends the post-restore grace period early.
-        EndGracePeriod = 0x0028 END_GRACE_PERIOD,
+        EndGracePeriod {
+            /// The namespace, or empty for all.
+            namespace: &'a str,
+        } = 0x0028 END_GRACE_PERIOD,
         /// Raises the cell's feature level, unless it is at least this already. The entry's level encodes it.
         RaiseLevel(level: FeatureLevel as Omitted) = 0x0042 RAISE_LEVEL,
         /// Stages a part of a policy, and installs the policy with its last part.

@@ -45,7 +45,7 @@ number!(
 );
 number!(
     /// A revision of a cell's state: `(epoch << 48) | (index + offset)` of the last applied entry. The
-    /// offset is 0 until a namespace moves into the cell.
+    /// offset rises when the wall clock steps or a namespace moves into the cell.
     Revision, u64
 );
 number!(

@@ -37,6 +37,8 @@ pub const CELLS_MAX: usize = 64;
 pub const ROUTES_MAX: usize = 1_024;
 /// Maximum number of concurrent moves out of one cell.
 pub const MOVES_MAX: usize = 16;
+/// Maximum number of namespaces that have their own grace period after a restore.
+pub const GRACE_EXCEPTIONS_MAX: usize = 256;
 /// Maximum drain timeout of a move (1 hour).
 pub const DRAIN_MS_MAX: u32 = 3_600_000;
 

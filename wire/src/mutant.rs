@@ -254,6 +254,12 @@ mutants! {
     QuotaIgnoresInFlight = "quota-ignores-in-flight",
     /// A restored cell grants locks while leases from before the restore may still be valid (guarantee 1).
     RestoreWithoutGracePeriod = "restore-without-grace-period",
+    /// A namespace's own grace period is ignored (guarantee 1).
+    GraceIgnoresNamespace = "grace-ignores-namespace",
+    /// A tick grants locks before it raises the token floor (semantics.md, section 12).
+    FloorAfterReaping = "floor-after-reaping",
+    /// Watch cursors stay valid when the token floor rises (semantics.md, section 11).
+    FloorKeepsWatchCursors = "floor-keeps-watch-cursors",
     /// A draining cell grants free locks (semantics.md, section 16).
     DrainKeepsGranting = "drain-keeps-granting",
     /// A move starts while holders from before a restore may be running (guarantee 1).

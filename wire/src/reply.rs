@@ -5,8 +5,8 @@
 mod view;
 
 pub use self::view::{
-    ClaimView, HolderView, LockView, MemberProgress, MemberView, MembersView, SessionView, StatusView,
-    WaiterView,
+    ClaimView, GraceRow, HolderView, LockView, MemberProgress, MemberView, MembersView, SessionView,
+    StatusView, WaiterView,
 };
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::field::{self, Field, Max, Variants, arbitrary_text, put_detail};

@@ -297,7 +297,7 @@ requests! {
         /// Acquires, renews or releases a lease. Needs no session.
         Lease(Lease<'a, LeaseKey<'a>>),
         /// Administers the cell.
-        Admin(AdminRequest),
+        Admin(AdminRequest<'a>),
         /// Changes the membership. Must be sent to the leader.
         ChangeMembers(MemberChange<'a>),
         /// Reads or replaces the policy.
@@ -310,10 +310,12 @@ requests! {
 requests! {
     /// A request that administers a whole cell.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum AdminRequest in admin_codes {
+    pub enum AdminRequest<'a> in admin_codes {
         /// Ends the post-restore grace period early.
-        EndGracePeriod
-            = 0x0143 END_GRACE_PERIOD, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
+        EndGracePeriod {
+            /// The namespace, or empty for all.
+            namespace: &'a str,
+        } = 0x0143 END_GRACE_PERIOD, Class::Release, Need::ClusterAdmin, Relay::Never, [Done];
 
         /// Transfers leadership. Must be sent to the leader.
         TransferLeader {

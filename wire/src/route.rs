@@ -74,7 +74,7 @@ byte_enum! {
         HoldsRemain = 1,
         /// The target had not committed an entry by the deadline.
         TargetUnavailable = 2,
-        /// The target is in its post-restore grace period.
+        /// The namespace is in its post-restore grace period in the target.
         TargetInGracePeriod = 3,
         /// An operator aborted it.
         Cancelled = 4,
@@ -90,7 +90,9 @@ impl fmt::Display for AbortReason {
         f.write_str(match self {
             AbortReason::HoldsRemain => "locks were still held at the deadline",
             AbortReason::TargetUnavailable => "the target cell did not commit an entry before the deadline",
-            AbortReason::TargetInGracePeriod => "the target cell is in its post-restore grace period",
+            AbortReason::TargetInGracePeriod => {
+                "the namespace is in its post-restore grace period in the target cell"
+            }
             AbortReason::Cancelled => "an operator cancelled it",
             AbortReason::LevelMismatch => "the cells are at different feature levels; run `lockstep upgrade`",
             AbortReason::PolicyMismatch => "the cells have different policies; rerun `lockstep policy apply`",

@@ -9,7 +9,7 @@ use lockstep_wire::request::{AdminRequest, Request};
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
     CellId, CellSet, ClusterId, FencingToken, Incarnation, MemberChange, Name, NodeId, RequestId, SessionId,
-    SnapshotId, routing_name,
+    SnapshotId, routing_name, validate_namespace,
 };
 
 pub use self::policy::PolicyQuery;
@@ -74,7 +74,12 @@ pub enum Query {
         acquire_id: RequestId,
     },
     /// An administrative request that has no result, and is safe to repeat. Yields [`Outcome::Done`].
-    Admin(AdminRequest),
+    Admin(AdminRequest<'static>),
+    /// Ends a post-restore grace period. Yields [`Outcome::Done`].
+    EndGracePeriod {
+        /// The namespace, or `None` for all.
+        namespace: Option<String>,
+    },
     /// Forcibly ends a session. Yields [`Outcome::Closed`].
     EndSession {
         /// The session to end.
@@ -121,6 +126,9 @@ impl Query {
             Query::List { listing: Listing::Diagnosis(topic), .. } if !topic.path().is_empty() => {
                 name_error(&routing_name(topic.path()))
             }
+            Query::EndGracePeriod { namespace: Some(namespace) } => {
+                validate_namespace(namespace).err().map(str::to_owned)
+            }
             _ => None,
         }
     }
@@ -133,6 +141,7 @@ impl Query {
             | Query::RequestRelease { .. }
             | Query::ClearDelay { .. }
             | Query::Admin(_)
+            | Query::EndGracePeriod { .. }
             | Query::EndSession { .. }
             | Query::Namespace(
                 NamespaceRequest::Move { is_dry_run: false, .. } | NamespaceRequest::Abort { .. },
@@ -152,6 +161,9 @@ impl Query {
 
     pub(super) fn request(&self) -> Request<'_> {
         match self {
+            Query::EndGracePeriod { namespace } => Request::Admin(AdminRequest::EndGracePeriod {
+                namespace: namespace.as_deref().unwrap_or_default(),
+            }),
             Query::Lock { name } => Request::GetLock { name },
             Query::Token { name, token, session } => {
                 Request::CheckToken { name, token: *token, session: *session }
@@ -220,7 +232,9 @@ impl Query {
                 released_total: *released_total,
                 released: released.iter().map(str::to_owned).collect(),
             },
-            (Query::Admin(_) | Query::Namespace(_), Reply::Done) => Outcome::Done,
+            (Query::Admin(_) | Query::EndGracePeriod { .. } | Query::Namespace(_), Reply::Done) => {
+                Outcome::Done
+            }
             (Query::Namespace(_), Reply::Namespaces(rows)) => {
                 Outcome::Namespaces(rows.iter().map(NamespaceRow::into_owned).collect())
             }

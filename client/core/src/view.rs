@@ -93,8 +93,8 @@ pub struct LockInfo {
     pub mode: Mode,
     /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
     pub fence_floor: FencingToken,
-    /// The cell is in its post-restore grace period and grants no locks.
-    pub in_grace_period: bool,
+    /// After a restore, the approximate milliseconds until locks in this namespace are granted again. Otherwise 0.
+    pub grace_left_ms: u32,
     /// Total number of holders. `holders` may be truncated.
     pub holders_total: u32,
     /// Total number of waiters. `waiters` may be truncated.
@@ -281,7 +281,7 @@ impl LockInfo {
             exists: view.exists,
             mode: view.mode,
             fence_floor: view.fence_floor,
-            in_grace_period: view.in_grace_period,
+            grace_left_ms: view.grace_left_ms,
             holders_total: view.holders_total,
             waiters_total: view.waiters_total,
             holders: view.holders.iter().map(|row| HolderInfo::from_wire(cell, row)).collect(),

@@ -141,15 +141,16 @@ impl Client {
         }
     }
 
-    /// Ends a cell's post-restore grace period, if any. Holders from before the restore may still be running,
-    /// so only resources that check fences are protected.
+    /// Ends the post-restore grace period of one namespace in a cell, or of all. Holders from before the restore may
+    /// still be running, so only resources that check fences are protected.
     ///
     /// # Errors
     /// Fails if the cell does not exist or is unavailable. Retrying is safe.
     #[doc(hidden)]
-    pub async fn end_grace_period(&self, cell: CellId) -> Result<(), Error> {
+    pub async fn end_grace_period(&self, cell: CellId, namespace: Option<&str>) -> Result<(), Error> {
         let operation = format!("ending the grace period of cell {cell}");
-        self.query_cell(cell, Query::Admin(AdminRequest::EndGracePeriod), &operation).await.map(drop)
+        let query = Query::EndGracePeriod { namespace: namespace.map(str::to_owned) };
+        self.query_cell(cell, query, &operation).await.map(drop)
     }
 
     /// Raises a cell's feature level to at least `level`. Versions that lack it can never run the cell again.

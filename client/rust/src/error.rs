@@ -257,16 +257,21 @@ pub fn format_label(client_id: &str) -> String {
 
 /// Describes why a lock is unavailable, such as `held by db1/77 (5m 3s left)`. Returns `None` if it is free.
 pub fn describe_obstacle(lock: &LockInfo) -> Option<String> {
-    if lock.in_grace_period {
-        let notice = "no locks are granted in the post-restore grace period; see `lockstep status`";
-        return Some(notice.to_owned());
+    if lock.grace_left_ms > 0 {
+        return Some(format!(
+            "the namespace is in its post-restore grace period ({})",
+            format_left(lock.grace_left_ms)
+        ));
     }
     let Some(holder) = lock.holders.first() else {
-        return Some(format!("blocked by a lock-delay or min-hold ({})", left(lock.delays.first()?.left_ms)));
+        return Some(format!(
+            "blocked by a lock-delay or min-hold ({})",
+            format_left(lock.delays.first()?.left_ms)
+        ));
     };
     let mut text = format!("held by {}", format_label(&holder.client_id));
     if holder.left_ms > 0 {
-        text += &format!(" ({})", left(holder.left_ms));
+        text += &format!(" ({})", format_left(holder.left_ms));
     }
     if lock.holders_total > 1 {
         text += &format!(" and {} more", lock.holders_total - 1);
@@ -274,7 +279,8 @@ pub fn describe_obstacle(lock: &LockInfo) -> Option<String> {
     Some(text)
 }
 
-fn left(ms: u32) -> String {
+/// Formats a remaining time, such as `5m 3s left`.
+pub fn format_left(ms: u32) -> String {
     match ms.div_ceil(1_000) {
         seconds @ 0..60 => format!("{seconds}s left"),
         seconds @ 60..3_600 => format!("{}m {}s left", seconds / 60, seconds % 60),

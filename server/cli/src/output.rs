@@ -7,10 +7,6 @@ use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;
 
-/// Completes a sentence that starts with "cell".
-pub(crate) const GRACE_PERIOD_NOTICE: &str =
-    "is in its post-restore grace period (`lockstep status` shows the time left)";
-
 /// Formats a client id with its principal.
 pub(crate) fn format_client(client_id: &str, principal: &str) -> String {
     format!("{} as {}", format_label(client_id), escape(principal))

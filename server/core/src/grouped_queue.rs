@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Items by group and key. `K::default()` must be the lowest key. Every operation is O(log n).
+/// Items by group and key. `K::default()` must be the lowest key. Lookups and changes are O(log n).
 #[derive(Clone, Debug)]
 pub(crate) struct GroupedQueue<G, K, V> {
     items: BTreeMap<(G, K), V>,
-    /// The lowest key of each group.
+    /// The lowest key of each group that is not hidden.
     heads: BTreeSet<(K, G)>,
 }
 
@@ -28,6 +28,23 @@ impl<G: Copy + Ord, K: Copy + Ord + Default, V> GroupedQueue<G, K, V> {
     /// The lowest key of each group, and the group, in key order.
     pub(crate) fn heads(&self) -> impl Iterator<Item = (K, G)> {
         self.heads.iter().copied()
+    }
+
+    /// Sets whether [`GroupedQueue::heads`] omits a group. Call it again after each change to a hidden group.
+    pub(crate) fn set_hidden(&mut self, group: G, is_hidden: bool) {
+        let Some(head) = self.head(group) else { return };
+        if is_hidden {
+            self.heads.remove(&(head, group));
+        } else {
+            self.heads.insert((head, group));
+        }
+    }
+
+    /// All groups, including hidden ones. This is O(n).
+    pub(crate) fn groups(&self) -> Vec<G> {
+        let mut groups: Vec<G> = self.items.keys().map(|(group, _)| *group).collect();
+        groups.dedup();
+        groups
     }
 
     /// The items of one group, in key order.

@@ -39,5 +39,6 @@ pub use sessions::scan::ScannedSession;
 pub use snapshot::restore::{RestoreError, RestoredRoutes};
 pub use snapshot::{LockLoader, SessionLoader, SnapshotError, TableLoader};
 pub use state::Table;
+pub use time::durations::Durations;
 pub(crate) use usage::{Footprint, Growth};
 pub use view::{HoldRef, LockRef, SessionRef, TokenCheck};

@@ -3,7 +3,6 @@
 //! The findings are a pure function of the members' status replies. The most severe one determines the state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
@@ -271,9 +270,8 @@ fn quarantined(members: &StatusReplies, reason: Quarantine) -> BTreeSet<NodeId> 
 fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
     let newest_policy = leaders.clone().map(|leader| leader.policy).max().unwrap_or_default();
-    let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
     // Use the same value for all cells so that their findings merge.
-    let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
+    let grace_left_ms = leaders.map(|leader| leader.grace_left_ms).max().unwrap_or(0);
     let nodes = Node::all(cells);
     let mut findings = Vec::from_iter(check_epochs(cells));
     let conflicts = check_conflicts(cells);
@@ -286,7 +284,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     for (cell, members) in cells {
         let mut cell_findings = CellFindings::default();
         match status::leader(members) {
-            Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
+            Some(leader) => cell_findings.check_with_leader(leader, members, grace_left_ms),
             None => cell_findings.check_leaderless(members),
         }
         cell_findings.check_lost_entries(members, has_all_leaders);
@@ -403,7 +401,7 @@ impl CellFindings {
     }
 
     /// Checks the quorum, the grace period and each member.
-    fn check_with_leader(&mut self, leader: &StatusInfo, members: &StatusReplies, grace_left: Duration) {
+    fn check_with_leader(&mut self, leader: &StatusInfo, members: &StatusReplies, grace_left_ms: u32) {
         let voters = leader.members.iter().filter(|member| member.is_voter);
         let reachable: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_reachable).collect();
         let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
@@ -435,12 +433,10 @@ impl CellFindings {
             let text = format!("{healthy} of {voters} voters are healthy; one more failure loses quorum");
             self.degraded("quorum at risk", None, text);
         }
-        if leader.in_grace_period {
-            let text = format!(
-                "post-restore grace period: requests are queued for up to {} s",
-                grace_left.as_secs()
-            );
-            self.unavailable("grace period", text);
+        if leader.grace_left_ms > 0 {
+            self.unavailable("grace period", status::report::describe_grace(leader, grace_left_ms));
+        } else if leader.in_grace_period {
+            self.degraded("grace period", None, status::report::describe_grace(leader, 0));
         }
         if leader.fullness >= Fullness::HIGH {
             let text = format!(

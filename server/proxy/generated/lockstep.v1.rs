@@ -452,6 +452,8 @@ pub struct GetLockResponse {
     /// Whether the cluster was restored from a backup, and grants no locks yet.
     #[prost(bool, tag = "10")]
     pub in_grace_period: bool,
+    #[prost(uint32, tag = "11")]
+    pub grace_left_ms: u32,
 }
 /// A hold. `session_id` and `request_id` identify it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

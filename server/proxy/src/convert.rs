@@ -171,7 +171,8 @@ impl From<LockInfo> for v1::GetLockResponse {
             delays: delays.collect(),
             delays_total: lock.delays_total,
             fence_floor: lock.fence_floor.0,
-            in_grace_period: lock.in_grace_period,
+            in_grace_period: lock.grace_left_ms > 0,
+            grace_left_ms: lock.grace_left_ms,
         }
     }
 }

@@ -180,7 +180,7 @@ pub struct CellStatus {
     pub is_quarantined: bool,
     /// On the leader, the other members.
     pub members: Vec<MemberStatus>,
-    /// Whether the cell is in its post-restore grace period.
+    /// Whether a namespace of the cell is in its post-restore grace period.
     pub in_grace_period: bool,
     /// Number of route rows.
     pub routes: u64,
@@ -245,7 +245,7 @@ impl CellStatus {
                 Vec::new()
             },
             level: table.level(),
-            in_grace_period: table.in_grace_period(),
+            in_grace_period: cell.in_grace_period(),
             routes: table.routes().len() as u64,
             moves: table.moves().len() as u64,
             state_memory: cell.state_memory(),

@@ -224,7 +224,7 @@ fn level_2_encoding_is_stable() {
                 + "010070" /* peer address */
                 + "0000", /* client address */
         ),
-        (Command::Admin(AdminCommand::EndGracePeriod), "02002800".to_owned()),
+        (Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }), "020028000000".to_owned()),
         (Command::Admin(AdminCommand::RaiseLevel(FeatureLevel::TEST)), "e8034200".to_owned()),
         (
             Command::Admin(AdminCommand::EndHold {

@@ -4,7 +4,8 @@ use crate::diagnosis::Fullness;
 use crate::field::{Detail, Max};
 use crate::lease::DelayView;
 use crate::limit::{
-    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, MEMBERS_MAX, PRINCIPAL_BYTES_MAX, VALUE_BYTES_MAX, VIEW_ROWS_MAX,
+    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, GRACE_EXCEPTIONS_MAX, MEMBERS_MAX, PRINCIPAL_BYTES_MAX,
+    VALUE_BYTES_MAX, VIEW_ROWS_MAX,
 };
 use crate::membership::MemberRow;
 use crate::policy::PolicyId;
@@ -81,8 +82,8 @@ structs! {
         pub mode: Mode,
         /// If the lock is vacant, at least every past token and below every future one.
         pub fence_floor: FencingToken,
-        /// Whether grants are suspended after a restore.
-        pub in_grace_period: bool,
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+        pub grace_left_ms: u32,
         /// Number of holders. May exceed the length of `holders`.
         pub holders_total: u32,
         /// Number of waiters. May exceed the length of `waiters`.
@@ -193,9 +194,9 @@ structs! {
         pub digest: u64,
         /// Whether the node has no disk space for another log segment.
         pub is_low_on_space: bool,
-        /// Whether grants are suspended after a restore.
+        /// Whether grants are suspended after a restore, in any namespace of the cell.
         pub in_grace_period: bool,
-        /// Approximate time remaining in the grace period.
+        /// Approximate time remaining in the default grace period, or 0 outside it.
         pub grace_left_ms: u32,
         /// A node id in use by two processes with copies of one data directory, or 0 if none was detected.
         pub duplicate_node: NodeId,
@@ -219,6 +220,17 @@ structs! {
         pub access_checksum: u64,
         /// The cell's members.
         pub members: Rows<'a, MemberView<'a>> as Max<MEMBERS_MAX>,
+        /// The cell's namespaces that have their own grace period, and that the caller may read.
+        pub grace_exceptions: Rows<'a, GraceRow<'a>> as Max<GRACE_EXCEPTIONS_MAX>,
+    }
+
+    /// A namespace whose post-restore grace period differs from the default.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct GraceRow<'a> {
+        /// The namespace.
+        pub namespace: &'a str,
+        /// Approximate time remaining, or 0 if the period has ended.
+        pub left_ms: u32,
     }
 
     /// A member and its replication progress, as seen by the replying node.

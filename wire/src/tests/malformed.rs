@@ -110,7 +110,6 @@ fn error_names_the_invalid_field() {
         ("peer.heartbeats", 37, 2, "is_low_on_space"),
         ("status-reply", 149, 2, "is_low_on_space"),
         ("status-reply", 150, 2, "in_grace_period"),
-        ("get-lock-reply.held", 20, 2, "in_grace_period"),
         ("save-snapshot-reply.chunk", 21, 2, "is_last"),
         ("save-snapshot-reply.chunk", 21, 0, "bytes"),
     ] {
@@ -322,7 +321,7 @@ fn largest_messages_fit_frame_limits() {
         exists: true,
         mode: Mode::Shared,
         fence_floor: FencingToken(0),
-        in_grace_period: false,
+        grace_left_ms: 0,
         holders_total: 1,
         waiters_total: 1,
         holders: Rows::Slice(&holders),

@@ -1,5 +1,7 @@
 //! Owned copies of the views that administrators read: status, members, snapshot chunks and the policy.
 
+use std::collections::BTreeMap;
+
 use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::policy::{Policy, PolicyId};
 use lockstep_wire::reply;
@@ -69,10 +71,12 @@ pub struct StatusInfo {
     pub digest: u64,
     /// The disk lacks space for another WAL segment.
     pub is_low_on_space: bool,
-    /// The cell is in its post-restore grace period and grants no locks.
+    /// A namespace of the cell is in its post-restore grace period, and gets no grants.
     pub in_grace_period: bool,
-    /// Remaining grace period. Accurate to about 1 s.
+    /// The rest of the default grace period, or 0 outside it. Accurate to about 1 s.
     pub grace_left_ms: u32,
+    /// The milliseconds left for the cell's namespaces that have their own period, and that the caller may read.
+    pub grace_exceptions: BTreeMap<String, u32>,
     /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
     pub duplicate_node: NodeId,
     /// Whether the node's commit index has stopped advancing while it has pending entries or no leader.
@@ -234,6 +238,11 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_low_on_space: view.is_low_on_space,
             in_grace_period: view.in_grace_period,
             grace_left_ms: view.grace_left_ms,
+            grace_exceptions: view
+                .grace_exceptions
+                .iter()
+                .map(|row| (row.namespace.to_owned(), row.left_ms))
+                .collect(),
             duplicate_node: view.duplicate_node,
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,

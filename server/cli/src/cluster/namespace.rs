@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use lockstep_client::admin::{AbortReason, Listing, NamespaceRow, PageRows, RouteState};
+use lockstep_client::internal::format_left;
 use lockstep_client::{Client, Error};
 use lockstep_inspect::cluster::{Cluster, query_cells, select_cells};
 use lockstep_inspect::status::diagnose_cell;
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use super::members::view::leader_membership;
 use crate::connection::ClusterArgs;
 use crate::exit::{self, exit_code};
-use crate::output::{GRACE_PERIOD_NOTICE, escape, format_claimant, format_label, print, print_stderr};
+use crate::output::{escape, format_claimant, format_label, print, print_stderr};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -206,7 +207,7 @@ impl Command<'_> {
                 }
                 _ => {}
             }
-            if let Some(detail) = self.check_target(source, target).await? {
+            if let Some(detail) = self.check_target(namespace, source, target).await? {
                 return Ok(refuse(namespace, &detail));
             }
             match self.client.start_move(namespace, (source, target), args.drain_timeout, args.dry_run).await
@@ -272,7 +273,12 @@ impl Command<'_> {
     }
 
     /// Returns why the namespace should not be paused for a move to `target`, if there is a reason.
-    async fn check_target(&self, source: CellId, target: CellId) -> Result<Option<String>, Error> {
+    async fn check_target(
+        &self,
+        namespace: &str,
+        source: CellId,
+        target: CellId,
+    ) -> Result<Option<String>, Error> {
         let mut policies = Vec::new();
         for cell in [source, target] {
             // Unlike a status request, this read needs a quorum.
@@ -280,8 +286,13 @@ impl Command<'_> {
                 return Err(diagnose_cell(self.cluster, cell, error).await);
             }
             let status = self.client.status(cell).await?;
-            if status.in_grace_period {
-                return Ok(Some(format!("cell {cell} {GRACE_PERIOD_NOTICE}")));
+            let left_ms = status.grace_exceptions.get(namespace).copied().unwrap_or(status.grace_left_ms);
+            // Only the owner reports the namespace's own period. The target checks it during the move.
+            if cell == source && left_ms > 0 {
+                return Ok(Some(format!(
+                    "it is in its post-restore grace period ({})",
+                    format_left(left_ms)
+                )));
             }
             policies.push(status.policy);
         }

@@ -9,7 +9,7 @@ use lockstep_inspect::timestamp::{ago, left, rfc3339};
 use lockstep_wire::request::Mode;
 
 use crate::connection::ClusterArgs;
-use crate::output::{GRACE_PERIOD_NOTICE, escape, format_claimant, format_client, print};
+use crate::output::{escape, format_claimant, format_client, print};
 
 /// Show the holders, waiters and delays of a lock.
 #[derive(Args, Debug)]
@@ -138,8 +138,8 @@ fn describe(name: &str, lock: &LockInfo) -> String {
         text += &format!("  waiter   {position}. {client}  {mode}  {id}{since}\n");
     }
     text += &omitted_line(lock.waiters_total, lock.waiters.len());
-    if lock.in_grace_period {
-        text += &format!("  cell {GRACE_PERIOD_NOTICE}\n");
+    if lock.grace_left_ms > 0 {
+        text += &format!("  post-restore grace period: {}\n", left(lock.grace_left_ms));
     }
     text + &format!("  revision {}\n", lock.revision)
 }
@@ -214,9 +214,9 @@ mod tests {
         free.waiters_total = 0;
         free.waiters = vec![];
         assert!(describe("/ls/a/b", &free).starts_with("/ls/a/b is free;"));
-        free.in_grace_period = true;
+        free.grace_left_ms = 5_000;
         let restored = describe("/ls/a/b", &free);
-        assert!(restored.contains("  cell is in its post-restore grace period"), "{restored}");
+        assert!(restored.contains("  post-restore grace period: 5s left"), "{restored}");
     }
 
     #[test]

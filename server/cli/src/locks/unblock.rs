@@ -5,6 +5,7 @@ use lockstep_client::{Error, SessionName};
 use lockstep_inspect::cluster::query_cells;
 use lockstep_inspect::status::{diagnose, diagnose_cell};
 use lockstep_inspect::text::{format_cells, pluralize};
+use lockstep_wire::validate_namespace;
 use serde_json::json;
 
 use super::prefix::{self, Kind, PrefixArgs};
@@ -72,6 +73,9 @@ pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
 /// or if every protected resource checks fences.
 #[derive(Args, Debug)]
 pub struct EndGraceArgs {
+    /// End it only for this namespace (default: all namespaces).
+    #[arg(long, value_name = "NAMESPACE", conflicts_with = "cell", value_parser = parse_namespace)]
+    namespace: Option<String>,
     /// End it only in this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
@@ -82,20 +86,27 @@ pub struct EndGraceArgs {
     cluster: ClusterArgs,
 }
 
+fn parse_namespace(text: &str) -> Result<String, &'static str> {
+    validate_namespace(text).map(|()| text.to_owned())
+}
+
 pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
+    let scope = args.namespace.as_ref().map_or("all namespaces".to_owned(), |it| format!("namespace {it}"));
     if !args.force {
-        let detail = "holders from before the restore may still be running. If they have all stopped, or every \
-                      resource checks fences, add --force";
-        return Err(Error::Invalid {
-            operation: "ending the grace period".to_owned(),
-            detail: detail.to_owned(),
-        });
+        let mut detail = "holders from before the restore may still be running, such as those of the leases that \
+                          `restore` listed. If they have all stopped, or every resource checks fences, add --force"
+            .to_owned();
+        if args.namespace.is_none() {
+            detail += ". To end it for one team only, also pass --namespace";
+        }
+        return Err(Error::Invalid { operation: format!("ending the grace period of {scope}"), detail });
     }
     let cells = args.cluster.discover_unique(args.cell).await?;
     let client = args.cluster.connect().await?;
     let end = |cell| {
         let client = client.clone();
-        async move { (cell, client.end_grace_period(cell).await) }
+        let namespace = args.namespace.clone();
+        async move { (cell, client.end_grace_period(cell, namespace.as_deref()).await) }
     };
     let (mut ended, mut code) = (Vec::new(), 0);
     for (cell, result) in query_cells(&cells, end).await {
@@ -108,7 +119,7 @@ pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
         }
     }
     if !ended.is_empty() {
-        print(&format!("{}: the grace period is over", format_cells(&ended)));
+        print(&format!("{}: the grace period is over for {scope}", format_cells(&ended)));
     }
     Ok(code)
 }

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::limit::MEMBERS_MAX;
@@ -127,7 +127,13 @@ impl Cell {
                 if self.leader_state.is_serving() {
                     name_expiring(self.activity.get_mut(), &self.table, &command);
                 }
+                let offset = self.table.routes.offset;
                 self.table.apply(index, &command, &mut self.apply.outcomes);
+                if self.table.routes.offset != offset
+                    && matches!(command, Command::Time(TimeCommand::Tick { .. }))
+                {
+                    self.watches.on_floor_raised(self.table.revision());
+                }
                 if let Command::Admin(AdminCommand::Policy(part)) = &command {
                     policy_result = Some((self.table.has_policy_part(part), part.is_last));
                     work += (part.offset as usize + part.bytes.len()) / POLICY_BYTES_PER_UNIT;
@@ -241,6 +247,12 @@ impl Cell {
                     }
                     // No event needed: the client either requested this or receives `SessionEnded`.
                     EndReason::Released | EndReason::Cancelled | EndReason::Expired | EndReason::Closed => {}
+                }
+            }
+            Outcome::TooManyGraceExceptions => {
+                if let Some(call) = self.calls.take_by_entry(index) {
+                    let detail = "too many namespaces have their own grace period; this one must wait for the default period";
+                    self.reject(call, Status::Limit, detail, fx);
                 }
             }
             Outcome::HoldNotFound => {

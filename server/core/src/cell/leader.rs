@@ -60,7 +60,7 @@ impl Cell {
             RaftEvent::Elected { is_transfer, .. } => {
                 self.counts.elections += u64::from(!is_transfer);
                 self.leader_state = LeaderState::default();
-                self.start_ticks();
+                self.start_ticks(now, fx);
                 self.snapshots.abort(&mut self.table, fx);
             }
             RaftEvent::Serving { term } => {
@@ -106,7 +106,7 @@ impl Cell {
         self.leader_state = LeaderState { is_serving: true, shares, ..LeaderState::default() };
         if self.table.in_grace_period() {
             fx.push(Effect::Report(Report::GracePeriod {
-                left: Span::from_ms(self.table.grace_left_ms().into()),
+                left: Span::from_ms(self.table.grace_left().longest_ms().into()),
             }));
         }
         self.run_leader_duties(now, fx);

@@ -10,7 +10,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, LeaderView, Rejection, Reply};
 use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status, validate_namespace};
 
 use super::Cell;
 use super::admin::transfer::Requester;
@@ -165,8 +165,13 @@ impl Cell {
                     self.admit_sessionless(call, &command, backlog, now, fx);
                 }
             }
-            Request::Admin(AdminRequest::EndGracePeriod) => {
-                let command = Command::Admin(AdminCommand::EndGracePeriod);
+            Request::Admin(AdminRequest::EndGracePeriod { namespace }) => {
+                if !namespace.is_empty()
+                    && let Err(detail) = validate_namespace(namespace)
+                {
+                    return self.reject(call, Status::Invalid, detail, fx);
+                }
+                let command = Command::Admin(AdminCommand::EndGracePeriod { namespace });
                 self.admit_sessionless(call, &command, backlog, now, fx);
             }
             Request::Lease(lease) => {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use lockstep_wire::diagnosis::Fullness;
-use lockstep_wire::reply::{MemberView, Reply, StatusView};
+use lockstep_wire::policy::Permission;
+use lockstep_wire::reply::{GraceRow, MemberView, Reply, StatusView};
 use lockstep_wire::{NodeId, Rows};
 
 use super::Cell;
@@ -57,6 +58,24 @@ pub struct MemoryUse {
 }
 
 impl Cell {
+    /// Returns whether a namespace of this cell is in its post-restore grace period.
+    pub fn in_grace_period(&self) -> bool {
+        self.table.grace.periods.default_ms() > 0 || self.grace_exceptions().next().is_some()
+    }
+
+    /// This cell's namespaces that have their own grace period. The table also lists those of other cells.
+    fn grace_exceptions(&self) -> impl Iterator<Item = GraceRow<'_>> {
+        let exceptions = self.table.grace.periods.exceptions();
+        exceptions
+            .filter(|(namespace, _)| {
+                self.table.newest_route(namespace, self.config.cells).cell == self.config.cell
+            })
+            .map(|(namespace, period_ms)| GraceRow {
+                namespace,
+                left_ms: self.table.period_left_ms(period_ms),
+            })
+    }
+
     /// Replies with the local view of the cell's status, without a ReadIndex round.
     pub(crate) fn reply_status(&self, call: Call, now: Time, fx: &mut Effects) {
         let members: Vec<MemberView<'_>> = self
@@ -80,6 +99,10 @@ impl Cell {
             .collect();
         let (leader, leader_address) = self.leader();
         let version = version();
+        let reader = self.authorizer().restricted_reader(call.subject);
+        let is_visible =
+            |row: &GraceRow<'_>| reader.is_none_or(|it| it.is_granted(Permission::Read, row.namespace));
+        let grace_exceptions: Vec<GraceRow<'_>> = self.grace_exceptions().filter(is_visible).collect();
         let reply = Reply::Status(StatusView {
             node: self.config.node,
             role: self.raft.role_name(),
@@ -100,8 +123,9 @@ impl Cell {
             fullness: self.fullness(),
             digest: self.table.digest(),
             is_low_on_space: self.raft.is_low_on_space(),
-            in_grace_period: self.table.in_grace_period(),
-            grace_left_ms: self.table.grace_left_ms(),
+            in_grace_period: self.in_grace_period(),
+            grace_left_ms: self.table.period_left_ms(self.table.grace.periods.default_ms()),
+            grace_exceptions: Rows::Slice(&grace_exceptions),
             duplicate_node: self.health.duplicate_node,
             is_commit_stalled: self.raft.is_stalled(Stall::Commit),
             is_disk_stalled: self.raft.is_stalled(Stall::Disk),

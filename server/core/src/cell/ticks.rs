@@ -39,10 +39,14 @@ pub(crate) struct WallClock {
 
 impl Cell {
     /// Starts counting cell time at this leader's election.
-    pub(crate) fn start_ticks(&mut self) {
+    pub(crate) fn start_ticks(&mut self, now: Time, fx: &mut Effects) {
         let until = self.timers.stall_corrected_now();
         mutant!(TickCountsTimeAsFollower, until = self.last_tick.until);
         self.last_tick = LastTick { until, ..LastTick::default() };
+        // A new floor makes watchers reload, so set it before they start.
+        if self.table.floor_at(self.wall_ms(now)).is_some() {
+            self.propose_tick(now, fx);
+        }
     }
 
     /// Proposes a tick if the next command needs one. Returns `None` if that fails.
@@ -99,6 +103,6 @@ impl Cell {
     }
 
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
-        self.wall_clock.map_or(0, |clock| clock.unix_ms + now.since(clock.read_at).ms())
+        self.wall_clock.map_or(0, |clock| clock.unix_ms.saturating_add(now.since(clock.read_at).ms()))
     }
 }

@@ -89,10 +89,7 @@ impl Table {
                 out.push(Outcome::Done);
             }
             AdminCommand::TestMarker => self.count_test_marker(),
-            AdminCommand::EndGracePeriod => {
-                self.end_grace_period();
-                out.push(Outcome::Done);
-            }
+            AdminCommand::EndGracePeriod { namespace } => out.push(self.apply_end_grace(namespace)),
         }
     }
 

@@ -26,6 +26,7 @@ pub(crate) enum Fact {
     Terms,
     EndedKey,
     Route,
+    Grace,
 }
 
 /// Hashes one fact.

@@ -132,6 +132,8 @@ pub enum Outcome {
         /// The request id of the acquire.
         acquire_id: RequestId,
     },
+    /// `EndGracePeriod` changed nothing, because the list of exceptions is full.
+    TooManyGraceExceptions,
     /// `ClearDelay` removed a delay, or `EndGracePeriod` or `RaiseLevel` was applied.
     Done,
     /// An acquire left the queue.

@@ -5,7 +5,7 @@
 //! and values are prefixed with a `u16` length. The items are, in order:
 //!
 //! - **Header**: feature level u16, epoch u16, applied u64, digest u64, last reap seq u64, last promotion seq
-//!   u64, end of the grace period u64 (0 if none), cell time u64, `wall_ms` u64, 13 limits u32, ended key
+//!   u64, cell time u64, `wall_ms` u64, 13 limits u32, ended key
 //!   count u32, session count u32, lock count u32, marker count u64 (only at the test level), hash of the
 //!   preceding fields u64.
 //! - **Members**: empty for the bootstrap membership. Otherwise highest node id u16, count u16, and for each
@@ -14,6 +14,8 @@
 //!   encoded policy unless the version is 0.
 //! - **Routes**: empty if there are none. Otherwise token offset u64, and for each row by namespace: namespace,
 //!   cell u16, generation u64, state (as in `docs/reference/protocol.md`), adoption revision u64, sweep cursor.
+//! - **Grace**: empty if all durations are 0. Otherwise the grace periods and then the longest leases, each as: default
+//!   u32, count u16, and for each exception by namespace: namespace, milliseconds u32.
 //! - **Ended keys**, oldest first: seq u64, key hash (16 bytes), namespace hash u64, due time u64, token u64,
 //!   reason u8.
 //! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,

@@ -27,6 +27,7 @@ use super::record::{
 use super::routes::rows::Routes;
 use super::sessions::reaping::Owner;
 use super::snapshot::SnapshotWriter;
+use super::time::grace::Grace;
 use super::time::timers::Timer;
 use super::usage::Usage;
 use crate::grouped_queue::GroupedQueue;
@@ -71,8 +72,7 @@ pub struct Table {
     /// Ended sessions that still have records, by sequence number.
     pub(crate) reap_queue: GroupedQueue<Owner, u64, SessionSlot>,
     last_reap_seq: u64,
-    /// The end of the grace period in cell time. No lock is granted while this is set.
-    grace_ends_ms: Option<u64>,
+    pub(crate) grace: Grace,
     now_ms: u64,
     /// Time from the last `Tick` entry, in Unix milliseconds.
     wall_ms: u64,
@@ -100,7 +100,6 @@ pub(crate) struct TableMeta {
     pub(crate) last_reap_seq: u64,
     /// The last sequence number assigned to a pending promotion.
     pub(crate) last_promotion_seq: u64,
-    pub(crate) grace_ends_ms: Option<u64>,
     pub(crate) now_ms: u64,
     pub(crate) wall_ms: u64,
 }
@@ -115,7 +114,6 @@ impl TableMeta {
             applied: LogIndex(0),
             last_reap_seq: 0,
             last_promotion_seq: 0,
-            grace_ends_ms: None,
             now_ms: 0,
             wall_ms: 0,
         }
@@ -141,7 +139,6 @@ impl Table {
             applied,
             last_reap_seq,
             last_promotion_seq,
-            grace_ends_ms,
             now_ms,
             wall_ms,
         } = meta;
@@ -171,7 +168,7 @@ impl Table {
             wide_locks: 0,
             reap_queue: GroupedQueue::default(),
             last_reap_seq,
-            grace_ends_ms,
+            grace: Grace::default(),
             now_ms,
             wall_ms,
             pending_promotions: GroupedQueue::default(),
@@ -255,15 +252,9 @@ impl Table {
     /// Returns whether a `Reap` entry would make progress.
     pub fn needs_reaping(&self) -> bool {
         !self.reap_queue.is_empty()
-            || (!self.pending_promotions.is_empty() && !self.in_grace_period())
+            || self.pending_promotions.heads().next().is_some()
             || self.has_due_timer()
             || !self.routes.sweeping.is_empty()
-    }
-
-    /// Returns whether grants are suspended after a restore, because former holders may still consider their
-    /// leases valid.
-    pub fn in_grace_period(&self) -> bool {
-        self.grace_ends_ms.is_some()
     }
 
     /// Returns the cell time in milliseconds (`docs/design/cell-time.md`).
@@ -283,11 +274,13 @@ impl Table {
         self.digest.add(self.cell_fact());
     }
 
-    /// Resumes grants. Every lock with waiters already has a pending promotion.
-    pub(crate) fn end_grace_period(&mut self) {
-        self.digest.remove(self.cell_fact());
-        self.grace_ends_ms = None;
-        self.digest.add(self.cell_fact());
+    /// Changes the grace state, and keeps its lists within their bound.
+    pub(crate) fn update_grace(&mut self, change: impl FnOnce(&mut Grace)) {
+        self.digest.remove(self.grace.fact());
+        change(&mut self.grace);
+        self.grace.periods.truncate();
+        self.grace.longest_leases.truncate();
+        self.digest.add(self.grace.fact());
     }
 
     pub(crate) fn raise_level(&mut self, level: FeatureLevel) {
@@ -325,7 +318,6 @@ impl Table {
             applied: self.applied,
             last_reap_seq: self.last_reap_seq,
             last_promotion_seq: self.last_promotion_seq,
-            grace_ends_ms: self.grace_ends_ms,
             now_ms: self.now_ms,
             wall_ms: self.wall_ms,
         }
@@ -334,18 +326,9 @@ impl Table {
     fn cell_fact(&self) -> u64 {
         let limits = digest::fact(Fact::Cell, &self.limits.fields().map(u64::from));
         let epoch = u64::from(self.epoch.0);
-        let grace_ends_ms = self.grace_ends_ms.unwrap_or(0);
         let fact = digest::fact(
             Fact::Cell,
-            &[
-                epoch,
-                limits,
-                self.last_reap_seq,
-                self.last_promotion_seq,
-                grace_ends_ms,
-                self.now_ms,
-                self.wall_ms,
-            ],
+            &[epoch, limits, self.last_reap_seq, self.last_promotion_seq, self.now_ms, self.wall_ms],
         );
         match self.level {
             FeatureLevel::FIRST => fact,
@@ -557,6 +540,7 @@ impl Table {
         digest.add(self.members_fact());
         digest.add(self.policy.fact());
         digest.add(self.routes.facts());
+        digest.add(self.grace.fact());
         for (_, session) in self.sessions.iter() {
             digest.add(session.fact());
             session.gaps.iter().for_each(|gap| digest.add(session.gap_fact(*gap)));

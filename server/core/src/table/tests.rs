@@ -3,6 +3,7 @@
 
 mod invariants;
 mod properties;
+mod recovery;
 mod script;
 mod scripts;
 mod snapshots;

@@ -183,7 +183,7 @@ fn restored_cell_reports_remaining_grace_period() {
     let health =
         evaluate(&[(CellId(0), restored(41_200)), (CellId(1), restored(39_000)), (CellId(2), healthy())]);
     let expected = "unavailable: 2 of 3 cells; grace period\n\
-     cells 0 and 1: post-restore grace period: requests are queued for up to 42 s";
+     cells 0 and 1: post-restore grace period: 42s left";
     assert_eq!(health.describe(), expected);
     assert_eq!(health.state(), HealthState::Unavailable);
 }

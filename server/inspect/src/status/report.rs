@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
 use lockstep_client::admin::StatusInfo;
+use lockstep_client::internal::{format_label, format_left};
 use lockstep_wire::{CellId, LogIndex, NodeId, ShardView};
 use serde_json::{Value, json};
 
@@ -150,13 +151,26 @@ pub fn shard_json(shard: &ShardView) -> Value {
 
 fn grace_period_line(leader: &StatusInfo) -> String {
     if leader.in_grace_period {
-        format!(
-            "  post-restore grace period: requests are queued for another {} s\n",
-            leader.grace_left_ms.div_ceil(1_000)
-        )
+        format!("  {}\n", describe_grace(leader, leader.grace_left_ms))
     } else {
         String::new()
     }
+}
+
+/// Describes the grace periods of a cell that has any. `default_ms` is the rest of the default period.
+pub(crate) fn describe_grace(leader: &StatusInfo, default_ms: u32) -> String {
+    let left = |ms| if ms == 0 { "ended".to_owned() } else { format_left(ms) };
+    if leader.grace_exceptions.is_empty() && default_ms > 0 {
+        return format!("post-restore grace period: {}", left(default_ms));
+    }
+    if leader.grace_exceptions.is_empty() {
+        return "post-restore grace period: only in namespaces that you may not read".to_owned();
+    }
+    let mut text = "post-restore grace period: ".to_owned();
+    for (namespace, ms) in &leader.grace_exceptions {
+        text += &format!("{} in {}, ", left(*ms), format_label(namespace));
+    }
+    text + &left(default_ms) + " elsewhere"
 }
 
 /// Returns one cell of `lockstep status --json`.
@@ -192,6 +206,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "replication_stalled": is_replication_stalled(status.node, members),
                 "in_grace_period": status.in_grace_period,
                 "grace_left_ms": status.grace_left_ms,
+                "grace_left_ms_by_namespace": status.grace_exceptions,
                 "duplicate_node": (status.duplicate_node != NodeId(0)).then_some(status.duplicate_node.0),
                 "digest": format!("{:016x}", status.digest),
             }),

@@ -27,6 +27,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         is_low_on_space: node == 2,
         in_grace_period: false,
         grace_left_ms: 0,
+        grace_exceptions: std::collections::BTreeMap::new(),
         duplicate_node: NodeId(0),
         is_commit_stalled: false,
         is_disk_stalled: false,
@@ -134,7 +135,7 @@ fn restored_cell_shows_grace_period() {
     let members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
     let text = describe(CellId(0), &members, false);
     let expected = "cell 0: leader node 1, term 4; 3 sessions, 2 locks, commit index 90
-  post-restore grace period: requests are queued for another 42 s
+  post-restore grace period: 42s left
   a:1  node 1  leader     term 4  applied 90  durable 91
 ";
     assert_eq!(text, expected);

@@ -3,6 +3,7 @@
 //! The operator chooses one epoch for all cells. It cannot be derived from the backup, which does not record
 //! later grants. Each node is restored separately from the same files.
 
+mod grace;
 mod location;
 mod source;
 mod survivors;
@@ -15,14 +16,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use lockstep_cli::{CredentialArgs, exit, print, print_stderr};
 use lockstep_client::Credentials;
-use lockstep_core::table::{Limits, RestoredRoutes, Table};
+use lockstep_core::table::{Durations, Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::rfc3339;
 use lockstep_node::format::{FormatOptions, Sizing};
 use lockstep_node::restore::{InitialState, restore};
 use lockstep_wire::{CellId, CellSet, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
+use self::grace::{Choices, Grace, SavedLeases, describe_age, describe_periods, parse_grace, periods_json};
 use self::source::{Source, Sources, UsedEpoch};
 use self::survivors::Survivors;
 use super::snapshot::{load, open_backup};
@@ -58,10 +61,10 @@ pub(crate) struct RestoreArgs {
     name: Option<String>,
     #[command(flatten)]
     epoch_args: EpochArgs,
-    /// How long to grant no locks, so that old holders can finish: `safe`, or a duration such as 2m.
+    /// How long to grant no locks, so that old holders can finish: `safe`, `observed`, or a duration such as 2m.
     ///
-    /// `safe` is the longest permitted lease plus the longest lock-delay. Resources that check fences are
-    /// safe with any value.
+    /// With `safe`, each namespace waits for the longest lease that the policy permits it. With `observed`, it waits
+    /// for the longest that it had used before the backup. Resources that check fences are safe with any value.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
     /// Start these cells empty, such as `3` or `0,4-7`. They must be exactly the cells that are in no backup.
@@ -85,24 +88,6 @@ pub(crate) struct RestoreArgs {
     json: bool,
     #[command(flatten)]
     credentials: CredentialArgs,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Grace {
-    Safe,
-    Millis(u32),
-}
-
-fn parse_grace(text: &str) -> Result<Grace, String> {
-    if text == "safe" {
-        return Ok(Grace::Safe);
-    }
-    let duration = humantime::parse_duration(text).map_err(|_| "expected `safe` or a duration such as 2m")?;
-    u32::try_from(duration.as_millis()).map(Grace::Millis).map_err(|_| "at most 49 days".to_owned())
-}
-
-fn format_ms(ms: u32) -> String {
-    humantime::format_duration(Duration::from_millis(ms.into())).to_string()
 }
 
 /// Options that select the new epoch.
@@ -161,8 +146,8 @@ struct Summary {
     backups: Vec<PathBuf>,
     cells: RestoredCells,
     epoch: Epoch,
-    grace_ms: u32,
-    safe_grace_ms: u32,
+    grace: Durations,
+    survey: Survey,
     has_policy: bool,
     was_already_restored: bool,
     /// The addresses of old nodes that did not answer, and that the restored cluster does not use.
@@ -196,25 +181,24 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     let mut sources = Sources::open(&args.backups, prefix, &runtime)?;
     let format = format_options(args, &settings, sources.header())?;
     let backups: Vec<PathBuf> = sources.backups.iter().map(|source| source.path.clone()).collect();
-    let survey = survey(&mut sources)?;
+    let mut survey = survey(&mut sources)?;
     check_empty_cells(args, sources.missing_cells())?;
     let survivors = runtime.block_on(check_survivors(args, &settings, &sources));
     // A name lookup that has timed out may still be running.
     runtime.shutdown_background();
     let survivors = survivors?;
     let used = survivors.used_epoch(args.epoch_args.epoch()).max(sources.used.clone());
-    let safe_grace_ms = check_omitted(args, &mut sources, survey.safe_grace_ms)?;
-    check_siblings(args, &sources, safe_grace_ms)?;
-    let epoch = choose_epoch(args, &used, &backups, safe_grace_ms)?;
-    let grace_ms = match args.grace {
-        Some(Grace::Safe) => safe_grace_ms,
-        Some(Grace::Millis(ms)) => ms,
-        None => {
-            let advice = grace_advice(safe_grace_ms);
-            return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
-        }
+    check_omitted(args, &mut sources, &mut survey.choices)?;
+    check_siblings(args, &sources, &survey.choices)?;
+    if args.json && (args.grace.is_none() || args.epoch_args.epoch().is_none()) {
+        print(&json!({ "backup": survey.json() }).to_string());
+    }
+    let advice = survey.describe();
+    let epoch = choose_epoch(args, &used, &backups, &advice)?;
+    let Some(grace) = args.grace.map(|grace| survey.choices.get(grace)) else {
+        return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
     };
-    let (mut states, cells) = initial_states(&mut sources, &survey, epoch, grace_ms)?;
+    let (mut states, cells) = initial_states(&mut sources, &survey, epoch, &grace)?;
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
     if let Some(formatted) = outcome.formatted {
@@ -230,8 +214,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         backups,
         cells,
         epoch,
-        grace_ms,
-        safe_grace_ms,
+        grace,
+        survey,
         has_policy: states.iter().any(|state| state.table.policy().is_some()),
         was_already_restored: outcome.was_already_restored,
     })
@@ -254,7 +238,7 @@ fn initial_states(
     sources: &mut Sources,
     survey: &Survey,
     epoch: Epoch,
-    grace_ms: u32,
+    grace: &Durations,
 ) -> Result<(Vec<InitialState>, RestoredCells), Failure> {
     let (mut states, mut cells) = (Vec::new(), BTreeMap::new());
     for cell in (0..sources.header().cells()).map(CellId) {
@@ -263,11 +247,11 @@ fn initial_states(
                 let old = load_table(source, cell, id)?;
                 let stats =
                     SavedCell { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() };
-                (id, old.restored(epoch, grace_ms), Some(stats))
+                (id, old.restored(epoch, grace), Some(stats))
             }
             None => {
                 let id = SnapshotId { index: LogIndex(1), term: Term(1) };
-                (id, Table::restored_without_backup(Limits::default(), epoch, grace_ms), None)
+                (id, Table::restored_without_backup(Limits::default(), epoch, grace), None)
             }
         };
         let table = table.or_else(|error| fail(format!("cell {cell}: {error}")))?;
@@ -275,7 +259,8 @@ fn initial_states(
         cells.insert(cell, (id, before));
     }
     // A cell with an older policy, or without a backup, must not become more permissive than the others.
-    states.iter_mut().for_each(|state| state.table.inherit_policy(&survey.policy));
+    states.iter_mut().for_each(|state| state.table.inherit_policy(&survey.common));
+    states.iter_mut().for_each(|state| state.table.inherit_longest_leases(survey.common.longest_leases()));
     states.iter_mut().for_each(|state| survey.routes.write(state.cell, &mut state.table));
     let term = common_term(&states);
     states.iter_mut().for_each(|state| state.id.term = term);
@@ -334,6 +319,10 @@ fn format_options(
 /// Requires the operator to name the cells that start empty, because a forgotten backup would go unnoticed.
 fn check_empty_cells(args: &RestoreArgs, missing: CellSet) -> Result<(), Failure> {
     match args.empty_cells.unwrap_or_default() {
+        _ if args.grace == Some(Grace::Observed) && !missing.is_empty() => fail(format!(
+            "nothing was changed: --grace observed needs a backup of every cell, and none contains cells {missing}. Add \
+             one that does, or use --grace safe"
+        )),
         named if named == missing => Ok(()),
         _ if missing.is_empty() => {
             fail("nothing was changed: the backups contain every cell; remove --empty-cells".to_owned())
@@ -389,7 +378,7 @@ fn choose_epoch(
     args: &RestoreArgs,
     used: &UsedEpoch,
     backups: &[PathBuf],
-    safe_grace_ms: u32,
+    advice: &str,
 ) -> Result<Epoch, Failure> {
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
         let epoch = suggest_epoch(SystemTime::now(), used.epoch);
@@ -398,7 +387,7 @@ fn choose_epoch(
              If no earlier restore used epoch {epoch} or higher, run this on every node:\n  {}\n\
              Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes.\n{}",
             args.command_line(Epoch(epoch), backups),
-            grace_advice(safe_grace_ms)
+            advice
         );
         return Err(Failure::usage(message));
     }
@@ -431,10 +420,7 @@ impl RestoreArgs {
         if self.name.is_some() {
             line += " --name NAME";
         }
-        let grace = match self.grace {
-            Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
-            Some(Grace::Safe) | None => "safe".to_owned(),
-        };
+        let grace = self.grace.unwrap_or(Grace::Safe);
         line += &format!(" {} --grace {grace}", epoch_option(epoch.0));
         line.extend(self.empty_cells.map(|cells| format!(" --empty-cells {cells}")));
         if self.drill {
@@ -471,25 +457,36 @@ fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
 /// What the restored cells have in common.
 struct Survey {
     routes: RestoredRoutes,
-    /// An empty table with the highest policy version.
-    policy: Table,
-    safe_grace_ms: u32,
+    /// An empty table with the highest policy version and the longest leases.
+    common: Table,
+    choices: Choices,
+    leases: SavedLeases,
+    /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
+    saved_ms: u64,
+    has_all_cells: bool,
 }
 
 /// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and the
 /// one with the highest term may lack the longest lease or the latest policy.
 fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
-    let empty = Table::new(Epoch(0), Limits::default());
-    let mut survey = Survey { routes: RestoredRoutes::default(), policy: empty.clone(), safe_grace_ms: 0 };
+    let mut survey = Survey {
+        routes: RestoredRoutes::default(),
+        common: unknown_table(),
+        choices: Choices::default(),
+        leases: SavedLeases::default(),
+        saved_ms: u64::MAX,
+        has_all_cells: sources.missing_cells().is_empty(),
+    };
     for cell in (0..sources.header().cells()).map(CellId) {
         let Some((source, id)) = sources.newest(cell) else {
-            survey.add(&empty);
+            survey.add(&unknown_table());
             continue;
         };
         let newest = load_table(source, cell, id)?;
         let path = source.path.clone();
         survey.routes.add(&newest);
         survey.add(&newest);
+        survey.saved_ms = survey.saved_ms.min(newest.wall_ms());
         for (source, id) in sources.snapshots_of(cell) {
             if source.path != path && source.file.header().epoch() == newest.epoch() {
                 survey.add(&load_table(source, cell, id)?);
@@ -501,67 +498,88 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
 
 impl Survey {
     fn add(&mut self, table: &Table) {
-        self.policy.inherit_policy(table);
-        self.safe_grace_ms = self.safe_grace_ms.max(table.safe_grace_ms());
+        self.common.inherit_policy(table);
+        self.common.inherit_longest_leases(table.longest_leases());
+        self.choices.add(table);
+        self.leases.add(table);
+    }
+
+    fn describe(&self) -> String {
+        let choices = self.choices.describe(self.has_all_cells);
+        format!("\n{}{}\n{}", describe_age(self.saved_ms), self.leases.describe(), choices.trim_end())
+    }
+
+    fn json(&self) -> serde_json::Value {
+        json!({
+            "saved_at": (self.saved_ms > 0).then(|| rfc3339(self.saved_ms)),
+            "leases": self.leases.json(),
+            "safe_grace": periods_json(&self.choices.get(Grace::Safe)),
+            "observed_grace": self.has_all_cells.then(|| periods_json(&self.choices.get(Grace::Observed))),
+        })
     }
 }
 
-/// Refuses `--grace safe` if a file that a directory did not select needs longer.
-fn check_siblings(args: &RestoreArgs, sources: &Sources, safe_grace_ms: u32) -> Result<(), Failure> {
-    if matches!(args.grace, Some(Grace::Millis(_))) {
+/// Stands in for a missing or damaged backup. It has no policy, so it permits any lease.
+fn unknown_table() -> Table {
+    Table::new(Epoch(0), Limits::default())
+}
+
+/// Refuses a computed grace period if a file that a directory did not select needs longer.
+fn check_siblings(args: &RestoreArgs, sources: &Sources, choices: &Choices) -> Result<(), Failure> {
+    let grace = args.grace.unwrap_or(Grace::Safe);
+    if matches!(grace, Grace::Millis(_)) {
         return Ok(());
     }
     for path in &sources.siblings {
-        if safe_grace_of(path.clone()).is_ok_and(|ms| ms > safe_grace_ms) {
+        let mut needed = choices.clone();
+        if add_backup(&mut needed, path.clone()).is_ok() && needed.get(grace) != choices.get(grace) {
             return Err(Failure::usage(format!(
                 "nothing was changed: {} seems older, but may have holders that outlast a grace period of {}. Name the \
                  files instead of their directory. If any node was rolled back, include the file of every node",
                 path.display(),
-                format_ms(safe_grace_ms)
+                describe_periods(&choices.get(grace))
             )));
         }
     }
     Ok(())
 }
 
-/// Names the newer backups that are left out, and returns the grace period that is also safe for their holders.
+/// Names the newer backups that are left out, and extends `choices` to cover their holders.
 ///
-/// It refuses `--grace safe` instead of lengthening it, because the other nodes may not see those backups.
-fn check_omitted(args: &RestoreArgs, sources: &mut Sources, mut safe_grace_ms: u32) -> Result<u32, Failure> {
-    let restored_ms = safe_grace_ms;
+/// It refuses instead of changing the chosen periods, because the other nodes may not see those backups.
+fn check_omitted(args: &RestoreArgs, sources: &mut Sources, choices: &mut Choices) -> Result<(), Failure> {
+    let grace = args.grace.unwrap_or(Grace::Safe);
+    let restored = choices.get(grace);
     for path in sources.omitted() {
         print_stderr(&format!("warning: {} is newer, and is not being restored", path.display()));
-        // A damaged backup may have permitted any lease.
-        let unlimited_ms = Table::new(Epoch(0), Limits::default()).safe_grace_ms();
-        safe_grace_ms = safe_grace_ms.max(safe_grace_of(path).unwrap_or(unlimited_ms));
+        if add_backup(choices, path).is_err() {
+            choices.add(&unknown_table());
+        }
     }
-    if safe_grace_ms > restored_ms && !matches!(args.grace, Some(Grace::Millis(_))) {
+    let needed = choices.get(grace);
+    if needed != restored {
+        let alternative = if grace == Grace::Safe {
+            ", or review --grace observed by running it without --epoch"
+        } else {
+            ""
+        };
         return Err(Failure::usage(format!(
             "nothing was changed: newer state may have holders that outlast a grace period of {}. If `lockstep \
-             snapshot verify` accepts the newer backup, add it to this command. Otherwise pass --grace {} on every node",
-            format_ms(restored_ms),
-            format_ms(safe_grace_ms).replace(' ', "")
+             snapshot verify` accepts the newer backup, add it to this command. Otherwise pass --grace {} on every \
+             node{alternative}",
+            describe_periods(&restored),
+            Grace::Millis(needed.longest_ms())
         )));
     }
-    Ok(safe_grace_ms)
+    Ok(())
 }
 
-fn safe_grace_of(path: PathBuf) -> Result<u32, Failure> {
+fn add_backup(choices: &mut Choices, path: PathBuf) -> Result<(), Failure> {
     let mut source = Source { file: open_backup(&path)?, path };
-    let mut safe_grace_ms = 0;
     for (cell, id) in Vec::from_iter(source.file.snapshots()) {
-        safe_grace_ms = safe_grace_ms.max(load_table(&mut source, cell, id)?.safe_grace_ms());
+        choices.add(&load_table(&mut source, cell, id)?);
     }
-    Ok(safe_grace_ms)
-}
-
-fn grace_advice(safe_grace_ms: u32) -> String {
-    format!(
-        "With --grace safe, no lock is granted for {}: the longest permitted lease plus the longest \
-         lock-delay.\nIf no client uses leases or min-hold, --grace 2m is enough. If every resource checks \
-         fences, so is --grace 0s",
-        format_ms(safe_grace_ms)
-    )
+    Ok(())
 }
 
 fn load_table(source: &mut Source, cell: CellId, id: SnapshotId) -> Result<Table, Failure> {
@@ -607,15 +625,16 @@ impl Summary {
         };
         format!(
             "node {} of cluster {} {verb} {} with epoch {epoch}\n\
-             {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n  \
-             policy: {policy}\n{unreachable}\
+             {}  grace period: once a cell has a leader, requests are queued for {} (safe: {})\n  \
+             policy: {policy}\n{unreachable}{}\
              next: run this on every other node; then start all nodes that are not already waiting\n  {}",
             format.node,
             format.cluster,
             self.data.display(),
             cells.iter().map(cell).collect::<String>(),
-            format_ms(self.grace_ms),
-            format_ms(self.safe_grace_ms),
+            describe_periods(&self.grace),
+            describe_periods(&self.survey.choices.get(Grace::Safe)),
+            self.survey.leases.describe(),
             args.command_line(*epoch, &self.backups),
         )
     }
@@ -638,8 +657,8 @@ impl Summary {
             "backups": self.backups.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
             "has_policy": self.has_policy,
             "epoch": self.epoch.0,
-            "grace_period_ms": self.grace_ms,
-            "safe_grace_period_ms": self.safe_grace_ms,
+            "grace": periods_json(&self.grace),
+            "backup": self.survey.json(),
             "unreachable_nodes": self.unreachable,
             "already_restored": self.was_already_restored,
             "cells": self.cells.iter().map(cell).collect::<Vec<_>>(),
@@ -677,10 +696,10 @@ mod tests {
     }
 
     #[test]
-    fn grace_is_safe_or_a_duration() {
+    fn grace_is_a_choice_or_a_duration() {
         assert_eq!(
-            ["safe", "0s", "1h2m"].map(parse_grace),
-            [Grace::Safe, Grace::Millis(0), Grace::Millis(3_720_000)].map(Ok)
+            ["safe", "observed", "0s", "1h2m"].map(parse_grace),
+            [Grace::Safe, Grace::Observed, Grace::Millis(0), Grace::Millis(3_720_000)].map(Ok)
         );
         assert!(["", "60", "-1s", "50d"].map(parse_grace).iter().all(Result::is_err));
     }

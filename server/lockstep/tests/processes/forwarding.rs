@@ -116,7 +116,7 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
                 watch.since = Revision(0);
                 watch.at_least = Revision(0);
             }
-            let is_harmless = request == Request::Admin(AdminRequest::EndGracePeriod);
+            let is_harmless = request == Request::Admin(AdminRequest::EndGracePeriod { namespace: "" });
             if name == "admin" && request.need() == Need::ClusterAdmin && !is_harmless {
                 return None;
             }
@@ -147,7 +147,7 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
     assert!(open(follower, "reader").unwrap_err().to_string().contains("deny-list"));
 
     let mut admin = open(follower, "admin").unwrap();
-    admin.call(&Request::Admin(AdminRequest::EndGracePeriod)).unwrap();
+    admin.call(&Request::Admin(AdminRequest::EndGracePeriod { namespace: "" })).unwrap();
     await_stderr(cluster.process(leader), &admin.stream.local_addr().unwrap().to_string());
 }
 

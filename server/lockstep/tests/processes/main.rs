@@ -16,6 +16,7 @@ mod failover;
 mod flood;
 mod forwarding;
 mod golden;
+mod grace;
 mod groups;
 mod health;
 mod hostile;

@@ -2,7 +2,7 @@
 
 use lockstep_wire::CellId;
 
-use crate::cli::{Cli, await_stderr};
+use crate::cli::{Cli, await_stderr, await_stdout, number};
 use crate::cluster::Cluster;
 use crate::nodes::{await_retired, kill_all};
 
@@ -134,4 +134,40 @@ fn restore_covers_the_leases_and_the_policy_of_both_histories() {
     cli.expect(&format!("{restore} saved/intact saved/rolled-back"), 0, "(safe: 2h 1m)");
     cluster.start_all();
     cli.eventually("policy show", 0, "2h");
+}
+
+fn first_fence(cli: &Cli, owner: &str) -> u64 {
+    number(
+        &cli.json(&format!("lease acquire /ls/demo/job --ttl 1h --key-file {owner} --owner {owner}"))["fence"],
+    )
+}
+
+#[test]
+fn new_cluster_starts_above_the_fences_of_an_earlier_one() {
+    let earlier = Cluster::start(1);
+    write_entries(&earlier);
+    let fence = first_fence(&Cli::of(&earlier), "earlier");
+    let later = Cluster::start(1);
+    assert!((fence + 1..1 << 46).contains(&first_fence(&Cli::of(&later), "later")));
+}
+
+#[test]
+fn rollback_of_all_nodes_raises_fences_and_reloads_watchers() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    write_entries(&cluster);
+    cluster.kill(0);
+    copy_directory(&cluster, 0);
+    cluster.start_all();
+    write_entries(&cluster);
+    let fence = first_fence(&cli, "forgotten");
+    let watch = cli.spawn("watch /ls/demo/job");
+    await_stdout(&watch, "forgotten");
+    // A younger copy looks like a restart.
+    std::thread::sleep(std::time::Duration::from_secs(31));
+    cluster.kill(0);
+    start_from_copy(&mut cluster, 0);
+    await_stdout(&watch, "RESYNC");
+    assert!(first_fence(&cli, "current") > fence);
+    await_stdout(&watch, "current");
 }

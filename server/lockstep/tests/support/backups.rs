@@ -63,7 +63,7 @@ impl Location<'_> {
     fn assert_suggests(&self, backups: &str, grace: &str) -> String {
         let line = self.restore_line(&format!("--drill {}", self.url));
         let output = self.cli().fails(&line, 2, &format!("--drill {backups}\n"));
-        assert!(output.contains(&format!("no lock is granted for {grace}:")), "{output:?}");
+        assert!(output.contains(&format!("safe, no lock is granted for {grace}.")), "{output:?}");
         output.stderr
     }
 

@@ -41,9 +41,11 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
 #[test]
 fn administrative_and_nested_requests_cannot_be_relayed() {
     let nested = Request::Proxied(Proxied::new(Identity::Anonymous, NONCE, &CANCEL));
-    for inner in
-        [nested, Request::Admin(AdminRequest::EndGracePeriod), Request::EndSession { session: SESSION }]
-    {
+    for inner in [
+        nested,
+        Request::Admin(AdminRequest::EndGracePeriod { namespace: "" }),
+        Request::EndSession { session: SESSION },
+    ] {
         let request = Request::Proxied(Proxied::new(Identity::Anonymous, NONCE, &inner));
         with_frame(&Message::Request(request).encode(), |frame| {
             assert_eq!(Request::decode(frame), Err(DecodeError::Invalid("kind")));

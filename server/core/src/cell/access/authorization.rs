@@ -198,8 +198,11 @@ impl<'a> Authorizer<'a> {
             Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
                 format!("{}, held by session {}", hold.name, hold.session)
             }
-            Request::Admin(AdminRequest::EndGracePeriod) => {
-                format!("{} ms early", self.table.grace_left_ms())
+            Request::Admin(AdminRequest::EndGracePeriod { namespace: "" }) => {
+                format!("{} ms early", self.table.grace_left().longest_ms())
+            }
+            Request::Admin(AdminRequest::EndGracePeriod { namespace }) => {
+                format!("{namespace}, {} ms early", self.table.grace_left_ms(namespace))
             }
             Request::Namespace(NamespaceRequest::Move { namespace, target, .. }) => {
                 format!("{namespace} to cell {target}")

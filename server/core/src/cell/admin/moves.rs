@@ -174,9 +174,10 @@ impl Cell {
             Err(MoveRefusal::AlreadyMoving) => {
                 (Status::Conflict, format!("namespace {namespace:?} is being moved to another cell"))
             }
-            Err(MoveRefusal::GracePeriod) => {
-                (Status::Conflict, format!("cell {cell} is in its post-restore grace period"))
-            }
+            Err(MoveRefusal::GracePeriod) => (
+                Status::Conflict,
+                format!("the namespace is in its post-restore grace period in cell {cell}"),
+            ),
             Err(MoveRefusal::LevelMismatch) => (Status::Conflict, AbortReason::LevelMismatch.to_string()),
             Err(MoveRefusal::PolicyMismatch) => (Status::Conflict, AbortReason::PolicyMismatch.to_string()),
             Err(MoveRefusal::TooManyMoves) => {

@@ -333,7 +333,7 @@ impl QuotaCheck<'_> {
             let is_raced = meters.last_acquires.get(bucket).is_some_and(|last| *last > self.table.applied());
             let may_queue = can_wait
                 && (is_raced
-                    || self.table.in_grace_period()
+                    || self.table.is_lock_in_grace(name)
                     || self.table.is_draining(name)
                     || self.table.lock(name).exists());
             if may_queue && waits + meters.waiters.tally.get(key) >= quotas.waiters_max {

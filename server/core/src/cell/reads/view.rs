@@ -4,6 +4,7 @@
 use std::cell::Ref;
 
 use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::{ClaimView, HolderView, LockView, Rejection, Reply, SessionView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Rows, SessionId, Status, Term};
@@ -46,7 +47,7 @@ impl Views<'_> {
             exists: view.exists(),
             mode: view.mode().unwrap_or(Mode::Exclusive),
             fence_floor: view.fence_floor(),
-            in_grace_period: self.table.in_grace_period(),
+            grace_left_ms: self.table.grace_left_ms(namespace_of(name)),
             holders_total: view.holders_total(),
             waiters_total: view.waiters_total(),
             holders: Rows::Slice(&holders),

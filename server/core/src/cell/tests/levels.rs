@@ -6,6 +6,7 @@ use lockstep_wire::{Epoch, FeatureLevel, Levels, MemberChange, NodeId, SnapshotC
 
 use super::harness::Harness;
 use crate::Input;
+use crate::table::Durations;
 
 const OLD: Levels = Levels::RELEASED;
 const NEW: Levels = Levels::WITH_TEST;
@@ -76,7 +77,7 @@ fn formats_change_only_after_every_member_is_upgraded_and_the_level_is_raised() 
     // The counter is part of the digest, which loading verifies.
     harness.restart_as(last, NEW);
     assert_eq!(harness.load_errors(last), [] as [String; 0]);
-    let restored = harness.cell(last).table().restored(Epoch(1), 0).unwrap();
+    let restored = harness.cell(last).table().restored(Epoch(1), &Durations::uniform(0)).unwrap();
     assert_eq!(restored.level(), FeatureLevel::TEST);
 }
 

@@ -16,6 +16,7 @@ use lockstep_wire::{Epoch, Revision, SessionId, Status};
 
 use super::harness::Harness;
 use super::requests::{acquire, cancel, mutation, nonce, open, release, token};
+use crate::table::Durations;
 use crate::table::Limits;
 use crate::{AuditOutcome, ConnectionId, Input, Report};
 
@@ -349,7 +350,7 @@ fn large_policy_is_atomic_across_snapshots_and_survives_a_restore() {
     }
     let table = harness.cell(1).table();
     assert_eq!(table.digest(), table.recomputed_digest());
-    assert_eq!(table.restored(Epoch(1), 0).unwrap().policy(), Some(&large));
+    assert_eq!(table.restored(Epoch(1), &Durations::uniform(0)).unwrap().policy(), Some(&large));
 }
 
 #[test]

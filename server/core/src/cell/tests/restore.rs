@@ -6,7 +6,7 @@ use lockstep_wire::{Epoch, FencingToken, NodeId, Revision, SessionId, SnapshotId
 
 use super::harness::Harness;
 use super::requests::{acquire, cancel, release, token};
-use crate::table::{Limits, Table};
+use crate::table::{Durations, Limits, Table};
 use crate::{ConnectionId, Report, Span};
 
 const NAME: &str = "/ls/a/b";
@@ -36,7 +36,7 @@ fn restored(backup: &Backup, epochs: &[u16]) -> Harness {
     let mut harness = Harness::unstarted(count, Limits::default(), crate::CACHE_BYTES_MAX);
     for (node, epoch) in (1..).zip(epochs) {
         if *epoch > 0 {
-            let mut table = backup.table.restored(Epoch(*epoch), 60_000).unwrap();
+            let mut table = backup.table.restored(Epoch(*epoch), &Durations::uniform(60_000)).unwrap();
             harness.seed_from_snapshot(node, backup.snapshot, &mut table);
         }
         harness.start(node);
@@ -185,9 +185,9 @@ fn grace_period_can_be_ended_early() {
     let mut harness = serving(&backup(), 1);
     let (client, session) = new_client(&mut harness);
     harness.call(client, acquire(session, 1, NAME, 90_000));
-    let replies = harness.call(client, Request::Admin(AdminRequest::EndGracePeriod));
+    let replies = harness.call(client, Request::Admin(AdminRequest::EndGracePeriod { namespace: "" }));
     assert!(replies[0] == "OK" && replies[1].starts_with("OK token"), "{replies:?}");
-    assert_eq!(harness.call(client, Request::Admin(AdminRequest::EndGracePeriod)), ["OK"]);
+    assert_eq!(harness.call(client, Request::Admin(AdminRequest::EndGracePeriod { namespace: "" })), ["OK"]);
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn different_grace_periods_do_not_bootstrap() {
         harness.seed_from_snapshot(
             node,
             backup.snapshot,
-            &mut backup.table.restored(Epoch(1), grace_ms).unwrap(),
+            &mut backup.table.restored(Epoch(1), &Durations::uniform(grace_ms)).unwrap(),
         );
         harness.start(node);
     }
@@ -229,7 +229,11 @@ fn mismatched_restores_do_not_bootstrap() {
     let mut harness = Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX);
     for (node, term) in [(1, 1), (2, 2)] {
         let snapshot = SnapshotId { term: Term(term), ..backup.snapshot };
-        harness.seed_from_snapshot(node, snapshot, &mut backup.table.restored(Epoch(1), 60_000).unwrap());
+        harness.seed_from_snapshot(
+            node,
+            snapshot,
+            &mut backup.table.restored(Epoch(1), &Durations::uniform(60_000)).unwrap(),
+        );
         harness.start(node);
     }
     harness.advance(3_000);
@@ -245,7 +249,7 @@ fn restore_ignores_join_setting() {
         harness.seed_from_snapshot(
             node,
             backup.snapshot,
-            &mut backup.table.restored(Epoch(1), 60_000).unwrap(),
+            &mut backup.table.restored(Epoch(1), &Durations::uniform(60_000)).unwrap(),
         );
         harness.start(node);
     }
@@ -276,4 +280,24 @@ fn watch_from_old_epoch_gets_compacted() {
         let replies = harness.call(watcher, Request::Watch(restarted));
         assert!(replies.len() == 1 && replies[0].starts_with("state "), "{replies:?}");
     }
+}
+
+#[test]
+fn period_of_one_namespace_continues_after_a_snapshot_and_a_failover() {
+    let mut harness = serving(&backup(), 1);
+    let client = harness.connect(harness.leader());
+    let end = |namespace| Request::Admin(AdminRequest::EndGracePeriod { namespace });
+    assert!(harness.call(client, end("a/b"))[0].starts_with("INVALID"));
+    assert_eq!(harness.call(client, end("free")), ["OK"]);
+    harness.advance(1_000);
+    for node in 1..=3 {
+        harness.take_snapshot(node);
+        harness.crash(node);
+        harness.start(node);
+    }
+    harness.advance_until(5_000, Harness::has_leader);
+    harness.fail_over();
+    let (client, session) = new_client(&mut harness);
+    token(&harness.call(client, acquire(session, 1, "/ls/free/b", 0))[0]);
+    assert_eq!(harness.call(client, acquire(session, 2, NAME, 0)), ["TIMED_OUT"]);
 }

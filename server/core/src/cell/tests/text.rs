@@ -114,7 +114,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
             let waiters: String = lock.waiters.iter().map(|row| format!(" {}", row.session)).collect();
             let delays: String =
                 lock.delays.iter().map(|row| format!(", delay of {}", row.session)).collect();
-            let grace = if lock.in_grace_period { ", grace period" } else { "" };
+            let grace = if lock.grace_left_ms > 0 { ", grace period" } else { "" };
             format!("{status} held by:{holders}, waiting:{waiters}{delays}{grace}")
         }
         Reply::Session(session) => format!("{status} claims {}", session.claims_total),

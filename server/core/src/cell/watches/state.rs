@@ -64,6 +64,12 @@ impl Watches {
         self.registry.wake_all();
     }
 
+    /// Invalidates all cursors after a step in the wall clock, because they may come from a lost history.
+    pub(crate) fn on_floor_raised(&mut self, revision: Revision) {
+        mutant!(FloorKeepsWatchCursors, { return });
+        self.on_state_replaced(revision);
+    }
+
     /// Wakes the watchers of a namespace that was handed off, so that they are redirected.
     pub(crate) fn wake_namespace(&mut self, namespace: &str) {
         self.registry.wake_below(&format!("/ls/{namespace}"), self.history.end());

@@ -119,8 +119,8 @@ impl Table {
         if existing.is_none() && self.locks.len() >= self.limits.locks_max as usize {
             return Err(Response::Limit(LimitKind::Locks));
         }
-        let is_free =
-            !self.in_grace_period() && existing.is_none_or(|lock| self.admits(self.occupancy(lock), mode));
+        let is_free = !self.is_lock_in_grace(name)
+            && existing.is_none_or(|lock| self.admits(self.occupancy(lock), mode));
         let can_grant = is_free && existing.is_none_or(|lock| !self.has_live_wait(lock));
         mutant!(SharedBargesPast, can_grant = can_grant || is_free && mode == Mode::Shared);
         let is_draining = self.is_draining(name);
@@ -151,10 +151,11 @@ impl Table {
 
     pub(in crate::table) fn enqueue(&mut self, candidate: Candidate, wait_ms: u32) -> Response {
         let lock = candidate.lock;
+        self.observe_terms(&candidate);
         mutant!(WaitCutShort, wait_ms = wait_ms / 2);
         let position = self.add_wait(candidate, self.after(wait_ms));
         // In the grace period there is no holder whose release would trigger a promotion.
-        if self.in_grace_period() {
+        if self.is_lock_in_grace(&self.locks[lock].name) {
             self.schedule_promotion(lock);
         }
         Response::Queued { position }

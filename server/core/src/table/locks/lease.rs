@@ -145,6 +145,7 @@ impl Table {
 
     fn renew_lease(&mut self, slot: HoldSlot, ttl_ms: u32) -> Response {
         if ttl_ms != 0 {
+            self.observe_lease(self.holds[slot].lock, ttl_ms);
             let expires_ms = self.after(ttl_ms);
             self.update_hold(slot, |hold| {
                 let lease = hold.payload.lease_mut().expect("a key belongs to a lease");

@@ -138,6 +138,7 @@ impl Table {
 
     /// Grants the lock. Its occupants must admit the candidate, and dead holds must already be removed.
     pub(crate) fn grant(&mut self, mut candidate: Candidate) -> Grant {
+        self.observe_terms(&candidate);
         let token = self.token();
         mutant!(
             TokenFromCounter,
@@ -167,10 +168,10 @@ impl Table {
 
     /// Promotes eligible waiters from the head of the queue, and deletes the lock if it becomes empty.
     ///
-    /// If `budget` runs out, the rest is left as a pending promotion. During the grace period all promotions
+    /// If `budget` runs out, the rest is left as a pending promotion. During its grace period, promotions
     /// stay pending. Once the namespace has left the cell, the waiters are redirected instead.
     pub(crate) fn promote(&mut self, lock: LockSlot, budget: &mut u32, out: &mut Outcomes) {
-        if self.in_grace_period() {
+        if self.is_lock_in_grace(&self.locks[lock].name) {
             return self.delete_if_empty(lock);
         }
         if self.is_draining(&self.locks[lock].name) {

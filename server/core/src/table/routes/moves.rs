@@ -29,7 +29,7 @@ pub enum MoveRefusal {
     NotOwner(Route),
     /// The namespace is being moved to a different cell.
     AlreadyMoving,
-    /// The cell is in its post-restore grace period.
+    /// The namespace is in its post-restore grace period.
     GracePeriod,
     /// The cell's feature level differs from the source's.
     LevelMismatch,
@@ -130,7 +130,7 @@ impl Table {
             }
             (MoveAction::Drain { .. }, RouteState::Owned | RouteState::Aborted(_)) => {
                 require(step.to.cell != step.source, MoveRefusal::Unneeded)?;
-                let in_grace_period = self.in_grace_period();
+                let in_grace_period = self.grace_left_ms(step.namespace) > 0;
                 mutant!(DrainInGracePeriod, in_grace_period = false);
                 require(!in_grace_period, MoveRefusal::GracePeriod)?;
                 require(self.moves().len() < MOVES_MAX, MoveRefusal::TooManyMoves)?;
@@ -141,7 +141,7 @@ impl Table {
                 mutant!(MoveIgnoresLevel, level = self.level());
                 require(level == self.level(), MoveRefusal::LevelMismatch)?;
                 require(policy == self.policy_id(), MoveRefusal::PolicyMismatch)?;
-                require(!self.in_grace_period(), MoveRefusal::GracePeriod)
+                require(self.grace_left_ms(step.namespace) == 0, MoveRefusal::GracePeriod)
             }
             (MoveAction::HandOff | MoveAction::Abort(_), RouteState::Draining { target, started, .. }) => {
                 let to = Route { generation: route.generation.next(), cell: target };

@@ -81,9 +81,7 @@ impl Table {
     pub(crate) fn reap_slice(&mut self, budget: u32, out: &mut Outcomes) {
         let limit = budget.clamp(4, self.limits.transitions_per_entry_max);
         let unused = self.run_removals(limit / 2, out);
-        if !self.in_grace_period() {
-            self.run_promotions(limit - limit / 2 + unused, out);
-        }
+        self.run_promotions(limit - limit / 2 + unused, out);
     }
 
     /// Divides `budget` among the backlogs, in rounds. Returns the unused part.

@@ -96,7 +96,6 @@ impl Header {
             out.put_u64(self.digest);
             out.put_u64(self.meta.last_reap_seq);
             out.put_u64(self.meta.last_promotion_seq);
-            out.put_u64(self.meta.grace_ends_ms.unwrap_or(0));
             out.put_u64(self.meta.now_ms);
             out.put_u64(self.meta.wall_ms);
             for field in self.limits {
@@ -124,7 +123,6 @@ impl Header {
         let digest = reader.u64("digest")?;
         let last_reap_seq = reader.u64("last_reap_seq")?;
         let last_promotion_seq = reader.u64("last_promotion_seq")?;
-        let grace_ends_ms = Some(reader.u64("grace_period")?).filter(|ms| *ms != 0);
         let now_ms = reader.u64("now_ms")?;
         let wall_ms = reader.u64("wall_ms")?;
         let mut limits = [0; Limits::FIELDS];
@@ -147,7 +145,6 @@ impl Header {
             applied,
             last_reap_seq,
             last_promotion_seq,
-            grace_ends_ms,
             now_ms,
             wall_ms,
         };

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_wire::limit::{LEASE_MS_MAX, LOCK_DELAY_MS_MAX, TTL_MS_MAX};
-use lockstep_wire::policy::ANY_NAMESPACE;
+use lockstep_wire::policy::{ANY_NAMESPACE, namespace_of};
 use lockstep_wire::route::{Generation, Route, RouteState};
 use lockstep_wire::{CellId, Epoch, LogIndex, Revision, mutant};
 
 use crate::table::limits::Limits;
 use crate::table::routes::rows::RouteRow;
 use crate::table::state::{Table, TableMeta};
-use crate::table::time::timers::deadline;
+use crate::table::time::durations::Durations;
 
 /// An invalid epoch for a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,46 +77,62 @@ impl RestoredRoutes {
 }
 
 impl Table {
-    /// Returns the grace period, in milliseconds, that outlasts every hold and delay that this cell could
-    /// have granted after this state was saved, under the same policy. This scans all records.
-    pub fn safe_grace_ms(&self) -> u32 {
-        let permitted_ms = self.policy().map_or(LEASE_MS_MAX, |policy| {
-            let unlisted_ms = policy.quotas(ANY_NAMESPACE).1.lease_ms_max;
-            policy.namespaces.values().map(|quotas| quotas.lease_ms_max).fold(unlisted_ms, u32::max)
-        });
+    /// Returns the grace periods that outlast every hold and delay that this cell could have granted after this
+    /// state was saved, under the same policy. This scans all records.
+    pub fn safe_grace(&self) -> Durations {
+        let Some(policy) = self.policy() else { return self.grace_for(&Durations::uniform(LEASE_MS_MAX)) };
+        let mut longest = Durations::uniform(policy.quotas(ANY_NAMESPACE).1.lease_ms_max);
+        for (namespace, quotas) in &policy.namespaces {
+            longest.set(namespace, quotas.lease_ms_max);
+        }
         // Existing records may date from a more generous policy.
-        let payloads = self
-            .holds
-            .iter()
-            .map(|(_, hold)| &hold.payload)
-            .chain(self.waits.iter().map(|(_, wait)| &wait.payload));
-        let existing_ms = payloads.filter_map(|payload| payload.terms()).map(|terms| {
+        let holds = self.holds.iter().map(|(_, hold)| (hold.lock, &hold.payload));
+        let waits = self.waits.iter().map(|(_, wait)| (wait.lock, &wait.payload));
+        for (lock, payload) in holds.chain(waits) {
+            let Some(terms) = payload.terms() else { continue };
             let ends_ms = terms.lease.as_ref().map(|lease| lease.expires_ms).or(terms.delay_ends_ms);
-            self.left_ms(ends_ms.unwrap_or(0)).max(terms.options.min_hold_ms)
-        });
-        let own_ms =
-            existing_ms.fold(permitted_ms, u32::max).clamp(TTL_MS_MAX, LEASE_MS_MAX) + LOCK_DELAY_MS_MAX;
+            let existing_ms = self.left_ms(ends_ms.unwrap_or(0)).max(terms.options.min_hold_ms);
+            let namespace = namespace_of(&self.locks[lock].name);
+            longest.set(namespace, existing_ms.max(longest.get(namespace)));
+        }
+        self.grace_for(&longest)
+    }
+
+    /// Returns the grace periods that suffice unless a namespace used a longer lease or min-hold after this state was
+    /// saved than ever before. Namespaces move, so take the maximum over all cells.
+    pub fn observed_grace(&self) -> Durations {
+        self.grace_for(self.longest_leases())
+    }
+
+    fn grace_for(&self, leases: &Durations) -> Durations {
+        let own = leases.map(|ms| ms.clamp(TTL_MS_MAX, LEASE_MS_MAX) + LOCK_DELAY_MS_MAX);
         // The holds from before an earlier restore have no records.
-        own_ms.max(self.grace_left_ms())
+        own.max(&self.grace_left())
+    }
+
+    /// Adds the [`Table::longest_leases`] of other cells. This is only for building the tables of a restore.
+    pub fn inherit_longest_leases(&mut self, longest: &Durations) {
+        self.update_grace(|grace| grace.longest_leases = grace.longest_leases.max(longest));
     }
 
     /// Returns the initial table for a cell restored from this state under a new epoch.
     ///
-    /// All sessions, holds and waits are dropped, and the feature level is kept. No lock is granted for
-    /// `grace_ms` milliseconds. Add the routes with [`RestoredRoutes`].
+    /// All sessions, holds and waits are dropped, and the feature level is kept. A namespace gets no grants for
+    /// its duration in `grace`. Add the routes with [`RestoredRoutes`].
     ///
     /// # Errors
     /// Fails unless `epoch` is greater than the current epoch and below [`Epoch::LIMIT`].
-    pub fn restored(&self, epoch: Epoch, grace_ms: u32) -> Result<Table, RestoreError> {
+    pub fn restored(&self, epoch: Epoch, grace: &Durations) -> Result<Table, RestoreError> {
         if epoch.0 >= Epoch::LIMIT {
             return Err(RestoreError::EpochTooLarge(epoch));
         }
         if epoch <= self.epoch {
             return Err(RestoreError::EpochTooSmall { requested: epoch, backup: self.epoch });
         }
-        let mut table = Table::with_grace_period(self.limits, epoch, self.applied, grace_ms);
+        let mut table = Table::with_grace_period(self.limits, epoch, self.applied, grace);
         table.raise_level(self.level());
         table.inherit_policy(self);
+        table.inherit_longest_leases(self.longest_leases());
         Ok(table)
     }
 
@@ -130,13 +146,11 @@ impl Table {
     pub fn restored_without_backup(
         limits: Limits,
         epoch: Epoch,
-        grace_ms: u32,
+        grace: &Durations,
     ) -> Result<Table, RestoreError> {
         let empty = Table::new(Epoch(0), limits);
         // A snapshot needs a non-zero applied index.
-        empty
-            .restored(epoch, grace_ms)
-            .map(|_| Table::with_grace_period(limits, epoch, LogIndex(1), grace_ms))
+        empty.restored(epoch, grace).map(|_| Table::with_grace_period(limits, epoch, LogIndex(1), grace))
     }
 
     /// Returns the initial table of a new cell that starts in `epoch`. It has no former holders, and so no grace period.
@@ -145,8 +159,9 @@ impl Table {
         Table::from_meta(limits, TableMeta { applied: LogIndex(1), ..TableMeta::new(epoch) })
     }
 
-    fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex, grace_ms: u32) -> Table {
-        let meta = TableMeta { applied, grace_ends_ms: Some(deadline(0, grace_ms)), ..TableMeta::new(epoch) };
-        Table::from_meta(limits, meta)
+    fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex, grace: &Durations) -> Table {
+        let mut table = Table::from_meta(limits, TableMeta { applied, ..TableMeta::new(epoch) });
+        table.update_grace(|state| state.periods.clone_from(grace));
+        table
     }
 }

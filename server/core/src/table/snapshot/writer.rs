@@ -207,6 +207,7 @@ impl SnapshotWriter {
         put_members(table.members(), &mut pending);
         put_item(&mut pending, |out| table.policy.put(out));
         put_item(&mut pending, |out| table.routes.put(out));
+        put_item(&mut pending, |out| table.grace.put(out));
         SnapshotWriter {
             generation: table.snapshot_generation,
             records: table.ended_keys_len() + sessions + locks,

@@ -87,6 +87,9 @@ impl Table {
         self.locks[slot].promotion_seq = Some(seq);
         self.digest.add(self.locks[slot].promotion_fact(seq.get()));
         self.pending_promotions.insert(self.namespace_key(slot), seq.get(), slot);
+        if self.in_grace_period() {
+            self.hide_promotions_in_grace(self.namespace_key(slot));
+        }
     }
 
     pub(crate) fn clear_promotion(&mut self, slot: LockSlot) {
@@ -95,6 +98,9 @@ impl Table {
             self.locks[slot].promotion_seq = None;
             self.digest.remove(self.locks[slot].promotion_fact(seq.get()));
             self.pending_promotions.remove(self.namespace_key(slot), seq.get());
+            if self.in_grace_period() {
+                self.hide_promotions_in_grace(self.namespace_key(slot));
+            }
         }
     }
 

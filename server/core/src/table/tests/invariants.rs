@@ -50,9 +50,9 @@ pub(super) fn assert_invariants(table: &Table) {
         table.reap_queue.len(),
         "every ended session is in the reap queue"
     );
-    if table.in_grace_period() {
-        assert_eq!(table.holds.len(), 0, "lock held during the grace period");
-        assert_eq!(table.pending_promotions.len(), table.locks.len(), "every queue has a pending promotion");
+    for (_, lock) in table.locks.iter().filter(|(_, lock)| table.is_lock_in_grace(&lock.name)) {
+        assert!(lock.holds.is_empty(), "lock held during the grace period");
+        assert!(lock.promotion_seq.is_some(), "every queue has a pending promotion");
     }
     for (seq, lock) in table.pending_promotions.iter() {
         assert_eq!(
@@ -167,7 +167,7 @@ fn assert_lock_invariants(table: &Table, slot: LockSlot) {
         "wait queue is not in FIFO order"
     );
     let head = waits.iter().find(|wait| table.is_live(wait.session));
-    if let (Some(head), false) = (head, table.needs_reaping() || table.in_grace_period()) {
+    if let (Some(head), false) = (head, table.needs_reaping() || table.is_lock_in_grace(&lock.name)) {
         let is_grantable = table.admits(table.occupancy(slot), head.mode);
         assert!(!is_grantable, "first waiter of {} was not promoted", lock.name);
     }

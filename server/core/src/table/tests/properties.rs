@@ -13,7 +13,7 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, Sessi
 use proptest::prelude::*;
 
 use super::invariants::assert_invariants;
-use crate::table::{Limits, Outcome, Outcomes, Response, Table};
+use crate::table::{Durations, Limits, Outcome, Outcomes, Response, Table};
 
 const NAMES: [&str; 3] = ["/ls/t/a", "/ls/t/a1", "/ls/t/a/1"];
 const EPOCH: Epoch = Epoch(3);
@@ -266,14 +266,16 @@ impl Harness {
             }
             Step::Reap => drop(self.apply(&Command::Time(TimeCommand::Reap { budget: 4_096 }))),
             Step::Noop => drop(self.apply(&Command::Noop)),
-            Step::EndGracePeriod => drop(self.apply(&Command::Admin(AdminCommand::EndGracePeriod))),
+            Step::EndGracePeriod => {
+                drop(self.apply(&Command::Admin(AdminCommand::EndGracePeriod { namespace: "" })))
+            }
         }
     }
 
     /// Restores the table under the next epoch. Later steps still use the old sessions too.
     pub(super) fn restore(&mut self) {
         let epoch = Epoch(self.table.epoch().0 + 1);
-        self.table = self.table.restored(epoch, 300).expect("the epoch is greater");
+        self.table = self.table.restored(epoch, &Durations::uniform(300)).expect("the epoch is greater");
         assert_invariants(&self.table);
         self.cancelled.clear();
         self.log.clear();

@@ -21,7 +21,7 @@ use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, Nonce, RequestId, Rows, SessionId};
 
 use super::invariants::assert_invariants;
-use crate::table::{LimitKind, Limits, Outcome, Response, Table};
+use crate::table::{Durations, LimitKind, Limits, Outcome, Response, Table};
 
 /// A table and the script's names for its sessions.
 pub(super) struct Script {
@@ -121,7 +121,7 @@ impl Script {
     }
 
     fn restore(&mut self, epoch: u16) {
-        match self.table.restored(Epoch(epoch), 60_000) {
+        match self.table.restored(Epoch(epoch), &Durations::uniform(60_000)) {
             Ok(table) => self.table = table,
             Err(error) => writeln!(self.trace, "  {error}").unwrap(),
         }
@@ -221,7 +221,11 @@ impl Script {
                     Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&ids) });
                 self.table.apply(index, &command, &mut out);
             }
-            ["end-grace"] => self.table.apply(index, &Command::Admin(AdminCommand::EndGracePeriod), &mut out),
+            ["end-grace"] => self.table.apply(
+                index,
+                &Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }),
+                &mut out,
+            ),
             ["reap"] => {
                 self.table.apply(index, &Command::Time(TimeCommand::Reap { budget: 4_096 }), &mut out)
             }
@@ -392,6 +396,7 @@ impl Script {
             }
             Outcome::HoldNotFound => "no such hold".to_owned(),
             Outcome::ReapNeeded => "reap needed".to_owned(),
+            Outcome::TooManyGraceExceptions => "too many exceptions".to_owned(),
         }
     }
 }

@@ -18,17 +18,17 @@ use super::properties::{Harness, Step, limits, step};
 use super::script::{Script, commands};
 use crate::members::Membership;
 use crate::table::digest;
-use crate::table::{Limits, SnapshotError, Table, TableLoader};
+use crate::table::{Durations, Limits, SnapshotError, Table, TableLoader};
 
 /// Writes a complete snapshot in one slice.
-fn snapshot(table: &mut Table) -> Vec<u8> {
+pub(super) fn snapshot(table: &mut Table) -> Vec<u8> {
     let mut bytes = Vec::new();
     table.begin_snapshot();
     assert!(table.write_snapshot(&mut bytes, usize::MAX), "the snapshot fits in one slice");
     bytes
 }
 
-fn load(limits: Limits, bytes: &[u8]) -> Result<Table, SnapshotError> {
+pub(super) fn load(limits: Limits, bytes: &[u8]) -> Result<Table, SnapshotError> {
     let mut loader = TableLoader::new(limits);
     loader.push(bytes)?;
     loader.finish()
@@ -336,13 +336,14 @@ fn encoding_is_stable() {
         hex += "\n";
     }
     expect![[r#"
-        84 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 df 4d 39 8e c3 a0 59 59 00 00 00 00 00 00 00 00
-        00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
-        40 42 0f 00 80 84 1e 00 00 04 00 00 00 40 00 00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00
-        e8 03 00 00 60 ea 00 00 00 10 00 00 00 00 02 00 00 80 00 00 00 00 00 00 01 00 00 00 01 00 00 00
-        2d 28 bb 05 b2 2f 82 e6
+        7c 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 c0 dc a8 7a ef 47 66 df 00 00 00 00 00 00 00 00
+        00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 40 42 0f 00 80 84 1e 00
+        00 04 00 00 00 40 00 00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00 e8 03 00 00 60 ea 00 00
+        00 10 00 00 00 00 02 00 00 80 00 00 00 00 00 00 01 00 00 00 01 00 00 00 d2 83 c2 dd 58 04 3d 2f
 
         1b 00 00 00 02 00 01 00 02 00 aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa 01 00 00 00 00
+
+        00 00 00 00
 
         00 00 00 00
 
@@ -601,7 +602,8 @@ fn restored_table_is_independent_of_old_records() {
     let full = fixture();
     let mut empty = Table::new(Epoch(0), small_budget());
     empty.advance(full.table.applied());
-    let bytes = [&full.table, &empty].map(|table| snapshot(&mut table.restored(Epoch(1), 0).unwrap()));
+    let bytes = [&full.table, &empty]
+        .map(|table| snapshot(&mut table.restored(Epoch(1), &Durations::uniform(1)).unwrap()));
     assert!(bytes[0] == bytes[1], "restored tables must be identical");
     let loaded = load(small_budget(), &bytes[0]).expect("a snapshot loads");
     assert!(loaded.in_grace_period() && loaded.members().is_none());
@@ -612,11 +614,8 @@ fn restored_table_is_independent_of_old_records() {
 fn hold_in_grace_period_is_rejected() {
     let mut script = Script::new(Limits::default());
     script.lines("open A\nA acquire 1 job x");
-    let mut bytes = snapshot(&mut script.table);
-    let header = items(&bytes)[0].len();
-    bytes[4 + 36] = 1;
-    let checksum = digest::bytes(&bytes[4..header - 8]);
-    bytes[header - 8..header].copy_from_slice(&checksum.to_le_bytes());
+    script.table.update_grace(|grace| grace.periods.set("t", 1));
+    let bytes = snapshot(&mut script.table);
     assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::Inconsistent("grace_period")));
 }
 

@@ -51,12 +51,7 @@ impl Table {
     /// Returns the cell time in milliseconds at which the next timer, drain or grace period ends.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let timer = self.timers.heads().next().map(|(timer, _)| timer.deadline_ms);
-        timer.into_iter().chain(self.meta().grace_ends_ms).chain(self.drain_deadlines()).min()
-    }
-
-    /// Returns the remaining milliseconds of the grace period, or 0 outside it.
-    pub fn grace_left_ms(&self) -> u32 {
-        self.displayed_left_ms(self.meta().grace_ends_ms)
+        timer.into_iter().chain(self.next_grace_deadline_ms()).chain(self.drain_deadlines()).min()
     }
 
     pub(crate) fn after(&self, duration_ms: u32) -> u64 {
@@ -92,12 +87,17 @@ impl Table {
     }
 
     pub(crate) fn apply_tick(&mut self, elapsed_ms: u32, wall_ms: u64, out: &mut Outcomes) {
+        let floor = self.floor_at(wall_ms);
         self.advance_time(elapsed_ms, wall_ms);
-        let grace_ends_ms = self.meta().grace_ends_ms;
-        mutant!(RestoreWithoutGracePeriod, grace_ends_ms = Some(0));
-        if grace_ends_ms.is_some_and(|ends_ms| ends_ms <= self.now_ms()) {
-            self.end_grace_period();
-        }
+        mutant!(FloorAfterReaping, {
+            if floor.is_some() && self.has_due_timer() {
+                self.reap_slice(TICK_BUDGET, out);
+                return self.raise_floor(floor);
+            }
+        });
+        // The reaping below can grant locks.
+        self.raise_floor(floor);
+        self.end_due_grace_periods();
         self.forget_due_keys();
         if self.has_due_timer() {
             self.reap_slice(TICK_BUDGET, out);

@@ -22,7 +22,8 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
     let session_name = |id: SessionId| SessionName { cell, id }.to_string();
     let fields = match command {
         Command::Time(TimeCommand::Reap { budget }) => json!({ "budget": budget }),
-        Command::Noop | Command::Admin(AdminCommand::EndGracePeriod | AdminCommand::TestMarker) => json!({}),
+        Command::Noop | Command::Admin(AdminCommand::TestMarker) => json!({}),
+        Command::Admin(AdminCommand::EndGracePeriod { namespace }) => json!({ "namespace": namespace }),
         Command::Admin(AdminCommand::RaiseLevel(level)) => json!({ "level": level.0 }),
         Command::Session(SessionCommand::OpenSession { client_id, ttl_ms, principal, .. }) => {
             json!({ "client_id": client_id, "principal": principal, "ttl_ms": ttl_ms })

@@ -307,7 +307,7 @@ export function overviewPage(overview, path, held, samples) {
 }
 
 function lockState(lock) {
-  if (lock.in_grace_period) return badge('warn', 'post-restore grace period');
+  if (lock.in_grace_period) return badge('warn', `post-restore grace period, ${duration(lock.grace_left_ms)} left`);
   if (lock.holders_total === 0) return lock.delays_total > 0 ? badge('warn', 'delayed') : badge('good', 'free');
   return badge('accent', lock.permits > 1 ? `${lock.holders_total} of ${lock.permits} permits held` : `held, ${lock.mode}`);
 }

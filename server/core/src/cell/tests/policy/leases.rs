@@ -6,6 +6,7 @@ use lockstep_wire::request::Acquire;
 use super::quotas::limited;
 use super::*;
 use crate::cell::tests::leases::{ONE, TWO, lease, take, take_with};
+use crate::table::Durations;
 
 const RENEW: LeaseAction<'_> = LeaseAction::Renew { ttl_ms: 2_000 };
 
@@ -149,7 +150,7 @@ fn rate_limit_exempts_one_renewal_per_quarter_ttl_and_one_release() {
 
 #[test]
 fn safe_grace_period_covers_the_policy_and_older_leases() {
-    let safe_ms = |harness: &Harness| harness.cell(harness.leader()).table().safe_grace_ms();
+    let safe_ms = |harness: &Harness| harness.cell(harness.leader()).table().safe_grace().longest_ms();
     let (mut harness, shop, _) = limited(Quotas { lease_ms_max: 900_000, ..Quotas::NONE });
     assert_eq!(safe_ms(&harness), 86_460_000, "unlisted namespaces have no cap");
     harness.call(shop, lease(JOB, ONE, take(900_000, 0)));
@@ -159,8 +160,15 @@ fn safe_grace_period_covers_the_policy_and_older_leases() {
     assert_eq!(safe_ms(&harness), 960_000);
     harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
     assert_eq!(safe_ms(&harness), 120_000, "a session's TTL plus its lock-delay");
-    let restored = harness.cell(harness.leader()).table().restored(lockstep_wire::Epoch(9), 960_000).unwrap();
-    assert!(restored.safe_grace_ms() >= 960_000, "a backup during a grace period must outlast that period");
+    let restored = harness
+        .cell(harness.leader())
+        .table()
+        .restored(lockstep_wire::Epoch(9), &Durations::uniform(960_000))
+        .unwrap();
+    assert!(
+        restored.safe_grace().longest_ms() >= 960_000,
+        "a backup during a grace period must outlast that period"
+    );
 }
 
 #[test]

@@ -111,7 +111,7 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("aC", Request::RequestRelease(HoldId { name, session: own, acquire_id })),
         ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
         ("aC", Request::Revoke { name, session: own, acquire_id }),
-        ("C", Request::Admin(AdminRequest::EndGracePeriod)),
+        ("C", Request::Admin(AdminRequest::EndGracePeriod { namespace: "" })),
         ("C", Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::FIRST))),
         (
             "C",

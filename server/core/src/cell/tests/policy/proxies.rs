@@ -98,7 +98,11 @@ fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
             for caller in ["anonymous", SHOP, "cert:pay"] {
                 letters += &harness.relay(proxy, caller, 0, Request::GetLock { name: JOB })[..1];
             }
-            for own in [Request::Status, Request::Admin(AdminRequest::EndGracePeriod), open(1, 1_000)] {
+            for own in [
+                Request::Status,
+                Request::Admin(AdminRequest::EndGracePeriod { namespace: "" }),
+                open(1, 1_000),
+            ] {
                 assert_eq!(harness.status_of(proxy, own), "DENIED");
             }
         }

@@ -13,6 +13,7 @@ pub(super) enum Item<'a> {
     Members(&'a [u8]),
     Policy(&'a [u8]),
     Routes(&'a [u8]),
+    Grace(&'a [u8]),
     EndedKey(&'a [u8]),
     Session(&'a [u8]),
     Lock(&'a [u8]),
@@ -51,6 +52,7 @@ enum Preamble {
     Members,
     Policy,
     Routes,
+    Grace,
     Done,
 }
 
@@ -145,8 +147,12 @@ impl ParseState {
                 Ok(Item::Policy(item))
             }
             Preamble::Routes => {
-                self.preamble = Preamble::Done;
+                self.preamble = Preamble::Grace;
                 Ok(Item::Routes(item))
+            }
+            Preamble::Grace => {
+                self.preamble = Preamble::Done;
+                Ok(Item::Grace(item))
             }
             Preamble::Done if self.keys_left > 0 => {
                 self.keys_left -= 1;

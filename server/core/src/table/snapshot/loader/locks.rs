@@ -17,6 +17,7 @@ use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
 use crate::table::snapshot::keys::read_ended_key;
 use crate::table::state::{Candidate, EndedKey, Table};
+use crate::table::time::grace::Grace;
 
 /// Loads everything in a snapshot except the sessions.
 #[derive(Debug)]
@@ -82,6 +83,10 @@ impl LockLoader {
                     locks.table.update_policy(|policy| *policy = loaded);
                 }
                 Item::Routes(item) => locks.table.set_routes(Routes::read(item, locks.table.applied())?),
+                Item::Grace(item) => {
+                    let loaded = Grace::read(item)?;
+                    locks.table.update_grace(|grace| *grace = loaded);
+                }
                 Item::EndedKey(item) => locks.load_ended_key(read_ended_key(item)?)?,
                 Item::Session(_) => {}
                 Item::Lock(item) => locks.load_lock(&LockHead::read(item)?)?,
@@ -138,7 +143,7 @@ impl Locks {
         let last = self.last.map(|last| &self.table.locks[last.lock].name);
         check(last.is_none_or(|last| **last < *head.name), "name")?;
         check(
-            !self.table.in_grace_period() || (head.holds == 0 && head.promotion_seq.is_some()),
+            !self.table.is_lock_in_grace(head.name) || (head.holds == 0 && head.promotion_seq.is_some()),
             "grace_period",
         )?;
         let lock = self.table.append_lock(head.name, digest::bytes(head.name.as_bytes()));

@@ -78,7 +78,9 @@ impl SessionLoader {
             match items.next(&mut bytes)? {
                 None => return Ok(()),
                 Some(Item::Header(header)) => init_from_header(&mut sessions.table, &header)?,
-                Some(Item::Members(_) | Item::Policy(_) | Item::EndedKey(_) | Item::Lock(_)) => {}
+                Some(
+                    Item::Members(_) | Item::Policy(_) | Item::Grace(_) | Item::EndedKey(_) | Item::Lock(_),
+                ) => {}
                 // Session ids are checked against the offset. The other stage adds it to the digest.
                 Some(Item::Routes(item)) => {
                     sessions.table.routes.offset = Routes::read(item, sessions.table.applied())?.offset

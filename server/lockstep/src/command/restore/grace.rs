@@ -1,0 +1,185 @@
+//! The choices for `restore --grace`, and the facts that an operator needs to pick one (`docs/ops/restore.md`).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use lockstep_client::internal::{format_label, format_left};
+use lockstep_core::table::{Durations, Table};
+use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::rfc3339;
+use lockstep_wire::policy::namespace_of;
+use lockstep_wire::{RequestId, SessionId};
+use serde_json::{Value, json};
+
+/// Text output lists this many namespaces or leases. JSON has all.
+const ROWS_MAX: usize = 20;
+/// Keeps one namespace's leases from hiding the others.
+const LEASES_PER_NAMESPACE_MAX: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Grace {
+    Safe,
+    Observed,
+    Millis(u32),
+}
+
+pub(super) fn parse_grace(text: &str) -> Result<Grace, String> {
+    match text {
+        "safe" => Ok(Grace::Safe),
+        "observed" => Ok(Grace::Observed),
+        _ => {
+            let duration = humantime::parse_duration(text)
+                .map_err(|_| "expected `safe`, `observed` or a duration such as 2m")?;
+            u32::try_from(duration.as_millis()).map(Grace::Millis).map_err(|_| "at most 49 days".to_owned())
+        }
+    }
+}
+
+impl fmt::Display for Grace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Grace::Safe => f.write_str("safe"),
+            Grace::Observed => f.write_str("observed"),
+            Grace::Millis(ms) => f.write_str(&format_ms(*ms).replace(' ', "")),
+        }
+    }
+}
+
+fn format_ms(ms: u32) -> String {
+    humantime::format_duration(Duration::from_millis(ms.into())).to_string()
+}
+
+/// The grace periods that cover a set of snapshots.
+#[derive(Clone, Default)]
+pub(super) struct Choices {
+    safe: Durations,
+    observed: Durations,
+}
+
+impl Choices {
+    pub(super) fn add(&mut self, table: &Table) {
+        self.safe = self.safe.max(&table.safe_grace());
+        self.observed = self.observed.max(&table.observed_grace());
+    }
+
+    /// Returns the periods that the restored cells get.
+    pub(super) fn get(&self, grace: Grace) -> Durations {
+        let mut periods = match grace {
+            Grace::Safe => self.safe.clone(),
+            Grace::Observed => self.observed.clone(),
+            Grace::Millis(ms) => Durations::uniform(ms),
+        };
+        periods.truncate();
+        periods
+    }
+
+    /// Describes the choices. `observed` needs a backup of every cell.
+    pub(super) fn describe(&self, has_all_cells: bool) -> String {
+        let observed = if has_all_cells {
+            format!(
+                "no lock is granted for {}.\n  It is enough if no namespace has begun to use a longer lease or min-hold \
+                 since the backup",
+                describe_periods(&self.get(Grace::Observed))
+            )
+        } else {
+            "every cell needs a backup, so it is not available".to_owned()
+        };
+        format!(
+            "With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was raised after the backup.\n\
+             With --grace observed, {observed}.\n",
+            describe_periods(&self.get(Grace::Safe))
+        )
+    }
+}
+
+/// Returns a phrase such as `31m in billing, and 2m elsewhere`.
+pub(super) fn describe_periods(periods: &Durations) -> String {
+    let mut exceptions = Vec::from_iter(periods.exceptions());
+    if exceptions.is_empty() {
+        return format_ms(periods.default_ms());
+    }
+    exceptions.sort_by_key(|(_, ms)| Reverse(*ms));
+    let mut text = String::new();
+    for (namespace, ms) in exceptions.iter().take(ROWS_MAX) {
+        text += &format!("{} in {}, ", format_ms(*ms), format_label(namespace));
+    }
+    if let Some((_, ms)) = exceptions.get(ROWS_MAX) {
+        text += &format!("up to {} in {} more, ", format_ms(*ms), exceptions.len() - ROWS_MAX);
+    }
+    text + &format!("and {} elsewhere", format_ms(periods.default_ms()))
+}
+
+pub(super) fn periods_json(periods: &Durations) -> Value {
+    json!({ "default_ms": periods.default_ms(), "namespaces_ms": BTreeMap::from_iter(periods.exceptions()) })
+}
+
+/// Returns the time since `unix_ms` by this machine's clock, unless it is unknown (0) or in the future.
+fn age(unix_ms: u64) -> Option<Duration> {
+    UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::from_millis(unix_ms)).filter(|_| unix_ms > 0)
+}
+
+pub(super) fn describe_age(saved_ms: u64) -> String {
+    let Some(age) = age(saved_ms) else { return "The backup's age is unknown.\n".to_owned() };
+    let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
+    format!("The backup is {age} old ({}).\n", rfc3339(saved_ms))
+}
+
+struct SavedLease {
+    owner: String,
+    /// The time left now, by the wall clock, unless the lease was renewed or released after the backup.
+    left_ms: u32,
+}
+
+/// The leases in the backups, by name and id.
+#[derive(Default)]
+pub(super) struct SavedLeases(BTreeMap<(String, SessionId), SavedLease>);
+
+impl SavedLeases {
+    pub(super) fn add(&mut self, table: &Table) {
+        let age_ms = u32::try_from(age(table.wall_ms()).unwrap_or_default().as_millis()).unwrap_or(u32::MAX);
+        for (name, lock) in table.locks_from("") {
+            for holder in lock.holders().filter(|holder| holder.acquire_id == RequestId::LEASE) {
+                let new = SavedLease { owner: holder.client_id.to_owned(), left_ms: 0 };
+                let lease = self.0.entry((name.to_owned(), holder.session)).or_insert(new);
+                lease.left_ms = lease.left_ms.max(holder.left_ms.saturating_sub(age_ms));
+            }
+        }
+    }
+
+    /// Lists the longest leases.
+    pub(super) fn describe(&self) -> String {
+        if self.0.is_empty() {
+            return "The backup has no leases. Later ones are unknown.\n".to_owned();
+        }
+        let mut leases = Vec::from_iter(&self.0);
+        leases.sort_by_key(|(_, lease)| Reverse(lease.left_ms));
+        let mut counts = BTreeMap::new();
+        leases.retain(|((name, _), _)| {
+            let count = counts.entry(namespace_of(name)).or_insert(0);
+            *count += 1;
+            *count <= LEASES_PER_NAMESPACE_MAX
+        });
+        leases.truncate(ROWS_MAX);
+        let mut text = format!(
+            "The backup has {} that may still be valid. Later leases and renewals are unknown.\n",
+            pluralize(self.0.len() as u64, "lease")
+        );
+        for ((name, _), lease) in &leases {
+            let left = if lease.left_ms > 0 { &format_left(lease.left_ms) } else { "expired unless renewed" };
+            text += &format!("  {}  held by {}  {left}\n", format_label(name), format_label(&lease.owner));
+        }
+        if leases.len() < self.0.len() {
+            text += &format!("  and {} more; --json lists all\n", self.0.len() - leases.len());
+        }
+        text
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let leases = self.0.iter();
+        leases
+            .map(|((name, _), it)| json!({ "name": name, "owner": it.owner, "left_ms": it.left_ms }))
+            .collect()
+    }
+}
