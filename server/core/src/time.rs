@@ -22,9 +22,9 @@ impl Time {
 }
 
 impl Span {
-    /// Creates a span from milliseconds.
+    /// Creates a span from milliseconds. It saturates, because a wall clock can step by any amount.
     pub const fn from_ms(ms: u64) -> Span {
-        Span(ms * 1_000_000)
+        Span(ms.saturating_mul(1_000_000))
     }
 
     /// The span in milliseconds, rounded down.
