@@ -105,6 +105,7 @@ knobs! {
         corruption,
         wipes,
         clock_rates,
+        wall_clocks,
         snapshots,
         bootstrap_faults,
         transfers,

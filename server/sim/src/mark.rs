@@ -117,6 +117,8 @@ marks! {
     CellRestored => "a cell was restored from a backup",
     /// Restore: a restored cell granted a lock after its grace period.
     GrantedAfterGracePeriod => "a restored cell granted a lock after its grace period",
+    /// Restore: a lock was granted during another namespace's grace period.
+    GrantedInPartialGrace => "a lock was granted during another namespace's grace period",
     /// Bootstrap: a reformatted member was rejected.
     MemberReplaced => "a reformatted member was rejected",
     /// Bootstrap: a cell could no longer bootstrap.

@@ -56,6 +56,8 @@ pub enum Purpose {
     Priorities,
     /// Buffer sizes and flooders.
     Backpressure,
+    /// Errors of wall clocks.
+    WallClocks,
 }
 
 impl RngStream {

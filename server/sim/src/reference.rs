@@ -7,6 +7,7 @@
 mod command;
 pub mod compare;
 pub mod differential;
+mod grace;
 pub(crate) mod lease;
 mod moves;
 mod promotion;
@@ -18,18 +19,27 @@ mod view;
 
 use std::collections::BTreeMap;
 
-use lockstep_core::table::{Limits, Outcome, Response, RouteRow};
+use lockstep_core::table::{Durations, Limits, Outcome, Response, RouteRow};
 use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
+use grace::ByNamespace;
 use lease::{EndedKey, LeaseFields};
 
 /// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/reference/semantics.md`,
 /// sections 2 and 3).
 pub(crate) const WINDOW_MAX: usize = 64;
+
+/// The first Unix time that sets a token floor: 2026-01-01, which is 56 years and 14 leap days after 1970.
+pub(crate) const FLOOR_FROM_MS: u64 = (56 * 365 + 14) * 86_400_000;
+/// The first Unix time that is too late to set one.
+const FLOOR_UNTIL_MS: u64 = FLOOR_FROM_MS + (1 << 40);
+/// The lowest and highest wall clocks, and those on both sides of each bound.
+pub(crate) const EXTREME_CLOCKS_MS: [u64; 6] =
+    [0, FLOOR_FROM_MS - 1, FLOOR_FROM_MS, FLOOR_UNTIL_MS - 1, FLOOR_UNTIL_MS, u64::MAX];
 
 /// The state of one cell (`docs/reference/semantics.md`, section 1).
 #[derive(Clone, Debug)]
@@ -43,8 +53,9 @@ pub struct Model {
     pub(crate) reap_queue: Vec<SessionId>,
     /// Locks with an unfinished promotion, oldest first.
     pub(crate) pending_promotions: Vec<String>,
-    /// Nothing is granted during the post-restore grace period.
-    pub(crate) grace_deadline: Option<u64>,
+    /// The post-restore grace periods, in which nothing is granted. 0 if there is none or it has ended.
+    pub(crate) grace: ByNamespace,
+    pub(crate) longest_leases: ByNamespace,
     /// Oldest first.
     pub(crate) ended_keys: Vec<EndedKey>,
     /// Number of grants so far.
@@ -164,7 +175,8 @@ impl Model {
             locks: Vec::new(),
             reap_queue: Vec::new(),
             pending_promotions: Vec::new(),
-            grace_deadline: None,
+            grace: ByNamespace::default(),
+            longest_leases: ByNamespace::default(),
             ended_keys: Vec::new(),
             grants: 0,
             cell_ms: 0,
@@ -175,9 +187,8 @@ impl Model {
     }
 
     /// The initial state of a cell restored under `epoch` from a backup taken at `applied`.
-    pub fn restored(epoch: Epoch, limits: Limits, applied: LogIndex, grace_ms: u32) -> Model {
-        let model = Model::new(epoch, limits);
-        Model { applied, grace_deadline: Some(model.after(grace_ms)), ..model }
+    pub fn restored(epoch: Epoch, limits: Limits, applied: LogIndex, grace: &Durations) -> Model {
+        Model { applied, grace: ByNamespace::from(grace).bounded(), ..Model::new(epoch, limits) }
     }
 
     /// Index of the last applied entry.
@@ -240,9 +251,8 @@ impl Model {
                     self.session_mut(id).silence_ms = 0;
                 }
             }
-            Command::Admin(AdminCommand::EndGracePeriod) => {
-                self.grace_deadline = None;
-                out.push(Outcome::Done);
+            Command::Admin(AdminCommand::EndGracePeriod { namespace }) => {
+                out.push(self.end_grace_period(namespace))
             }
             Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason }) => {
                 self.revoke(*session, *acquire_id, name, *reason, &mut out);

@@ -45,6 +45,7 @@ pub(crate) mod tenants;
 mod timed;
 pub mod trace;
 mod upgrades;
+mod wall_clock;
 mod watch_tap;
 mod watcher;
 mod workload;
@@ -52,6 +53,7 @@ mod workload;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use lockstep_core::table::Table;
 use lockstep_wal::disk::SegmentSequence;
 use lockstep_wire::{CellId, CellSet, Epoch, LogIndex};
 
@@ -293,10 +295,15 @@ impl World {
         self.checkers.elections()
     }
 
-    /// Whether the cell's leader is in the post-restore grace period.
+    /// Whether the cell's leader has a namespace in its post-restore grace period.
     pub fn in_grace_period(&self, cell: CellId) -> bool {
         let leader = self.leader(cell).and_then(|leader| self.nodes[leader].cell(cell));
         leader.is_some_and(|cell| cell.table().in_grace_period())
+    }
+
+    /// The committed state of each cell.
+    pub fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.checkers.each_cell().map(|(_, checkers)| checkers.table())
     }
 
     /// A replica's applied index, or 0 if the node is down.

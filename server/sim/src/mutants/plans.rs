@@ -185,6 +185,13 @@ pub(super) fn release_requests(seed: u64) -> Plan {
     plan
 }
 
+/// The token floor rises during watches.
+pub fn stepping_clocks(seed: u64) -> Plan {
+    let mut plan = Plan { watchers: 2, ..short(seed) };
+    plan.faults.wall_clocks = true;
+    plan
+}
+
 /// Clients move shared namespaces between two or three cells, with faults at the steps of the moves.
 pub fn moves(seed: u64) -> Plan {
     let mut rng = RngStream::new(seed, Purpose::Moves, u64::MAX);
@@ -211,12 +218,14 @@ pub fn moves(seed: u64) -> Plan {
         ..short(seed)
     };
     plan.limits.transitions_per_entry_max = rng.one_of(&[4, 4_096]);
+    plan.faults.wall_clocks = rng.percent(30);
     plan
 }
 
 /// Like [`moves`], and the cluster is restored from backups taken during the moves.
 pub fn moves_and_restores(seed: u64) -> Plan {
-    let mut plan = Plan { grace_ms: 2_000, ..moves(seed) };
+    let mut plan = moves(seed);
+    plan.draw_grace(2_000);
     (plan.faults.snapshots, plan.faults.restores) = (true, true);
     // The grace period must outlast every session.
     plan.workload.ttl_ms = (1_000, 2_000);

@@ -2,6 +2,7 @@
 //!
 //! The world's oracles do all the checking. A scenario that misses its timing still passes.
 
+use lockstep_core::table::Durations;
 use lockstep_wire::CellId;
 
 use crate::oracle::Verdict;
@@ -263,7 +264,8 @@ pub(super) fn follower_without_entries(mut plan: Plan) -> Verdict {
 
 /// Ticks are the only entries of a restored cell without clients, and its leader crashes every few seconds.
 pub(super) fn failovers_in_idle_grace_period(mut plan: Plan) -> Verdict {
-    (plan.workload.clients, plan.grace_ms) = (0, 10_000);
+    plan.workload.clients = 0;
+    plan.grace = Durations::uniform(10_000);
     let mut world = World::new(plan, Trace::silent());
     world.run_for(3_000 * MS)?;
     world.inject(&Fault::Snapshot(0));

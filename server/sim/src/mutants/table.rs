@@ -7,7 +7,7 @@ use lockstep_wire::mutant::Mutant;
 
 use crate::oracle::{
     cell_time, hosting, lease, level, membership, once, orphan, ownership, partition, promise, queue, timer,
-    value,
+    value, watch,
 };
 
 use super::{Bug, Case, Trial, plans, scenarios};
@@ -129,6 +129,14 @@ pub const TABLE: &[Case] = &[
     product(Mutant::RecycleUncoveredEntries, Trial::Random, 60).with_first_seed(3),
     product(Mutant::CampaignWithoutState, Trial::Scenario(scenarios::election_with_corrupt_snapshots), 60),
     product(Mutant::RestoreWithoutGracePeriod, Trial::Scenario(scenarios::restore_with_paused_holder), 60),
+    without_model(
+        Mutant::GraceIgnoresNamespace,
+        queue::GRACE_PERIOD,
+        Trial::Plan(plans::moves_and_restores),
+        60,
+    ),
+    product(Mutant::FloorAfterReaping, Trial::Commands(300), 300),
+    without_model(Mutant::FloorKeepsWatchCursors, watch::FLOOR, Trial::Plan(plans::stepping_clocks), 30),
     product(
         Mutant::MembershipKeptAtInstall,
         Trial::Scenario(scenarios::install_over_uncommitted_membership),

@@ -85,6 +85,7 @@ impl Acknowledgements {
                 | Outcome::WaitEnded { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
+                | Outcome::TooManyGraceExceptions
                 | Outcome::ReapNeeded => {}
             }
         }

@@ -210,6 +210,9 @@ fn check_namespace(
             Some(floor) if revision <= floor => {
                 return violated(TOKENS, format!("{}: revision {revision} is not above {floor}", at()));
             }
+            Some(_) if table.grace_left_ms(name) > 0 => {
+                return violated(STEPS, format!("{}: adopted during its grace period", at()));
+            }
             Some(_) => namespace.periods.push(Period { cell, from: revision, until: None }),
         }
     }
@@ -223,7 +226,9 @@ fn check_namespace(
     let is_valid = match (namespace.drain, is_draining, step) {
         (None, false, _) => is_owner,
         (Some(_), true, _) => true,
-        (None, true, Some(MoveStep { action: MoveAction::Drain { .. }, .. })) => !table.in_grace_period(),
+        (None, true, Some(MoveStep { action: MoveAction::Drain { .. }, .. })) => {
+            table.grace_left_ms(name) == 0
+        }
         (Some(drain), false, Some(&MoveStep { action, started, .. })) if started == drain => match action {
             MoveAction::HandOff => !is_owner && namespace.prepared.contains(&(cell, drain)),
             MoveAction::Abort(_) => is_owner,

@@ -4,14 +4,14 @@
 //! - Holds never conflict, and semaphore holders have distinct slots.
 //! - All grantable waiters are promoted in the same entry, unless it reports `ReapNeeded`.
 //! - Holds of ended sessions are reported as ended before their lock is granted.
-//! - Nothing is granted during the post-restore grace period.
+//! - A namespace gets no grant during its post-restore grace period.
 //! - Tokens increase per name, even across restores, and fences match their phase.
 //!
 //! This oracle keeps its own state, independent of the table and the reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_core::table::{Outcome, Response};
+use lockstep_core::table::{Durations, Outcome, Response};
 use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::limit::TICK_MS;
 use lockstep_wire::policy::namespace_of;
@@ -84,8 +84,8 @@ pub struct Queues {
     /// Names changed since the last vacancy check.
     dirty: BTreeSet<String>,
     cell_ms: u64,
-    /// The cell time at which the grace period ends.
-    grace_end_ms: u64,
+    /// The grace periods, which start at cell time 0.
+    grace: Durations,
     /// The namespaces that grant nothing after the next entry, because they are being drained.
     pub draining: BTreeSet<String>,
 }
@@ -100,13 +100,13 @@ impl Queues {
             last_dequeued: None,
             dirty: BTreeSet::new(),
             cell_ms: 0,
-            grace_end_ms: 0,
+            grace: Durations::default(),
             draining: BTreeSet::new(),
         }
     }
 
     /// Clears all holds and waits after a restore, but keeps the token history.
-    pub fn on_restored(&mut self, grace_ms: u32) {
+    pub fn on_restored(&mut self, grace: &Durations) {
         for name in self.names.values_mut() {
             name.queue.clear();
             name.holds.clear();
@@ -115,7 +115,8 @@ impl Queues {
             name.newest_index = LogIndex(0);
         }
         self.last_dequeued = None;
-        (self.cell_ms, self.grace_end_ms) = (0, u64::from(grace_ms + TICK_MS));
+        self.cell_ms = 0;
+        self.grace.clone_from(grace);
     }
 
     /// Checks a committed entry and its outcomes.
@@ -132,7 +133,14 @@ impl Queues {
             _ => None,
         };
         match command {
-            Command::Admin(AdminCommand::EndGracePeriod) => self.grace_end_ms = 0,
+            Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }) => {
+                self.grace = Durations::default()
+            }
+            Command::Admin(AdminCommand::EndGracePeriod { namespace })
+                if outcomes.contains(&Outcome::Done) =>
+            {
+                self.grace.set(namespace, 0);
+            }
             Command::Time(TimeCommand::Tick { elapsed_ms, .. }) => {
                 self.cell_ms += u64::from(*elapsed_ms);
                 self.end_delays(None);
@@ -161,13 +169,14 @@ impl Queues {
                 | Outcome::UpdateReply { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
+                | Outcome::TooManyGraceExceptions
                 | Outcome::LeaseReply { .. }
                 | Outcome::QueuedLeaseReply { .. }
                 | Outcome::ReleaseRequested { .. }
                 | Outcome::Done => {}
             }
         }
-        if is_unfinished || self.in_grace_period() { Ok(()) } else { self.check_vacancy(index) }
+        if is_unfinished { Ok(()) } else { self.check_vacancy(index) }
     }
 
     fn on_response(
@@ -177,7 +186,9 @@ impl Queues {
         response: &Response,
         requested: Option<&Requested>,
     ) -> Verdict {
-        if let (Response::Granted(grant), true) = (response, self.in_grace_period()) {
+        if let Response::Granted(grant) = response
+            && requested.or(self.requested.get(&request)).is_some_and(|it| self.in_grace_period(&it.name))
+        {
             return violated(
                 GRACE_PERIOD,
                 format!("{request:?} is granted token {} at {index}", grant.token),
@@ -240,8 +251,9 @@ impl Queues {
         }
     }
 
-    fn in_grace_period(&self) -> bool {
-        self.cell_ms < self.grace_end_ms
+    fn in_grace_period(&self, name: &str) -> bool {
+        let period_ms = self.grace.get(namespace_of(name));
+        period_ms > 0 && self.cell_ms < u64::from(period_ms + TICK_MS)
     }
 
     fn end_hold(&mut self, request: RequestKey, name: &str, delay_ms: u32) {
@@ -282,7 +294,7 @@ impl Queues {
     /// Checks that no changed queue has a grantable head.
     fn check_vacancy(&mut self, index: LogIndex) -> Verdict {
         for name in std::mem::take(&mut self.dirty) {
-            if self.draining.contains(namespace_of(&name)) {
+            if self.draining.contains(namespace_of(&name)) || self.in_grace_period(&name) {
                 self.dirty.insert(name);
                 continue;
             }
@@ -552,7 +564,7 @@ mod tests {
     #[test]
     fn detects_grant_during_grace_period() {
         let mut queues = queue(&[Mode::Exclusive]);
-        queues.on_restored(60_000);
+        queues.on_restored(&Durations::uniform(60_000));
         assert!(
             acquire(&mut queues, 4, 9, Mode::Exclusive, QUEUED).is_ok(),
             "queued although the lock is free"
@@ -564,8 +576,10 @@ mod tests {
     fn tokens_must_increase_across_restore() {
         for (token, is_valid) in [(5, false), (1 << 48 | 4, true)] {
             let mut queues = queue(&[]);
-            queues.on_restored(60_000);
-            queues.on_entry(LogIndex(3), &Command::Admin(AdminCommand::EndGracePeriod), &[]).unwrap();
+            queues.on_restored(&Durations::uniform(60_000));
+            queues
+                .on_entry(LogIndex(3), &Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }), &[])
+                .unwrap();
             let granted = acquire(&mut queues, 4, 9, Mode::Exclusive, granted(token, token));
             assert_eq!(granted.is_ok(), is_valid, "token {token}");
         }

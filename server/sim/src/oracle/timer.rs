@@ -14,7 +14,7 @@ mod period;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use lockstep_core::table::{Outcome, Response, Table};
+use lockstep_core::table::{Durations, Outcome, Response, Table};
 use lockstep_wire::RequestId;
 use lockstep_wire::entry::{AdminCommand, Command, TimeCommand};
 use lockstep_wire::lease::HoldOptions;
@@ -114,18 +114,22 @@ pub struct Timers {
     claims: BTreeMap<RequestKey, Claim>,
     /// The end of the validity that replies stated for each hold with a timer. Kept after the hold ends.
     promises: BTreeMap<RequestKey, u64>,
-    grace: Option<Period>,
+    /// The unfinished grace periods by namespace. The default has the empty name.
+    grace: BTreeMap<String, Period>,
     last_tick: u64,
     /// The last time at which a disk was known to be full.
     last_full: Option<u64>,
 }
 
 impl Timers {
-    /// Replaces all timers with the grace period of a cell restored at `now`.
-    pub fn on_restored(&mut self, now: u64, grace_ms: u32) {
+    /// Replaces all timers with the grace periods of a cell restored at `now`.
+    pub fn on_restored(&mut self, now: u64, grace: &Durations) {
         self.claims.clear();
         self.start.time = EntryTime { appended: now, committed: now };
-        self.grace = Some(self.start.period(grace_ms));
+        let periods = grace.exceptions().chain([("", grace.default_ms())]);
+        self.grace = periods
+            .filter_map(|(namespace, ms)| Some((namespace.to_owned(), self.start.option(ms)?)))
+            .collect();
     }
 
     /// Records that a disk is full at `now`, which may suspend periodic ticks.
@@ -164,17 +168,26 @@ impl Timers {
                 self.start.excused += time.appended.saturating_sub(self.last_tick);
                 self.last_tick = time.appended;
             }
-            Command::Admin(AdminCommand::EndGracePeriod) => self.grace = None,
+            Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }) => self.grace.clear(),
+            Command::Admin(AdminCommand::EndGracePeriod { namespace })
+                if entry.outcomes.contains(&Outcome::Done) =>
+            {
+                self.grace.remove(namespace);
+            }
             Command::Admin(AdminCommand::ClearDelay(hold)) if entry.outcomes.contains(&Outcome::Done) => {
                 self.claims.remove(&(hold.session, hold.acquire_id));
             }
             _ => {}
         }
-        if let Some(grace) = self.grace.take_if(|_| !table.in_grace_period())
-            && time.appended < grace.earliest
-        {
-            return violated(EARLY, format!("the grace period {grace:?} ends at {}", time.appended));
+        for (namespace, grace) in &self.grace {
+            if table.grace_left_ms(namespace) == 0 && time.appended < grace.earliest {
+                return violated(
+                    EARLY,
+                    format!("the grace period of {namespace:?} ends at {}: {grace:?}", time.appended),
+                );
+            }
         }
+        self.grace.retain(|namespace, _| table.grace_left_ms(namespace) > 0);
         entry.outcomes.iter().try_for_each(|outcome| self.on_outcome(entry, outcome))?;
         self.remove_ended_delays(table)
     }
@@ -346,8 +359,8 @@ impl Timers {
     /// Fails if a timer is overdue.
     pub fn check_all(&self, leadership: &Leadership) -> Verdict {
         let overdue = |period: &Period| period.overdue(leadership, self.start.excused);
-        if let Some(late @ 1..) = self.grace.as_ref().map(overdue) {
-            return violated(LATE, format!("the grace period is {late} ns overdue"));
+        if let Some(late @ 1..) = self.grace.values().map(overdue).max() {
+            return violated(LATE, format!("a grace period is {late} ns overdue"));
         }
         for (id, claim) in self.claims.iter().filter(|(_, claim)| claim.stage != Stage::Dead) {
             if let Some(Reverse(late @ 1..)) = claim.end(|period| Reverse(overdue(period))) {

@@ -4,7 +4,7 @@
 //! The expected initial state is derived from the changes, not from the table, so old and new watchers must
 //! agree at every revision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client_core::{Batch, Change, HoldInfo};
 use lockstep_core::table::{Outcome, Response, Table};
@@ -14,6 +14,8 @@ use super::lease::Leases;
 use super::{Verdict, violated};
 
 const RULE: &str = "a watcher receives every change once and in order (guarantee 7)";
+/// An older cursor may come from a lost history.
+pub const FLOOR: &str = "a watcher reloads when the token floor rises (semantics.md, section 11)";
 
 /// The history of one cell's holds.
 #[derive(Debug)]
@@ -21,12 +23,19 @@ pub struct Changes {
     cell: CellId,
     /// In log order. A restore starts a new epoch without holds, while old batches may still be in flight.
     epochs: BTreeMap<Epoch, Vec<(Revision, Change)>>,
+    /// The revisions of the ticks that raised the token floor.
+    floors: BTreeSet<Revision>,
 }
 
 impl Changes {
     /// Creates an empty history.
     pub fn new(cell: CellId) -> Changes {
-        Changes { cell, epochs: BTreeMap::new() }
+        Changes { cell, epochs: BTreeMap::new(), floors: BTreeSet::new() }
+    }
+
+    /// Records that the tick with this revision raised the token floor.
+    pub fn on_floor_raised(&mut self, revision: Revision) {
+        self.floors.insert(revision);
     }
 
     /// Records a committed entry. `table` is the state after applying it.
@@ -75,6 +84,12 @@ impl Changes {
         let (through, epoch) = (batch.revision, FencingToken(batch.revision.0).epoch());
         if through < since || (!batch.is_initial_state && FencingToken(since.0).epoch() != epoch) {
             return violated(RULE, format!("{path}: a batch at {through} cannot follow one at {since}"));
+        }
+        if let Some(floor) = self.floors.range(..=through).next_back()
+            && since < *floor
+            && !batch.is_initial_state
+        {
+            return violated(FLOOR, format!("{path}: a batch from {since} to {through} crosses {floor}"));
         }
         let after = if batch.is_initial_state { Revision(0) } else { since };
         let history = self.epochs.get(&epoch).map_or(&[][..], Vec::as_slice);

@@ -4,6 +4,7 @@
 
 use lockstep_core::table::{LimitKind, Outcome, Response};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
@@ -124,6 +125,7 @@ impl Model {
         if lock.is_none() && self.locks.len() >= limits.locks_max as usize {
             return Response::Limit(LimitKind::Locks);
         }
+        let longest_ms = lease.as_ref().map_or(0, |lease| lease.ttl_ms).max(acquire.options.min_hold_ms);
         let request = Wait {
             session,
             id: acquire.mutation.request_id,
@@ -137,7 +139,7 @@ impl Model {
             options: acquire.options,
             lease,
         };
-        let vacant = super::Lock::default();
+        let vacant = super::Lock { name: name.clone(), ..super::Lock::default() };
         let lock = lock.as_ref().unwrap_or(&vacant);
         if self.is_draining(&name) {
             if acquire.wait_ms == 0 && self.is_grantable(lock, acquire.mode, &[]) {
@@ -145,6 +147,7 @@ impl Model {
             }
         } else if self.is_grantable(lock, acquire.mode, waits) {
             while self.remove_dead_hold(&name, out) {}
+            self.record_lease(&name, longest_ms);
             return self.grant(&name, request);
         }
         if acquire.wait_ms == 0 {
@@ -153,9 +156,10 @@ impl Model {
         if waits.len() >= limits.waiters_per_lock_max as usize {
             return Response::Limit(LimitKind::WaitersPerLock);
         }
+        self.record_lease(&name, longest_ms);
         let position = request.position;
         self.lock_mut(&name).waits.push(request);
-        if self.in_grace_period() && !self.pending_promotions.contains(&name) {
+        if self.in_grace_period(namespace_of(&name)) && !self.pending_promotions.contains(&name) {
             self.pending_promotions.push(name);
         }
         Response::Queued { position }

@@ -4,6 +4,7 @@ use lockstep_core::table::{Response, Table};
 use lockstep_wire::{FencingToken, SessionId};
 
 use super::Model;
+use super::grace::ByNamespace;
 use super::view::{HolderState, LockState, SessionState, WaiterState};
 
 /// A mismatch between the table and the model.
@@ -42,7 +43,9 @@ pub fn compare(table: &Table, model: &Model) -> Result<(), Difference> {
     check_eq("applied index", &table.applied(), &model.applied())?;
     check_eq("needs reaping", &table.needs_reaping(), &model.needs_reaping())?;
     check_eq("cell time", &table.now_ms(), &model.cell_ms)?;
-    check_eq("grace period", &table.in_grace_period(), &model.in_grace_period())?;
+    check_eq("grace period", &table.in_grace_period(), &(model.grace != ByNamespace::default()))?;
+    check_eq("grace left", &ByNamespace::from(&table.grace_left()), &model.grace_left())?;
+    check_eq("longest leases", &ByNamespace::from(table.longest_leases()), &model.longest_leases)?;
     check_eq("ended keys", &table.ended_keys_len(), &model.ended_keys.len())?;
     check_eq("revision", &table.revision().0, &model.now())?;
     let routes: Vec<_> = model.routes.iter().map(|(namespace, row)| (namespace.as_str(), row)).collect();

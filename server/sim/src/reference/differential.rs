@@ -3,7 +3,7 @@
 //! The returned outcomes are always the table's, so that oracles check the real code. The comparison can be
 //! disabled to test what the other oracles detect on their own.
 
-use lockstep_core::table::{Limits, Outcome, Table};
+use lockstep_core::table::{Durations, Limits, Outcome, Table};
 use lockstep_wire::entry::Command;
 use lockstep_wire::{Epoch, LogIndex};
 
@@ -25,8 +25,9 @@ impl Differential {
     }
 
     /// Resets both to a table restored from a backup.
-    pub fn restore(&mut self, table: Table, grace_ms: u32) {
-        self.model = Model::restored(table.epoch(), *table.limits(), table.applied(), grace_ms);
+    pub fn restore(&mut self, table: Table, grace: &Durations) {
+        self.model = Model::restored(table.epoch(), *table.limits(), table.applied(), grace);
+        self.model.longest_leases = table.longest_leases().into();
         self.model.routes =
             table.routes().map(|(namespace, row)| (namespace.to_owned(), row.clone())).collect();
         self.table = table;

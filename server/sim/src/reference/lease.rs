@@ -154,6 +154,7 @@ impl Model {
 
     fn renew(&mut self, name: &str, at: usize, ttl_ms: u32) -> Response {
         if ttl_ms > 0 {
+            self.record_lease(name, ttl_ms);
             let expiry = self.after(ttl_ms);
             let lease = self.lock_mut(name).holds[at].lease.as_mut().expect("the hold has a key");
             (lease.expiry, lease.is_confirmed) = (lease.expiry.max(expiry), true);

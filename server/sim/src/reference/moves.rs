@@ -43,7 +43,7 @@ impl Model {
         let new = match (step.action, row.state) {
             (MoveAction::Drain { timeout_ms }, RouteState::Owned | RouteState::Aborted(_))
                 if step.to.cell != step.source
-                    && !self.in_grace_period()
+                    && !self.in_grace_period(step.namespace)
                     && self.has_room_for(step.namespace) =>
             {
                 let (target, deadline_ms) = (step.to.cell, self.after(timeout_ms));

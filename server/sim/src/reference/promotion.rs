@@ -50,7 +50,7 @@ impl Model {
         modes.extend(self.occupants(lock).iter().map(|hold| hold.mode));
         let is_compatible = modes.iter().all(|other| (*other == Mode::Shared) == (mode == Mode::Shared));
         let has_capacity = modes.iter().all(|other| modes.len() <= self.capacity(*other));
-        is_compatible && has_capacity && !has_waiter_ahead && !self.in_grace_period()
+        is_compatible && has_capacity && !has_waiter_ahead && !self.in_grace_period(namespace_of(&lock.name))
     }
 
     /// Removes the lock's first hold of an ended session. Returns whether there was one.
@@ -126,7 +126,7 @@ impl Model {
     /// `Promote(lock, budget)` from section 1. Returns the remaining budget and whether the promotion
     /// finished.
     pub(super) fn promote(&mut self, name: &str, budget: u32, out: &mut Vec<Outcome>) -> (u32, bool) {
-        if self.in_grace_period() {
+        if self.in_grace_period(namespace_of(name)) {
             self.delete_if_empty(name);
             return (budget, true);
         }
@@ -200,8 +200,8 @@ impl Model {
             }
         }
         left += budget - budget / 2;
-        while left > 0 && !self.in_grace_period() && !self.pending_promotions.is_empty() {
-            let namespaces = self.pending_promotions.iter().map(|name| namespace_of(name).to_owned());
+        while left > 0 && self.runnable_promotions().next().is_some() {
+            let namespaces = self.runnable_promotions().map(|name| namespace_of(name).to_owned());
             let round = first_distinct(namespaces, (left / 2).max(1));
             let share = left / count(round.len());
             for namespace in round {

@@ -6,11 +6,12 @@
 
 mod owned;
 mod proxied;
+mod restores;
 mod timed;
 
 use std::collections::BTreeSet;
 
-use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table, TableLoader};
+use lockstep_core::table::{Durations, Limits, Outcome, Outcomes, Response, Table, TableLoader};
 use lockstep_wire::entry::Silence;
 use lockstep_wire::lease::{AcquireLease, LeaseAction};
 use lockstep_wire::reply::EndReason;
@@ -19,6 +20,7 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use super::Model;
 use super::compare::{Difference, compare, lock_of};
+use super::grace::ByNamespace;
 use crate::oracle::Verdict;
 use crate::oracle::lease::Leases;
 use crate::oracle::once::ExactlyOnce;
@@ -29,9 +31,6 @@ use crate::oracle::value::Values;
 use crate::random::{Purpose, RngStream};
 use owned::{OwnedAcquire, OwnedCommand};
 use proxied::Sessions;
-
-/// The grace period after a restore.
-const GRACE_MS: u32 = 2_000;
 
 /// Generates commands, biased towards sessions, holds and tokens that exist.
 struct Generator {
@@ -50,6 +49,8 @@ struct Generator {
     /// The probability of a command that concerns timers, and of each hold option.
     timed_percent: u64,
     kind: Sessions,
+    /// The wall clock of the last new tick.
+    wall_ms: u64,
 }
 
 /// Draws limits small enough to be hit.
@@ -82,6 +83,11 @@ pub fn search(seed: u64, entries: u64) -> Result<BTreeSet<String>, Difference> {
     let (mut generator, epoch, limits) = Generator::new(seed);
     let mut table = Table::new(epoch, limits);
     let mut model = Model::new(epoch, limits);
+    if seed.is_multiple_of(5) {
+        let inherited = generator.inherited_leases();
+        table.inherit_longest_leases(&inherited);
+        model.longest_leases = ByNamespace::from(&inherited).bounded();
+    }
     let mut outcomes = Outcomes::new();
     let restored_after = generator.restored_after(entries);
     for index in 1..=entries {
@@ -110,8 +116,14 @@ pub fn search(seed: u64, entries: u64) -> Result<BTreeSet<String>, Difference> {
             table = reloaded(&mut table);
             check_eq(&table.digest(), &digest, "digest after a snapshot").map_err(with_context)?;
         }
-        if restored_after == Some(index) {
-            (table, model) = (restored(&table), Model::restored(Epoch(epoch.0 + 1), limits, index, GRACE_MS));
+        if restored_after.contains(&index) {
+            if table.in_grace_period() {
+                reached.insert("restored in grace".to_owned());
+            }
+            let grace = generator.grace_periods();
+            table = restored(&table, &grace);
+            let empty = Model::restored(Epoch(model.epoch.0 + 1), limits, index, &grace);
+            model = Model { longest_leases: model.longest_leases, ..empty };
             compare(&table, &model).map_err(with_context)?;
             reached.insert("restored".to_owned());
         }
@@ -138,9 +150,10 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
             table.apply(index, command, &mut outcomes);
             let unified = leases.on_entry(command, &outcomes, &table)?;
             let now = table.now_ms() * 1_000_000;
-            queues.on_entry(index, &unified.command, &unified.outcomes)?;
+            let position = FencingToken(table.revision().0).index();
+            queues.on_entry(position, &unified.command, &unified.outcomes)?;
             timers.on_entry(EntryTime { appended: now, committed: now }, &unified, &table)?;
-            once.on_entry(index, command, &outcomes)?;
+            once.on_entry(position, command, &outcomes)?;
             values.on_entry(&unified.command, &unified.outcomes);
             orphans.on_entry(command, &outcomes)
         })?;
@@ -149,19 +162,21 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
             .iter()
             .try_for_each(|name| values.on_lock(&lock_of(&table, name).to_observation()))?;
         generator.observe(&generated, &table, &outcomes);
-        if restored_after == Some(index) {
-            table = restored(&table);
-            queues.on_restored(GRACE_MS);
+        if restored_after.contains(&index) {
+            let mut grace = generator.grace_periods();
+            grace.truncate();
+            table = restored(&table, &grace);
+            queues.on_restored(&grace);
             leases.on_restored();
-            timers.on_restored(0, GRACE_MS);
+            timers.on_restored(0, &grace);
         }
     }
     Ok(())
 }
 
 /// Restores `table` under the next epoch.
-fn restored(table: &Table) -> Table {
-    table.restored(Epoch(table.epoch().0 + 1), GRACE_MS).expect("the new epoch is higher")
+fn restored(table: &Table, grace: &Durations) -> Table {
+    table.restored(Epoch(table.epoch().0 + 1), grace).expect("the new epoch is higher")
 }
 
 /// Writes a snapshot of `table` and loads it.
@@ -188,6 +203,7 @@ fn coverage_label(outcome: &Outcome) -> Option<String> {
         Outcome::ValueChanged { .. } => return Some("value changed".to_owned()),
         Outcome::ReapNeeded => return Some("reap".to_owned()),
         Outcome::HoldNotFound => return Some("no such hold".to_owned()),
+        Outcome::TooManyGraceExceptions => return Some("too many grace exceptions".to_owned()),
         Outcome::Done | Outcome::WaitEnded { .. } | Outcome::SessionEnded { .. } => {
             return None;
         }
@@ -227,6 +243,7 @@ impl Generator {
             tokens: vec![FencingToken(1)],
             acquires: Vec::new(),
             leases: Vec::new(),
+            wall_ms: 0,
             timed_percent: if seed.is_multiple_of(3) { 0 } else { 35 },
             kind: match seed % 16 {
                 0 | 8 | 9 => Sessions::Proxied,
@@ -235,11 +252,6 @@ impl Generator {
             },
         };
         (generator, epoch, limits)
-    }
-
-    /// Picks the entry after which the cell is restored, if any.
-    fn restored_after(&mut self, entries: u64) -> Option<LogIndex> {
-        self.rng.percent(30).then(|| LogIndex(self.rng.between(1, entries)))
     }
 
     fn generate(&mut self) -> OwnedCommand {
@@ -269,7 +281,7 @@ impl Generator {
             91..=94 => self.end_sessions(),
             95 => self.silence(),
             96 => OwnedCommand::Returned { sessions: self.some_sessions() },
-            97 => OwnedCommand::EndGracePeriod,
+            97 => self.end_grace_period(),
             _ => OwnedCommand::Reap(self.rng.one_of(&[0, 5, 8, 4_096, u32::MAX])),
         }
     }
@@ -540,6 +552,8 @@ mod tests {
             reap
             release requested
             restored
+            restored in grace
+            too many grace exceptions
             update INVALID
             update LIMIT
             update OK

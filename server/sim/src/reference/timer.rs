@@ -6,10 +6,10 @@ use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{RequestId, SessionId};
 
-use super::{Delay, Hold, Lock, Model, Wait};
+use super::{Delay, FLOOR_FROM_MS, FLOOR_UNTIL_MS, Hold, Lock, Model, Wait};
 
 /// Added to every deadline, because cell time can be this old.
-const MARGIN_MS: u64 = 100;
+pub(super) const MARGIN_MS: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Record {
@@ -53,14 +53,15 @@ impl Model {
         u32::try_from(deadline.saturating_sub(self.cell_ms + MARGIN_MS)).expect("durations fit in u32")
     }
 
-    pub(super) fn in_grace_period(&self) -> bool {
-        self.grace_deadline.is_some()
-    }
-
     pub(super) fn tick(&mut self, elapsed_ms: u32, wall_ms: u64, out: &mut Vec<Outcome>) {
         self.cell_ms += u64::from(elapsed_ms);
+        let is_step = wall_ms.abs_diff(self.clock_ms) > 30_000;
+        if is_step && (FLOOR_FROM_MS..FLOOR_UNTIL_MS).contains(&wall_ms) {
+            let floor = 64 * (wall_ms - FLOOR_FROM_MS);
+            self.offset += floor.saturating_sub(self.applied.0 + self.offset);
+        }
         self.clock_ms = wall_ms;
-        self.grace_deadline = self.grace_deadline.filter(|deadline| *deadline > self.cell_ms);
+        self.end_due_grace_periods();
         let due = self.ended_keys.iter().take_while(|ended| ended.deadline <= self.cell_ms).count();
         self.ended_keys.drain(..due.min(self.limits.transitions_per_entry_max as usize));
         if self.has_due_timer() {

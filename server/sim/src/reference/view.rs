@@ -126,7 +126,7 @@ impl Model {
     /// Whether something is left to reap.
     pub fn needs_reaping(&self) -> bool {
         !self.reap_queue.is_empty()
-            || (!self.pending_promotions.is_empty() && !self.in_grace_period())
+            || self.runnable_promotions().next().is_some()
             || self.has_due_timer()
             || self.routes.values().any(|row| row.sweep.is_some())
     }

@@ -7,7 +7,7 @@ mod cell;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_core::table::{Outcome, Response, Table};
+use lockstep_core::table::{Durations, Outcome, Response, Table};
 use lockstep_core::{Cell, RecordHead};
 use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::reply::EndReason;
@@ -343,10 +343,10 @@ impl Checkers {
     }
 
     /// Resets a cell to the restored `table`, whose last entry has `term`.
-    pub(super) fn on_cell_restored(&mut self, id: CellId, term: Term, table: Table, grace_ms: u32) {
+    pub(super) fn on_cell_restored(&mut self, id: CellId, term: Term, table: Table, grace: &Durations) {
         self.hit(Mark::CellRestored);
         let now = self.now;
-        self.cell(id).on_restored(term, table, grace_ms, now);
+        self.cell(id).on_restored(term, table, grace, now);
     }
 
     /// Ignores in-flight replies from the old cluster.
@@ -427,6 +427,9 @@ impl Checkers {
                 if let Command::Admin(AdminCommand::RaiseLevel(_)) = command {
                     self.versions.on_raised();
                     self.hit(Mark::LevelRaised);
+                }
+                if self.cells[&id].table().in_grace_period() && is_granted_at_once(payload, &outcomes) {
+                    self.hit(Mark::GrantedInPartialGrace);
                 }
                 self.entries += 1;
                 self.collect_session_ends(id, &outcomes);

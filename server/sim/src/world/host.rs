@@ -31,6 +31,7 @@ use super::shard_io::{Channel, PendingRecord, ShardIo};
 use super::tenants::POLICY_CONNECTION;
 use super::trace::hash_debug;
 use super::upgrades::UPGRADE_CONNECTION;
+use super::wall_clock::WallClock;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
 use crate::oracle::{hosting, stream, violated};
@@ -45,6 +46,7 @@ pub(super) struct HostState {
     pub(super) incarnation: u64,
     pub(super) node: NodeId,
     pub(super) election_ms_max: u32,
+    wall_clock: WallClock,
     /// Recovery found a term and vote.
     pub(super) has_hard_state: bool,
     /// The terms and votes found by recovery.
@@ -90,6 +92,7 @@ impl HostState {
             incarnation,
             node: Plan::node_id(index),
             election_ms_max: plan.timing(index).election_ms_max,
+            wall_clock: WallClock::new(plan, index),
             has_hard_state: false,
             hard_states: BTreeMap::new(),
             mirrors: cells.iter().map(|cell| (cell, Mirror::new())).collect(),
@@ -252,9 +255,8 @@ impl Host for SimulatedHost<'_, '_> {
         self.env.checkers.relays.push((self.host_state.index, cell, step.to_vec()));
     }
 
-    /// Skewed per node, since correctness must not depend on the wall clock.
     fn wall_clock_ms(&mut self) -> u64 {
-        self.now.since(Time(0)).ms() + u64::from(self.host_state.node.0) * 100_000
+        self.host_state.wall_clock.read_ms(self.env.fabric.now())
     }
 
     /// No run approaches the connection limit.

@@ -20,7 +20,7 @@ use super::plan::Plan;
 use super::schedule::{MS, SimTime};
 use crate::random::{Purpose, RngStream};
 
-const NAMESPACES: [&str; 3] = ["roam", "roam-b", "visit"];
+pub(super) const NAMESPACES: [&str; 3] = ["roam", "roam-b", "visit"];
 const STEP_INTERVAL_MEAN: SimTime = 30 * MS;
 const CALLS_MAX: usize = 8;
 

@@ -3,7 +3,7 @@
 //! As in swarm testing, each run enables a random subset of faults, which makes rare combinations more
 //! likely. The nemesis decides their timing during the run.
 
-use lockstep_core::table::Limits;
+use lockstep_core::table::{Durations, Limits};
 use lockstep_core::{
     APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span, WatchLimits,
 };
@@ -15,6 +15,7 @@ use lockstep_wire::{
 
 use super::backpressure::Backpressure;
 use super::defect::Defect;
+use super::mover;
 use super::schedule::{MS, SimTime};
 use super::timed::{LEASE_TTL_MS_MAX, OPTION_MS_MAX};
 use crate::random::{Purpose, RngStream};
@@ -61,6 +62,8 @@ pub struct FaultPlan {
     pub wipes: bool,
     /// Clock drift changes.
     pub clock_rates: bool,
+    /// Wall clocks are wrong, or step in both directions. This continues in the liveness phase.
+    pub wall_clocks: bool,
     /// Snapshots are forced early.
     pub snapshots: bool,
     /// A burst of faults hits the bootstrap.
@@ -188,8 +191,8 @@ pub struct Plan {
     pub faults: FaultPlan,
     /// Duration of the safety phase, in which faults are injected.
     pub fault_duration: SimTime,
-    /// The grace period after a restore.
-    pub grace_ms: u32,
+    /// The grace periods after a restore.
+    pub grace: Durations,
     /// Maximum number of nodes that stay faulty in the liveness phase. Capped at a minority.
     pub unhealed_max: usize,
     /// Mean time between faults in the bootstrap burst.
@@ -286,9 +289,19 @@ impl Plan {
         self.movers = if has_room && rng.percent(60) { 1 } else { 0 };
     }
 
+    /// `safe_ms` is the shortest safe period. In most plans, some namespaces or the default get a longer one.
+    pub(crate) fn draw_grace(&mut self, safe_ms: u32) {
+        let mut rng = RngStream::new(self.seed, Purpose::Plan, 13);
+        let extras_ms: &[u32] = if rng.percent(60) { &[0, 0, 2_000, 8_000] } else { &[0] };
+        self.grace = Durations::uniform(safe_ms + rng.one_of(extras_ms));
+        let own: Vec<String> = (0..self.cells).map(|cell| self.names(CellId(cell)).namespace).collect();
+        for namespace in own.iter().map(String::as_str).chain(mover::NAMESPACES) {
+            self.grace.set(namespace, safe_ms + rng.one_of(extras_ms));
+        }
+    }
+
     fn draw_timers(&mut self, rng: &mut RngStream) {
-        // The shortest safe period.
-        self.grace_ms = self.workload.ttl_ms.1.max(LEASE_TTL_MS_MAX) + OPTION_MS_MAX;
+        self.draw_grace(self.workload.ttl_ms.1.max(LEASE_TTL_MS_MAX) + OPTION_MS_MAX);
         if rng.percent(60) {
             return;
         }
@@ -318,6 +331,7 @@ impl Plan {
         self.faults.corruption = rng.percent(25);
         self.faults.wipes = rng.percent(20);
         self.faults.clock_rates = self.drift_ppm_max > 0 && rng.percent(50);
+        self.faults.wall_clocks = RngStream::new(self.seed, Purpose::WallClocks, u64::MAX).percent(30);
         self.faults.restores = RngStream::new(self.seed, Purpose::Plan, 4).percent(8);
         self.faults.snapshots =
             self.faults.restores || RngStream::new(self.seed, Purpose::Plan, 3).percent(50);
@@ -375,7 +389,7 @@ impl Plan {
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
-            grace_ms: 60_000,
+            grace: Durations::uniform(60_000),
             unhealed_max: 0,
             start_mean: 0,
             bootstrap_gap_mean: 50 * MS,

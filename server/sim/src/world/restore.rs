@@ -49,7 +49,7 @@ impl World {
         let mut routes = RestoredRoutes::default();
         backups.iter().for_each(|backup| routes.add(&backup.table));
         let restore = |backup: Backup| Backup {
-            table: backup.table.restored(self.epoch, self.plan.grace_ms).expect("the new epoch is higher"),
+            table: backup.table.restored(self.epoch, &self.plan.grace).expect("the new epoch is higher"),
             ..backup
         };
         let mut restored: Vec<Backup> = backups.into_iter().map(restore).collect();
@@ -69,7 +69,7 @@ impl World {
         self.checkers.now = self.fabric.now();
         self.checkers.on_cluster_restored();
         for Backup { cell, snapshot, table } in restored {
-            self.checkers.on_cell_restored(cell, snapshot.term, table, self.plan.grace_ms);
+            self.checkers.on_cell_restored(cell, snapshot.term, table, &self.plan.grace);
         }
         for node in 0..self.plan.nodes {
             self.inject(&Fault::Start(node));

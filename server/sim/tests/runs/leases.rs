@@ -1,5 +1,6 @@
 //! Leases and hold options. The `timer` oracle checks both bounds of every timer in these runs.
 
+use lockstep_core::table::Durations;
 use lockstep_sim::mark::Mark;
 use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::network::Site;
@@ -44,7 +45,8 @@ fn paused_lease_holder_stays_exclusive_across_a_restore() {
         let mut world = running_world(seed, |plan| {
             leasing(plan);
             // The longest TTL.
-            (plan.workload.clients, plan.grace_ms) = (3, 6_000);
+            plan.workload.clients = 3;
+            plan.grace = Durations::uniform(6_000);
         });
         let node = leader(&mut world);
         world.inject(&Fault::Snapshot(node));

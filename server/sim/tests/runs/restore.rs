@@ -3,11 +3,13 @@
 //! The oracles check that tokens are never reused, mutual exclusion holds across the restore, nothing is
 //! granted in the grace period, and no old session is acknowledged.
 
+use lockstep_core::table::Durations;
 use lockstep_sim::mark::Mark;
 use lockstep_sim::world::World;
 use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
+use lockstep_wire::route::Generation;
 
 use crate::scenarios::{CELL, advance, count, finish, leader, running_world};
 
@@ -52,6 +54,46 @@ fn clients_detect_restore_and_resume_after_grace_period() {
             "seed {seed}: grants resume"
         );
         assert_eq!((count(&world, Mark::CellRestored), count(&world, Mark::GrantedAfterGracePeriod)), (1, 1));
+        finish(world);
+    }
+}
+
+/// Each move of the namespace raises this.
+fn generation(world: &World, namespace: &str) -> Option<Generation> {
+    world.tables().filter_map(|table| Some(table.route(namespace)?.route.generation)).max()
+}
+
+#[test]
+fn partial_grace_survives_snapshots_failovers_moves_and_a_second_restore() {
+    for seed in 1..=4 {
+        let mut world = running_world(seed, |plan| {
+            plan.cells = 2;
+            plan.movers = 2;
+            plan.workload.ttl_ms = (1_000, 2_000);
+            plan.faults.wall_clocks = seed > 2;
+            // Either the long period or the short one is the exception.
+            plan.grace = Durations::uniform(if seed % 2 == 0 { 2_000 } else { 40_000 });
+            plan.grace.set("roam", 2_000);
+            plan.grace.set("visit", 40_000);
+        });
+        back_up(&mut world, 0);
+        for _ in 0..2 {
+            assert!(world.inject(&Fault::Restore { node: 0, is_older: false }), "seed {seed}");
+            let visit = generation(&world, "visit");
+            advance(&mut world, 6_000);
+            for node in 0..3 {
+                back_up(&mut world, node);
+                world.inject(&Fault::Kill(node));
+                world.inject(&Fault::Start(node));
+            }
+            let roam = generation(&world, "roam");
+            let grants = count(&world, Mark::GrantedInPartialGrace);
+            advance(&mut world, 20_000);
+            assert!(count(&world, Mark::GrantedInPartialGrace) > grants, "seed {seed}");
+            assert!(generation(&world, "roam") > roam, "seed {seed}: a namespace moves after its period");
+            assert_eq!(generation(&world, "visit"), visit, "seed {seed}: none moves during its period");
+            assert!(world.tables().all(|table| table.grace_left_ms("visit") > 0), "seed {seed}");
+        }
         finish(world);
     }
 }

@@ -75,7 +75,9 @@ pub(super) enum OwnedCommand {
         elapsed_ms: u32,
         wall_ms: u64,
     },
-    EndGracePeriod,
+    EndGracePeriod {
+        namespace: &'static str,
+    },
     Silent {
         silences: Vec<Silence>,
     },
@@ -104,7 +106,9 @@ impl OwnedCommand {
         match self {
             OwnedCommand::Noop => f(&Command::Noop),
             OwnedCommand::Reap(budget) => f(&Command::Time(TimeCommand::Reap { budget: *budget })),
-            OwnedCommand::EndGracePeriod => f(&Command::Admin(AdminCommand::EndGracePeriod)),
+            OwnedCommand::EndGracePeriod { namespace } => {
+                f(&Command::Admin(AdminCommand::EndGracePeriod { namespace }))
+            }
             OwnedCommand::Revoke { session, acquire_id, name } => f(&Command::Admin(AdminCommand::EndHold {
                 session: *session,
                 acquire_id: *acquire_id,

@@ -7,6 +7,7 @@ use lockstep_wire::limit::LEASE_MS_MAX;
 use lockstep_wire::request::Mode;
 
 use super::{Generator, OwnedCommand};
+use crate::reference::{EXTREME_CLOCKS_MS, FLOOR_FROM_MS};
 
 impl Generator {
     pub(super) fn tick(&mut self) -> OwnedCommand {
@@ -15,7 +16,14 @@ impl Generator {
         } else {
             self.rng.one_of(&[15_000, 30_000, 120_000, LEASE_MS_MAX])
         };
-        OwnedCommand::Tick { elapsed_ms, wall_ms: self.rng.below(1 << 40) }
+        let step_ms = self.rng.one_of(&[1, 30_000, 30_001, 3_600_000]);
+        self.wall_ms = match self.rng.below(100) {
+            0..15 => self.rng.one_of(&EXTREME_CLOCKS_MS),
+            15..35 => FLOOR_FROM_MS + self.rng.below(1 << 24),
+            35..50 => self.wall_ms.saturating_sub(step_ms),
+            _ => self.wall_ms.saturating_add(step_ms),
+        };
+        OwnedCommand::Tick { elapsed_ms, wall_ms: self.wall_ms }
     }
 
     pub(super) fn options(&mut self) -> HoldOptions {
@@ -26,7 +34,13 @@ impl Generator {
                 0
             }
         };
-        HoldOptions { lock_delay_ms: duration(), max_hold_ms: duration(), min_hold_ms: duration() }
+        let mut options =
+            HoldOptions { lock_delay_ms: duration(), max_hold_ms: duration(), min_hold_ms: duration() };
+        if options.min_hold_ms == 60_000 {
+            // Only longer ones count as a namespace's longest lease.
+            options.min_hold_ms += self.rng.one_of(&[0, 1, 90_000]);
+        }
+        options
     }
 
     pub(super) fn timed_command(&mut self) -> OwnedCommand {
@@ -41,7 +55,7 @@ impl Generator {
     }
 
     fn lease(&mut self) -> OwnedCommand {
-        let ttl_ms = self.rng.one_of(&[1_000, 1_000, 2_000, 60_000, LEASE_MS_MAX]);
+        let ttl_ms = self.rng.one_of(&[1_000, 1_000, 1_000, 2_000, 60_000, 120_000, LEASE_MS_MAX]);
         let wait_ms = self.rng.one_of(&[0, 1_000, 60_000, 60_000]);
         let is_new = self.leases.is_empty() || self.rng.percent(40);
         if is_new {

@@ -1,8 +1,8 @@
 //! Feeds one cell's committed entries and restores to its oracles.
 
 use lockstep_core::Cell;
-use lockstep_core::table::{Outcome, Table};
-use lockstep_wire::entry::{AdminCommand, Command, SessionCommand};
+use lockstep_core::table::{Durations, Outcome, Table};
+use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::lease::{HoldId, Lease};
 use lockstep_wire::{CellId, FencingToken, LogIndex, NodeId, SessionId, Term};
 
@@ -21,7 +21,7 @@ use crate::world::tap::operations_of;
 impl CellCheckers {
     /// Discards the history after the backup and ends the old epoch. Issued tokens and the clients' leases
     /// stay in force.
-    pub(super) fn on_restored(&mut self, term: Term, table: Table, grace_ms: u32, now: SimTime) {
+    pub(super) fn on_restored(&mut self, term: Term, table: Table, grace: &Durations, now: SimTime) {
         let (epoch, through) = (table.epoch(), table.applied());
         self.committed_log.on_restored(through, term);
         self.elections.on_restored();
@@ -39,15 +39,15 @@ impl CellCheckers {
         self.disks.on_restored();
         self.memberships.on_restored();
         self.matching.on_restored(through);
-        self.queues.on_restored(grace_ms);
+        self.queues.on_restored(grace);
         self.leases.on_restored();
-        self.timers.on_restored(now, grace_ms);
+        self.timers.on_restored(now, grace);
         self.cell_time = CellTime::default();
         self.appended.clear();
         self.offsets.clear();
         self.staleness = Staleness::default();
         self.coverage.on_restored();
-        self.tables.restore(table, grace_ms);
+        self.tables.restore(table, grace);
     }
 
     /// Converts an index to the position that tokens and revisions carry.
@@ -86,6 +86,9 @@ impl CellCheckers {
         let position = FencingToken(self.tables.table().revision().0).index();
         if position != self.position(index) {
             self.offsets.insert(index, position.0 - index.0);
+            if matches!(command, Command::Time(TimeCommand::Tick { .. })) {
+                self.changes.on_floor_raised(self.tables.table().revision());
+            }
         }
         let draining = self.tables.table().moves().filter(|(_, row)| row.state.is_owner());
         self.queues.draining = draining.map(|(namespace, _)| namespace.to_owned()).collect();
