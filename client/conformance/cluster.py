@@ -75,7 +75,7 @@ class Cluster:
     def join(self, servers):
         return ",".join(self.addresses[server] for server in servers)
 
-    def create(self):
+    def create(self, grace="0s"):
         for arguments in ("ca test", "ca other --dir other", "client ops", "client app"):
             self._run(f"cert {arguments}")
         self._run(f"cert proxy edge --host {HOST},{PROXY_NAME}")
@@ -97,7 +97,7 @@ class Cluster:
                 tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
                 cluster = {{ members = [{members}], shards = 1, segment_mib = 4 }}
             """)
-            self._run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace 0s")
+            self._run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace {grace}")
         self._run("token create unknown.token")
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:app" = {{}}

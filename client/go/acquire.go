@@ -183,5 +183,5 @@ func (c *Client) busy(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, holdersTimeout)
 	defer cancel()
 	info, _ := c.Get(ctx, name)
-	return &BusyError{Holders: info.Holders}
+	return &BusyError{Holders: info.Holders, GraceLeft: info.GraceLeft}
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"time"
 )
 
 // Test for these errors with [errors.Is]. A call that its context interrupts also matches the context's error.
@@ -39,11 +40,16 @@ var (
 type BusyError struct {
 	// Holders has up to 128 holders, as read just afterwards. It is empty if there were none or the read failed.
 	Holders []Holder
+	// GraceLeft is [LockInfo.GraceLeft], from the same read.
+	GraceLeft time.Duration
 }
 
 // Error names the first few holders.
 func (e *BusyError) Error() string {
 	const namedMax = 3
+	if e.GraceLeft > 0 {
+		return fmt.Sprintf("%v: in a post-restore grace period (%v left)", ErrBusy, e.GraceLeft.Round(time.Second))
+	}
 	if len(e.Holders) == 0 {
 		return ErrBusy.Error()
 	}

@@ -5,6 +5,7 @@ package lockstep
 import (
 	"context"
 	"fmt"
+	"time"
 )
 
 // A Holder describes a holder of a lock, such as an elected leader.
@@ -31,6 +32,8 @@ type LockInfo struct {
 	Holders []Holder
 	// HolderCount and WaiterCount are exact.
 	HolderCount, WaiterCount int
+	// GraceLeft is the time until a restored cluster grants locks in this namespace again. Otherwise it is 0.
+	GraceLeft time.Duration
 }
 
 // TokenInfo is the state of a token.
@@ -52,11 +55,13 @@ func (c *Client) Get(ctx context.Context, name string) (LockInfo, error) {
 		Holders     []hold `json:"holders"`
 		HolderCount int    `json:"holders_total"`
 		WaiterCount int    `json:"waiters_total"`
+		GraceLeftMs int64  `json:"grace_left_ms"`
 	}
 	if err := c.call(ctx, &request{method: methodGetLock, name: name, body: fields{"name": name}}, &reply); err != nil {
 		return LockInfo{}, annotate("get", name, err)
 	}
 	info := LockInfo{HolderCount: reply.HolderCount, WaiterCount: reply.WaiterCount}
+	info.GraceLeft = time.Duration(reply.GraceLeftMs) * time.Millisecond
 	for _, hold := range reply.Holders {
 		info.Holders = append(info.Holders, hold.holder())
 	}

@@ -368,7 +368,7 @@ export class Client implements AsyncDisposable {
   async #throwBusy(name: string): Promise<never> {
     // The caller may lack the permission to read the lock.
     const info = await this.#get(name, {}, HOLDERS_TIMEOUT_MS).catch(() => undefined);
-    throw new LockBusyError(name, info?.holders ?? []);
+    throw new LockBusyError(name, info?.holders ?? [], info?.graceLeftMs);
   }
 
   async #get(name: string, options: AbortOptions, timeoutMs: number): Promise<LockInfo> {
@@ -379,6 +379,7 @@ export class Client implements AsyncDisposable {
       holders: body.holders.map(toHolder),
       holderCount: body.holders_total,
       waiterCount: body.waiters_total,
+      graceLeftMs: body.grace_left_ms,
     };
   }
 

@@ -25,10 +25,12 @@ export class LockBusyError extends LockstepError {
   /** The holders just after the call failed. Empty if the client could not read them. */
   readonly holders: readonly Holder[];
 
-  constructor(lock: string, holders: readonly Holder[]) {
+  constructor(lock: string, holders: readonly Holder[], graceLeftMs = 0) {
     const labels = holders.slice(0, 3).map((holder) => holder.clientId);
     const others = holders.length > labels.length ? " and others" : "";
-    super(`${lock} is ${labels.length > 0 ? `held by ${labels.join(", ")}${others}` : "busy"}`);
+    let state = labels.length > 0 ? `held by ${labels.join(", ")}${others}` : "busy";
+    if (graceLeftMs > 0) state = `in a post-restore grace period (${Math.ceil(graceLeftMs / 1000)} s left)`;
+    super(`${lock} is ${state}`);
     this.holders = holders;
   }
 }

@@ -28,6 +28,8 @@ export interface LockInfo {
   readonly holderCount: number;
   /** The number of queued acquires. */
   readonly waiterCount: number;
+  /** The milliseconds until a restored cluster grants locks in this namespace again. Otherwise 0. */
+  readonly graceLeftMs: number;
 }
 
 /** The result of checking a token. */

@@ -58,7 +58,7 @@ export interface Replies {
   "release-lease": { released: boolean };
   "set-value": { found: boolean };
   "check-token": { current: boolean; latest_token: string; fence_floor: string };
-  "get-lock": { holders: HolderRow[]; holders_total: number; waiters_total: number };
+  "get-lock": { holders: HolderRow[]; holders_total: number; waiters_total: number; grace_left_ms: number };
   watch: { resync: boolean; changes: ChangeRow[]; cursor: string };
 }
 

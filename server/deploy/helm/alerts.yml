@@ -116,7 +116,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Cell {{ $labels.cell }} grants no locks until its post-restore grace period ends."
+          summary: "Cell {{ $labels.cell }} has namespaces that get no locks until their post-restore grace period ends."
           runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       # The leader counts mismatches. If it is the replica that diverged, it exits, and LockstepNodeDown fires instead.

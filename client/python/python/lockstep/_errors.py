@@ -37,7 +37,7 @@ class PermissionDeniedError(LockstepError):
 
 
 class ClusterChangedError(LockstepError):
-    """The endpoints now belong to another cluster, whose fences start over."""
+    """The endpoints now belong to another cluster, whose fences may be lower."""
 
 
 class ClosedError(LockstepError):

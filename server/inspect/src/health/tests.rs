@@ -189,6 +189,16 @@ fn restored_cell_reports_remaining_grace_period() {
 }
 
 #[test]
+fn grace_period_of_one_namespace_only_degrades_its_cell() {
+    let members = healthy_except(1, |leader| {
+        leader.in_grace_period = true;
+        leader.grace_exceptions.insert("billing".to_owned(), 90_000);
+    });
+    let text = report(members, 1);
+    assert!(text.contains("grace period: 1m 30s left in billing, ended elsewhere"), "{text}");
+}
+
+#[test]
 fn leaderless_cell_lists_unreachable_members() {
     let members = StatusReplies::from([
         ("n1:1".to_owned(), Ok(status(1, "pre-candidate"))),

@@ -167,7 +167,7 @@ fn rollback_of_all_nodes_raises_fences_and_reloads_watchers() {
     std::thread::sleep(std::time::Duration::from_secs(31));
     cluster.kill(0);
     start_from_copy(&mut cluster, 0);
-    await_stdout(&watch, "RESYNC");
+    await_stdout(&watch, ": 0 held");
     assert!(first_fence(&cli, "current") > fence);
     await_stdout(&watch, "current");
 }

@@ -64,6 +64,9 @@ final class Acquisition {
                 long others = lock.number("holders_total") - 1;
                 state = "is held by " + holders.get(0).text("client_id") + " as " + holders.get(0).text("principal")
                     + (others > 0 ? ", and by " + others + " more" : "");
+            } else if (lock.flag("in_grace_period")) {
+                long seconds = (lock.number("grace_left_ms") + 999) / 1_000;
+                state = "is in a post-restore grace period (" + seconds + " s left)";
             }
         } catch (LockstepException error) {
             state += "; cannot read its holder (" + error.reason() + ")";
