@@ -1,5 +1,7 @@
 //! Backups: their format, the files and stores that hold them, and their schedule (`docs/design/snapshots.md`).
 
+#[cfg(target_os = "linux")]
+pub(crate) mod claim;
 pub(crate) mod contents;
 mod directory;
 pub(crate) mod file;

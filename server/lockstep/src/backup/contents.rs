@@ -41,6 +41,10 @@ impl Contents {
         self.0.get(&cell).copied()
     }
 
+    pub(crate) fn index(&self, cell: CellId) -> Option<LogIndex> {
+        self.position(cell).map(|position| position.index)
+    }
+
     /// Returns the cells that `other` lacks, or has in an older state.
     pub(crate) fn newer_than(&self, other: &Contents) -> CellSet {
         self.cells().iter().filter(|cell| self.position(*cell) > other.position(*cell)).collect()

@@ -7,18 +7,22 @@
 //! concurrent runs nor wrong clocks can therefore delete the verified backup with the newest state.
 //!
 //! A series belongs to one lineage. A cluster that was reformatted under its old id, or restored with an old
-//! epoch, can neither add to it nor prune it.
+//! epoch, can neither add to it nor prune it. Nor can one that was rolled back. Its log indexes eventually catch up, so
+//! an empty `rolled-back` in the series records that finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use lockstep_wire::{ClusterId, Epoch};
+use lockstep_wire::{CellId, ClusterId, Epoch, LogIndex};
 
 use super::format::BackupHeader;
-use super::listing::{Entry, VERIFIED, identify};
+use super::listing::{Backup, Entry, VERIFIED, identify};
 use super::store::{Store, StoreError};
 use super::url::ObjectUrl;
+
+/// The name of the marker that closes a series after a rollback.
+const ROLLED_BACK: &str = "rolled-back";
 
 /// A key of the form `PREFIX/CLUSTER/epoch-N/TIME.backup`.
 struct SeriesKey<'a> {
@@ -84,6 +88,21 @@ pub(crate) async fn highest_epoch_outside_series(
         .unwrap_or_default())
 }
 
+/// The backups of a series at one time.
+pub(crate) struct SeriesListing {
+    /// Oldest first.
+    pub(crate) entries: BTreeSet<Entry>,
+    /// The verified backups of this lineage. Others may have uncommitted entries, from `save --data`.
+    verified: Vec<Backup>,
+}
+
+impl SeriesListing {
+    /// Whether a verified backup has `cell` at a higher index.
+    pub(crate) fn is_ahead_of(&self, cell: CellId, index: LogIndex) -> bool {
+        self.verified.iter().any(|backup| backup.contents.index(cell) > Some(index))
+    }
+}
+
 pub(crate) struct Series {
     store: Box<dyn Store>,
     prefix: ObjectUrl,
@@ -110,8 +129,26 @@ impl Series {
         self.store.put_empty(&self.marker(entry)).await
     }
 
-    /// Returns the backups, oldest first. Fails if the prefix shows that this cluster's tokens went back.
-    pub(crate) async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
+    /// Closes the series, and returns the error that later saves also get.
+    pub(crate) async fn mark_rolled_back(&self) -> StoreError {
+        let mut error = self.rollback_error();
+        if let Err(cause) = self.store.put_empty(&self.directory.join(ROLLED_BACK)).await {
+            error.message += &format!(". Cannot record the rollback: {}", cause.message);
+        }
+        error
+    }
+
+    fn rollback_error(&self) -> StoreError {
+        StoreError::other(format!(
+            "this cluster, or a copy of it, was rolled back, and may grant locks that are still held: a cell had \
+             older state than a backup in {}. No backup was added or deleted. See \"A cluster was rolled back\" in \
+             the runbook",
+            self.directory
+        ))
+    }
+
+    /// Fails if the prefix shows that this cluster's tokens went back, or that it was rolled back.
+    pub(crate) async fn list(&self) -> Result<SeriesListing, StoreError> {
         let epoch = self.header.epoch();
         let highest = highest_epoch(&*self.store, &self.prefix, Some(self.header.cluster)).await?;
         let refuse = |found: String| {
@@ -131,6 +168,10 @@ impl Series {
         if backups.iter().any(|backup| backup.header.conflicts_with(&self.header)) {
             return refuse("of that epoch with other bootstrap ids".to_owned());
         }
+        let marker = self.directory.join(ROLLED_BACK);
+        if objects.iter().any(|object| object.url == marker) {
+            return Err(self.rollback_error());
+        }
         let complete: BTreeMap<_, _> = backups.iter().map(|backup| (&backup.url.key, backup)).collect();
         let entries = objects.iter().filter_map(|object| {
             let entry = Entry::parse(object.url.key.strip_prefix(&self.directory.key)?)?;
@@ -143,13 +184,16 @@ impl Series {
                 ..entry
             })
         });
-        Ok(entries.collect())
+        let entries = entries.collect();
+        let is_comparable =
+            |it: &Backup| it.is_verified == Some(true) && it.header.lineages == self.header.lineages;
+        Ok(SeriesListing { entries, verified: backups.into_iter().filter(is_comparable).collect() })
     }
 
     /// Keeps the verified backup `newest` and `keep - 1` before it. Returns the URLs of the deleted ones.
     pub(crate) async fn prune(&self, newest: Entry, keep: NonZeroUsize) -> Result<Vec<String>, StoreError> {
         let mut deleted = Vec::new();
-        for entry in expired(&self.entries().await?, newest, keep) {
+        for entry in expired(&self.list().await?.entries, newest, keep) {
             // An interruption leaves an unverified backup, which the next run deletes.
             self.store.delete(&self.marker(entry)).await?;
             self.store.delete(&self.url(entry)).await?;

@@ -20,7 +20,7 @@ use crate::startup::proxy;
 
 /// Run a local development cluster in a single process.
 ///
-/// Its fences start near 10^17, like those of a restored cluster. Never send them to a resource that another cluster
+/// Its fences start near 10^17, as they can after a restore. Never send them to a resource that another cluster
 /// protects: it would then reject that cluster's lower fences.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {

@@ -26,7 +26,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use self::grace::{Choices, Grace, SavedLeases, describe_age, describe_periods, parse_grace, periods_json};
-use self::source::{Source, Sources, UsedEpoch};
+use self::source::{EpochRecord, Source, Sources, UsedEpoch};
 use self::survivors::Survivors;
 use super::snapshot::{load, open_backup};
 use crate::backup::format::BackupHeader;
@@ -187,18 +187,19 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     // A name lookup that has timed out may still be running.
     runtime.shutdown_background();
     let survivors = survivors?;
-    let used = survivors.used_epoch(args.epoch_args.epoch()).max(sources.used.clone());
+    let epochs = survivors.add_epochs(sources.epochs.clone());
     check_omitted(args, &mut sources, &mut survey.choices)?;
     check_siblings(args, &sources, &survey.choices)?;
     if args.json && (args.grace.is_none() || args.epoch_args.epoch().is_none()) {
         print(&json!({ "backup": survey.json() }).to_string());
     }
     let advice = survey.describe();
-    let epoch = choose_epoch(args, &used, &backups, &advice)?;
+    let epoch = choose_epoch(args, &epochs, &backups, &advice)?;
     let Some(grace) = args.grace.map(|grace| survey.choices.get(grace)) else {
         return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
     };
     let (mut states, cells) = initial_states(&mut sources, &survey, epoch, &grace)?;
+    claim_epoch(args, &sources, &epochs, epoch)?;
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
     if let Some(formatted) = outcome.formatted {
@@ -373,21 +374,19 @@ async fn check_survivors(
     Ok(survivors)
 }
 
-/// Returns the requested epoch if it is above every epoch on record.
+/// Returns the requested epoch if it is above every used epoch, and not below a claim.
 fn choose_epoch(
     args: &RestoreArgs,
-    used: &UsedEpoch,
+    epochs: &EpochRecord,
     backups: &[PathBuf],
     advice: &str,
 ) -> Result<Epoch, Failure> {
+    let EpochRecord { used, claimed, .. } = epochs;
+    let suggested = next_epoch(epochs);
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
-        let epoch = suggest_epoch(SystemTime::now(), used.epoch);
         let message = format!(
-            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
-             If no earlier restore used epoch {epoch} or higher, run this on every node:\n  {}\n\
-             Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes.\n{}",
-            args.command_line(Epoch(epoch), backups),
-            advice
+            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n{}\n{advice}",
+            epoch_advice(epochs, suggested, &args.command_line(Epoch(suggested), backups)),
         );
         return Err(Failure::usage(message));
     }
@@ -396,7 +395,9 @@ fn choose_epoch(
             "--above-token is out of range: no higher epoch exists; check where the token came from"
                 .to_owned(),
         ),
-        Some(epoch) if epoch.0 > used.epoch.0.max(CHOSEN_EPOCH_MAX).saturating_add(UNRECORDED_EPOCHS_MAX) => {
+        Some(epoch)
+            if epoch.0 > epochs.highest().0.max(CHOSEN_EPOCH_MAX).saturating_add(UNRECORDED_EPOCHS_MAX) =>
+        {
             fail(format!(
                 "nothing was changed: --above-token selects epoch {epoch}, which leaves too few for later restores; \
              check where the token came from"
@@ -404,13 +405,72 @@ fn choose_epoch(
         }
         Some(epoch) if epoch <= used.epoch => fail(format!(
             "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use {} \
-             or higher",
+             or higher on every node",
             used.epoch,
             used.evidence,
-            epoch_option(suggest_epoch(SystemTime::now(), used.epoch))
+            epoch_option(suggested)
+        )),
+        Some(epoch) if epoch < claimed.epoch => fail(format!(
+            "nothing was changed: a restore has claimed epoch {} ({}), so epoch {epoch} could lower the fences; use {} \
+             or higher on every node",
+            claimed.epoch,
+            claimed.evidence,
+            epoch_option(suggested)
         )),
         Some(epoch) => Ok(epoch),
     }
+}
+
+/// Suggests an epoch above all on record. Without a trusted location, the date stands in for the record.
+fn next_epoch(epochs: &EpochRecord) -> u16 {
+    if epochs.trusted.is_some() {
+        epochs.highest().0.saturating_add(1).min(Epoch::LIMIT - 1)
+    } else {
+        suggest_epoch(SystemTime::now(), epochs.highest())
+    }
+}
+
+/// Explains the suggested `command`. It offers none with a claimed epoch, whose cluster may have run.
+fn epoch_advice(epochs: &EpochRecord, suggested: u16, command: &str) -> String {
+    let mut advice = String::new();
+    let UsedEpoch { epoch, evidence } = &epochs.claimed;
+    if *epoch > epochs.used.epoch {
+        advice += &format!(
+            "A restore has claimed epoch {epoch} ({evidence}).\n\
+             If you are continuing it, and its cluster has never run, use the command that it printed on the first node.\n\
+             The command below starts a new restore, which needs an empty data directory on every node.\n"
+        );
+    }
+    if let Some(location) = &epochs.trusted {
+        advice += &format!("This suggestion trusts {location} to have recorded every earlier restore.\n");
+    }
+    format!(
+        "{advice}If no earlier restore used epoch {suggested} or higher, run this on every node:\n  {command}\n\
+         Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes."
+    )
+}
+
+/// Records the epoch before any node can run in it. The next node of a restore looks the same as a command that is
+/// repeated after another disaster, so an existing claim only causes a warning.
+fn claim_epoch(
+    args: &RestoreArgs,
+    sources: &Sources,
+    epochs: &EpochRecord,
+    epoch: Epoch,
+) -> Result<(), Failure> {
+    if args.drill {
+        return Ok(());
+    }
+    if epoch == epochs.claimed.epoch {
+        print_stderr(&format!(
+            "warning: a restore has claimed epoch {epoch} ({}). That is expected while you continue it.\n\
+             If a cluster has already run in epoch {epoch}, tokens could repeat: stop the nodes, move their data \
+             elsewhere, and restore them all with {}",
+            epochs.claimed.evidence,
+            epoch_option(next_epoch(epochs))
+        ));
+    }
+    sources.claim(epoch)
 }
 
 impl RestoreArgs {

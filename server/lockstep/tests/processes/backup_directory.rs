@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::cli::{Cli, await_stderr, expect_exit, number};
 use crate::cluster::Cluster;
-use crate::process::Process;
-use crate::support::backups::{Location, check_missing_location};
+use crate::process::{Process, Signal};
+use crate::support::backups::{Location, check_epoch_claims, check_missing_location, check_rollback_alarm};
 use crate::support::groups::Fleet;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -22,6 +22,12 @@ fn start_with_schedule() -> Fleet {
     std::fs::create_dir(fleet.offline().path("backups")).unwrap();
     fleet.init(1);
     fleet
+}
+
+fn create_location(fleet: &Fleet) -> String {
+    let url = fleet.offline().path("backups/").display().to_string();
+    std::fs::create_dir(&url).unwrap();
+    url
 }
 
 fn list(cli: &Cli) -> Vec<Value> {
@@ -89,9 +95,99 @@ fn check_and_init_fail_only_until_the_directory_exists() {
 #[test]
 fn directory_keeps_and_restores_the_newest_state() {
     let fleet = Fleet::configure(1, 2, "");
-    let url = fleet.offline().path("backups/").display().to_string();
-    std::fs::create_dir(&url).unwrap();
+    let url = create_location(&fleet);
     Location { fleet, url, put: &|path, text| std::fs::write(path, text).unwrap() }.check();
+}
+
+#[test]
+fn directory_records_the_epochs_of_restores() {
+    let fleet = Fleet::configure(1, 2, "");
+    let url = create_location(&fleet);
+    check_epoch_claims(fleet, &url);
+}
+
+#[test]
+fn missing_or_empty_location_is_not_trusted_for_the_epoch() {
+    let mut fleet = Fleet::start(1, 1);
+    let cli = fleet.cli(1);
+    let url = create_location(&fleet);
+    cli.ok("snapshot save file");
+    cli.ok("snapshot save backups");
+    fleet.wipe(1);
+    cli.write("config", &format!("backup.url = '{}'\n{}", cli.path("mount").display(), cli.read("config")));
+    assert!(!cli.fails(&restore_line(&fleet, &url), 2, "If no earlier restore used").contains("trusts"));
+    cli.fails(&restore_line(&fleet, "--epoch 1 file"), 0, "cannot record epoch 1");
+    assert!(!cli.path("mount").exists());
+
+    fleet.wipe(1);
+    std::fs::create_dir(cli.path("mount")).unwrap();
+    cli.ok(&restore_line(&fleet, "--epoch 29000 file"));
+    assert!(!cli.fails(&restore_line(&fleet, "file"), 2, "--epoch 29001 ").contains("trusts"));
+}
+
+#[test]
+fn rollback_fails_health_until_the_series_is_moved_away() {
+    let fleet = Fleet::configure(1, 2, "backup.url = 'ROOT/backups'");
+    let url = create_location(&fleet);
+    let fleet = check_rollback_alarm(fleet, &url);
+    let cli = fleet.cli(1);
+    let backup = cli.path(list(&cli)[0]["url"].as_str().unwrap());
+    std::fs::rename(backup.parent().unwrap(), cli.path("lost")).unwrap();
+    cli.ok("snapshot save backups");
+}
+
+#[test]
+fn overtaken_save_is_not_a_rollback() {
+    // The other cells keep the save busy until it is stopped.
+    let fleet = Fleet::start(1, 16);
+    create_location(&fleet);
+    let cli = fleet.cli(1);
+    let slow = cli.spawn("snapshot save backups --keep 1");
+    wait_until("cell 0 is saved", WAIT_TIMEOUT, || {
+        (fleet.process(1).stderr().matches("save_snapshot").count() > 1).then_some(())
+    });
+    slow.signal(Signal::STOP);
+    cli.ok(&format!("lock /ls/{}/job -- true", fleet.namespace(0)));
+    cli.ok("snapshot save backups");
+    slow.signal(Signal::CONT);
+    expect_exit(slow, 0, "saved");
+}
+
+#[test]
+fn concurrent_saves_failovers_and_moves_are_not_a_rollback() {
+    let mut fleet = Fleet::configure(3, 2, "backup = { url = 'ROOT/backups', interval = '1s', keep = 2 }");
+    create_location(&fleet);
+    fleet.init(3);
+    let cli = fleet.offline().at(&[1, 2, 3].map(|node| fleet.client(node)));
+    let locks = [0, 1].map(|cell| format!("lock /ls/{}/job -- true", fleet.namespace(cell)));
+    let faults = std::thread::spawn(move || {
+        // Each leader is killed at least once.
+        for node in 1..=3 {
+            fleet.kill(node);
+            fleet.cli(node % 3 + 1).eventually("snapshot save backups", 0, "saved");
+            fleet.start_nodes(&[node]);
+            fleet.cli(node).eventually("health", 0, "healthy");
+        }
+        fleet.move_cells(1, "0", &[4, 5, 6]);
+        fleet
+    });
+    std::thread::scope(|scope| {
+        for lock in &locks {
+            scope.spawn(|| {
+                let mut saved = 0;
+                while !faults.is_finished() {
+                    cli.run(lock);
+                    let output = cli.run("snapshot save backups --keep 2");
+                    assert!(!output.contains("rolled back"), "{output:?}");
+                    saved += usize::from(output.matches(0, "saved"));
+                }
+                assert!(saved > 0);
+            });
+        }
+    });
+    let _fleet = faults.join().unwrap();
+    // An alarm from any earlier save would persist.
+    cli.eventually("snapshot save backups", 0, "saved");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Scenarios that a backup directory and a bucket must both pass.
 
-use super::cli::Cli;
+use super::cli::{Cli, await_stderr, number};
 use super::groups::Fleet;
+use super::{WAIT_TIMEOUT, wait_until};
 
 /// A name from a clock that was ahead.
 const FUTURE: &str = "2099-01-01T00-00-00.000Z.backup";
@@ -128,6 +129,84 @@ impl Location<'_> {
         self.fleet.wipe(1);
         self.cli().fails(&self.restore_line(&format!("--epoch 7 --grace 0s {old}")), 70, "not above epoch 7");
     }
+}
+
+/// Restores an unstarted node without a schedule twice, from one backup in the empty location `url`.
+pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
+    fleet.init(1);
+    let cli = fleet.cli(1);
+    cli.ok(&format!("snapshot save {url}"));
+    let listing = cli.ok(&format!("snapshot list {url}"));
+    let restore = format!("restore --config config --name {} --grace 0s {url}", fleet.name(1));
+    fleet.wipe(1);
+    cli.ok(&format!("{restore} --epoch 9 --drill"));
+    for epoch in [1, 2] {
+        fleet.wipe(1);
+        let advice = cli.fails(&restore, 2, &format!("--epoch {epoch} --grace"));
+        assert!(advice.contains(&format!("trusts {url}")) && !advice.contains("skipped"), "{advice:?}");
+        assert_eq!(advice.contains("has claimed epoch"), epoch == 2, "{advice:?}");
+        let command = format!("{restore} --epoch {epoch}");
+        assert!(!cli.expect(&command, 0, "restored to").contains("has claimed"));
+        cli.prints(&command, "already restored");
+        fleet.start_nodes(&[1]);
+        let fence = cli.eventually("lock /ls/demo/job -- sh -c echo $LOCKSTEP_FENCE", 0, "").stdout;
+        assert_eq!(fence.trim().parse::<u64>().unwrap() >> 48, epoch);
+    }
+    assert_eq!(cli.ok(&format!("snapshot list {url}")), listing);
+
+    // The operator repeats commands from the shell's history.
+    fleet.wipe(1);
+    assert!(cli.fails(&format!("{restore} --epoch 1"), 70, "epoch-2.claimed").contains("--epoch 3 "));
+    assert!(!fleet.data(1).exists());
+    let repeated = cli.fails(&format!("{restore} --epoch 2"), 0, "If a cluster has already run in epoch 2");
+    assert!(repeated.contains("--epoch 3"), "{repeated:?}");
+
+    // The claim of an abandoned restore stops no backup, and outlasts retention.
+    cli.fails(&format!("{restore} --epoch 5"), 70, "");
+    fleet.start_nodes(&[1]);
+    cli.eventually(&format!("snapshot save {url} --keep 1"), 0, "/epoch-2/");
+    cli.prints(&format!("snapshot save {url} --keep 1"), "deleted");
+    fleet.wipe(1);
+    cli.fails(&restore, 2, "--epoch 6 --grace");
+}
+
+/// Rolls back an unstarted node with two cells, whose hourly backups go to the empty location `url`. Returns it running.
+pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
+    fleet.init(1);
+    let cli = fleet.cli(1);
+    await_stderr(fleet.process(1), "saved a backup");
+    fleet.kill(1);
+    assert!(cli.command("cp").args(["-a", &fleet.name(1), "volume"]).status().unwrap().success());
+    fleet.start_nodes(&[1]);
+    let write_entries = |namespace: String| {
+        for _ in 0..15 {
+            cli.eventually(&format!("lock /ls/{namespace}/job -- true"), 0, "");
+        }
+    };
+    write_entries(fleet.namespace(1));
+    let lost = cli.json(&format!("snapshot save {url}"));
+    let listing = cli.ok(&format!("snapshot list {url}"));
+    fleet.wipe(1);
+    std::fs::rename(cli.path("volume"), fleet.data(1)).unwrap();
+    fleet.start_nodes(&[1]);
+    // No backup is due for an hour.
+    cli.eventually("health", 1, "rolled back");
+
+    wait_until("the indexes catch up", 3 * WAIT_TIMEOUT, || {
+        let current = cli.json("snapshot save current --force");
+        let is_behind = |cell: &u16| {
+            let cell = usize::from(*cell);
+            number(&current["snapshots"][cell]["index"]) < number(&lost["snapshots"][cell]["index"])
+        };
+        let Some(cell) = (0..2).find(is_behind) else { return Some(()) };
+        write_entries(fleet.namespace(cell));
+        None
+    });
+    cli.fails(&format!("snapshot save {url} --keep 1"), 70, "rolled back");
+    fleet.start_nodes(&[1]);
+    cli.eventually("health", 1, "rolled back");
+    assert_eq!(cli.ok(&format!("snapshot list {url}")), listing);
+    fleet
 }
 
 /// Starts a node whose configured location is missing until `create` is called.

@@ -1,4 +1,4 @@
-//! Finds the backups to restore, and the highest epoch that the stores have seen.
+//! Finds the backups to restore, and keeps the stores' record of epochs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,15 @@ use crate::backup::contents::Position;
 use crate::backup::file::BackupFile;
 use crate::backup::format::BackupHeader;
 use crate::backup::listing::{Backup, find};
-use crate::backup::open_store;
 use crate::backup::series::{highest_epoch, highest_epoch_outside_series, last_by_name, prefix_of};
+use crate::backup::store::StoreError;
 use crate::backup::url::ObjectUrl;
+use crate::backup::{claim, open_store};
 use crate::command::failure::Failure;
 use crate::command::snapshot::open_backup;
 
-/// Limits a listing that only guards against mistakes, so that a dead store cannot block a restore.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits an operation that only guards against mistakes, so that a dead store cannot block a restore.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open backup.
 pub(super) struct Source {
@@ -31,19 +32,48 @@ pub(super) struct Source {
     pub(super) file: BackupFile,
 }
 
-/// An epoch that the cluster has used.
+/// An epoch that the cluster has used, or may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct UsedEpoch {
     pub(super) epoch: Epoch,
-    /// The backup, prefix or node that shows it.
+    /// The backup, prefix, claim or node that shows it.
     pub(super) evidence: String,
+}
+
+/// The known epochs of a cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EpochRecord {
+    /// The highest epoch in which the cluster has run. A new one must be above it.
+    pub(super) used: UsedEpoch,
+    /// The highest epoch that a restore has chosen. A new one may equal it, because every node runs that restore.
+    pub(super) claimed: UsedEpoch,
+    /// A location with this cluster's backups, which should therefore know every restore.
+    pub(super) trusted: Option<ObjectUrl>,
+}
+
+impl EpochRecord {
+    pub(super) fn add_used(&mut self, epoch: Epoch, evidence: String) {
+        self.used = UsedEpoch { epoch, evidence }.max(self.used.clone());
+    }
+
+    pub(super) fn add_claimed(&mut self, epoch: Epoch, evidence: String) {
+        if epoch > self.claimed.epoch {
+            self.claimed = UsedEpoch { epoch, evidence };
+        }
+    }
+
+    pub(super) fn highest(&self) -> Epoch {
+        self.used.epoch.max(self.claimed.epoch)
+    }
 }
 
 /// At least one backup, all of a single cluster.
 pub(super) struct Sources {
     pub(super) backups: Vec<Source>,
-    /// The highest epoch in the backups, their prefixes and the node's own prefix.
-    pub(super) used: UsedEpoch,
+    /// The epochs in the backups and in `prefixes`.
+    pub(super) epochs: EpochRecord,
+    /// The node's own prefix, and those of the backups.
+    prefixes: Vec<ObjectUrl>,
     /// See [`super::location::Resolved::siblings`].
     pub(super) siblings: Vec<PathBuf>,
     stored: Stored,
@@ -83,27 +113,49 @@ impl Sources {
             backups.push(Source { file: open_backup(&path)?, path });
         }
         check_compatible(&backups)?;
-        let mut used = UsedEpoch::default();
+        let mut epochs = EpochRecord::default();
         for Source { path, file } in &backups {
-            used = used.max(UsedEpoch { epoch: file.header().epoch(), evidence: path.display().to_string() });
+            epochs.add_used(file.header().epoch(), path.display().to_string());
         }
         if prefixes.is_empty() {
             print_stderr(
-                "warning: without a `[backup]` location, this command cannot see the epochs of earlier restores. \
-                 Unless the new epoch is above all of them, fences will fall",
+                "warning: without a `[backup]` location, this command cannot see the epochs of earlier restores, \
+                 or record this one. Unless the new epoch is above all of them, fences will fall",
             );
         }
         let cluster = backups[0].file.header().cluster;
         let mut stored = Stored::default();
+        let mut is_complete = true;
         for prefix in &prefixes {
-            let scan = scan_prefix(&mut used, &mut stored, prefix, cluster, configured == Some(prefix));
+            let scan = scan_prefix(&mut epochs, &mut stored, prefix, cluster, configured == Some(prefix));
             if let Err(cause) = runtime.block_on(scan) {
+                is_complete = false;
                 print_stderr(&format!(
                     "warning: cannot check that the epoch is above those of later backups: {cause}"
                 ));
             }
         }
-        Ok(Sources { backups, used, siblings, stored })
+        epochs.trusted = epochs.trusted.filter(|_| is_complete);
+        Ok(Sources { backups, epochs, prefixes, siblings, stored })
+    }
+
+    /// Claims `epoch` in every prefix, or warns.
+    pub(super) fn claim(&self, epoch: Epoch) -> Result<(), Failure> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.or_else(|error| fail(format!("cannot start the async runtime: {error}")))?;
+        for prefix in &self.prefixes {
+            let create =
+                async { claim::create(&*open_store(prefix)?, prefix, self.header().cluster, epoch).await };
+            if let Err(cause) = runtime.block_on(with_timeout(prefix, create)) {
+                print_stderr(&format!(
+                    "warning: cannot record epoch {epoch}: {cause}. Record it yourself: a later restore needs a higher \
+                     epoch, but may not suggest one"
+                ));
+            }
+        }
+        // A write to a mount that hangs may still be running.
+        runtime.shutdown_background();
+        Ok(())
     }
 
     /// Returns the backups that are not being restored, although they may have the newest state of a cell.
@@ -169,30 +221,44 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Raises `used` to the highest epoch in `prefix`, and adds its backups to `stored`. A failure keeps the result so far.
+/// Adds the epochs in `prefix` to `epochs`, and its backups to `stored`. A failure keeps the result so far.
 async fn scan_prefix(
-    used: &mut UsedEpoch,
+    epochs: &mut EpochRecord,
     stored: &mut Stored,
     prefix: &ObjectUrl,
     cluster: ClusterId,
     is_configured: bool,
 ) -> Result<(), String> {
-    let mut raise = |epoch| *used = UsedEpoch { epoch, evidence: prefix.to_string() }.max(used.clone());
     let listing = async {
         let store = open_store(prefix)?;
         // The node's clients may remember the fences of any cluster that has used its prefix.
-        raise(highest_epoch(&*store, prefix, (!is_configured).then_some(cluster)).await?);
-        raise(highest_epoch_outside_series(&*store, prefix, cluster).await?);
+        let scope = (!is_configured).then_some(cluster);
+        epochs.add_used(highest_epoch(&*store, prefix, scope).await?, prefix.to_string());
+        for claim in claim::list(&*store, prefix, scope).await? {
+            let age = humantime::format_duration(claim.age);
+            epochs.add_claimed(claim.epoch, format!("{age} ago, in {}", claim.url));
+        }
+        epochs.add_used(highest_epoch_outside_series(&*store, prefix, cluster).await?, prefix.to_string());
         let last = last_by_name(&*store, prefix, cluster).await?;
         find(&*store, prefix).await.map(|found| {
+            if found.iter().any(|it| it.header.cluster == cluster) {
+                epochs.trusted.get_or_insert_with(|| prefix.clone());
+            }
             stored.damaged.extend(last.filter(|last| found.iter().all(|it| it.url != *last)));
             stored.complete.extend(found.into_iter().filter(|it| it.header.cluster == cluster));
         })
     };
-    match tokio::time::timeout(LIST_TIMEOUT, listing).await {
+    with_timeout(prefix, listing).await
+}
+
+async fn with_timeout(
+    prefix: &ObjectUrl,
+    operation: impl Future<Output = Result<(), StoreError>>,
+) -> Result<(), String> {
+    match tokio::time::timeout(STORE_TIMEOUT, operation).await {
         Ok(result) => result.map_err(|error| error.message),
         Err(_) => Err(format!(
-            "{prefix}: no reply within {LIST_TIMEOUT:?}; check the mount, or the AWS_* variables"
+            "{prefix}: no reply within {STORE_TIMEOUT:?}; check the mount, or the AWS_* variables"
         )),
     }
 }

@@ -14,7 +14,7 @@ use lockstep_inspect::status::{error_cause, listed_members};
 use lockstep_wire::limit::{CELLS_MAX, MEMBERS_MAX};
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch};
 
-use super::source::UsedEpoch;
+use super::source::EpochRecord;
 use crate::backup::format::BackupHeader;
 use crate::command::failure::Failure;
 
@@ -87,19 +87,16 @@ impl Survivors {
         lines.reduce(|text, line| format!("{text}\n{line}"))
     }
 
-    /// Returns the highest epoch on a running node. The nodes that wait for this restore already have `requested`.
-    pub(super) fn used_epoch(&self, requested: Option<Epoch>) -> UsedEpoch {
-        let used = self.0.iter().filter_map(|(address, finding)| {
-            let epoch = match *finding {
-                Finding::Serving { epoch, .. } => epoch,
-                Finding::Waiting(epoch) if requested.is_some_and(|requested| requested < epoch) => epoch,
-                Finding::Waiting(_) | Finding::Unreachable | Finding::Idle | Finding::Unknown(_) => {
-                    return None;
-                }
-            };
-            Some(UsedEpoch { epoch, evidence: format!("the node at {address}") })
-        });
-        used.max().unwrap_or_default()
+    /// Adds the epochs of the running nodes. A waiting node may belong to this restore, so it counts as a claim.
+    pub(super) fn add_epochs(&self, mut epochs: EpochRecord) -> EpochRecord {
+        for (address, finding) in &self.0 {
+            match *finding {
+                Finding::Serving { epoch, .. } => epochs.add_used(epoch, format!("the node at {address}")),
+                Finding::Waiting(epoch) => epochs.add_claimed(epoch, format!("on the node at {address}")),
+                Finding::Unreachable | Finding::Idle | Finding::Unknown(_) => {}
+            }
+        }
+        epochs
     }
 
     /// Returns the addresses at which nothing answered.
@@ -156,13 +153,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_node_may_share_the_new_epoch_but_not_exceed_it() {
+    fn waiting_node_only_claims_its_epoch() {
         let survivors = Survivors(BTreeMap::from([
             ("a:1".to_owned(), Finding::Serving { cells: CellSet::all(2), epoch: Epoch(3) }),
             ("b:1".to_owned(), Finding::Waiting(Epoch(7))),
         ]));
-        let used = |requested: Option<u16>| survivors.used_epoch(requested.map(Epoch)).epoch.0;
-        assert_eq!([None, Some(6), Some(7), Some(8)].map(used), [3, 7, 3, 3]);
+        let epochs = survivors.add_epochs(EpochRecord::default());
+        assert_eq!(epochs.used.epoch, Epoch(3));
+        assert_eq!(epochs.claimed.epoch, Epoch(7));
         assert_eq!(survivors.running().as_deref(), Some("  a:1 serves cells 0,1 in epoch 3"));
     }
 }

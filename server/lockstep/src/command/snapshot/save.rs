@@ -7,7 +7,7 @@
 mod offline;
 mod output;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Write;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::{find_leader, listed_members, wait_for_leader};
 use lockstep_wal::SnapshotInspection;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
-use lockstep_wire::{CellId, Lineage, SnapshotId, Term};
+use lockstep_wire::{CellId, Lineage, LogIndex, SnapshotId, Term};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -168,7 +168,7 @@ async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
     }
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
-    let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
+    let Description { header, nodes, .. } = describe_cluster(&mut cluster, &cells).await?;
     let (summaries, _) = write_backup(args, url, &header, &nodes, async |output| {
         save_cells(&cluster, &header, &cells, output).await
     })
@@ -176,15 +176,23 @@ async fn save(args: &SaveArgs) -> Result<Saved, Failure> {
     Ok(saved((header, summaries)))
 }
 
-/// Asks the leaders of `cells` for their lineages, and for the client addresses of the nodes of all groups.
-async fn describe_cluster(
-    cluster: &mut Cluster,
-    cells: &[CellId],
-) -> Result<(BackupHeader, BTreeSet<String>), Failure> {
+/// A cluster, as the leaders of the saved cells report it.
+struct Description {
+    header: BackupHeader,
+    /// The client addresses of the nodes of all groups.
+    nodes: BTreeSet<String>,
+    /// How far each leader's log reaches.
+    indexes: BTreeMap<CellId, LogIndex>,
+}
+
+async fn describe_cluster(cluster: &mut Cluster, cells: &[CellId]) -> Result<Description, Failure> {
     let (mut lineages, mut nodes) = (vec![Lineage::default(); cluster.cells.into()], BTreeSet::new());
+    let mut indexes = BTreeMap::new();
     for cell in cells {
         let (address, leader) = locate_leader(cluster, *cell).await?;
         lineages[usize::from(cell.0)] = leader.lineage;
+        // A new leader's commit index lags behind its log.
+        indexes.insert(*cell, leader.committed.max(leader.durable));
         nodes.extend(leader.members.into_iter().map(|member| member.address));
         // The cells that are not saved may be down, so their last known members must do.
         for other in (0..cluster.cells).map(CellId).filter(|other| !cells.contains(other)) {
@@ -192,7 +200,7 @@ async fn describe_cluster(
             nodes.extend(listed_members(&reply).into_iter().cloned());
         }
     }
-    Ok((BackupHeader { cluster: cluster.id, lineages }, nodes))
+    Ok(Description { header: BackupHeader { cluster: cluster.id, lineages }, nodes, indexes })
 }
 
 /// Returns the leader's address and status. Adds the members to the endpoints, in case the leader fails.
@@ -215,19 +223,29 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
             "this cluster is a restore drill, whose backups must not join a series; name a file instead",
         ));
     }
-    let (header, nodes) = describe_cluster(&mut cluster, &cells).await?;
+    let Description { header, nodes, indexes } = describe_cluster(&mut cluster, &cells).await?;
     if header.lineages.iter().any(|lineage| lineage.epoch != header.epoch()) {
         let message = "the cells are in different epochs; save to a full object name instead";
         return Err(Failure::new(message));
     }
     let series = Series::new(store, prefix.clone(), header.clone());
-    let entries = series.entries().await?;
+    // A snapshot covers all that was committed before its request, and therefore every backup that is listed first.
+    let listing = series.list().await?;
     let next = Entry::starting_at(SystemTime::now());
+    // A status may be stale, so it only makes a backup due. The snapshots decide.
+    let seems_behind = indexes.iter().any(|(cell, index)| listing.is_ahead_of(*cell, *index));
+    let interval = args.scheduled.filter(|_| !seems_behind);
     let (entry, summaries) =
-        match args.scheduled.and_then(|interval| recent(&entries, next.started_ms, interval)) {
+        match interval.and_then(|interval| recent(&listing.entries, next.started_ms, interval)) {
             Some(entry) => (entry, Vec::new()),
             None => {
-                let write = async |output: &mut Output| save_cells(&cluster, &header, &cells, output).await;
+                let write = async |output: &mut Output| {
+                    let summaries = save_cells(&cluster, &header, &cells, output).await?;
+                    if summaries.iter().any(|it| listing.is_ahead_of(it.cell, it.inspection.id.index)) {
+                        return Err(series.mark_rolled_back().await.into());
+                    }
+                    Ok(summaries)
+                };
                 let (summaries, bytes) =
                     write_backup(args, Some(series.url(next)), &header, &nodes, write).await?;
                 series.mark_verified(next).await?;

@@ -7,7 +7,7 @@ use lockstep_wire::CellId;
 
 use super::Operator;
 use crate::s3;
-use crate::support::backups::{Location, check_missing_location};
+use crate::support::backups::{Location, check_epoch_claims, check_missing_location, check_rollback_alarm};
 use crate::support::cluster::{Cluster, SEGMENT_MIB, config, free_port};
 use crate::support::directory;
 use crate::support::groups::Fleet;
@@ -162,6 +162,28 @@ fn bucket_keeps_and_restores_the_newest_state() {
     };
     let fleet = fleet_with_store(address, "");
     Location { fleet, url: "s3://bank/prod/".to_owned(), put: &put }.check();
+}
+
+#[test]
+fn bucket_records_the_epochs_of_restores() {
+    let files = directory();
+    let address = free_port();
+    let _store = s3::start(files.path(), address, &[]);
+    check_epoch_claims(fleet_with_store(address, ""), "s3://bank/prod/");
+}
+
+#[test]
+fn rollback_fails_health_until_a_restore() {
+    let files = directory();
+    let address = free_port();
+    let _store = s3::start(files.path(), address, &[]);
+    let mut fleet = check_rollback_alarm(fleet_with_store(address, SCHEDULE), "s3://bank/prod/");
+    fleet.wipe(1);
+    let cli = fleet.cli(1);
+    cli.ok(&format!("restore --config config --name {} --epoch 1 --grace 0s s3://bank/prod/", fleet.name(1)));
+    fleet.start_nodes(&[1]);
+    cli.eventually("snapshot list s3://bank/prod/", 0, "/epoch-1/");
+    cli.eventually("health", 0, "healthy");
 }
 
 #[test]
