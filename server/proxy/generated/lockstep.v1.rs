@@ -449,9 +449,10 @@ pub struct GetLockResponse {
     /// If there is no holder, all past tokens are at most this, and all future tokens are greater. Otherwise 0.
     #[prost(uint64, tag = "9")]
     pub fence_floor: u64,
-    /// Whether the cluster was restored from a backup, and grants no locks yet.
+    /// Whether the cluster was restored from a backup, and grants no locks in this namespace yet.
     #[prost(bool, tag = "10")]
     pub in_grace_period: bool,
+    /// The approximate time until that grace period ends, or 0 outside it.
     #[prost(uint32, tag = "11")]
     pub grace_left_ms: u32,
 }
