@@ -116,14 +116,14 @@ def load_image(directory, tag, entrypoint):
 def load_roll_image():
     """The cluster cannot pull the chart's default image, so this builds one with the same name and programs."""
     run("""
-        mkdir -p roll/root/usr/local/bin
-        cd roll/root
+        mkdir -p roll-image/root/usr/local/bin
+        cd roll-image/root
         programs=$(which busybox curl kubectl)
         cp $programs usr/local/bin
         { ldd $programs || true; } | grep -oP '/\\S+(?= \\()' | sort -u | xargs cp --parents -t .
         for name in $(busybox --list | grep -vx busybox); do ln -s busybox "usr/local/bin/$name"; done
     """)
-    load_image("roll", yaml.safe_load((DEPLOY / "helm/values.yaml").read_text())["roll"]["image"], "kubectl")
+    load_image("roll-image", yaml.safe_load((DEPLOY / "helm/values.yaml").read_text())["roll"]["image"], "kubectl")
 
 
 def start_runtime():
