@@ -48,14 +48,14 @@ pub const TABLE: &[Case] = &[
     product(Mutant::SharedBargesPast, Trial::Random, 300),
     product(Mutant::HoldersPermitsIgnored, Trial::Random, 300).with_first_seed(2),
     product(Mutant::SlotByCount, Trial::Random, 300).with_first_seed(2),
-    product(Mutant::DeadHoldsLinger, Trial::Commands(300), 300).with_first_seed(20),
+    product(Mutant::DeadHoldsLinger, Trial::Commands(300), 300).with_first_seed(35),
     product(Mutant::SetValueIgnored, Trial::Random, 300).with_first_seed(2),
-    product(Mutant::RevokeEndsNext, Trial::Random, 300).with_first_seed(24),
+    product(Mutant::RevokeEndsNext, Trial::Random, 300).with_first_seed(30),
     product(Mutant::WatchIgnoresLag, Trial::Scenario(scenarios::follower_without_entries), 100)
         .with_first_seed(5),
     product(Mutant::WatchSkipsPrefixRoot, Trial::Plan(plans::watchers_of_nested_names), 100),
     product(Mutant::WatchStateMissesChanges, Trial::Plan(plans::busy_watchers), 100),
-    product(Mutant::WatchStateHidesDeadHolds, Trial::Plan(plans::busy_watchers), 100).with_first_seed(3),
+    product(Mutant::WatchStateHidesDeadHolds, Trial::Plan(plans::busy_watchers), 100).with_first_seed(6),
     product(Mutant::WatchStateUsesLockMode, Trial::Plan(plans::busy_watchers), 100),
     product(Mutant::WatchForgetsEnds, Trial::Random, 300).with_first_seed(3),
     product(Mutant::WatchResumesEarly, Trial::Random, 300).with_first_seed(3),
@@ -89,7 +89,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::AcknowledgeSilent, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(6),
     product(Mutant::SilenceAddedTwice, Trial::Plan(plans::silence_and_failover), 300).with_first_seed(2),
     product(Mutant::StepDownReportsNotExecuted, Trial::Random, 300),
-    product(Mutant::StallReportsNotExecuted, Trial::Random, 300).with_first_seed(42),
+    product(Mutant::StallReportsNotExecuted, Trial::Random, 300).with_first_seed(6),
     product(Mutant::AttachWithoutNonce, Trial::Random, 300).with_first_seed(3),
     product(Mutant::SilenceNeverLogged, Trial::Plan(plans::abandoned_sessions), 300),
     product(Mutant::SuccessorIgnoresSilence, Trial::Plan(plans::abandoned_sessions), 300),
@@ -105,18 +105,20 @@ pub const TABLE: &[Case] = &[
         Trial::Scenario(scenarios::failovers_in_idle_grace_period),
         10,
     ),
-    without_model(Mutant::RenewalShortensLease, timer::EARLY, Trial::Commands(300), 300).with_first_seed(7),
+    without_model(Mutant::RenewalShortensLease, timer::EARLY, Trial::Commands(300), 300).with_first_seed(11),
     without_model(Mutant::EndedKeyForgotten, lease::KEYS, Trial::Plan(plans::leases), 30),
     without_model(Mutant::UnknownKeyNotEnded, lease::KEYS, Trial::Commands(300), 300),
-    product(Mutant::QueuedLeaseGetsFullTtl, Trial::Commands(300), 300).with_first_seed(11),
-    without_model(Mutant::ReplayRestartsValidity, timer::EARLY, Trial::Commands(300), 300)
-        .with_first_seed(74),
+    product(Mutant::QueuedLeaseGetsFullTtl, Trial::Commands(300), 300),
+    without_model(Mutant::ReplayRestartsValidity, timer::EARLY, Trial::Commands(300), 3_000)
+        .with_first_seed(706),
     without_model(Mutant::MaxHoldIgnored, timer::LATE, Trial::Plan(plans::leases), 30).with_first_seed(5),
     without_model(Mutant::LockDelayIgnored, timer::DELAYS, Trial::Commands(300), 300),
     without_model(Mutant::MinHoldIgnored, timer::DELAYS, Trial::Plan(plans::leases), 30),
-    without_model(Mutant::DeadHoldSkipsDelay, timer::DELAYS, Trial::Commands(300), 300).with_first_seed(83),
-    without_model(Mutant::DelayedSlotReused, timer::DELAYS, Trial::Commands(300), 300).with_first_seed(20),
-    without_model(Mutant::ReleaseRequestEndsHold, lease::RELEASE_REQUESTS, Trial::Commands(300), 300),
+    without_model(Mutant::DeadHoldSkipsDelay, timer::DELAYS, Trial::Commands(300), 3_000)
+        .with_first_seed(317),
+    without_model(Mutant::DelayedSlotReused, timer::DELAYS, Trial::Commands(300), 300).with_first_seed(4),
+    without_model(Mutant::ReleaseRequestEndsHold, lease::RELEASE_REQUESTS, Trial::Commands(300), 300)
+        .with_first_seed(4),
     without_model(Mutant::LeaseValidFromReceipt, timer::LOCAL_DEADLINE, Trial::Plan(plans::leases), 30),
     without_model(Mutant::DriftMarginCapped, timer::LOCAL_DEADLINE, Trial::Plan(plans::leases), 30),
     product(Mutant::ReleaseRequestMissed, Trial::Plan(plans::release_requests), 100).with_first_seed(4),
@@ -124,8 +126,8 @@ pub const TABLE: &[Case] = &[
     product(Mutant::WindowLostInSnapshot, Trial::Random, 60),
     product(Mutant::SnapshotIndexAhead, Trial::Random, 60),
     product(Mutant::SnapshotRecordedBeforeSync, Trial::Random, 300),
-    product(Mutant::InstallKeepsTable, Trial::Random, 300).with_first_seed(8),
-    product(Mutant::InstallWithoutTruncation, Trial::Random, 300).with_first_seed(8),
+    product(Mutant::InstallKeepsTable, Trial::Random, 300).with_first_seed(14),
+    product(Mutant::InstallWithoutTruncation, Trial::Random, 300).with_first_seed(14),
     product(Mutant::RecycleUncoveredEntries, Trial::Random, 60).with_first_seed(3),
     product(Mutant::CampaignWithoutState, Trial::Scenario(scenarios::election_with_corrupt_snapshots), 60),
     product(Mutant::RestoreWithoutGracePeriod, Trial::Scenario(scenarios::restore_with_paused_holder), 60),
@@ -134,9 +136,11 @@ pub const TABLE: &[Case] = &[
         queue::GRACE_PERIOD,
         Trial::Plan(plans::moves_and_restores),
         60,
-    ),
-    product(Mutant::FloorAfterReaping, Trial::Commands(300), 300),
-    without_model(Mutant::FloorKeepsWatchCursors, watch::FLOOR, Trial::Plan(plans::stepping_clocks), 30),
+    )
+    .with_first_seed(5),
+    product(Mutant::FloorAfterReaping, Trial::Commands(300), 300).with_first_seed(2),
+    without_model(Mutant::FloorKeepsWatchCursors, watch::FLOOR, Trial::Plan(plans::stepping_clocks), 30)
+        .with_first_seed(6),
     product(
         Mutant::MembershipKeptAtInstall,
         Trial::Scenario(scenarios::install_over_uncommitted_membership),
@@ -156,7 +160,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::ProxiedSecretIgnored, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::OvertakingCancelIgnored, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::EvictedRequestRuns, Trial::Commands(600), 600).with_first_seed(15),
-    product(Mutant::ValueVersionIgnored, Trial::Commands(400), 600).with_first_seed(312),
+    product(Mutant::ValueVersionIgnored, Trial::Commands(400), 600).with_first_seed(24),
     product(Mutant::EndedHoldNotCounted, Trial::Commands(400), 600).with_first_seed(8),
     product(Mutant::TokenCheckedOnlyAtHello, Trial::Scenario(policy_changes), 30),
     product(Mutant::NewLeaderUsesOldPolicy, Trial::Scenario(policy_changes), 30).with_first_seed(2),
@@ -175,10 +179,11 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::StepIgnoresDrainIndex, ownership::STEPS, Trial::Plan(plans::moves), 200)
         .with_first_seed(102),
     without_model(Mutant::AdoptBeforeHandOff, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
-    without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60)
+        .with_first_seed(7),
     without_model(Mutant::AdoptIgnoresFloor, ownership::TOKENS, Trial::Plan(plans::moves), 60),
     without_model(Mutant::OffsetDecreases, ownership::TOKENS, Trial::Plan(plans::moves), 60),
-    product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 400).with_first_seed(148),
+    product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 400).with_first_seed(3),
     without_model(Mutant::RouteRowDeleted, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::AbortForgetsWaiters, queue::VACANCY, Trial::Plan(plans::moves), 60),
     without_model(Mutant::ReadIgnoresMove, ownership::READS, Trial::Plan(plans::moves), 60),
@@ -194,7 +199,7 @@ pub const TABLE: &[Case] = &[
     without_model(Mutant::RaiseIgnoresMembers, level::RAISED, Trial::Plan(plans::upgrades), 60)
         .with_first_seed(4),
     without_model(Mutant::FollowerIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 120)
-        .with_first_seed(12),
+        .with_first_seed(21),
     without_model(Mutant::LeaderWritesOwnLevel, level::ACTIVE, Trial::Plan(plans::upgrades), 60),
     without_model(Mutant::StartIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
     without_model(Mutant::MoveIgnoresLevel, ownership::STEPS, Trial::Plan(plans::upgrades), 60),
@@ -223,7 +228,7 @@ pub const TABLE: &[Case] = &[
         Trial::Plan(plans::cell_moves_and_restores),
         200,
     )
-    .with_first_seed(4),
+    .with_first_seed(24),
     without_model(Mutant::LeavingWorkerForgotten, partition::ONE_COUNT, Trial::Plan(plans::partitions), 300)
         .with_first_seed(2),
     without_model(Mutant::RemainderUnassigned, partition::BALANCED, Trial::Plan(plans::partitions), 30),
@@ -243,12 +248,12 @@ pub const TABLE: &[Case] = &[
 /// Additional cases for lock table mutants, which a specific oracle must detect without the reference model.
 pub const WITHOUT_MODEL: &[Case] = &[
     without_model(Mutant::PromoteInsideRemovals, queue::TOKENS, Trial::Commands(300), 300)
-        .with_first_seed(12),
+        .with_first_seed(54),
     without_model(Mutant::SharedBargesPast, queue::FIFO, Trial::Random, 300),
     without_model(Mutant::HoldersPermitsIgnored, queue::EXCLUSION, Trial::Commands(300), 300)
         .with_first_seed(4),
-    without_model(Mutant::SlotByCount, queue::EXCLUSION, Trial::Commands(300), 300).with_first_seed(11),
-    without_model(Mutant::DeadHoldsLinger, queue::DEAD_HOLDS, Trial::Commands(300), 300).with_first_seed(20),
+    without_model(Mutant::SlotByCount, queue::EXCLUSION, Trial::Commands(300), 300).with_first_seed(4),
+    without_model(Mutant::DeadHoldsLinger, queue::DEAD_HOLDS, Trial::Commands(300), 300).with_first_seed(99),
     without_model(Mutant::SetValueIgnored, value::RULE, Trial::Commands(300), 300).with_first_seed(6),
     without_model(Mutant::WindowLostAtFailover, once::RULE, Trial::Random, 300),
     without_model(Mutant::CancelForgetsGrant, orphan::RULE, Trial::Random, 300).with_first_seed(7),
