@@ -207,8 +207,7 @@ impl LogState {
         let mut tables = Differential::new(Epoch(0), Limits::default(), true);
         let mut lines = Queues::new(Limits::default().holders_per_lock_max);
         let mut names = BTreeSet::new();
-        for (position, (_, payload)) in log.iter().enumerate() {
-            let index = LogIndex(position as u64 + 1);
+        for (index, (_, payload)) in (1..).map(LogIndex).zip(log) {
             let command = match Command::decode(payload) {
                 Ok(command) => command,
                 Err(error) => {
@@ -231,9 +230,11 @@ impl LogState {
                     );
                 }
             };
-            lines.on_entry(index, &command, &outcomes)?;
-            state.on_outcomes(index, &outcomes);
-            state.reads.on_entry(index);
+            // Clients see the index plus the token offset.
+            let position = FencingToken(tables.table().revision().0).index();
+            lines.on_entry(position, &command, &outcomes)?;
+            state.on_outcomes(position, &outcomes);
+            state.reads.on_entry(position);
             for name in &names {
                 state.reads.on_lock(name, lock_of(tables.table(), name).to_observation());
             }
@@ -471,6 +472,7 @@ mod tests {
     use lockstep_wire::{Nonce, Rows};
 
     use super::*;
+    use crate::reference::FLOOR_FROM_MS;
 
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);
@@ -546,6 +548,20 @@ mod tests {
         events.extend([granted(12, 5), wrote(11, 20, 21), wrote(12, 40, 22), wrote(11, 20, 23)]);
         let tally = check(&events, &[handoff_log(), handoff_log()]).unwrap();
         assert_eq!((tally.grants, tally.expired, tally.writes, tally.stale_writes), (2, 1, 3, 1));
+    }
+
+    #[test]
+    fn tokens_and_revisions_follow_the_floor() {
+        let tick = Command::Time(TimeCommand::Tick { elapsed_ms: 0, wall_ms: FLOOR_FROM_MS + 1_000 });
+        let logs = [log(&[open(1), tick, acquire(ONE, &Tag(11).value())])];
+        let holders = vec![(ONE, RequestId(1), FencingToken(64_001))];
+        let events = [
+            requested(ONE, 11),
+            granted(11, 64_001),
+            Event::ReadStarted { read: 1, name: NAME.to_owned() },
+            Event::ReadFinished { read: 1, revision: LogIndex(64_001), holders },
+        ];
+        assert_eq!(rule(&events, &logs), None);
     }
 
     #[test]
