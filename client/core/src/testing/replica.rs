@@ -88,13 +88,14 @@ impl Replica {
             next_keep_alive: Time(0),
             serial: 0,
         };
+        // As in a shard, the clock comes before the election, which sets the token floor.
+        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        replica.step(Input::WallClock { ms: u64::try_from(wall.as_millis()).unwrap_or(0) });
         while !replica.cell.raft().is_serving() {
             replica.now = replica.now.max(replica.cell.deadline());
             replica.step(Input::Tick);
         }
         replica.origin = replica.now;
-        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        replica.step(Input::WallClock { ms: u64::try_from(wall.as_millis()).unwrap_or(0) });
         replica
     }
 
