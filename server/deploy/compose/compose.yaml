@@ -39,7 +39,7 @@ services:
     restart: unless-stopped
     ports: ["127.0.0.1:7410:7410"]
 
-  # The profile keeps this out of `up`. After the loss of all volumes, it would restart the fencing tokens from zero.
+  # The profile keeps this out of `up`. After the loss of all volumes, it would grant locks that are still held.
   init:
     <<: *container
     command: [init, --timeout=2m]

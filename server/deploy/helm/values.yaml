@@ -44,7 +44,7 @@ backup:
   keep: 24
 
 # Run `lockstep init` in a Job. This needs a backup location that outlives the namespace: after the loss of all volumes,
-# only its backups keep the Job from creating a second cluster, whose fencing tokens would start from zero.
+# only its backups keep the Job from creating a second cluster, which would grant locks that are still held.
 initJob: false
 
 # The Jobs that check a new image and configuration, and then replace the outdated nodes.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
+use lockstep_client::internal::format_left;
 use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::stream::describe_lost_probe;
@@ -433,10 +434,13 @@ impl CellFindings {
             let text = format!("{healthy} of {voters} voters are healthy; one more failure loses quorum");
             self.degraded("quorum at risk", None, text);
         }
+        // The dashboard's viewers share these findings, so they must not name a namespace.
+        let grace =
+            |state| format!("post-restore grace period: {state}; `lockstep status` shows each namespace");
         if leader.grace_left_ms > 0 {
-            self.unavailable("grace period", status::report::describe_grace(leader, grace_left_ms));
+            self.unavailable("grace period", grace(format!("{} by default", format_left(grace_left_ms))));
         } else if leader.in_grace_period {
-            self.degraded("grace period", None, status::report::describe_grace(leader, 0));
+            self.degraded("grace period", None, grace("some namespaces get no locks yet".to_owned()));
         }
         if leader.fullness >= Fullness::HIGH {
             let text = format!(
@@ -568,11 +572,8 @@ impl CellFindings {
     fn check_backups(&mut self, members: &StatusReplies) {
         let affected = members.values().flatten().filter(|status| !status.backup_warning.is_empty());
         for (node, warning) in affected.map(|it| (it.node, &it.backup_warning)).collect::<BTreeSet<_>>() {
-            self.degraded(
-                "backup failed",
-                Some(node),
-                format!("node {node} cannot save a backup: {warning}"),
-            );
+            let kind = if warning.contains("was rolled back") { "rolled back" } else { "backup failed" };
+            self.degraded(kind, Some(node), format!("node {node} cannot save a backup: {warning}"));
         }
     }
 

@@ -87,7 +87,9 @@ fn explain(outcome: Outcome) -> Option<&'static str> {
             "still queued, because one call waits for at most 10 s. Repeat the same request to keep waiting. To \
              give up, call `cancel`, or `release-lease` for a lease; otherwise the lock can still be granted",
         ),
-        Outcome::TimedOut => Some("the lock stayed busy for `wait_ms`; `get-lock` shows its holder"),
+        Outcome::TimedOut => {
+            Some("the lock stayed busy for `wait_ms`; `get-lock` shows its holder or grace period")
+        }
         Outcome::Cancelled => Some("the wait was cancelled, by the caller or by a change of policy"),
     }
 }

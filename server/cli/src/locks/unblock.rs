@@ -5,6 +5,7 @@ use lockstep_client::{Error, SessionName};
 use lockstep_inspect::cluster::query_cells;
 use lockstep_inspect::status::{diagnose, diagnose_cell};
 use lockstep_inspect::text::{format_cells, pluralize};
+use lockstep_wire::policy::ANY_NAMESPACE;
 use lockstep_wire::validate_namespace;
 use serde_json::json;
 
@@ -87,6 +88,9 @@ pub struct EndGraceArgs {
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
+    if text == ANY_NAMESPACE {
+        return Err("there are no patterns; name one namespace");
+    }
     validate_namespace(text).map(|()| text.to_owned())
 }
 
@@ -103,6 +107,14 @@ pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
     }
     let cells = args.cluster.discover_unique(args.cell).await?;
     let client = args.cluster.connect().await?;
+    // The other cells may still need the request, after a partial failure.
+    if let Some(namespace) = &args.namespace
+        && client.get(&format!("/ls/{namespace}/x")).await.is_ok_and(|lock| lock.grace_left_ms == 0)
+    {
+        print_stderr(&format!(
+            "warning: {scope} was not in a grace period; check its name with `lockstep status`"
+        ));
+    }
     let end = |cell| {
         let client = client.clone();
         let namespace = args.namespace.clone();

@@ -183,19 +183,19 @@ fn restored_cell_reports_remaining_grace_period() {
     let health =
         evaluate(&[(CellId(0), restored(41_200)), (CellId(1), restored(39_000)), (CellId(2), healthy())]);
     let expected = "unavailable: 2 of 3 cells; grace period\n\
-     cells 0 and 1: post-restore grace period: 42s left";
+     cells 0 and 1: post-restore grace period: 42s left by default; `lockstep status` shows each namespace";
     assert_eq!(health.describe(), expected);
     assert_eq!(health.state(), HealthState::Unavailable);
 }
 
 #[test]
-fn grace_period_of_one_namespace_only_degrades_its_cell() {
+fn grace_period_of_one_namespace_degrades_its_cell_without_naming_it() {
     let members = healthy_except(1, |leader| {
         leader.in_grace_period = true;
         leader.grace_exceptions.insert("billing".to_owned(), 90_000);
     });
     let text = report(members, 1);
-    assert!(text.contains("grace period: 1m 30s left in billing, ended elsewhere"), "{text}");
+    assert!(text.contains("some namespaces get no locks yet") && !text.contains("billing"), "{text}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The text and JSON of `lockstep status`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::Error;
@@ -150,27 +151,23 @@ pub fn shard_json(shard: &ShardView) -> Value {
 }
 
 fn grace_period_line(leader: &StatusInfo) -> String {
-    if leader.in_grace_period {
-        format!("  {}\n", describe_grace(leader, leader.grace_left_ms))
-    } else {
-        String::new()
+    if !leader.in_grace_period {
+        return String::new();
     }
-}
-
-/// Describes the grace periods of a cell that has any. `default_ms` is the rest of the default period.
-pub(crate) fn describe_grace(leader: &StatusInfo, default_ms: u32) -> String {
     let left = |ms| if ms == 0 { "ended".to_owned() } else { format_left(ms) };
-    if leader.grace_exceptions.is_empty() && default_ms > 0 {
-        return format!("post-restore grace period: {}", left(default_ms));
+    let mut exceptions = Vec::from_iter(&leader.grace_exceptions);
+    exceptions.sort_by_key(|(_, ms)| Reverse(**ms));
+    let mut text = "  post-restore grace period: ".to_owned();
+    for (namespace, ms) in &exceptions {
+        text += &format!("{} in {}, ", left(**ms), format_label(namespace));
     }
-    if leader.grace_exceptions.is_empty() {
-        return "post-restore grace period: only in namespaces that you may not read".to_owned();
+    if !exceptions.is_empty() {
+        text + &left(leader.grace_left_ms) + " elsewhere\n"
+    } else if leader.grace_left_ms > 0 {
+        text + &left(leader.grace_left_ms) + "\n"
+    } else {
+        text + "only in namespaces that you may not read\n"
     }
-    let mut text = "post-restore grace period: ".to_owned();
-    for (namespace, ms) in &leader.grace_exceptions {
-        text += &format!("{} in {}, ", left(*ms), format_label(namespace));
-    }
-    text + &left(default_ms) + " elsewhere"
 }
 
 /// Returns one cell of `lockstep status --json`.

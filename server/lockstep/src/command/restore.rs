@@ -193,6 +193,16 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     if args.json && (args.grace.is_none() || args.epoch_args.epoch().is_none()) {
         print(&json!({ "backup": survey.json() }).to_string());
     }
+    if let Some(grace @ Grace::Millis(ms)) = args.grace
+        && let count @ 1.. = survey.leases.count_longer_than(ms)
+        && !args.drill
+    {
+        print_stderr(&format!(
+            "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. Do not start \
+             the nodes unless those holders have stopped, or their resources check fences",
+            pluralize(count, "lease")
+        ));
+    }
     let advice = survey.describe();
     let epoch = choose_epoch(args, &epochs, &backups, &advice)?;
     let Some(grace) = args.grace.map(|grace| survey.choices.get(grace)) else {
@@ -385,7 +395,8 @@ fn choose_epoch(
     let suggested = next_epoch(epochs);
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
         let message = format!(
-            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n{}\n{advice}",
+            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n{advice}\
+             Put your choice in the command below.\n\n{}",
             epoch_advice(epochs, suggested, &args.command_line(Epoch(suggested), backups)),
         );
         return Err(Failure::usage(message));
@@ -524,6 +535,7 @@ struct Survey {
     /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
     saved_ms: u64,
     has_all_cells: bool,
+    was_in_grace_period: bool,
 }
 
 /// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and the
@@ -535,6 +547,7 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         choices: Choices::default(),
         leases: SavedLeases::default(),
         saved_ms: u64::MAX,
+        was_in_grace_period: false,
         has_all_cells: sources.missing_cells().is_empty(),
     };
     for cell in (0..sources.header().cells()).map(CellId) {
@@ -562,16 +575,27 @@ impl Survey {
         self.common.inherit_longest_leases(table.longest_leases());
         self.choices.add(table);
         self.leases.add(table);
+        self.was_in_grace_period |= table.in_grace_period();
     }
 
     fn describe(&self) -> String {
         let choices = self.choices.describe(self.has_all_cells);
-        format!("\n{}{}\n{}", describe_age(self.saved_ms), self.leases.describe(), choices.trim_end())
+        format!("\n{}{}\n{choices}", describe_age(self.saved_ms), self.describe_leases())
+    }
+
+    fn describe_leases(&self) -> String {
+        let mut text = self.leases.describe();
+        if self.was_in_grace_period {
+            text += "It was saved in the grace period of a restore. Holders from before that restore may still be \
+                     running, and only an earlier epoch's backup lists them.\n";
+        }
+        text
     }
 
     fn json(&self) -> serde_json::Value {
         json!({
             "saved_at": (self.saved_ms > 0).then(|| rfc3339(self.saved_ms)),
+            "in_grace_period": self.was_in_grace_period,
             "leases": self.leases.json(),
             "safe_grace": periods_json(&self.choices.get(Grace::Safe)),
             "observed_grace": self.has_all_cells.then(|| periods_json(&self.choices.get(Grace::Observed))),
@@ -694,7 +718,7 @@ impl Summary {
             cells.iter().map(cell).collect::<String>(),
             describe_periods(&self.grace),
             describe_periods(&self.survey.choices.get(Grace::Safe)),
-            self.survey.leases.describe(),
+            self.survey.describe_leases(),
             args.command_line(*epoch, &self.backups),
         )
     }

@@ -65,7 +65,7 @@ struct Dashboard {
     health: Mutex<LatestHealth>,
 }
 
-/// The latest health check. Every principal may read the same status, so viewers share it.
+/// The latest health check. It names no namespace, and every principal may read it, so viewers share it.
 #[derive(Debug, Default)]
 struct LatestHealth {
     result: Option<(Instant, Value)>,
@@ -261,6 +261,7 @@ fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Valu
         "committed": status.committed.0,
         "sessions": status.sessions,
         "locks": status.locks,
+        "grace_left_ms_by_namespace": status.grace_exceptions,
         "members": members.collect::<Value>(),
         "requests": overview.requests,
         "commits": overview.commits.iter().map(|row| json!([row.bound_us, row.count])).collect::<Value>(),

@@ -36,12 +36,15 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
     let lease = &cli.run(&format!("{RESTORE} first --json")).json()["backup"]["leases"][0];
     assert!((500_000..600_000).contains(&lease["left_ms"].as_u64().unwrap()), "{lease}");
     cli.fails(&format!("{RESTORE} --epoch 1 --grace observed --empty-cells 1 partial"), 70, "of every cell");
+    cli.fails(&format!("{RESTORE} --grace 2m first"), 2, "shorter than 1 lease");
     cli.prints(&format!("{RESTORE} --epoch 1 --grace observed first"), "held by cron-7");
     cluster.start_all();
 
     cli.fails("end-grace --namespace /ls/shop --force", 2, "one segment");
     cli.fails(&move_to_other_cell("shop"), 70, "grace period");
+    cli.fails("end-grace --namespace * --force", 2, "no patterns");
     cli.prints("end-grace --namespace shop --force", "is over for namespace shop");
+    cli.expect("end-grace --namespace shop --force", 0, "was not in a grace period");
     cli.ok(&move_to_other_cell("shop"));
     cli.ok("lock --try /ls/shop/job -- true");
     cli.eventually("lock --try /ls/billing/export -- true", 75, "grace period (30m ");
@@ -50,6 +53,7 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
 
     cli.ok("snapshot save second");
     cluster.wipe();
+    cli.fails(&format!("{RESTORE} second"), 2, "Holders from before that restore");
     let second = cli.json(&format!("{RESTORE} --epoch 2 --grace observed second"));
     assert_eq!(second["grace"], json!({ "default_ms": 120_000, "namespaces_ms": { "billing": 1_860_000 } }));
 }
@@ -78,5 +82,6 @@ fn safe_periods_follow_the_policy_and_status_hides_unreadable_namespaces() {
     cluster.start_node(0);
     root.eventually("status", 0, "left in billing");
     assert!(!shop.prints("status", "grace period").contains("billing"));
+    assert!(!root.expect("health", 2, "grace period").contains("billing"));
     shop.fails("end-grace --namespace shop --force", 77, "cluster_admin");
 }

@@ -9,6 +9,7 @@ use lockstep_client::internal::{format_label, format_left};
 use lockstep_core::table::{Durations, Table};
 use lockstep_inspect::text::pluralize;
 use lockstep_inspect::timestamp::rfc3339;
+use lockstep_wire::limit::GRACE_EXCEPTIONS_MAX;
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::{RequestId, SessionId};
 use serde_json::{Value, json};
@@ -56,12 +57,15 @@ fn format_ms(ms: u32) -> String {
 pub(super) struct Choices {
     safe: Durations,
     observed: Durations,
+    /// Whether a cell had more namespaces with long leases than it could record.
+    has_overflowed: bool,
 }
 
 impl Choices {
     pub(super) fn add(&mut self, table: &Table) {
         self.safe = self.safe.max(&table.safe_grace());
         self.observed = self.observed.max(&table.observed_grace());
+        self.has_overflowed |= table.longest_leases().default_ms() > 0;
     }
 
     /// Returns the periods that the restored cells get.
@@ -86,8 +90,16 @@ impl Choices {
         } else {
             "every cell needs a backup, so it is not available".to_owned()
         };
+        let exceptions = self.safe.exceptions().len().max(self.observed.exceptions().len());
+        let mut text = String::new();
+        if self.has_overflowed || exceptions > GRACE_EXCEPTIONS_MAX {
+            text += &format!(
+                "Only {GRACE_EXCEPTIONS_MAX} namespaces can have their own grace period, so others may wait longer than \
+                 they need; see docs/ops/restore.md.\n"
+            );
+        }
         format!(
-            "With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was raised after the backup.\n\
+            "{text}With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was raised after the backup.\n\
              With --grace observed, {observed}.\n",
             describe_periods(&self.get(Grace::Safe))
         )
@@ -146,6 +158,11 @@ impl SavedLeases {
                 lease.left_ms = lease.left_ms.max(holder.left_ms.saturating_sub(age_ms));
             }
         }
+    }
+
+    /// Counts the leases with more than `ms` left.
+    pub(super) fn count_longer_than(&self, ms: u32) -> u64 {
+        self.0.values().filter(|lease| lease.left_ms > ms).count() as u64
     }
 
     /// Lists the longest leases.

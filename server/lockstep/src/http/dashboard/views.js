@@ -65,6 +65,16 @@ function problems(overview) {
   return element.matches('.warn, .bad') && element;
 }
 
+/** The namespaces with their own post-restore grace period, or only that of `path`. */
+function gracePeriods({ cells }, path) {
+  const rows = cells.flatMap((cell) => Object.entries(cell.grace_left_ms_by_namespace ?? {}))
+    .filter(([namespace]) => !path || path.split('/')[2] === namespace)
+    .sort(([, a], [, b]) => b - a)
+    .map(([namespace, ms]) => `${namespace}: ${ms > 0 ? `${duration(ms)} left` : 'ended'}`);
+  const shown = rows.length > 10 ? [...rows.slice(0, 10), `and ${rows.length - 10} more`] : rows;
+  return rows.length > 0 && banner('warn', 'Post-restore grace period', 'these namespaces have their own', shown);
+}
+
 function groupBy(rows, field) {
   const groups = new Map(rows.map((row) => [row[field], []]));
   for (const row of rows) groups.get(row[field]).push(row);
@@ -293,6 +303,7 @@ export function overviewPage(overview, path, held, samples) {
   return [
     path && title(path),
     path ? problems(overview) : health(overview),
+    gracePeriods(overview, path),
     incidents(overview),
     tiles(overview, path),
     !path && samples.charts(),

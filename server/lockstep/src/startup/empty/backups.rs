@@ -59,7 +59,7 @@ async fn list(config: Option<&BackupConfig>) -> Backups {
         Ok(false) => Backups::Absent,
         Ok(true) => Backups::Possible(format!(
             "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every member. If \
-             fencing tokens may start from zero, run `lockstep init --ignore-backups`",
+             fencing tokens may fall and no earlier holder is running, run `lockstep init --ignore-backups`",
             config.prefix()
         )),
         Err(error) => Backups::Possible(format!(
