@@ -62,7 +62,7 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
 fn safe_periods_follow_the_policy_and_status_hides_unreadable_namespaces() {
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let cli = Cli::of(&cluster);
-    configure(&mut cluster, 0, &format!("admins = ['{}']", cli.ok("token create root").trim()));
+    configure(&cluster, 0, &format!("admins = ['{}']", cli.ok("token create root").trim()));
     let policy = format!(
         "[principals.'token:shop']\ntokens = ['{}']\n[namespaces.'*']\nmax_lease = '5m'\n\
          [namespaces.billing]\nmax_lease = '24h'\n[namespaces.shop]\nlock = ['token:shop']",
