@@ -21,3 +21,11 @@ fn source_address(number: usize, server: SocketAddr) -> Option<IpAddr> {
     let source = Ipv4Addr::from_bits(FIRST_SOURCE.to_bits() + u32::try_from(number).ok()?);
     (server.is_ipv4() && server.ip().is_loopback()).then_some(source.into())
 }
+
+/// Returns an executor without preemption, which would need the engine's watchdog.
+#[cfg(test)]
+fn test_executor() -> glommio::LocalExecutor {
+    let builder =
+        glommio::LocalExecutorBuilder::default().preempt_timer(std::time::Duration::from_secs(3_600));
+    builder.make().expect("an executor")
+}

@@ -3,6 +3,7 @@
 //! Every run terminates. Opening sessions times out when it stalls, the phases have fixed durations, and the
 //! drivers bound the time for closing. A failed executor ends the run.
 
+mod executor;
 pub(crate) mod fleet;
 pub(crate) mod options;
 pub(crate) mod progress;
@@ -14,7 +15,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, bail};
-use glommio::{LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
+use glommio::PoolThreadHandles;
 use lockstep_client_core::Time;
 use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
 
@@ -37,8 +38,6 @@ const STALL_MS_MAX: u64 = 12_000;
 const START_DELAY_MS: u64 = 2 * SLEEP_MS_MAX;
 /// How long a phase waits for its last replies.
 const REPLY_MS_MAX: u64 = 10_000;
-/// How often a busy executor polls for I/O and timers. glommio's default of 100 ms would show up as latency.
-const PREEMPT_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MS: u64 = 5;
 
 /// Runs the phases to completion, showing progress. Fails if not all sessions open.
@@ -101,13 +100,7 @@ impl Run {
             let numbers = Arc::new(AtomicUsize::new(0));
             move || async move { fleet.drive(numbers.fetch_add(1, Ordering::Relaxed), monitor).await }
         };
-        let executors = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(cores as usize))
-            .name("loadgen")
-            .io_memory(limits::IO_MEMORY_BYTES)
-            .ring_depth(limits::RING_DEPTH)
-            .preempt_timer(PREEMPT_INTERVAL)
-            .on_all_shards(drive)
-            .map_err(|error| anyhow!("failed to start the executors: {error}"))?;
+        let executors = executor::spawn(cores as usize, drive)?;
         Ok(Run {
             monitor,
             fleet,

@@ -6,11 +6,12 @@
 mod harness;
 
 use std::net::{Ipv4Addr, TcpListener};
+use std::process::Command;
 use std::time::Duration;
 
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::latency::{checks_latency, latency_limit};
-use lockstep_local::process::{SINGLE_CELL, Signal};
+use lockstep_local::process::{Process, SINGLE_CELL, Signal};
 use lockstep_local::{WAIT_TIMEOUT, skip};
 use lockstep_wire::CellId;
 use serde_json::json;
@@ -120,6 +121,20 @@ fn scorecard_has_one_run_per_benchmark() {
     // A busy machine may miss a target rate. The exit code must reflect that.
     let is_clean = run.report["checks"] == json!([]) && run.report["flaws"] == json!([]);
     assert_eq!(run.code == Some(0), is_clean && run.report["sessions_lost"] == 0);
+}
+
+#[test]
+fn executor_that_is_descheduled_at_its_start_still_runs() {
+    if Command::new("strace").arg("-V").output().is_err() {
+        return skip("strace is not installed");
+    }
+    let cluster = Cluster::start(1);
+    let mut command = Command::new("strace");
+    // Delays the first calls of each thread by 200 ms. With `-D`, the generator is the child process.
+    command.args(["-D", "-f", "-o", "/dev/null", "-e", "inject=io_uring_enter:delay_exit=200000:when=1..4"]);
+    command.args([env!("CARGO_BIN_EXE_lockstep-loadgen"), "pairs", "--seconds", "1", "--clients", "1"]);
+    command.args(target(&cluster.endpoints()).split(' '));
+    assert!(Process::spawn(command).wait(WAIT_TIMEOUT).expect("the run ends").success());
 }
 
 #[test]

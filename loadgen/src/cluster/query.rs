@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
-use glommio::LocalExecutor;
 use lockstep_client::Credentials;
 use lockstep_client::admin::cluster_at;
 use lockstep_client::internal::is_endpoint;
@@ -27,7 +26,8 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
 /// Queries the cluster's cell count. One reachable node of any group is enough.
 pub(crate) fn cells(endpoints: &[String]) -> anyhow::Result<u16> {
     // The client does its I/O on its own thread, so any executor can await it.
-    Ok(LocalExecutor::default().run(cluster_at(endpoints, CONNECT_TIMEOUT, &credentials()))?.cells)
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    Ok(runtime.block_on(cluster_at(endpoints, CONNECT_TIMEOUT, &credentials()))?.cells)
 }
 
 /// The nodes that host a cluster's cells.

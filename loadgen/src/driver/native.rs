@@ -6,7 +6,6 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -43,21 +42,9 @@ pub(crate) async fn run(endpoints: &[String], prefer_leader: bool, connections: 
             Driver::new(connection.number, config, load.over_core(connection, clock::now()), monitor);
         tasks.push(glommio::spawn_local(driver.run()));
     }
-    // On a busy host, a glommio 0.9 executor can stay asleep past its timers until some other event arrives.
-    let waker = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-    let (running, finished) = mpsc::channel::<()>();
-    let watchdog = std::thread::spawn(move || {
-        let interval = Duration::from_millis(SLEEP_MS_MAX);
-        while finished.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-            waker.wake_by_ref();
-        }
-        waker
-    });
     for task in tasks {
         task.await;
     }
-    drop(running);
-    watchdog.join().expect("the watchdog does not panic");
 }
 
 struct Driver {
@@ -368,7 +355,7 @@ mod tests {
         listener.set_nonblocking(true).unwrap();
         let config =
             ClientConfig::new(CellId(0), vec![listener.local_addr().unwrap().to_string()], "test", 7);
-        glommio::LocalExecutor::default().run(async {
+        crate::driver::test_executor().run(async {
             let mut driver =
                 Driver::new(0, config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release, 1)));
             driver.core.open_session(10_000, Nonce([1; 16]), clock::now());

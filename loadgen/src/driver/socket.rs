@@ -257,7 +257,7 @@ mod tests {
     fn input_is_noticed_while_the_executor_is_blocked() {
         skip_unless!(crate::host::limits::require_io_uring());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        glommio::LocalExecutor::default().run(async {
+        crate::driver::test_executor().run(async {
             let mut sockets = Sockets::default();
             sockets.connect(ConnectionId(1), listener.local_addr().unwrap().to_string(), 258);
             assert!(matches!(
