@@ -1,4 +1,4 @@
-"""A secured cluster of three nodes and two proxies, its faults, and an operator's view of it."""
+"""A secured cluster with two proxies and by default three nodes, its faults, and an operator's view of it."""
 
 import contextlib
 import json
@@ -57,25 +57,27 @@ def tls_flags(name):
 
 
 class Cluster:
-    def __init__(self, directory, addresses=(), client_gid=None):
+    def __init__(self, directory, addresses=(), client_gid=None, nodes=NODES):
         """`addresses` replace free ports. Workers and proxies run under `client_gid`, which a firewall can match."""
         self.directory = directory
         self.client_gid = client_gid
+        self.nodes = nodes
         self.processes = {}
-        self.proxy_endpoints = NODES
-        ports = [f"{node}{port}" for node in NODES for port in ("", "-peer", "-http")]
+        self.proxy_endpoints = self.nodes
+        ports = [f"{node}{port}" for node in self.nodes for port in ("", "-peer", "-http")]
         with contextlib.ExitStack() as stack:
             self.addresses = {
                 name: f"{HOST}:{stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1]}"
                 for name in (*ports, *PROXIES, "dev", "dev-proxy", "dev-http")
             }
         self.addresses.update(addresses)
-        self._operator = f"--endpoints {self.join(NODES)} {tls_flags('ops')} --timeout 30s"
+        self._operator = f"--endpoints {self.join(self.nodes)} {tls_flags('ops')} --timeout 30s"
 
     def join(self, servers):
         return ",".join(self.addresses[server] for server in servers)
 
-    def create(self, grace="0s"):
+    def create(self, grace="0s", settings=""):
+        """`settings` are more lines for each node's configuration."""
         for arguments in ("ca test", "ca other --dir other", "client ops", "client app"):
             self._run(f"cert {arguments}")
         self._run(f"cert proxy edge --host {HOST},{PROXY_NAME}")
@@ -84,9 +86,9 @@ class Cluster:
             operate("snapshot save empty.backup")
         members = ", ".join(
             f'{{ name = "{node}", client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
-            for node in NODES
+            for node in self.nodes
         )
-        for node in NODES:
+        for node in self.nodes:
             self._run(f"cert node {node} --host {self.addresses[node].split(':')[0]},{BALANCER_NAME}")
             (self.directory / f"{node}.toml").write_text(f"""
                 data = "{node}"
@@ -96,6 +98,7 @@ class Cluster:
                 listen.http = "{self.addresses[f"{node}-http"]}"
                 tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
                 cluster = {{ members = [{members}], shards = 1, segment_mib = 4 }}
+                {settings}
             """)
             self._run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace {grace}")
         self._run("token create unknown.token")
@@ -105,7 +108,7 @@ class Cluster:
             principals."token:reader".tokens = ["{self._run("token create reader.token")}"]
             namespaces."*" = {{ lock = ["cert:app", "token:app"], read = ["token:reader"] }}
         """)
-        self._start(NODES)
+        self._start(self.nodes)
         self.operate("policy apply policy.toml")
         self._start(PROXIES)
 
@@ -131,7 +134,7 @@ class Cluster:
 
     def _start(self, servers):
         for server in servers:
-            if server in NODES:
+            if server in self.nodes:
                 self._spawn(server, f"serve --config {server}.toml")
             else:
                 options = f"--listen {self.addresses[server]} --endpoints {self.join(self.proxy_endpoints)}"
@@ -236,7 +239,7 @@ class Cluster:
         """Returns the nodes to which a process has a connection."""
         sockets = subprocess.check_output(["ss", "-Htnp", "state", "established"], text=True).splitlines()
         peers = {line.split()[3] for line in sockets if f"pid={process.pid}," in line}
-        return [node for node in NODES if self.addresses[node] in peers]
+        return [node for node in self.nodes if self.addresses[node] in peers]
 
     def holders(self, name):
         return json.loads(self.operate(f"get {name} --all --json"))["holders"]

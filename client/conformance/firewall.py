@@ -23,6 +23,9 @@ table ip faults {{
         type filter hook input priority 0
         ct mark 1 ct original ip daddr @hidden drop
     }}
+    chain temporary {{
+        type filter hook input priority 0
+    }}
 }}
 """
 
@@ -40,7 +43,17 @@ def hide(*nodes):
 
 
 @contextlib.contextmanager
-def private_network():
+def dropping(match):
+    """Drops the packets that an nftables expression matches, for a block. Connections of clients have `ct mark 1`."""
+    subprocess.run(["nft", f"add rule ip faults temporary {match} drop"], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["nft", "flush chain ip faults temporary"], check=True)
+
+
+@contextlib.contextmanager
+def private_network(hosts=HOSTS):
     """Moves this thread to a new network namespace for a block. Its new threads and processes inherit that."""
     with contextlib.ExitStack() as stack:
         original = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
@@ -48,7 +61,7 @@ def private_network():
         call_libc("unshare", CLONE_NEWNET)
         stack.callback(call_libc, "setns", original, CLONE_NEWNET)
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-        for host in HOSTS.values():
+        for host in hosts.values():
             subprocess.run(["ip", "address", "add", host, "dev", "lo"], check=True)
         subprocess.run(["nft", "--file", "-"], input=RULES, text=True, check=True)
         yield

@@ -1,9 +1,11 @@
 """The conformance worker of the Python package. Each ID is a task."""
 
 import asyncio
+import collections
 import contextlib
 import os
 import sys
+import threading
 
 import lockstep
 
@@ -26,30 +28,34 @@ def options_of(limits):
 
 
 class Metrics(lockstep.Listener):
-    """Any thread may call a listener, and appending to a list is atomic."""
+    """Any thread may call a listener."""
 
     def __init__(self):
-        self.grants = []
-        self.failures = []
-        self.releases = []
-        self.losses = []
-        self.retries = []
+        self.mutex = threading.RLock()
+        self.sums = collections.Counter()
+
+    def add(self, **amounts):
+        with self.mutex:
+            self.sums.update(amounts)
 
     def on_acquire(self, name, waited, error):
-        (self.failures if error else self.grants).append(waited)
+        if error:
+            self.add(failures=1, waited_ms=waited * 1000)
+        else:
+            self.add(grants=1, waited_ms=waited * 1000)
 
     def on_release(self, name, held):
-        self.releases.append(held)
+        self.add(releases=1, held_ms=held * 1000)
 
     def on_loss(self, name, error):
-        self.losses.append(name)
+        self.add(losses=1)
 
     def on_retry(self, operation, error):
-        self.retries.append(operation)
+        self.add(retries=1)
 
     def totals(self):
-        counts = map(len, (self.grants, self.failures, self.releases, self.losses, self.retries))
-        return *counts, int(sum(self.grants + self.failures) * 1000), int(sum(self.releases) * 1000)
+        keys = ("grants", "failures", "releases", "losses", "retries", "waited_ms", "held_ms")
+        return [int(self.sums[key]) for key in keys]
 
 
 class Pool:
