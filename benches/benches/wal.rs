@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
 use lockstep_benches::log_writer::LogWriter;
 use lockstep_benches::table::Bench;
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wal::{Log, RecordKind, Superblock, format, lock_directory};

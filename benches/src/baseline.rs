@@ -21,8 +21,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use lockstep_ring::net::{self, SocketOptions};
-use lockstep_ring::{Ring, RingConfig, Token};
+use lockstep_io::net::{self, SocketOptions};
+use lockstep_io::{Ring, RingConfig, Token};
 
 /// Number of nodes.
 pub const NODES: usize = 5;
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn baseline_serves_the_benchmark_client() {
-        lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(4 << 20));
+        lockstep_local::skip_unless!(lockstep_io::probe::io_uring(4 << 20));
         let data = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let baseline = Baseline::start(data.path()).expect("baseline starts");
         let leader = find_leader(&[baseline.address], Duration::from_secs(5)).expect("baseline is serving");

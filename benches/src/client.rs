@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use hdrhistogram::Histogram;
-use lockstep_ring::{Ring, RingConfig, SocketIo};
+use lockstep_io::{Ring, RingConfig, SocketIo};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::limit::{REPLY_FRAME_BYTES_MAX, TTL_MS_MAX};
 use lockstep_wire::reply::Reply;

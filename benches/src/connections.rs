@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use lockstep_ring::net::{SocketOptions, outgoing};
-use lockstep_ring::{Completion, Driver, GroupId, Ring, Socket, SocketIo, Token};
+use lockstep_io::net::{SocketOptions, outgoing};
+use lockstep_io::{Completion, Driver, GroupId, Ring, Socket, SocketIo, Token};
 use lockstep_wire::frame::{Assembler, Frame};
 
 const OP_RECEIVE: u64 = 0;

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::layout::{UNCOVERED_ENTRIES_MAX, scale_uncovered_max};
 use lockstep_wal::{Log, RecordKind, SnapshotId, lock_directory};

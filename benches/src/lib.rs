@@ -14,7 +14,7 @@ pub mod table;
 
 use std::path::Path;
 
-use lockstep_ring::probe;
+use lockstep_io::probe;
 
 /// Describes the CPU count, the kernel, and the file system of `directory`.
 pub fn describe_machine(directory: &Path) -> String {

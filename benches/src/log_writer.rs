@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_ring::storage::LogDisk;
-use lockstep_ring::{Driver, Ring, RingConfig, Token};
+use lockstep_io::storage::LogDisk;
+use lockstep_io::{Driver, Ring, RingConfig, Token};
 use lockstep_wal::{Log, RecordKind, SnapshotId, SnapshotOutcome};
 use lockstep_wire::{LogIndex, Term};
 

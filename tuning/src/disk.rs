@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use lockstep_ring::probe;
+use lockstep_io::probe;
 
 use crate::measurements::{DurableWrites, Measurements};
 use crate::{Check, CheckStatus};

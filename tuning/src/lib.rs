@@ -12,7 +12,7 @@ pub use measurements::{DurableWrites, Measurements};
 
 use std::fmt;
 
-use lockstep_ring::probe::{self, CheckResult, Requirements};
+use lockstep_io::probe::{self, CheckResult, Requirements};
 use serde::Serialize;
 
 /// The outcome of a check.

@@ -10,9 +10,9 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lockstep_ring::AlignedBuf;
-use lockstep_ring::probe::SCRATCH_PREFIX;
-use lockstep_ring::storage::open_or_buffered;
+use lockstep_io::AlignedBuf;
+use lockstep_io::probe::SCRATCH_PREFIX;
+use lockstep_io::storage::open_or_buffered;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::ReadWriteFlags;
 use serde::Serialize;

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use lockstep_ring::{AlignedBuf, Completion, Durability, File, FileIo, Ring, Token};
+use lockstep_io::{AlignedBuf, Completion, Durability, File, FileIo, Ring, Token};
 use lockstep_wal::layout::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, BLOCK_BYTES, RECORD_HEADER_BYTES};
 use rustix::fs::{Mode, OFlags};
 

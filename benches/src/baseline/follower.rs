@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::bail;
-use lockstep_ring::{Completion, Ring, SocketIo};
+use lockstep_io::{Completion, Ring, SocketIo};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{AppendOutcome, PeerMessage};

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{bail, ensure};
-use lockstep_ring::{Completion, Ring, SocketIo};
+use lockstep_io::{Completion, Ring, SocketIo};
 use lockstep_wire::frame::{self, Frame, Header};
 use lockstep_wire::hello::{HelloReply, PROTOCOL, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_wal::Superblock;
 use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId};
 pub use rustix::process::Signal;

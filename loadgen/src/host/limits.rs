@@ -22,7 +22,7 @@ const NODE_FILES: u64 = 320;
 ///
 /// Fails with the reason why io_uring is unusable.
 pub fn require_io_uring() -> anyhow::Result<()> {
-    lockstep_ring::probe::io_uring(512 * 1024).context(
+    lockstep_io::probe::io_uring(512 * 1024).context(
         "the load generator needs io_uring (the server does not); run it on a host that allows io_uring",
     )
 }

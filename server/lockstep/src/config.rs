@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
+use lockstep_io::IoMode;
 use lockstep_node::{NodeAddress, NodeConfig, ShardCpus, Timing};
-use lockstep_ring::IoMode;
 use lockstep_tls::ServerOptions;
 use serde::Deserialize;
 

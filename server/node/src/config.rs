@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use lockstep_core::table::Limits;
 use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
-use lockstep_ring::Backend;
+use lockstep_io::Backend;
 use lockstep_wal::Superblock;
 use lockstep_wire::{BootstrapId, Epoch, NodeId, ShardView, hello};
 

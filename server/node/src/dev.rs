@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use lockstep_core::table::{Limits, Table};
-use lockstep_ring::IoMode;
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::IoMode;
+use lockstep_io::storage::DataDirectory;
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellId, Epoch, NodeId, SnapshotId, Term};
 use serde::{Deserialize, Serialize};

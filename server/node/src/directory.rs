@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_shard::find_unsupported_level;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;

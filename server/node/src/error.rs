@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use lockstep_ring::probe;
+use lockstep_io::probe;
 use lockstep_wal::disk::DiskError;
 
 use crate::cpus::CpuError;

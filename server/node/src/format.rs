@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use lockstep_ring::probe;
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::probe;
+use lockstep_io::storage::DataDirectory;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};

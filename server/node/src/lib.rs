@@ -27,7 +27,7 @@ mod shard_count;
 pub mod status;
 mod tls;
 
-pub use lockstep_ring::IoMode;
+pub use lockstep_io::IoMode;
 
 pub use self::config::{NodeAddress, NodeConfig, Timing};
 pub use self::cpus::{CpuError, ShardCpus, assign_cpus};

@@ -7,8 +7,8 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use lockstep_core::hello::Identity;
-use lockstep_ring::Backend;
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::Backend;
+use lockstep_io::storage::DataDirectory;
 use lockstep_tls::ServerTls;
 
 use crate::acceptor::Ingress;

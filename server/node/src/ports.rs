@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use lockstep_ring::net::{self, SocketOptions};
+use lockstep_io::net::{self, SocketOptions};
 
 use crate::error::NodeError;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::raft::Stall;
 use lockstep_core::{AuditEvent, AuditOutcome, Report};
-use lockstep_ring::{Driver, Socket};
+use lockstep_io::{Driver, Socket};
 use lockstep_shard::{LogEvent, Remote};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::route::MoveAction;

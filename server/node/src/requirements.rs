@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use lockstep_ring::probe::{self, Requirements};
-use lockstep_ring::{Backend, IoMode};
+use lockstep_io::probe::{self, Requirements};
+use lockstep_io::{Backend, IoMode};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::NodeError;

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use lockstep_core::table::{Limits, Table, TableLoader};
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_shard::UnsupportedLevel;
 use lockstep_wal::disk::{DiskError, ShardId};
 use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};

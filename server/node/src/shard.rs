@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use host::SystemHost;
 use lockstep_core::Time;
 use lockstep_core::hello::{Identity, Port};
-use lockstep_ring::{Backend, RingConfig};
+use lockstep_io::{Backend, RingConfig};
 use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lockstep_ring::Backend;
+use lockstep_io::Backend;
 use lockstep_wire::{ClusterId, NodeId};
 use tokio::sync::{Mutex, oneshot};
 

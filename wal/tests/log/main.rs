@@ -1,5 +1,5 @@
 //! Tests of the log's public API against the in-memory disk with fault injection. Tests on real files are in
-//! `lockstep-ring`.
+//! `lockstep-io`.
 
 mod catch_up;
 mod damage;

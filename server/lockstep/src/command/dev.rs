@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_inspect::text::pluralize;
+use lockstep_io::probe;
 use lockstep_node::IoMode;
 use lockstep_node::dev::{DevCluster, Topology};
 use lockstep_node::format::DEFAULT_CELLS;
 use lockstep_proxy::Proxy;
-use lockstep_ring::probe;
 
 use super::logging::{self, LogFormat};
 use super::shutdown;

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use lockstep_cli::print;
+use lockstep_io::Backend;
+use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::is_empty;
 use lockstep_node::{
     IoMode, LockedDirectory, Node, NodeError, Ports, assign_cpus, check_host, check_owner,
     resolve_listen_address,
 };
-use lockstep_ring::Backend;
-use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
 use lockstep_wire::Placement;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use lockstep_cli::{exit, print, print_stderr};
 use lockstep_inspect::text::pluralize;
-use lockstep_ring::storage::ReadOnlyDirectory;
+use lockstep_io::storage::ReadOnlyDirectory;
 use lockstep_wal::disk::{DiskError, FileName, ShardId};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{

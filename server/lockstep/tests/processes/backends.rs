@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
+use lockstep_io::probe;
 use lockstep_local::{skip, skip_unless};
-use lockstep_ring::probe;
 use lockstep_wire::CellId;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 

@@ -57,7 +57,7 @@ fn serve_check_reports_startup_errors_without_serving() {
 
 #[test]
 fn check_host_passes_and_leaves_no_files() {
-    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(1 << 20));
+    lockstep_local::skip_unless!(lockstep_io::probe::io_uring(1 << 20));
     let directory = directory();
     let json = Cli::new(directory.path()).json("check-host . --cells 3 --shards 2");
     assert_eq!(json["shards"][0], serde_json::json!({ "number": 0, "cells": [0, 2], "cpu": null }));

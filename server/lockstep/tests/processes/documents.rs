@@ -35,7 +35,7 @@ fn runbook_messages_exist_in_the_source() {
         "server/lockstep/src",
         "server/node/src",
         "server/core/src",
-        "server/ring/src",
+        "server/io/src",
         "server/shard/src",
         "wal/src",
     ]

@@ -269,7 +269,7 @@ fn lock_passes_on_during_a_flood(backend: &str, entry: Entry) {
 
 #[test]
 fn lock_passes_on_during_a_flood_on_io_uring() {
-    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(1 << 20));
+    lockstep_local::skip_unless!(lockstep_io::probe::io_uring(1 << 20));
     lock_passes_on_during_a_flood("uring", Entry::Leader);
     lock_passes_on_during_a_flood("uring", Entry::Follower);
 }

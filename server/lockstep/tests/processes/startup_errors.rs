@@ -160,7 +160,7 @@ fn low_rlimits_are_reported_with_required_values() {
     connect(&cluster, CellId(0));
     await_stderr(&node, "io=epoll");
     drop(node);
-    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(0));
+    lockstep_local::skip_unless!(lockstep_io::probe::io_uring(0));
     // Linux 6.18 counts rings against this limit, but 7.3 does not. If the node starts, it must grant locks.
     let mut node = serve_limited("ulimit -l 64", "--io uring");
     wait_until("the node exits or serves", WAIT_TIMEOUT, || {

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lockstep_client::{Client, Config};
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_sim::oracle::history::{ReplicaLog, check};
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::{RecordKind, inspect, lock_directory};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, NamespaceReport};
-use lockstep_ring::Waker;
+use lockstep_io::Waker;
 use lockstep_shard::ShardStatus;
 use lockstep_tls::Channel;
 use lockstep_wire::CellId;

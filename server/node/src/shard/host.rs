@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, Directory};
-use lockstep_ring::net::{SocketOptions, outgoing};
-use lockstep_ring::storage::LogDisk;
-use lockstep_ring::{Completion, Driver, GroupId, Socket, Token};
+use lockstep_io::net::{SocketOptions, outgoing};
+use lockstep_io::storage::LogDisk;
+use lockstep_io::{Completion, Driver, GroupId, Socket, Token};
 use lockstep_shard::{
     DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Shard, ShardExit,
 };

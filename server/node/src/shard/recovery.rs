@@ -12,7 +12,7 @@ use std::thread::{Builder, scope};
 
 use lockstep_core::table::{LockLoader, SessionLoader, SessionSlot, TableLoader};
 use lockstep_core::{LoadedSnapshot, Restore};
-use lockstep_ring::storage::DataDirectory;
+use lockstep_io::storage::DataDirectory;
 use lockstep_shard::{Recovery, ShardRecoveryError, SnapshotCandidate, UnusableSnapshot};
 use lockstep_wal::disk::{ShardId, StorageRead};
 use lockstep_wal::{Log, RecoveryError, inspect_snapshot};

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use lockstep_core::hello::Port;
 use lockstep_core::{ConnectionId, Input, Span, Time};
-use lockstep_ring::Socket;
+use lockstep_io::Socket;
 use lockstep_shard::{Event, Host, LogEvent, Network, Observer, ReadMode, Shard, ShardExit};
 use lockstep_tls::{Certificate, Channel, ChannelError, DenyList, Fingerprint};
 use lockstep_wire::NodeId;

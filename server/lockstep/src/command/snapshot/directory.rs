@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use lockstep_ring::storage::ReadOnlyDirectory;
+use lockstep_io::storage::ReadOnlyDirectory;
 use lockstep_wal::SnapshotFileError;
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
 use lockstep_wire::CellId;

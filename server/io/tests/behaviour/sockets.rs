@@ -6,9 +6,9 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lockstep_io::net::{SocketOptions, listen, local_address, outgoing, peer_address};
+use lockstep_io::{Backend, Completion, Driver, RingConfig, Socket, Token};
 use lockstep_local::latency::latency_limit;
-use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing, peer_address};
-use lockstep_ring::{Backend, Completion, Driver, RingConfig, Socket, Token};
 
 use crate::{TIMEOUT, run_until, small_driver};
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lockstep_ring::{AlignedBuf, Backend, Completion, Driver, Durability, File, OpenMode, Token};
+use lockstep_io::{AlignedBuf, Backend, Completion, Driver, Durability, File, OpenMode, Token};
 
 use crate::{directory, run_until, small_driver};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use lockstep_io::storage::{DataDirectory, LogDisk, ReadOnlyDirectory};
+use lockstep_io::{Backend, Driver, Token};
 use lockstep_local::latency::latency_limit;
-use lockstep_ring::storage::{DataDirectory, LogDisk, ReadOnlyDirectory};
-use lockstep_ring::{Backend, Driver, Token};
 use lockstep_wal::disk::{
     Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId, Storage, StorageRead,
 };

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use lockstep_ring::probe::{HostCheck, ProbeError, Requirements, require, run_checks};
-use lockstep_ring::{Backend, IoMode, RingConfig};
+use lockstep_io::probe::{HostCheck, ProbeError, Requirements, require, run_checks};
+use lockstep_io::{Backend, IoMode, RingConfig};
 
 use crate::directory;
 

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lockstep_ring::storage::{DataDirectory, LogDisk};
-use lockstep_ring::{Backend, Driver, Token};
+use lockstep_io::storage::{DataDirectory, LogDisk};
+use lockstep_io::{Backend, Driver, Token};
 use lockstep_wal::disk::{Action, DiskOp, FileName, Lane, OpId, ShardId};
 use lockstep_wal::layout::{
     LIVE_SEGMENTS_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_FILES_MAX, SNAPSHOT_WRITE_BYTES_MAX, UNCOVERED_ENTRIES_MAX,

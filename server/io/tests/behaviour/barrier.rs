@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use lockstep_ring::{Backend, Completion, Token};
+use lockstep_io::{Backend, Completion, Token};
 
 use crate::sockets::connection;
 use crate::{TIMEOUT, run_until, small_driver};

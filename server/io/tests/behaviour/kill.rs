@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use lockstep_io::net::{SocketOptions, listen, local_address, outgoing};
+use lockstep_io::{Backend, Completion, Token};
 use lockstep_local::latency::latency_limit;
-use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing};
-use lockstep_ring::{Backend, Completion, Token};
 
 use crate::{run_until, small_driver};
 

@@ -9,12 +9,12 @@ macro_rules! conformance {
             #[test]
             fn uring() {
                 lockstep_local::skip_unless!(crate::has_io_uring());
-                super::$test(lockstep_ring::Backend::Uring);
+                super::$test(lockstep_io::Backend::Uring);
             }
 
             #[test]
             fn epoll() {
-                super::$test(lockstep_ring::Backend::Epoll);
+                super::$test(lockstep_io::Backend::Epoll);
             }
         }
     )+};
@@ -31,7 +31,7 @@ mod threads;
 
 use std::time::{Duration, Instant};
 
-use lockstep_ring::{Backend, Completion, Driver, RingConfig, probe};
+use lockstep_io::{Backend, Completion, Driver, RingConfig, probe};
 
 /// Generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lockstep_ring::{Backend, Completion};
+use lockstep_io::{Backend, Completion};
 
 use crate::small_driver;
 
