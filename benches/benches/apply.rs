@@ -50,7 +50,8 @@ fn bench_apply(criterion: &mut Criterion) {
     assert!(
         matches!(bench.replies()[..], [Response::Done, Response::Granted(grant)] if grant.token == hold.token)
     );
-    let (mut holder, mut waiter) = (other, one);
+    let mut holder = other;
+    let mut waiter = one;
     group.bench_function("enqueue-and-hand-off", |bencher| {
         bencher.iter(|| {
             hold = hand_off(&mut bench, (holder, hold), waiter, black_box(name));

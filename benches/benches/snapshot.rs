@@ -17,7 +17,8 @@ const LOCKS_EACH: u64 = 5;
 
 /// The next client releases and reacquires a lock. Each call touches a different session and lock.
 fn reacquire(bench: &mut Bench, clients: &mut [(Client, Vec<Hold>)], iteration: &mut usize) {
-    let (round, client_index) = (*iteration / clients.len(), *iteration % clients.len());
+    let round = *iteration / clients.len();
+    let client_index = *iteration % clients.len();
     let (client, holds) = &mut clients[client_index];
     let number = round % holds.len();
     let name = lock_name(client.session, number as u64);
@@ -27,7 +28,9 @@ fn reacquire(bench: &mut Bench, clients: &mut [(Client, Vec<Hold>)], iteration: 
 
 /// Returns the complete snapshot and the duration of its slowest slice.
 fn write_all(table: &mut Table) -> (Vec<u8>, Duration) {
-    let (mut bytes, mut slice, mut slowest) = (Vec::new(), Vec::new(), Duration::ZERO);
+    let mut bytes = Vec::new();
+    let mut slice = Vec::new();
+    let mut slowest = Duration::ZERO;
     table.begin_snapshot();
     loop {
         let started = Instant::now();

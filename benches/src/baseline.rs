@@ -59,7 +59,8 @@ pub fn run_node(arguments: &NodeArguments) -> anyhow::Result<()> {
     let (listener, address) = listen()?;
     let file = disk::prepare(&arguments.file)?;
     println!("{address}");
-    let (ring, stop) = (Ring::new(RING).context("failed to set up io_uring")?, AtomicBool::new(false));
+    let ring = Ring::new(RING).context("failed to set up io_uring")?;
+    let stop = AtomicBool::new(false);
     match arguments.follower.as_slice() {
         [] => follower::run(&ring, &stop, file, listener),
         followers => leader::run(&ring, &stop, file, listener, address, followers),
@@ -141,10 +142,12 @@ impl Baseline {
         for number in 1..NODES {
             let (listener, address) = listen()?;
             followers.push(address);
-            let (file, stop) = (disk::prepare(&data.join(format!("baseline-{number}")))?, Arc::clone(&stop));
+            let file = disk::prepare(&data.join(format!("baseline-{number}")))?;
+            let stop = Arc::clone(&stop);
             nodes.push(spawn(number, stop, move |ring, stop| follower::run(ring, stop, file, listener))?);
         }
-        let (file, leader_stop) = (disk::prepare(&data.join("baseline-0"))?, Arc::clone(&stop));
+        let file = disk::prepare(&data.join("baseline-0"))?;
+        let leader_stop = Arc::clone(&stop);
         nodes.push(spawn(0, leader_stop, move |ring, stop| {
             leader::run(ring, stop, file, client, address, &followers)
         })?);

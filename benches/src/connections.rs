@@ -156,7 +156,8 @@ pub(crate) trait Handler<'r> {
                 buffer.clear();
                 let connections = self.connections();
                 let connection = &mut connections.all[index];
-                (connection.spare, connection.is_sending) = (buffer, false);
+                connection.spare = buffer;
+                connection.is_sending = false;
                 connection.flush(connections.ring, token(index, OP_SEND));
             }
             Completion::Connected { result, .. } => {

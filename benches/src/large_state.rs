@@ -41,7 +41,8 @@ pub struct Clients {
 impl Clients {
     /// Returns the next client, with the name and hold of one of its locks.
     pub fn next_hold(&mut self) -> (&mut Client, String, &mut Hold) {
-        let (round, at) = (self.cursor / self.clients.len(), self.cursor % self.clients.len());
+        let round = self.cursor / self.clients.len();
+        let at = self.cursor % self.clients.len();
         self.cursor += 1;
         let (client, holds) = &mut self.clients[at];
         let number = round % holds.len();
@@ -60,7 +61,8 @@ impl LargeState {
         let mut directory = DataDirectory::open(data)?;
         let superblock = lock_directory(&mut directory)?;
         let mut bench = Bench::new();
-        let (mut term, mut decode_error) = (Term(0), None);
+        let mut term = Term(0);
+        let mut decode_error = None;
         let (log, _) = Log::open(&mut directory, &superblock, SHARD, 1, &mut |_, record| {
             if record.kind != RecordKind::Entry {
                 return;

@@ -70,9 +70,12 @@ fn write_snapshot(
     snapshot: SnapshotId,
     memory: &[u32],
 ) -> Vec<[Duration; 4]> {
-    let (mut samples, mut chunk, mut extents) = (Vec::new(), Vec::new(), Vec::new());
+    let mut samples = Vec::new();
+    let mut chunk = Vec::new();
+    let mut extents = Vec::new();
     let mut buffer = vec![1; SNAPSHOT_WRITE_BYTES_MAX];
-    let (mut number, mut slot) = (0, 0);
+    let mut number = 0;
+    let mut slot = 0;
     bench.table.begin_snapshot();
     loop {
         let started = Instant::now();
@@ -83,7 +86,8 @@ fn write_snapshot(
         slot = black_box((0..CONTROL_READS).fold(slot, |slot, _| memory[slot] as usize));
         let reads = started.elapsed();
 
-        let (started, cpu_before) = (Instant::now(), thread_cpu_time());
+        let started = Instant::now();
+        let cpu_before = thread_cpu_time();
         let capacity = SNAPSHOT_CHUNK_BYTES_MAX - chunk.len();
         let is_last = bench.table.write_snapshot(&mut chunk, capacity.min(SNAPSHOT_SLICE_BYTES));
         if is_last || chunk.len() == SNAPSHOT_CHUNK_BYTES_MAX {

@@ -96,7 +96,8 @@ impl Run {
         let counted = if is_idle { Operation::Heartbeat } else { Operation::Release };
         let monitor = Arc::new(Monitor::new(counted, fleet.cells));
         let drive = {
-            let (fleet, monitor) = (Arc::clone(&fleet), Arc::clone(&monitor));
+            let fleet = Arc::clone(&fleet);
+            let monitor = Arc::clone(&monitor);
             let numbers = Arc::new(AtomicUsize::new(0));
             move || async move { fleet.drive(numbers.fetch_add(1, Ordering::Relaxed), monitor).await }
         };
@@ -195,7 +196,8 @@ impl Run {
     /// Stops the load, closes the sessions and collects the results.
     pub(crate) fn finish(self) -> anyhow::Result<Report> {
         let mut report = self.complete_phases();
-        let (fleet, monitor) = (Arc::clone(&self.fleet), Arc::clone(&self.monitor));
+        let fleet = Arc::clone(&self.fleet);
+        let monitor = Arc::clone(&self.monitor);
         let begin = monitor.started_at();
         let end = monitor.end().min(clock::now());
         let started_at = SystemTime::now() - Duration::from_millis(clock::now().ms_since(begin));

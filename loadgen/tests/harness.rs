@@ -50,7 +50,8 @@ impl Loadgen {
     /// Waits for the exit, and prints the output for the benefit of a failing test.
     pub(crate) fn finish(mut self) -> Outcome {
         let code = self.process.wait(RUN_TIMEOUT).expect("the run ends").code();
-        let (stdout, stderr) = (self.process.stdout(), self.process.stderr());
+        let stdout = self.process.stdout();
+        let stderr = self.process.stderr();
         println!("{stderr}{stdout}");
         Outcome {
             code,

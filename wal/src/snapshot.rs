@@ -322,7 +322,8 @@ impl Log {
         let action = match writer.step {
             Step::Create => Action::Create { file: staging },
             Step::Write => {
-                let (offset, len) = (writer.bytes, writer.extents.len());
+                let offset = writer.bytes;
+                let len = writer.extents.len();
                 bytes = offset + len as u64;
                 self.snapshots.in_flight_buffer = std::mem::take(&mut writer.extents);
                 Action::Extend { file: staging, offset, len }

@@ -32,7 +32,8 @@ impl LeaseKey<'_> {
     /// Panics if the key or the name exceeds its hard limit.
     pub fn hash(self, name: &str) -> KeyHash {
         let mut bytes = [0; 1 + LEASE_KEY_BYTES_MAX + NAME_BYTES_MAX];
-        let (key_end, end) = (1 + self.0.len(), 1 + self.0.len() + name.len());
+        let key_end = 1 + self.0.len();
+        let end = 1 + self.0.len() + name.len();
         bytes[0] = u8::try_from(self.0.len()).expect("a key fits its limit");
         bytes[1..key_end].copy_from_slice(self.0);
         bytes[key_end..end].copy_from_slice(name.as_bytes());

@@ -43,7 +43,8 @@ impl<'a> Field<'a> for MemberRow<'a> {
         out.put_bytes(self.client_address.as_bytes());
     }
     fn read(reader: &mut Reader<'a>, _: &'static str) -> DecodeResult<MemberRow<'a>> {
-        let (node, incarnation) = (NodeId(reader.u16("node")?), Incarnation(reader.bytes16("incarnation")?));
+        let node = NodeId(reader.u16("node")?);
+        let incarnation = Incarnation(reader.bytes16("incarnation")?);
         let role = reader.u8("role")?;
         let replaces = NodeId(if role == 2 { reader.u16("replaces")? } else { 0 });
         if role > 1 && replaces == NodeId(0) {

@@ -195,7 +195,8 @@ fn encode_parts<'a>(
         out.put(&hash.0);
         out.put_u64(owner.0);
     }
-    let (count_at, mut len) = (out.len(), 0);
+    let count_at = out.len();
+    let mut len = 0;
     out.put_u32(0);
     for (namespace, quotas) in namespaces {
         len += 1;
@@ -223,7 +224,8 @@ impl Policy {
 
     /// Encodes a policy with only `principal` and the namespaces that it may read, and without tokens.
     pub fn encode_excerpt(&self, principal: &Principal) -> Vec<u8> {
-        let (principals, tokens) = ([principal].into_iter(), &BTreeMap::new());
+        let principals = [principal].into_iter();
+        let tokens = &BTreeMap::new();
         if principal.may(Permission::Read, ANY_NAMESPACE) {
             return encode_parts(principals, tokens, self.namespaces.iter());
         }
@@ -236,7 +238,8 @@ impl Policy {
 
     /// Returns the number of grants and namespaces that [`Policy::encode_excerpt`] visits.
     pub fn excerpt_rows(&self, principal: &Principal) -> usize {
-        let (grants, reads_all) = (principal.grants.len(), principal.may(Permission::Read, ANY_NAMESPACE));
+        let grants = principal.grants.len();
+        let reads_all = principal.may(Permission::Read, ANY_NAMESPACE);
         grants + if reads_all { self.namespaces.len() } else { grants }
     }
 
@@ -254,7 +257,8 @@ impl Policy {
             return Err(DecodeError::TooLarge("policy"));
         }
         let check = |is_valid: bool, field| is_valid.then_some(()).ok_or(DecodeError::Invalid(field));
-        let (mut policy, mut reader) = (Policy::default(), Reader::new(bytes));
+        let mut policy = Policy::default();
+        let mut reader = Reader::new(bytes);
         for _ in 0..reader.u32("principals")? {
             let principal = policy.declare(reader.text(PRINCIPAL_BYTES_MAX, "principal")?);
             principal.is_cluster_admin = reader.bool("cluster_admin")?;

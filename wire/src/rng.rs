@@ -50,7 +50,8 @@ impl Rng {
 
     /// Returns 16 random bytes.
     pub fn bytes_16(&mut self) -> [u8; 16] {
-        let (low, high) = (self.next_u64(), self.next_u64());
+        let low = self.next_u64();
+        let high = self.next_u64();
         (u128::from(high) << 64 | u128::from(low)).to_le_bytes()
     }
 }

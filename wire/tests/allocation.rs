@@ -66,7 +66,9 @@ fn run_all_decoders(frame: &Frame<'_>, sink: &mut Sink) {
 
 /// Decodes all frames in `stream` and returns their number.
 fn read_stream(stream: &[u8], sink: &mut Sink) -> usize {
-    let (mut assembler, mut input, mut frames) = (Assembler::default(), stream, 0);
+    let mut assembler = Assembler::default();
+    let mut input = stream;
+    let mut frames = 0;
     while let Ok(Some(frame)) = assembler.next(&mut input, PEER_FRAME_BYTES_MAX) {
         run_all_decoders(&frame, sink);
         frames += 1;
@@ -78,7 +80,8 @@ fn read_stream(stream: &[u8], sink: &mut Sink) -> usize {
 fn decoding_whole_frames_allocates_nothing() {
     let frames = golden();
     let stream = frames.concat();
-    let (mut sink, mut count) = (Sink { bytes: 0 }, 0);
+    let mut sink = Sink { bytes: 0 };
+    let mut count = 0;
     let info = measure(|| count = read_stream(&stream, &mut sink));
     assert_eq!(count, frames.len());
     assert!(sink.bytes > stream.len(), "all messages were formatted");

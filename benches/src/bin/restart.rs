@@ -116,7 +116,8 @@ struct Prepared {
 }
 
 fn prepare(directory: &Path, arguments: &Arguments) -> anyhow::Result<Prepared> {
-    let (fresh, late) = (directory.join("fresh"), directory.join("late"));
+    let fresh = directory.join("fresh");
+    let late = directory.join("late");
     format(&late, NODE, None, SINGLE_CELL, arguments.segment_mib);
     StartupTimes::measure(&late).context("bootstrapping the node")?;
     let mut large = LargeState::fill(&late, arguments.sessions, arguments.locks_each)?;
@@ -146,7 +147,8 @@ fn prepare(directory: &Path, arguments: &Arguments) -> anyhow::Result<Prepared> 
 fn measure_snapshot_load(data: &Path, snapshot: SnapshotId, runs: usize) -> anyhow::Result<()> {
     let file = FileName::Snapshot { cell: CELL, index: snapshot.index };
     let cached = std::fs::File::open(data.join(file.to_string()))?;
-    let (mut read, mut mapped) = (Vec::new(), Vec::new());
+    let mut read = Vec::new();
+    let mut mapped = Vec::new();
     let mut times = [(false, &mut read), (true, &mut mapped)];
     for _ in 0..runs {
         for (is_mapped, times) in &mut times {
@@ -225,7 +227,8 @@ fn newest_snapshot(data: &Path) -> anyhow::Result<Option<LogIndex>> {
 
 /// Spawns a node, waits until it is serving, and returns it with its client address.
 fn spawn(data: &Path) -> anyhow::Result<(Process, SocketAddr)> {
-    let (client, peer) = (free_port(), free_port());
+    let client = free_port();
+    let peer = free_port();
     let node =
         NodeSpec { id: NODE, data: data.to_owned(), config: data.with_extension("toml"), client, peer };
     std::fs::write(&node.config, config(&node, std::slice::from_ref(&node), ""))?;

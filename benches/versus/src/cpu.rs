@@ -60,9 +60,11 @@ mod tests {
     #[test]
     fn schedstat_matches_process_cpu_clock() {
         let own = [std::process::id()];
-        let (before, clients_before) = (ThreadTimes::now(&own).expect("process exists"), client_cpu_time());
+        let before = ThreadTimes::now(&own).expect("process exists");
+        let clients_before = client_cpu_time();
         while client_cpu_time() < clients_before + Duration::from_millis(50) {}
-        let (after, clients_after) = (ThreadTimes::now(&own).expect("process exists"), client_cpu_time());
+        let after = ThreadTimes::now(&own).expect("process exists");
+        let clients_after = client_cpu_time();
         // The scheduler updates `schedstat` once per tick.
         let difference = after.since(&before)[0].abs_diff(clients_after - clients_before);
         assert!(difference < Duration::from_millis(25), "{difference:?}");

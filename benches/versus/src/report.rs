@@ -428,7 +428,8 @@ mod tests {
     use super::*;
 
     fn measurement(count: u64, servers_cpu_seconds: f64) -> Measurement {
-        let (seconds, clients_cpu_seconds) = (2.0, 0.5);
+        let seconds = 2.0;
+        let clients_cpu_seconds = 0.5;
         Measurement {
             count,
             seconds,

@@ -192,7 +192,9 @@ mod tests {
     #[test]
     fn maps_match_a_btree() {
         let mut rng = Rng::new(1);
-        let (mut model, mut sorted, mut hashed) = (BTreeMap::new(), SortedMap::new(), IdMap::default());
+        let mut model = BTreeMap::new();
+        let mut sorted = SortedMap::new();
+        let mut hashed = IdMap::default();
         for step in 0..5_000 {
             let key = rng.below(20);
             if rng.below(2) == 0 {

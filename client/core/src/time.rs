@@ -152,7 +152,9 @@ mod tests {
 
     #[test]
     fn lazy_timers_fire_like_sorted_timers() {
-        let (mut rng, mut lazy, mut model) = (Rng::new(1), LazyTimers::default(), Timers::new());
+        let mut rng = Rng::new(1);
+        let mut lazy = LazyTimers::default();
+        let mut model = Timers::new();
         for now in (0..20_000).map(Time) {
             let key = rng.below(8);
             let at = if rng.below(2) == 0 { Time::NEVER } else { now.plus_ns(rng.below(30)) };

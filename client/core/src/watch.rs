@@ -474,7 +474,8 @@ impl Watches {
     /// Stops accepting replies for a watch. Returns its link index and correlation id if it was in flight.
     fn deactivate(&mut self, id: WatchId) -> Option<(usize, Correlation)> {
         let entry = self.entries.get_mut(&id)?;
-        let (index, correlation) = (entry.link_index?, entry.correlation.take()?);
+        let index = entry.link_index?;
+        let correlation = entry.correlation.take()?;
         entry.state.discard_partial();
         self.links[index].active -= 1;
         self.links[index].link.finish(correlation);

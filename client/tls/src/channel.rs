@@ -66,7 +66,8 @@ impl Channel {
     /// [`Channel::flush`] may yield an alert.
     pub fn decrypt(&mut self, mut input: &[u8], plaintext: &mut Vec<u8>) -> Result<(), ChannelError> {
         while !input.is_empty() {
-            let (before, was_handshaking) = (plaintext.len(), self.is_handshaking());
+            let before = plaintext.len();
+            let was_handshaking = self.is_handshaking();
             let (record, rest) = input.split_at(self.advance_in_record(input));
             input = rest;
             self.process(record, plaintext)?;

@@ -113,7 +113,8 @@ pub fn issue(ca_directory: &Path, subject: &Subject<'_>, directory: &Path) -> Re
     let ca_paths = Paths::new(ca_directory, "ca");
     let ca_file = PemFile::read(&ca_paths.cert)?;
     let key_file = PemFile::read(&ca_paths.key)?;
-    let (pair, ca) = (ca_file.with_key(&key_file)?, ca_file.parsed()?.remove(0));
+    let pair = ca_file.with_key(&key_file)?;
+    let ca = ca_file.parsed()?.remove(0);
     let cluster = ca.cluster().ok_or_else(|| ca_file.error("not created by `lockstep cert ca`"))?;
     let Some(seconds_left) = ca.not_after.checked_sub(UnixTime::now().as_secs()) else {
         return Err(ca_file.error(format!("the CA expired at {}", format_time(ca.not_after))));

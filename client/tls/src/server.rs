@@ -116,7 +116,8 @@ impl Material {
         let [ca, cert, key] = &files;
         let own = cert.with_key(key)?;
         let verifier = Verifier::new(ca.roots()?, roles, required);
-        let (leaf, rest) = (&own.cert[0], &own.cert[1..]);
+        let leaf = &own.cert[0];
+        let rest = &own.cert[1..];
         let verify_at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             verifier.verify_client_cert(leaf, rest, time)?;
@@ -233,7 +234,8 @@ impl ServerTls {
             cluster: cluster.map_or(ClusterName::Unnamed, ClusterName::Exactly),
             patterns: [&options.node_names, &options.proxy_names, &options.client_names].map(Vec::clone),
         };
-        let (material, denied) = (Material::new(files, roles, required)?, options.read_deny_list()?);
+        let material = Material::new(files, roles, required)?;
+        let denied = options.read_deny_list()?;
         Ok(ServerTls { options, material, denied, host: None, reload_errors: Vec::new() })
     }
 

@@ -56,7 +56,8 @@ impl Ca {
 
     fn client(&self, own: Option<Paths>) -> ClientTls {
         let (cert, key) = own.map(|own| (own.cert, own.key)).unzip();
-        let (ca, cluster) = (Some(self.path("bundle")), Some("prod".to_owned()));
+        let ca = Some(self.path("bundle"));
+        let cluster = Some("prod".to_owned());
         ClientOptions { ca, cert, key, cluster, ..ClientOptions::default() }.load().unwrap().unwrap()
     }
 }
@@ -72,7 +73,8 @@ fn connect(client: &ClientTls, server: Arc<ServerState>, is_peer_port: bool) -> 
     channel.write(&first);
     let mut errors = [String::new(), String::new()];
     for _ in 0..2 {
-        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        let mut request = Vec::new();
+        let mut reply = Vec::new();
         channel.flush(&mut request);
         match request.chunks(1).try_fold(false, |_, byte| inbound.on_bytes(byte, &mut reply)) {
             Ok(true) => return Ok((channel, inbound.finish(([127, 0, 0, 1], 1).into()))),
@@ -101,7 +103,8 @@ fn pair() -> (Channel, Channel) {
 
 #[test]
 fn peer_port_accepts_only_nodes_of_the_cluster() {
-    let (ca, staging) = (Ca::new("prod"), Ca::new("staging"));
+    let ca = Ca::new("prod");
+    let staging = Ca::new("staging");
     ca.trust(&staging);
     let server = ca.server();
     for role in [Node, Proxy, Client] {
@@ -123,7 +126,8 @@ fn peer_port_accepts_only_nodes_of_the_cluster() {
 
 #[test]
 fn client_accepts_only_a_node_at_the_dialed_host() {
-    let (ca, staging) = (Ca::new("prod"), Ca::new("staging"));
+    let ca = Ca::new("prod");
+    let staging = Ca::new("staging");
     ca.trust(&staging);
     for (own, reason) in [
         (ca.issue(Proxy, "p"), "the node role is required"),
@@ -175,8 +179,10 @@ fn certificate_has_exactly_one_role() {
 
 #[test]
 fn broken_files_keep_the_previous_ones_and_do_not_block_the_deny_list() {
-    let (ca, foreign) = (Ca::new("prod"), Ca::new("prod"));
-    let (mut server, client) = (ca.server(), ca.client(Some(ca.issue(Client, "a"))));
+    let ca = Ca::new("prod");
+    let foreign = Ca::new("prod");
+    let mut server = ca.server();
+    let client = ca.client(Some(ca.issue(Client, "a")));
     assert!(!server.reload() && server.warning().is_empty());
     for (own, reason) in [
         (foreign.issue(Node, "n"), "not signed by a trusted CA"),
@@ -207,13 +213,15 @@ fn every_complete_record_is_delivered_however_it_is_split() {
     let (mut client, mut server) = pair();
     for (len, chunk) in [(1, 1), (300, 2), (70_000, 7), (200_000, 16_384), (200_000, usize::MAX)] {
         let sent: Vec<u8> = (0..=250).cycle().take(len).collect();
-        let (mut bytes, mut received) = (sent.clone(), Vec::new());
+        let mut bytes = sent.clone();
+        let mut received = Vec::new();
         client.encrypt(&mut bytes);
         assert!(bytes.capacity() < len + 1_024);
         bytes.chunks(chunk).for_each(|chunk| server.decrypt(chunk, &mut received).unwrap());
         assert!(received == sent);
     }
-    let (mut bytes, mut received) = (b"last".to_vec(), Vec::new());
+    let mut bytes = b"last".to_vec();
+    let mut received = Vec::new();
     client.encrypt(&mut bytes);
     bytes.extend_from_within(..);
     assert!(server.decrypt(&bytes, &mut received).is_err(), "a replayed record is invalid");

@@ -122,7 +122,9 @@ impl Verifier {
             Required::AnyRole | Required::Optional => return Ok(()),
         };
         if identity.role != required {
-            let (role, name, required) = (role_name(identity.role), identity.name, role_name(required));
+            let role = role_name(identity.role);
+            let name = identity.name;
+            let required = role_name(required);
             return Err(reject(Error(format!(
                 "belongs to {role} {name}, but the {required} role is required"
             ))));

@@ -99,7 +99,9 @@ impl Options {
 
     /// Checks that the cells can be divided among the groups and shards.
     pub(crate) fn validate(&self) -> anyhow::Result<()> {
-        let (cells, groups, shards) = (self.cells(), self.groups(), self.shards.unwrap_or(1));
+        let cells = self.cells();
+        let groups = self.groups();
+        let shards = self.shards.unwrap_or(1);
         ensure!(usize::from(cells) <= CELLS_MAX, "a cluster has at most {CELLS_MAX} cells, not {cells}");
         ensure!(
             shards <= cells / groups,
@@ -259,7 +261,8 @@ pub(crate) fn leaders(cluster: &mut Cluster) -> anyhow::Result<Vec<usize>> {
 
 /// Transfers a cell's leadership to the node at index `to`.
 pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyhow::Result<()> {
-    let (node, cell) = (cluster.nodes[to].client.to_string(), cell.to_string());
+    let node = cluster.nodes[to].client.to_string();
+    let cell = cell.to_string();
     let endpoints = endpoints(cluster).join(",");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     // Retry: on a busy machine the transfer can time out, or another member can win the election.

@@ -80,7 +80,8 @@ impl Metrics {
 
     /// Returns the upper bound of the histogram bucket that contains the 99th percentile.
     pub(crate) fn p99(&self, name: &str) -> f64 {
-        let (buckets, count) = (format!("{name}_bucket"), self.sum(&format!("{name}_count"), &[]));
+        let buckets = format!("{name}_bucket");
+        let count = self.sum(&format!("{name}_count"), &[]);
         let bounds = self.series(&buckets).filter_map(|(labels, _)| label(labels, "le"));
         let above = bounds.filter(|bound| self.sum(&buckets, &[("le", bound)]) >= 0.99 * count);
         above.flat_map(str::parse).fold(f64::INFINITY, f64::min)

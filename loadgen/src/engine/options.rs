@@ -67,7 +67,8 @@ impl FleetOptions {
     /// a warning if so.
     pub(crate) fn fit_to_local_proxy(&mut self) -> Option<String> {
         let limit = Memory::from_mib(Memory::DEFAULT_MIB).connections();
-        let (requested, capacity) = (self.connections(), u32::try_from(limit * 7 / 8).ok()?);
+        let requested = self.connections();
+        let capacity = u32::try_from(limit * 7 / 8).ok()?;
         (requested > capacity).then(|| {
             self.sessions_per_connection =
                 self.clients.div_ceil(capacity).min(SESSIONS_PER_CONNECTION_MAX.into());
@@ -101,7 +102,8 @@ impl FleetOptions {
         self.sessions_per_connection = self.sessions_per_connection.min(self.clients.div_ceil(cells.into()));
         let placements = self.placements(cells);
         let share = |cell| placements.iter().filter(|it| it.cell == cell).map(|it| it.clients.len()).sum();
-        let (max, min): (usize, usize) = (share(0), share(cells - 1));
+        let max: usize = share(0);
+        let min: usize = share(cells - 1);
         (max > 1 && 4 * max > 5 * min).then(|| {
             format!(
                 "the cells have {min} to {max} clients each; for an even load make --clients a multiple of {}",

@@ -111,7 +111,8 @@ impl Monitor {
         let mut leaders = self.leaders.lock().expect("mutex poisoned");
         let before = leaders.known.insert(cell, endpoint.to_owned());
         if before.is_some_and(|before| before != endpoint) && self.is_measuring(now) {
-            let (at_ms, endpoint) = (now.ms_since(self.started_at()), endpoint.to_owned());
+            let at_ms = now.ms_since(self.started_at());
+            let endpoint = endpoint.to_owned();
             leaders.changes.push(LeaderChange { at_ms, cell, endpoint });
         }
     }

@@ -253,7 +253,8 @@ mod tests {
     fn phase(latency_ms: impl Fn(u64) -> u64) -> ScheduledPhase {
         let phase = ScheduledPhase::new(Phase::paced("steady", 60_000, 200), Time(0), 0);
         for ms in (0..60_000).step_by(10) {
-            let (due, done) = (Time(0).plus_ms(ms), Time(0).plus_ms(ms + latency_ms(ms)));
+            let due = Time(0).plus_ms(ms);
+            let done = Time(0).plus_ms(ms + latency_ms(ms));
             phase.on_scheduled(Operation::Acquire, due, due);
             phase.on_outcome(Operation::Acquire, due, Some(done));
             phase.on_outcome(Operation::Release, done, Some(done));

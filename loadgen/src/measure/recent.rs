@@ -23,7 +23,8 @@ impl RecentLatencies {
 
     /// Returns the quantiles and resets the histogram. Returns `None` if it was empty.
     pub(crate) fn take_ms<const N: usize>(&self, quantiles: [f64; N]) -> Option<[f64; N]> {
-        let (mut total, mut sums) = (0.0, Vec::new());
+        let mut total = 0.0;
+        let mut sums = Vec::new();
         for count in &self.0 {
             total += f64::from(count.swap(0, Ordering::Relaxed));
             sums.push(total);

@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn timelines_merge_with_offset() {
-        let (mut one, mut two) = (Timeline::default(), Timeline::default());
+        let mut one = Timeline::default();
+        let mut two = Timeline::default();
         one.record(Operation::Acquire, 0, 1_000, 1);
         two.record(Operation::Acquire, 1, 3_000, 2);
         two.record_error("TIMED_OUT", 0);

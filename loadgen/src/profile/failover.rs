@@ -178,7 +178,8 @@ fn start_probes(endpoints: &[String], cells: u16) -> anyhow::Result<Vec<Arc<Gap>
     let gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
     for (cell, gap) in (0..).zip(&gaps) {
         let name = format!("/ls/{}/probe", namespace_in_cell(NAMESPACE, CellId(cell), cells));
-        let (client, gap) = (client.clone(), Arc::downgrade(gap));
+        let client = client.clone();
+        let gap = Arc::downgrade(gap);
         thread::spawn(move || probe(&client, &name, &gap));
     }
     Ok(gaps)
@@ -223,7 +224,8 @@ struct ActiveFault {
 impl Nemesis<'_> {
     fn on_second(&mut self, monitor: &Monitor) -> anyhow::Result<()> {
         let kind = self.done % self.downtimes.len();
-        let (fault, now) = (self.downtimes[kind].fault, clock::now());
+        let fault = self.downtimes[kind].fault;
+        let now = clock::now();
         let Some(ActiveFault { node, since, affected, handshakes_before }) = self.active_fault else {
             return self.inject(fault, monitor);
         };
@@ -262,7 +264,8 @@ impl Nemesis<'_> {
     fn inject(&mut self, fault: Fault, monitor: &Monitor) -> anyhow::Result<()> {
         let leaders = local::leaders(self.cluster)?;
         let cell = self.done % leaders.len();
-        let (id, node) = (CellId(u16::try_from(cell)?), leaders[cell]);
+        let id = CellId(u16::try_from(cell)?);
+        let node = leaders[cell];
         let cells_led = leaders.iter().filter(|leader| **leader == node).count();
         let affected = if fault == Fault::Transfer { 1 } else { cells_led };
         let members = self.cluster.members(node, id);

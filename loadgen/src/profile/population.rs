@@ -39,7 +39,8 @@ impl Options {
 
     /// Adds the sessions that hold the locks, with the workload `holders`, and the writers to `fleet`.
     pub(super) fn populate(&self, fleet: Fleet, holders: Load, pacing: Pacing) -> anyhow::Result<Fleet> {
-        let (sessions, locks) = (self.fleet.clients, self.locks());
+        let sessions = self.fleet.clients;
+        let locks = self.locks();
         ensure!(
             locks.div_ceil(sessions) <= LOCKS_PER_SESSION_MAX,
             "{locks} locks over {sessions} sessions exceeds {LOCKS_PER_SESSION_MAX} per session; lower --locks"

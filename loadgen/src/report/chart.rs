@@ -79,7 +79,8 @@ impl Plot<'_> {
     }
 
     fn y(&self, value: f64) -> f64 {
-        let (from, to) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
+        let from = self.ticks[0];
+        let to = self.ticks[self.ticks.len() - 1];
         let fraction = if self.chart.is_latency { (value / from).log(to / from) } else { value / to };
         BOTTOM - fraction.clamp(0.0, 1.0) * (BOTTOM - TOP)
     }
@@ -128,7 +129,8 @@ impl Plot<'_> {
     }
 
     fn draw_series(&self, series: &Series, color: &str, svg: &mut String) {
-        let (mut path, mut command) = (String::new(), 'M');
+        let mut path = String::new();
+        let mut command = 'M';
         let fill = if self.chart.is_by_count { color } else { "transparent" };
         for (at, value) in &series.points {
             let x = self.x(*at);
@@ -142,8 +144,8 @@ impl Plot<'_> {
                 command = 'M';
                 continue;
             };
-            let (y, hint) =
-                (self.y(value), format!("{}: {}", self.format_x(at.floor()), self.format_y(value)));
+            let y = self.y(value);
+            let hint = format!("{}: {}", self.format_x(at.floor()), self.format_y(value));
             // With round caps, `h0` makes an isolated point visible.
             path += &format!("{command}{x:.1} {y:.1}h0");
             *svg += &format!(

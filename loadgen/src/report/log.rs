@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn two_logs_merge_into_one_timeline() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (one, two) = (directory.path().join("one"), directory.path().join("two"));
+        let one = directory.path().join("one");
+        let two = directory.path().join("two");
         let started_at = UNIX_EPOCH + Duration::from_millis(1_790_000_000_250);
         let mut timeline = Timeline { started_at, intervals: 2, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
@@ -186,7 +187,8 @@ mod tests {
     #[test]
     fn errors_round_trip_and_duplicate_or_disjoint_logs_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (one, later) = (directory.path().join("one"), directory.path().join("later"));
+        let one = directory.path().join("one");
+        let later = directory.path().join("later");
         let flaws = vec!["late".to_owned()];
         let mut timeline = Timeline { started_at: SystemTime::now(), intervals: 8, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);

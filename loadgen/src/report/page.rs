@@ -49,7 +49,8 @@ fn draw_changes(timeline: &Timeline, html: &mut String) {
     }
     append(html, format_args!("<section><h2>{} leader changes (the dashed lines)</h2><ul>", changes.len()));
     for change in changes.iter().take(CHANGES_MAX) {
-        let (at, endpoint) = (seconds(change.at_ms), escape(&change.endpoint));
+        let at = seconds(change.at_ms);
+        let endpoint = escape(&change.endpoint);
         append(html, format_args!("<li>{at:.1} s: cell {} is served by {endpoint}</li>", change.cell));
     }
     html.push_str("</ul></section>");

@@ -270,7 +270,8 @@ pub(super) mod testing {
 
     #[test]
     fn failed_open_is_retried_and_not_counted_as_lost() {
-        let (mut connection, mut core) = (connection(1), core());
+        let mut connection = connection(1);
+        let mut core = core();
         connection.open_sessions(&mut core, START);
         let session = *connection.starting.keys().next().expect("an open is pending");
         let failure = Outcome::Failed(Failure::NotExecuted { last_error: "no leader".to_owned() });

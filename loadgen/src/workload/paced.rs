@@ -314,7 +314,8 @@ mod tests {
 
     #[test]
     fn arrivals_share_ticks_and_keep_their_rate() {
-        let (mut paced, mut core) = (Paced::new(connection(1), Pacing::default()), core());
+        let mut paced = Paced::new(connection(1), Pacing::default());
+        let mut core = core();
         paced.on_tick(&mut core, START);
         let phase = paced.connection.group.schedule(Phase::paced("steady", 100, 100_000), START);
         let mut ticks = 0;
@@ -328,7 +329,8 @@ mod tests {
 
     #[test]
     fn unsent_and_unanswered_requests_are_infinitely_slow() {
-        let (mut paced, mut core) = (Paced::new(connection(1), Pacing::default()), core());
+        let mut paced = Paced::new(connection(1), Pacing::default());
+        let mut core = core();
         paced.on_tick(&mut core, START);
         let opened = finish_opens(&paced.connection, &Outcome::Opened { ttl_ms: 10_000 }).remove(0);
         paced.on_event(opened, &mut core, START);

@@ -111,7 +111,8 @@ impl Pairs {
 
     /// Chooses the next lock. In the checker, the clients' own locks come first, then the contended ones by cell.
     fn choose(&mut self, at: usize) -> Lock {
-        let (connection, client) = (&mut self.connection, &self.clients[at]);
+        let connection = &mut self.connection;
+        let client = &self.clients[at];
         let ClientIndex(index) = client.index;
         if let Some(soak) = &self.mix.soak {
             return soak.choose(connection, index, client.long_lived.len(), client.pairs);

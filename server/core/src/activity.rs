@@ -166,7 +166,8 @@ impl Namespace {
     }
 
     pub(crate) fn recent(&self) -> RecentCounts {
-        let (current, previous) = (self.current, self.previous);
+        let current = self.current;
+        let previous = self.previous;
         RecentCounts {
             writes: current.writes + previous.writes,
             grants: current.grants + previous.grants,

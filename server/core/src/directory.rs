@@ -157,7 +157,8 @@ mod tests {
     const CELL: CellId = CellId(1);
 
     fn location(index: u64, address: &str) -> Location {
-        let (client_address, peer_address) = (address.to_owned(), address.to_owned());
+        let client_address = address.to_owned();
+        let peer_address = address.to_owned();
         Location {
             index: LogIndex(index),
             members: vec![Member { node: NodeId(7), client_address, peer_address }],
@@ -171,7 +172,8 @@ mod tests {
     }
 
     fn merge(into: &mut Directory, from: &Directory) -> bool {
-        let (mut bytes, mut assembler) = (Vec::new(), Assembler::default());
+        let mut bytes = Vec::new();
+        let mut assembler = Assembler::default();
         from.encode(&mut bytes);
         let frame = assembler.next(&mut &bytes[..], PEER_FRAME_BYTES_MAX).unwrap().unwrap();
         let Ok(ExchangeMessage::Directory(view)) = ExchangeMessage::decode(&frame) else { panic!() };
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn stored_directory_is_checksummed() {
-        let (stored, mut bytes) = (directory(1, 3, 5, "a:1"), Vec::new());
+        let stored = directory(1, 3, 5, "a:1");
+        let mut bytes = Vec::new();
         stored.encode(&mut bytes);
         assert_eq!(Directory::decode(stored.hosted(), &bytes).as_ref(), Some(&stored));
         for at in 0..bytes.len() {

@@ -88,7 +88,8 @@ impl Wanted {
     ///
     /// Fails if one of them is invalid, or if a plan that promotes nodes would at some point lack a healthy quorum.
     pub fn simulate(&self, state: &CellState) -> Result<Vec<MemberChange<'_>>, MembershipError> {
-        let (mut state, mut changes) = (state.clone(), Vec::new());
+        let mut state = state.clone();
+        let mut changes = Vec::new();
         while let Some(Step { change, .. }) = self.next_in_cell(&state) {
             state.membership = state.membership.with_change(&change, &[])?;
             if self.targets.iter().any(|target| target.is_voter) {

@@ -146,9 +146,11 @@ fn next_read(steps: &mut &[u8], client: &mut Option<Channel>) -> Option<Vec<u8>>
     while let &[operation, low, high, ref rest @ ..] = *steps {
         let (data, rest) = rest.split_at(rest.len().min(u16::from_le_bytes([low, high]).into()));
         *steps = rest;
-        let (action, mut bytes) = ((operation & !COALESCE) % 3, Vec::new());
+        let action = (operation & !COALESCE) % 3;
+        let mut bytes = Vec::new();
         if let (FRAME, &[low, high, cell, ref body @ ..]) = (action, data) {
-            let (kind, cell) = (u16::from_le_bytes([low, high]), CellId(cell.into()));
+            let kind = u16::from_le_bytes([low, high]);
+            let cell = CellId(cell.into());
             frame::encode(&mut bytes, Header { kind, cell, correlation: Correlation(1) }, |out| {
                 out.extend(body)
             });
@@ -171,7 +173,9 @@ fn step(operation: u8, data: &[u8]) -> Vec<u8> {
 }
 
 fn hello(cell: u8, token: &str) -> Vec<u8> {
-    let (kind_and_cell, versions, cluster_and_role) = ([1, 0, cell], [1, 0, 1, 0], [0; 17]);
+    let kind_and_cell = [1, 0, cell];
+    let versions = [1, 0, 1, 0];
+    let cluster_and_role = [0; 17];
     let len = u16::try_from(token.len()).unwrap().to_le_bytes();
     step(FRAME, &[&kind_and_cell[..], &versions, &cluster_and_role, &len, token.as_bytes()].concat())
 }
@@ -185,7 +189,8 @@ fn routes() -> (Vec<Route>, Route) {
         .map(|(ca, cluster)| fs::read(create_ca(&path(ca), cluster, YEAR).unwrap().cert).unwrap());
     fs::write(path("bundle"), [own, other].concat()).unwrap();
     let client = |own: Option<Paths>| {
-        let ((cert, key), cluster) = (own.map(|own| (own.cert, own.key)).unzip(), Some("prod".to_owned()));
+        let (cert, key) = own.map(|own| (own.cert, own.key)).unzip();
+        let cluster = Some("prod".to_owned());
         let mut options = ClientOptions::default();
         options.ca = Some(path("bundle"));
         options.cert = cert;

@@ -41,8 +41,12 @@ pub struct Node {
 impl Node {
     /// Starts a node with the cluster id and cell that the frames in `wire/golden.txt` use.
     pub fn start(admins: &[&str]) -> Node {
-        let (cluster, node, incarnation) = (ClusterId(*b"a lockstep test "), NodeId(2), Incarnation([2; 16]));
-        let (cells, shards, segment_bytes) = (4, 1, lockstep_wal::layout::SEGMENT_BYTES_MIN);
+        let cluster = ClusterId(*b"a lockstep test ");
+        let node = NodeId(2);
+        let incarnation = Incarnation([2; 16]);
+        let cells = 4;
+        let shards = 1;
+        let segment_bytes = lockstep_wal::layout::SEGMENT_BYTES_MIN;
         let hosted = lockstep_wire::CellSet::all(cells);
         let superblock = Superblock { cluster, node, incarnation, shards, cells, hosted, segment_bytes };
         let cell_config = |cell| CellConfig {
@@ -149,16 +153,19 @@ impl Network for MemoryHost {
     }
 
     fn read(&mut self, id: ConnectionId, (): (), _: ReadMode) {
-        (self.trace.id, self.trace.is_past_hello) = (Some(id), true);
+        self.trace.id = Some(id);
+        self.trace.is_past_hello = true;
     }
 
     fn send(&mut self, id: ConnectionId, (): (), bytes: Vec<u8>) {
-        (self.trace.id, self.trace.is_sending) = (Some(id), true);
+        self.trace.id = Some(id);
+        self.trace.is_sending = true;
         self.trace.output.extend(bytes);
     }
 
     fn close(&mut self, id: ConnectionId, (): ()) {
-        (self.trace.id, self.trace.is_closed) = (Some(id), true);
+        self.trace.id = Some(id);
+        self.trace.is_closed = true;
     }
 
     fn stop_reading(&mut self, (): ()) {}

@@ -132,7 +132,8 @@ where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let (mut replies, mut in_flight) = (Vec::new(), JoinSet::new());
+    let mut replies = Vec::new();
+    let mut in_flight = JoinSet::new();
     for cell in cells.iter().copied() {
         if in_flight.len() == CONCURRENT_CELLS_MAX {
             replies.extend(in_flight.join_next().await);
@@ -166,7 +167,8 @@ where
 {
     let mut in_flight = JoinSet::new();
     for cell in cells.iter().copied() {
-        let (future, is_first) = (query(cell), in_flight.is_empty());
+        let future = query(cell);
+        let is_first = in_flight.is_empty();
         in_flight.spawn(async move {
             if !is_first {
                 sleep(SHORT_TIMEOUT).await;

@@ -144,7 +144,8 @@ impl Health {
         }
         unavailable.sort_unstable();
         unavailable.dedup();
-        let (state, kinds) = (self.state().name(), kinds.join(", "));
+        let state = self.state().name();
+        let kinds = kinds.join(", ");
         let all = if self.cells == 1 {
             "1 cell available".to_owned()
         } else {
@@ -406,15 +407,16 @@ impl CellFindings {
         let voters = leader.members.iter().filter(|member| member.is_voter);
         let reachable: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_reachable).collect();
         let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
-        let (voters, usable) =
-            (voters.count(), reachable.iter().filter(|member| has_space(member.node)).count());
+        let voters = voters.count();
+        let usable = reachable.iter().filter(|member| has_space(member.node)).count();
         let is_healthy = |member: &MemberInfo| {
             let is_disk_stalled =
                 reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
             has_space(member.node) && !member.is_stalled && !is_disk_stalled
         };
         let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
-        let (reachable, majority) = (reachable.len(), voters / 2 + 1);
+        let reachable = reachable.len();
+        let majority = voters / 2 + 1;
         if reachable < majority {
             let text = format!(
                 "the leader (node {}) reaches only {reachable} of {voters} voters, including itself; \
@@ -478,7 +480,8 @@ impl CellFindings {
     /// Checks one member against the leader's view and its own reply.
     fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, members: &StatusReplies) {
         let MemberInfo { node, is_reachable, is_stalled, .. } = member;
-        let (subject, reply) = (Some(*node), reply_from(members, *node));
+        let subject = Some(*node);
+        let reply = reply_from(members, *node);
         if reply.is_some_and(|reply| reply.role == Quarantine::LostEntries.role_name()) {
             // Reported by `check_lost_entries`.
             return;

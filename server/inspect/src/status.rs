@@ -197,11 +197,15 @@ async fn query_until(
     cell: CellId,
     is_enough: impl Fn(&StatusReplies) -> bool,
 ) -> StatusReplies {
-    let (mut replies, mut queried, mut in_flight) = (StatusReplies::new(), BTreeSet::new(), JoinSet::new());
-    let (id, timeout) = (cluster.id, cluster.timeout.min(MEMBER_TIMEOUT));
+    let mut replies = StatusReplies::new();
+    let mut queried = BTreeSet::new();
+    let mut in_flight = JoinSet::new();
+    let id = cluster.id;
+    let timeout = cluster.timeout.min(MEMBER_TIMEOUT);
     let mut query = |address: &str, in_flight: &mut JoinSet<_>| {
         if !address.is_empty() && queried.insert(address.to_owned()) {
-            let (address, credentials) = (address.to_owned(), cluster.credentials.clone());
+            let address = address.to_owned();
+            let credentials = cluster.credentials.clone();
             in_flight.spawn(async move {
                 let reply = status_of(&address, (id, cell), timeout, &credentials).await;
                 (address, reply)

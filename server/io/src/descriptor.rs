@@ -241,7 +241,8 @@ impl Descriptors {
 
     pub(crate) fn receive_ended(&mut self, key: Key) {
         let slot = self.slot(key);
-        (slot.is_receiving, slot.multishot) = (false, None);
+        slot.is_receiving = false;
+        slot.multishot = None;
     }
 
     pub(crate) fn record_received(&mut self, key: Key, len: usize) {

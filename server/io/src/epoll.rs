@@ -122,7 +122,8 @@ impl Driver for Epoll {
     }
 
     fn submit_and_wait(&self, timeout: Option<Duration>) -> io::Result<()> {
-        let (state, events) = (&mut *self.state.borrow_mut(), &mut *self.events.borrow_mut());
+        let state = &mut *self.state.borrow_mut();
+        let events = &mut *self.events.borrow_mut();
         state.submit();
         if let Err(error) = state.wait(events, timeout)
             && error.kind() != io::ErrorKind::Interrupted

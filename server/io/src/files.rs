@@ -111,7 +111,8 @@ impl FileIo for Ring {
     }
 
     fn rename(&self, from: &Path, to: &Path, token: Token) -> io::Result<()> {
-        let (from, to) = (pinned_path(from)?, pinned_path(to)?);
+        let from = pinned_path(from)?;
+        let to = pinned_path(to)?;
         let cwd = Fd(libc::AT_FDCWD);
         let entry = opcode::RenameAt::new(cwd, path_pointer(&from), cwd, path_pointer(&to)).build();
         // SAFETY: the operation owns both pinned paths.

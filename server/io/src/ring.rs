@@ -234,7 +234,8 @@ impl Ring {
     fn run_deferred_tasks(&self, inline_sends: usize) {
         let mut uring = self.uring.borrow_mut();
         if uring.completion().len() >= inline_sends + DEFERRED_TASKS_PER_CALL {
-            let (want, no_wait) = (uring.completion().capacity(), Timespec::new());
+            let want = uring.completion().capacity();
+            let no_wait = Timespec::new();
             // This normally times out. The next wait reports a persistent error.
             let _ = uring.submitter().submit_with_args(want, &SubmitArgs::new().timespec(&no_wait));
         }

@@ -62,7 +62,8 @@ mod tests {
         let hosts: Vec<Arc<HostTurns>> = (0..100).map(|_| Arc::default()).collect();
         let mut tasks = tokio::task::JoinSet::new();
         for (number, step) in steps {
-            let (port, host) = (Arc::clone(&port), Arc::clone(&hosts[number]));
+            let port = Arc::clone(&port);
+            let host = Arc::clone(&hosts[number]);
             tasks.spawn(async move {
                 let _turn = port.wait(&host, step).await;
                 number

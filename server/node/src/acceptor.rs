@@ -75,7 +75,8 @@ impl Ingress {
     ) -> Arc<Ingress> {
         let descriptors =
             Descriptors::divide(usize::try_from(open_files).expect("the limit is capped"), placement);
-        let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
+        let counts = HandshakeCounts::default();
+        let reporter = Mutex::new(Reporter::new(node));
         Arc::new(Ingress {
             mailboxes,
             placement,

@@ -25,14 +25,16 @@ pub struct Descriptors {
 
 impl Descriptors {
     pub(crate) fn divide(open_files: usize, placement: Placement) -> Descriptors {
-        let (shards, cells) = (usize::from(placement.shards), usize::from(placement.cells.count()));
-        let (peer_handshakes, http) = ((open_files / 16).clamp(1, 1_024), (open_files / 32).clamp(1, 256));
+        let shards = usize::from(placement.shards);
+        let cells = usize::from(placement.cells.count());
+        let peer_handshakes = (open_files / 16).clamp(1, 1_024);
+        let http = (open_files / 32).clamp(1, 256);
         let internal =
             PER_NODE + PER_SHARD * shards + PER_CELL * cells + peer_connections_max(placement.cells);
         // Half is for its users, and half for its health check.
         let dashboard = (open_files / 16).min(256);
-        let (left, clients_min) =
-            (open_files.saturating_sub(internal + peer_handshakes + http + dashboard), open_files / 4);
+        let left = open_files.saturating_sub(internal + peer_handshakes + http + dashboard);
+        let clients_min = open_files / 4;
         if left < clients_min {
             tracing::warn!(
                 "the open file limit ({open_files}) is too low to reserve descriptors for {cells} cells and their \

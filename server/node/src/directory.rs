@@ -106,7 +106,8 @@ pub(crate) fn low_space_warning(directory: &mut DataDirectory, superblock: &Supe
 
 /// Builds the warning and repair instructions for a superblock with one corrupt copy.
 fn corrupt_superblock_warning(file: &Path, copy: usize) -> String {
-    let (file, good) = (file.display(), 1 - copy);
+    let file = file.display();
+    let good = 1 - copy;
     format!(
         "{file}: superblock copy at offset {} is corrupt; using the other copy. Check the disk, stop \
          this node, then repair it with: dd if={file} of={file} bs={BLOCK_BYTES} count=1 skip={good} \

@@ -195,7 +195,8 @@ fn fitting_segment_bytes(free_bytes: u64, logs: u16) -> u64 {
 
 /// Describes the shortage if the initial segments of `logs` WALs do not fit on the volume of `path`.
 pub(crate) fn space_error(path: &Path, logs: u16, segment_bytes: u64) -> Option<String> {
-    let (free, segments) = (free_bytes(path)?, u64::from(logs) * (1 + SPARE_SEGMENTS as u64));
+    let free = free_bytes(path)?;
+    let segments = u64::from(logs) * (1 + SPARE_SEGMENTS as u64);
     let needed = segments * segment_bytes;
     let remedy =
         if free >= segments * MIB { "lower or omit the segment size" } else { "use a larger volume" };

@@ -37,7 +37,8 @@ impl Locations {
     pub(crate) fn start(data: &Path, hosted: CellSet) -> Result<(Locations, JoinHandle<()>), NodeError> {
         let directory = Arc::new(Mutex::new(load(data, hosted)));
         let (changed, changes) = sync_channel(1);
-        let (shared, data) = (Arc::clone(&directory), data.to_owned());
+        let shared = Arc::clone(&directory);
+        let data = data.to_owned();
         let write = move || {
             for () in changes {
                 let mut bytes = Vec::new();

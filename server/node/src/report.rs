@@ -195,11 +195,14 @@ impl Reporter {
         };
         match event {
             LogEvent::Unauthenticated { from: remote, detail } => {
-                let (from, action, outcome) = (client(remote), "hello", "denied");
+                let from = client(remote);
+                let action = "hello";
+                let outcome = "denied";
                 tracing::info!(target: "audit", node = %own, from, action, outcome, detail, suppressed, "audit");
             }
             LogEvent::DiskLatency(latency) if latency.is_slow => {
-                let (path, write_ms) = (disk().0, latency.typical.ms());
+                let path = disk().0;
+                let write_ms = latency.typical.ms();
                 tracing::warn!(node = %own, path, write_ms, suppressed, "WAL writes are slow; check the disk");
             }
             LogEvent::DiskLatency(latency) => {
@@ -290,7 +293,8 @@ fn log_cell_report(
     match report {
         Report::Audit(event) => {
             let AuditEvent { principal, detail, .. } = &**event;
-            let (from, action) = (requested_by.unwrap_or_default(), event.action.name());
+            let from = requested_by.unwrap_or_default();
+            let action = event.action.name();
             let outcome = match event.outcome {
                 AuditOutcome::Accepted => "accepted",
                 AuditOutcome::Relayed => "relayed",
@@ -385,7 +389,8 @@ mod tests {
 
     #[test]
     fn repeated_events_back_off_and_are_counted() {
-        let (mut reporter, start) = (Reporter::new(NodeId(1)), Instant::now());
+        let mut reporter = Reporter::new(NodeId(1));
+        let start = Instant::now();
         let mut written = Vec::new();
         for tenth in 0..2_000_u32 {
             let now = start + Duration::from_millis(100) * tenth;

@@ -50,7 +50,8 @@ pub fn restore(
 ) -> Result<RestoreOutcome, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
     for InitialState { cell, table, .. } in &*states {
-        let (level, levels) = (table.level(), level::supported());
+        let level = table.level();
+        let levels = level::supported();
         if !levels.contains(level) {
             return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
         }
@@ -141,7 +142,8 @@ fn inspect_cell(
     shard: ShardId,
     cell: CellId,
 ) -> Result<CellContents, String> {
-    let (mut snapshot, mut has_more) = (None, false);
+    let mut snapshot = None;
+    let mut has_more = false;
     let result = inspect(directory, superblock, shard, &mut |_, record| {
         if record.cell != cell {
             return;

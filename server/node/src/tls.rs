@@ -40,7 +40,9 @@ impl Tls {
         let latest = state.clone();
         thread::Builder::new().name("tls-dial".to_owned()).spawn(move || {
             for step in queue {
-                let (shard, id, state) = (step.shard, step.id, Arc::clone(&latest.borrow()));
+                let shard = step.shard;
+                let id = step.id;
+                let state = Arc::clone(&latest.borrow());
                 let mut output = Vec::new();
                 let result = step.run(&state, &mut output);
                 mailboxes[usize::from(shard)].push(Handoff::DialStep { id, result, output });

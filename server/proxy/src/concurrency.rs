@@ -217,8 +217,8 @@ mod tests {
 
     #[test]
     fn split_header_blocks_are_charged_until_the_pool_is_full() {
-        let (budget, input) =
-            (Budget::new(Memory::from_mib(0)), [PREFACE, &[0, 0, 0, 1, 0, 0, 0, 0, 1]].concat());
+        let budget = Budget::new(Memory::from_mib(0));
+        let input = [PREFACE, &[0, 0, 0, 1, 0, 0, 0, 0, 1]].concat();
         let sockets = (0..1_000).map_while(|_| {
             let mut socket =
                 Observed::new(&input[..], Arc::default(), budget.open([10, 0, 0, 1].into()), meter());
@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn burst_is_read_in_turns() {
-        let (concurrency, mut output) = (Arc::<Concurrency>::default(), Vec::new());
+        let concurrency = Arc::<Concurrency>::default();
+        let mut output = Vec::new();
         let account = Budget::new(Memory::from_mib(0)).open([10, 0, 0, 1].into());
         let mut socket =
             Observed::new(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency), account, meter());
@@ -247,7 +248,8 @@ mod tests {
     async fn unwritten_responses_count_and_past_peaks_are_reclaimed() {
         let budget = Budget::new(Memory::from_mib(0));
         let burst = |count| {
-            let (account, concurrency) = (budget.open([10, 0, 0, 1].into()), Arc::<Concurrency>::default());
+            let account = budget.open([10, 0, 0, 1].into());
+            let concurrency = Arc::<Concurrency>::default();
             let digest = account.identify(&Credentials::Anonymous);
             ((0..count).map_while(|_| concurrency.enter(&account, digest)).count(), concurrency)
         };

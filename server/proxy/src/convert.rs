@@ -96,7 +96,8 @@ fn explain(outcome: Outcome) -> Option<&'static str> {
 
 /// Splits a batch into at least one message. The last has the cursor.
 pub(crate) fn watch_parts(update: WatchUpdate) -> impl Iterator<Item = v1::WatchResponse> {
-    let (resync, mut rest) = (update.batch.is_initial_state, update.batch.changes.into_iter());
+    let resync = update.batch.is_initial_state;
+    let mut rest = update.batch.changes.into_iter();
     (0..rest.len().div_ceil(CHANGES_PER_MESSAGE_MAX).max(1)).map(move |_| {
         let changes = rest.by_ref().take(CHANGES_PER_MESSAGE_MAX).map(Into::into).collect();
         let cursor = if rest.len() == 0 { update.cursor.to_string() } else { String::new() };
@@ -130,7 +131,8 @@ impl From<Change> for v1::Change {
                     EndReason::Revoked => v1::EndReason::Revoked,
                     EndReason::MaxHold => v1::EndReason::MaxHold,
                 };
-                let (session_id, request_id) = (session.to_string(), acquire_id.0);
+                let session_id = session.to_string();
+                let request_id = acquire_id.0;
                 let ended =
                     v1::Ended { session_id, request_id, token: token.0, reason: reason.into(), delay_ms };
                 v1::Change { name, held: None, ended: Some(ended) }

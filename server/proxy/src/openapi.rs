@@ -100,9 +100,11 @@ impl Builder {
 
     /// Defines a message's schema, and returns a reference to it.
     fn message(&mut self, message: &MessageDescriptor, direction: Direction) -> Value {
-        let (mut properties, mut required) = (Map::new(), Vec::new());
+        let mut properties = Map::new();
+        let mut required = Vec::new();
         for field in message.fields() {
-            let (mut schema, comment) = (self.field(&field, direction), self.comment(field.path()));
+            let mut schema = self.field(&field, direction);
+            let comment = self.comment(field.path());
             let is_required = match direction {
                 Direction::Request => comment.starts_with("Required."),
                 Direction::Response => !field.supports_presence(),

@@ -347,7 +347,8 @@ async fn dispatch(
     is_grpc: bool,
     request: http::Request<Input>,
 ) -> Result<Response, Problem> {
-    let (shared, (head, input)) = (&connection.shared, request.into_parts());
+    let shared = &connection.shared;
+    let (head, input) = request.into_parts();
     let (bytes, stream) = match input {
         Input::Stream(stream) => (Bytes::new(), Some(stream)),
         Input::Message(incoming) => {
@@ -425,7 +426,8 @@ fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>, readers: &Readers) ->
 }
 
 async fn read(mut body: Incoming, permit: &Permit) -> Result<Bytes, Problem> {
-    let (mut bytes, mut len) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut len = 0;
     while len <= DISCARD_BYTES_MAX
         && let Some(frame) = body.frame().await
     {

@@ -108,7 +108,8 @@ impl Proxy {
             let _entered = runtime.enter();
             (TcpListener::from_std(listener)?, Upstream::start(upstream).map_err(io::Error::other)?)
         };
-        let (budget, health) = (Budget::new(memory), HealthReporter::new());
+        let budget = Budget::new(memory);
+        let health = HealthReporter::new();
         let workers = tls.is_some().then(workers::start).transpose()?;
         let state = State {
             admission: admission.clone(),

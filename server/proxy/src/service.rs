@@ -99,7 +99,8 @@ impl Api {
     }
 
     async fn release(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
-        let (session, token) = (request.session.parse()?, FencingToken(request.token));
+        let session = request.session.parse()?;
+        let token = FencingToken(request.token);
         let acquire_id = (request.request_id != 0).then_some(RequestId(request.request_id));
         let released =
             self.upstream().release(&self.caller, &session, &request.name, token, acquire_id).await?;
@@ -156,7 +157,8 @@ impl Api {
     }
 
     async fn check_token(&self, request: v1::CheckTokenRequest) -> Result<v1::CheckTokenResponse> {
-        let (name, token) = (&request.name, FencingToken(request.token));
+        let name = &request.name;
+        let token = FencingToken(request.token);
         let holder = match request.session_id.parse::<SessionName>() {
             _ if request.session_id.is_empty() => None,
             Ok(holder) if holder.id.0 != 0 => Some(holder),

@@ -102,7 +102,8 @@ impl Upstream {
             watches_bytes_max: config.watches_bytes_max,
             ..RelayConfig::new(config.endpoints, seed)
         });
-        let ((commands, inbox), stats) = (mpsc::unbounded_channel(), Arc::default());
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let stats = Arc::default();
         let mut credentials = Credentials::default();
         credentials.tls = config.tls;
         let driver = Driver::new(Arc::clone(&host), credentials, core, Arc::clone(&stats));
@@ -271,7 +272,8 @@ impl Upstream {
     /// Watches a lock or a prefix. The first item arrives promptly, and is an initial state unless the watch can
     /// resume at `cursor` without a gap. It ends with `NO_QUORUM` if no member confirms for 15 s that it is current.
     pub fn watch(&self, caller: &Caller, path: &str, is_prefix: bool, cursor: Option<Cursor>) -> WatchStream {
-        let (operation, queue) = (Operation::Watch { path: path.into(), is_prefix, cursor }, Arc::default());
+        let operation = Operation::Watch { path: path.into(), is_prefix, cursor };
+        let queue = Arc::default();
         let sink = Sink::Stream(driver::Publisher(Arc::clone(&queue)));
         WatchStream { ticket: Some(self.submit(caller, operation, sink)), queue }
     }

@@ -24,7 +24,9 @@ impl Relay {
             return;
         }
         while uplink.can_send() {
-            let (mut rows, mut calls, mut bytes) = (Vec::new(), SmallVec::new(), 0);
+            let mut rows = Vec::new();
+            let mut calls = SmallVec::new();
+            let mut bytes = 0;
             while rows.len() < SESSIONS_PER_BATCH_MAX
                 && bytes < BATCH_BYTES
                 && let Some(id) = uplink.pop()

@@ -386,10 +386,9 @@ impl Relay {
             return self.schedule(id);
         }
         let uplink = if matches!(call.operation, Operation::KeepAlive(_)) { KEEP_ALIVES } else { REQUESTS };
-        let (cell, invalid) = (
-            self.route(&call.operation),
-            call.operation.session().map_or(PageToken::invalid as fn() -> Error, |_| SessionHandle::invalid),
-        );
+        let cell = self.route(&call.operation);
+        let invalid =
+            call.operation.session().map_or(PageToken::invalid as fn() -> Error, |_| SessionHandle::invalid);
         let (Some(links), Some(call)) = (self.cells.get_mut(usize::from(cell.0)), self.calls.get_mut(&id))
         else {
             return self.finish(id, Err(invalid()));

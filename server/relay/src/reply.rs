@@ -20,7 +20,8 @@ impl Relay {
         reply: &Reply<'_>,
         now: Time,
     ) {
-        let (is_batch, is_queued) = (uplink == KEEP_ALIVES, matches!(reply, Reply::Queued { .. }));
+        let is_batch = uplink == KEEP_ALIVES;
+        let is_queued = matches!(reply, Reply::Queued { .. });
         let uplink = &mut self.cells[usize::from(cell.0)].uplinks[uplink];
         let calls = uplink.on_reply(correlation, !is_queued);
         if !matches!(reply, Reply::Rejected(_)) {

@@ -18,8 +18,8 @@ impl Relay {
         while let Some(event) = self.links(cell).watches.poll_event() {
             match event {
                 WatchEvent::Batch(WatchId(id), batch) => {
-                    let (id, cursor) =
-                        (CallId(id), Cursor::new(self.discovery.cluster(), cell, batch.revision));
+                    let id = CallId(id);
+                    let cursor = Cursor::new(self.discovery.cluster(), cell, batch.revision);
                     if !self.calls.contains_key(&id) {
                         continue;
                     }
@@ -59,7 +59,8 @@ impl Relay {
         if self.cells.iter().map(|links| links.watches.unchecked_bytes()).sum::<usize>() <= limit / 4 {
             return;
         }
-        let (mut flows, mut total) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        let mut flows = BTreeMap::<_, Vec<_>>::new();
+        let mut total = 0;
         for (bytes, id) in self.cells.iter_mut().flat_map(|links| links.watches.measure()) {
             let Some(call) = self.calls.get(&CallId(id.0)) else { continue };
             total += bytes;

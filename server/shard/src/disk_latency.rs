@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn only_sustained_latency_is_slow() {
-        let (mut latency, mut now) = (DiskLatency::default(), Time(0));
+        let mut latency = DiskLatency::default();
+        let mut now = Time(0);
         let mut write = |count, ms| {
             for _ in 0..count {
                 now = now + Span::from_ms(ms);

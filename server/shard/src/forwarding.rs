@@ -134,7 +134,8 @@ impl Forwarding {
         election_min: Span,
         now: Time,
     ) -> Option<Path> {
-        let (raft, term) = (replica.raft(), replica.raft().term());
+        let raft = replica.raft();
+        let term = replica.raft().term();
         let mut remote = || {
             let link = peers.link(LinkId { node: raft.leader()?, cell: id }).filter(|link| link.is_up)?;
             Some(Path::Remote { trunk: link.connection(Lane::Streams)?, term, is_loopback: link.is_loopback })

@@ -216,7 +216,8 @@ pub struct CellStatus {
 
 impl CellStatus {
     pub(crate) fn new(own: NodeId, id: CellId, cell: &Cell, now: Time) -> CellStatus {
-        let (raft, table) = (cell.raft(), cell.table());
+        let raft = cell.raft();
+        let table = cell.table();
         let last = raft.last_index();
         let others = raft.membership().members().iter().filter(|member| member.node != own);
         let member_status = |node: NodeId| {

@@ -198,7 +198,8 @@ impl Peers {
         let LinkId { node, cell } = link_id;
         let Some(peer) = self.nodes.get_mut(&node) else { return true };
         let Some(link) = peer.link(cell) else { return true };
-        let (failures, last_error) = (link.failures, link.last_error.clone());
+        let failures = link.failures;
+        let last_error = link.last_error.clone();
         // Only shard 0 logs outages, to avoid repeats.
         if !last_error.is_empty() && shard == 0 && peer.should_report_outage(now) {
             host.log(LogEvent::PeerUnreachable { node, last_error: &last_error });

@@ -190,7 +190,8 @@ impl Harness {
     }
 
     fn recover(disk: MemoryDisk) -> Harness {
-        let (shard, mut host) = (ShardId(0), MockHost { disk, ..MockHost::default() });
+        let shard = ShardId(0);
+        let mut host = MockHost { disk, ..MockHost::default() };
         let disk = &mut host.disk;
         let superblock @ Superblock { cells, hosted, .. } = Superblock::load(disk).unwrap();
         host.directory = Directory::new(hosted);
@@ -330,7 +331,8 @@ fn hello(cluster: ClusterId) -> Vec<u8> {
 }
 
 fn hello_status(bytes: &[u8]) -> Status {
-    let (mut rest, mut assembler) = (bytes, Assembler::default());
+    let mut rest = bytes;
+    let mut assembler = Assembler::default();
     let frame = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX).unwrap().expect("a complete reply");
     HelloReply::decode(frame.body).unwrap().status
 }

@@ -87,7 +87,8 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, case) = (self.target.name(), self.case);
+        let name = self.target.name();
+        let case = self.case;
         writeln!(f, "case {case} of {name}: {}", self.message)?;
         write!(
             f,

@@ -72,7 +72,8 @@ fn run_cases(target: Target, first: u64, cases: u64) -> Result<u64, fuzz::Failur
 fn run_rounds(only: Option<Target>, first: u64, cases: Option<u64>) -> Result<u64, fuzz::Failure> {
     let targets: Vec<Target> =
         Target::ALL.into_iter().filter(|target| only.is_none_or(|only| only == *target)).collect();
-    let (mut done, mut count) = (0, 0);
+    let mut done = 0;
+    let mut count = 0;
     while cases.is_none_or(|cases| done < cases) {
         let round = cases.map_or(CASES_PER_ROUND, |cases| CASES_PER_ROUND.min(cases - done));
         for target in &targets {

@@ -391,7 +391,8 @@ impl EntryCoverage {
             Command::Admin(AdminCommand::EndHold { .. }) => self.set_if(grants > 0, Mark::HoldRevoked),
             Command::Session(SessionCommand::OpenSession { .. }) => self.on_open(outcomes),
             Command::Acquire(acquire) => {
-                let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
+                let session = acquire.mutation.session;
+                let request_id = acquire.mutation.request_id;
                 // No mark for an acquire that first reaps the holds of ended sessions: full runs rarely reach
                 // that. The command-level search covers it and detects the `dead-holds-linger` mutant.
                 if let Some(response) = response_to(outcomes, session, request_id) {

@@ -100,7 +100,8 @@ pub fn search_all(cases: &[Case], threads: usize, mut on_result: impl FnMut(&Cas
     let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let (next, sender) = (&next, sender.clone());
+            let next = &next;
+            let sender = sender.clone();
             scope.spawn(move || {
                 while let at = next.fetch_add(1, Ordering::Relaxed)
                     && let Some(case) = cases.get(at)
@@ -110,7 +111,8 @@ pub fn search_all(cases: &[Case], threads: usize, mut on_result: impl FnMut(&Cas
             });
         }
         drop(sender);
-        let (mut waiting, mut reported) = (BTreeMap::new(), 0);
+        let mut waiting = BTreeMap::new();
+        let mut reported = 0;
         for (at, result) in results {
             waiting.insert(at, result);
             while let Some(result) = waiting.remove(&reported) {

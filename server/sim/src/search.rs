@@ -81,7 +81,8 @@ pub fn run_plan(plan: &Plan, trace: Trace) -> Result<Summary, Failure> {
 ///
 /// Fails if the runs differ or violate a rule.
 pub fn run_twice(plan: &Plan) -> Result<Summary, Failure> {
-    let (first, second) = (attempt(plan, Trace::kept()), attempt(plan, Trace::kept()));
+    let first = attempt(plan, Trace::kept());
+    let second = attempt(plan, Trace::kept());
     if let Some(difference) = difference(&first.lines, &second.lines) {
         return Err(first.failure(plan, Violation { rule: DETERMINISM, detail: difference }));
     }
@@ -124,7 +125,8 @@ fn nondeterminism(first: &Verdict, second: &Verdict) -> Violation {
 }
 
 fn difference(first: &[String], second: &[String]) -> Option<String> {
-    let (mut one, mut other) = (first.iter(), second.iter());
+    let mut one = first.iter();
+    let mut other = second.iter();
     for number in 1.. {
         match (one.next(), other.next()) {
             (None, None) => return None,
@@ -274,7 +276,10 @@ pub fn search(
     std::thread::scope(|scope| {
         for _ in 0..budget.threads.max(1) {
             let sender = sender.clone();
-            let (next, total, is_exhausted, has_failed) = (&next, &total, &is_exhausted, &has_failed);
+            let next = &next;
+            let total = &total;
+            let is_exhausted = &is_exhausted;
+            let has_failed = &has_failed;
             scope.spawn(move || {
                 while !is_exhausted() {
                     let seed = next.fetch_add(1, Ordering::Relaxed);

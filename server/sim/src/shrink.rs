@@ -45,7 +45,8 @@ struct Shrinker<'p> {
 impl Shrinker<'_> {
     /// Tries the knob's minimum, then bisects. Returns whether the value was lowered.
     fn reduce(&mut self, knob: &'static Knob) -> bool {
-        let (mut fails, mut passes) = (knob.read(&self.plan(None)), knob.min);
+        let mut fails = knob.read(&self.plan(None));
+        let mut passes = knob.min;
         if fails <= passes {
             return false;
         }

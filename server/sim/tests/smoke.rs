@@ -27,7 +27,8 @@ fn runs_are_deterministic_across_processes() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
-    let (first, second) = (trace("58"), trace("58"));
+    let first = trace("58");
+    let second = trace("58");
     assert!(first.iter().filter(|byte| **byte == b'\n').count() > 1_000);
     assert!(first == second, "the processes print different traces");
     assert!(first != trace("60"), "different seeds produce different traces");

@@ -99,12 +99,14 @@ fn largest_record_fits_in_a_batch() {
 #[test]
 fn truncation_shares_batch_with_next_record() {
     let truncation = |cell, staged: &mut Vec<u8>| {
-        let (term, index) = (Term(1), LogIndex(1));
+        let term = Term(1);
+        let index = LogIndex(1);
         Record { cell: CellId(cell), kind: RecordKind::Truncate, term, index, payload: b"" }.encode(staged);
     };
     let entry = |bytes, staged: &mut Vec<u8>| {
         let payload = &vec![0; bytes][..];
-        let (term, index) = (Term(1), LogIndex(1));
+        let term = Term(1);
+        let index = LogIndex(1);
         Record { cell: CellId(1), kind: RecordKind::Entry, term, index, payload }.encode(staged);
     };
     let header = RECORD_HEADER_BYTES;

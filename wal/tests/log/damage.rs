@@ -21,7 +21,8 @@ fn rotated() -> Harness {
 
 #[test]
 fn corrupt_batch_is_reported_with_its_location() {
-    let (mut batches, mut headers) = (0, 0);
+    let mut batches = 0;
+    let mut headers = 0;
     let intact = rotated();
     for seed in 1..=60 {
         let mut harness = intact.fork(1);

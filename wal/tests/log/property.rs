@@ -154,7 +154,8 @@ impl History<'_> {
         if self.rng.below(2) > 0 {
             self.harness.run_lane(Lane::Background);
         }
-        let (durable, appended) = (self.harness.log.durable(), self.harness.log.appended());
+        let durable = self.harness.log.durable();
+        let appended = self.harness.log.appended();
         self.kill_or_lose_power();
         self.coverage.add("torn", self.harness.inspect().unwrap().is_torn);
         // Also interrupt recovery up to twice.

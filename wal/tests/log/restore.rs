@@ -37,7 +37,8 @@ fn open_harness(disk: MemoryDisk) -> (Harness, Vec<OwnedRecord>) {
 #[test]
 fn restored_cell_continues_after_its_snapshot() {
     let mut disk = formatted();
-    let (id, other) = (snapshot_id(7, 4_000), snapshot_id(2, 30));
+    let id = snapshot_id(7, 4_000);
+    let other = snapshot_id(2, 30);
     restore(&mut disk, CELL, id).unwrap();
     restore(&mut disk, OTHER, other).unwrap();
     let (mut harness, recovered) = open_harness(disk);
@@ -45,7 +46,8 @@ fn restored_cell_continues_after_its_snapshot() {
         .iter()
         .map(|recovered| (recovered.cell, recovered.kind, recovered.term.0, recovered.index.0))
         .collect();
-    let (truncate, snapshot) = (RecordKind::Truncate, RecordKind::Snapshot);
+    let truncate = RecordKind::Truncate;
+    let snapshot = RecordKind::Snapshot;
     let expected = [
         (CELL, truncate, 7, 1),
         (CELL, snapshot, 7, 4_000),
@@ -62,8 +64,11 @@ fn restored_cell_continues_after_its_snapshot() {
 
 #[test]
 fn interrupted_restore_is_complete_or_retryable() {
-    let (first, second) = (snapshot_id(7, 4_000), snapshot_id(7, 4_100));
-    let (mut changes, mut restored, mut not_restored) = (0, 0, 0);
+    let first = snapshot_id(7, 4_000);
+    let second = snapshot_id(7, 4_100);
+    let mut changes = 0;
+    let mut restored = 0;
+    let mut not_restored = 0;
     loop {
         let mut disk = formatted();
         disk.stop_after(changes);
@@ -119,7 +124,8 @@ fn encoded_chunks_match_snapshot_file() {
     restore(&mut disk, CELL, id).unwrap();
     let written = open_harness(disk).0.content(FileName::Snapshot { cell: CELL, index: id.index });
     let stream = stream(id);
-    let (chunks, mut encoded) = (chunks(&stream), Vec::new());
+    let chunks = chunks(&stream);
+    let mut encoded = Vec::new();
     for (chunk, bytes) in (0..).zip(&chunks) {
         let is_last = chunk as usize + 1 == chunks.len();
         encode_snapshot_chunk(CELL, id, chunk, is_last, bytes, &mut encoded);

@@ -44,7 +44,8 @@ fn retired_cell_leaves_only_its_marker() {
 fn power_loss_leaves_the_whole_replica_or_none() {
     let mut outcomes = [0, 0];
     for seed in 0..60 {
-        let (mut harness, mut rng) = (with_replica(seed), Rng::new(seed));
+        let mut harness = with_replica(seed);
+        let mut rng = Rng::new(seed);
         (0..seed % 4).for_each(|_| harness.step_randomly(&mut rng));
         harness.log.retire(OTHER).unwrap();
         (0..seed / 4).for_each(|_| harness.step_randomly(&mut rng));

@@ -111,7 +111,8 @@ impl Replacement {
 #[test]
 fn crash_at_any_operation_leaves_the_old_snapshot_or_the_new_one() {
     for is_installed in [false, true] {
-        let (mut old, mut new) = (0, 0);
+        let mut old = 0;
+        let mut new = 0;
         let mut has_more = true;
         let mut operations = 0;
         while has_more {

@@ -63,7 +63,8 @@ fn snapshot_encoding_is_stable() {
 fn snapshot_file_is_canonical_and_round_trips() {
     let full = SNAPSHOT_CHUNK_BYTES_MAX;
     for bytes in [0, 1, BLOCK_BYTES - SNAPSHOT_HEADER_BYTES, full - 1, full, full + 1, 2 * full, 300_000] {
-        let (mut harness, mut other) = (with_snapshot(bytes), with_snapshot(bytes));
+        let mut harness = with_snapshot(bytes);
+        let mut other = with_snapshot(bytes);
         assert_eq!(harness.load(CELL, id()), Ok(payload(1, 3, bytes)), "{bytes} bytes");
         assert!(harness.content(FILE) == other.content(FILE));
         harness.power_cycle();
@@ -146,10 +147,12 @@ fn inspect_reads_term_from_file() {
         assert_eq!(inspect(&mut harness, 3), (Ok(found), payload(term, 3, 300_000)));
     }
     // Test a second chunk from another term, then a file with the wrong name.
-    let (mut harness, mut other) = (with_snapshot(300_000), Harness::new(1));
+    let mut harness = with_snapshot(300_000);
+    let mut other = Harness::new(1);
     other.entries(CELL, 2, 1..=5, 100);
     other.write_snapshot(CELL, snapshot_id(2, 3), &payload(1, 3, 300_000));
-    let (intact, foreign) = (harness.content(FILE), other.content(FILE));
+    let intact = harness.content(FILE);
+    let foreign = other.content(FILE);
     let mixed = [&intact[..SNAPSHOT_STRIDE_BYTES], &foreign[SNAPSHOT_STRIDE_BYTES..]].concat();
     write_file(&mut harness, FILE, &mixed);
     let error = SnapshotFileError::Foreign { file: FILE, cell: CELL, id: snapshot_id(2, 3) };

@@ -334,8 +334,11 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         client_id: "host-1/42",
         principal: "cert:a",
     };
-    let (acquire_id, since_ms, client_id) = (RequestId(7), SINCE_MS, "host-2/43");
-    let (mode, principal) = (Mode::Shared, "cert:b");
+    let acquire_id = RequestId(7);
+    let since_ms = SINCE_MS;
+    let client_id = "host-2/43";
+    let mode = Mode::Shared;
+    let principal = "cert:b";
     let wait = BlockedRow { session: SESSION, acquire_id, mode, since_ms, client_id, principal, lock };
     let end = Some((EndReason::Expired, SINCE_MS + 1));
     let change = HistoryRow { session: SESSION, acquire_id, token: TOKEN, since_ms, client_id, end };

@@ -254,7 +254,9 @@ fn heartbeats_are_split_across_frames() {
     let heartbeats: Vec<Heartbeat> = (0..).map(heartbeat).take(HEARTBEATS_PER_FRAME_MAX * 2 + 1).collect();
     let mut bytes = Vec::new();
     peer::encode_heartbeats(&heartbeats, &mut bytes);
-    let (mut input, mut assembler, mut seen) = (&bytes[..], frame::Assembler::default(), Vec::new());
+    let mut input = &bytes[..];
+    let mut assembler = frame::Assembler::default();
+    let mut seen = Vec::new();
     while let Some(frame) = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).unwrap() {
         seen.push(peer::decode_heartbeats(&frame).unwrap().iter().collect::<Vec<_>>());
     }
@@ -272,7 +274,8 @@ fn heartbeats_are_split_across_frames() {
 #[test]
 fn largest_messages_fit_frame_limits() {
     let name = format!("/ls/n/{}", "x".repeat(NAME_BYTES_MAX - 6));
-    let (client_id, value) = ("c".repeat(CLIENT_ID_BYTES_MAX), vec![7; VALUE_BYTES_MAX]);
+    let client_id = "c".repeat(CLIENT_ID_BYTES_MAX);
+    let value = vec![7; VALUE_BYTES_MAX];
     let seen = [RequestId(1); REQUEST_WINDOW_MAX];
     let mutation = Mutation { session: SessionId(1), request_id: RequestId(1), seen: Rows::Slice(&seen) };
     let acquire = Request::Acquire(Acquire {
@@ -315,7 +318,8 @@ fn largest_messages_fit_frame_limits() {
         client_id: &client_id,
         principal: &principal,
     };
-    let (holders, waiters) = ([holder; VIEW_ROWS_MAX], [waiter; VIEW_ROWS_MAX]);
+    let holders = [holder; VIEW_ROWS_MAX];
+    let waiters = [waiter; VIEW_ROWS_MAX];
     let lock = Reply::Lock(LockView {
         revision: Revision(1),
         exists: true,

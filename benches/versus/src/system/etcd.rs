@@ -191,7 +191,8 @@ impl load::Connection for Connection {
     type Client = Client;
 
     async fn open(&self, workload: Workload, lock: String) -> anyhow::Result<Client> {
-        let (mut api, keep_alives) = (self.api.clone(), self.keep_alives.clone());
+        let mut api = self.api.clone();
+        let keep_alives = self.keep_alives.clone();
         let lease = api.lease_grant(i64::try_from(TTL.as_secs())?, None).await?.id();
         if workload.work() != Work::KeepAlives {
             let keep_alives = keep_alives.clone();

@@ -53,7 +53,8 @@ impl load::Servers for Grpc {
         let api = Api::new(Endpoint::from_shared(format!("http://{}", self.address))?.connect().await?);
         let (keep_alives, requests) = mpsc::unbounded_channel();
         let connection = Connection { api, keep_alives, waiting: Arc::default(), sequence: Arc::default() };
-        let (mut api, waiting) = (connection.api.clone(), Arc::clone(&connection.waiting));
+        let mut api = connection.api.clone();
+        let waiting = Arc::clone(&connection.waiting);
         tokio::spawn(async move {
             if let Ok(mut replies) = api.keep_alive_stream(UnboundedReceiverStream::new(requests)).await {
                 while let Ok(Some(reply)) = replies.get_mut().message().await {
@@ -98,7 +99,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     async fn renew(&self, session: &str) -> anyhow::Result<()> {
-        let (sequence, (waiter, reply)) = (self.sequence.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        let (waiter, reply) = oneshot::channel();
         lock(&self.waiting).insert(sequence, waiter);
         let request = KeepAliveStreamRequest { session: session.to_owned(), sequence };
         self.keep_alives.send(request).ok().context(STREAM_ENDED)?;
@@ -122,7 +124,8 @@ impl load::Connection for Connection {
         };
         let session = self.api.clone().open_session(request).await?.into_inner().session;
         if !is_idle {
-            let (connection, session) = (self.clone(), session.clone());
+            let connection = self.clone();
+            let session = session.clone();
             // Runs until the runtime shuts down. An expired session fails the client's calls.
             tokio::spawn(async move {
                 loop {
@@ -149,7 +152,8 @@ impl load::Client for Client {
     async fn acquire_and_release(&mut self) -> anyhow::Result<()> {
         let api = &mut self.connection.api;
         let reply = loop {
-            let (session, name) = (self.session.clone(), self.lock.clone());
+            let session = self.session.clone();
+            let name = self.lock.clone();
             let request = AcquireRequest {
                 session,
                 name,

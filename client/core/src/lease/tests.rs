@@ -39,7 +39,8 @@ impl Script {
                 Action::Connect { connection, .. } => self.leases.on_connected(connection),
                 Action::Disconnect { .. } => {}
                 Action::Send { connection, bytes } => {
-                    let (mut assembler, mut rest) = (Assembler::default(), &bytes[..]);
+                    let mut assembler = Assembler::default();
+                    let mut rest = &bytes[..];
                     while let Some(frame) = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX).unwrap() {
                         self.on_frame(connection, frame.header);
                     }
@@ -80,7 +81,8 @@ impl Script {
 
     /// Replies to the latest request, and returns the call's outcome if it finished.
     fn reply(&mut self, reply: &Reply<'_>) -> Option<Outcome> {
-        let ((connection, header), mut bytes) = (*self.sent.last().unwrap(), Vec::new());
+        let (connection, header) = *self.sent.last().unwrap();
+        let mut bytes = Vec::new();
         reply.encode(header.kind, CELL, header.correlation, &mut bytes);
         self.leases.on_bytes(connection, &bytes, self.now);
         self.settle();
@@ -94,7 +96,8 @@ impl Script {
 }
 
 fn options(ttl_ms: u32) -> LeaseOptions {
-    let (owner, timing) = ("test".to_owned(), HoldOptions::NONE);
+    let owner = "test".to_owned();
+    let timing = HoldOptions::NONE;
     LeaseOptions { owner, mode: Mode::Exclusive, ttl_ms, wait_ms: 0, value: Vec::new(), timing }
 }
 

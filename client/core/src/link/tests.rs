@@ -154,7 +154,8 @@ impl Script {
 
     /// Like [`Script::next_question`], but ignores the pings.
     fn next_attempt(&mut self, ms: u64) -> Option<(ConnectionId, String)> {
-        let (until, current) = (self.now.plus_ms(ms), self.current());
+        let until = self.now.plus_ms(ms);
+        let current = self.current();
         std::iter::from_fn(|| self.next_question(until.ms_since(self.now))).find(|(id, _)| *id != current)
     }
 
@@ -186,8 +187,9 @@ impl Script {
                     self.link.on_connected(connection);
                 }
                 Action::Send { connection, bytes } => {
-                    let (mut assembler, mut rest, before) =
-                        (Assembler::default(), &bytes[..], self.questions.len());
+                    let mut assembler = Assembler::default();
+                    let mut rest = &bytes[..];
+                    let before = self.questions.len();
                     while let Some(frame) = assembler.next(&mut rest, bytes.len()).unwrap() {
                         if matches!(frame.header.kind, kind::HELLO | kind::OPEN_STREAM) {
                             self.questions.push((connection, frame.header));
@@ -483,7 +485,8 @@ fn dead_path_to_the_only_reachable_member_is_replaced() {
 #[test]
 fn connection_that_answers_before_its_replacement_is_kept() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-    let (connection, request) = (script.current(), script.send());
+    let connection = script.current();
+    let request = script.send();
     script.run(20_000, |_, _| false);
     assert!(script.link.is_ready() && !script.link.is_responsive());
     script.reply_to(request);

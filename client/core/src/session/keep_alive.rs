@@ -25,7 +25,8 @@ impl ClientCore {
         if self.keep_alives.first().is_none_or(|at| at > self.now) {
             return;
         }
-        let (mut attach, mut keep) = (Vec::new(), Vec::new());
+        let mut attach = Vec::new();
+        let mut keep = Vec::new();
         while let Some(key) = self.keep_alives.take_due(self.now.plus_ms(COALESCE_MS)) {
             let Some(session) = self.sessions.get_mut(&key) else { continue };
             let Some(id) = session.id else { continue };

@@ -227,7 +227,8 @@ impl ClientCore {
         let failure = state.attempts.timeout_failure(state.in_flight.is_some(), &self.link);
         // The user cannot retry a release or cancel, so the core retries for as long as the session lives.
         let keeps_retrying = state.body.effect() == Effect::Release;
-        let (key, has_request_id) = (state.session, state.request_id.is_some());
+        let key = state.session;
+        let has_request_id = state.request_id.is_some();
         match (&state.body, key) {
             (Body::Open, Some(key)) => {
                 self.finish(call, Outcome::Failed(failure));

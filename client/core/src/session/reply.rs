@@ -197,7 +197,8 @@ impl ClientCore {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         self.grants += 1;
         let is_withheld = !session.is_safe(self.now);
-        let (options, grant_sequence) = (Arc::clone(options), self.grants);
+        let options = Arc::clone(options);
+        let grant_sequence = self.grants;
         session.holds.insert(call, Hold { options, acquire_id, grant, ends_at, grant_sequence, is_withheld });
         self.holds.insert(call, key);
         if is_withheld && let Some(state) = self.calls.get_mut(&call) {
@@ -241,7 +242,8 @@ impl ClientCore {
         let Some((key, session)) = key.and_then(|key| Some((key, self.sessions.get(&key)?))) else { return };
         let is_complete = view.claims.len() as u64 >= u64::from(view.claims_total);
         let listed_max = view.claims.iter().map(|claim| claim.acquire_id).max();
-        let (mut lost, mut unverified) = (Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut unverified = Vec::new();
         for (acquire, hold) in session.holds.iter().filter(|(_, hold)| hold.grant_sequence <= granted_max) {
             let matches_hold =
                 |claim: &ClaimInfo| (claim.acquire_id, claim.token) == (hold.acquire_id, hold.grant.token);

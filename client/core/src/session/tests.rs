@@ -303,7 +303,8 @@ fn value_updates_stay_ordered_across_reconnects() {
     let set = |harness: &mut Harness, value: &str| {
         harness.core.set_value(call, value.as_bytes().to_vec(), harness.now)
     };
-    let (first, second) = (set(&mut harness, "one"), set(&mut harness, "two"));
+    let first = set(&mut harness, "one");
+    let second = set(&mut harness, "two");
     harness.drain_outputs();
     harness.disconnect();
     harness.settle();

@@ -261,7 +261,8 @@ impl Replica {
 
     /// Feeds `input` to the cell, followed by all inputs that its effects produce.
     fn step(&mut self, input: Input<'_>) {
-        let (mut inputs, mut effects) = (VecDeque::from([input]), Effects::new());
+        let mut inputs = VecDeque::from([input]);
+        let mut effects = Effects::new();
         while let Some(input) = inputs.pop_front() {
             effects.clear();
             self.cell.step(&mut self.backlog, self.now, input, &mut effects);

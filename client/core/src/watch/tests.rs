@@ -55,7 +55,8 @@ impl Script {
                     );
                 }
                 Some(Action::Send { connection, bytes }) => {
-                    let (mut assembler, mut bytes) = (Assembler::default(), &bytes[..]);
+                    let mut assembler = Assembler::default();
+                    let mut bytes = &bytes[..];
                     while let Some(frame) = assembler.next(&mut bytes, 4_096).unwrap() {
                         if frame.header.kind == lockstep_wire::request::kind::HELLO {
                             log.push("ping".to_owned());
@@ -80,7 +81,8 @@ impl Script {
     }
 
     fn reply(&mut self, path: &str, reply: &Reply<'_>) -> Option<Batch> {
-        let ((connection, correlation), mut bytes) = (self.requests[path], Vec::new());
+        let (connection, correlation) = self.requests[path];
+        let mut bytes = Vec::new();
         reply.encode(kind::WATCH, CELL, correlation, &mut bytes);
         self.watches.on_bytes(connection, &bytes, self.now);
         match self.watches.poll_event()? {
@@ -102,7 +104,9 @@ fn state<'a>(revision: u64, is_complete: bool, rows: &'a [Row<'a>]) -> Reply<'a>
 
 /// All holds share one token.
 fn held(session: u64, value: &[u8]) -> Row<'_> {
-    let (session, acquire_id, token) = (SessionId(session), RequestId(1), FencingToken(1));
+    let session = SessionId(session);
+    let acquire_id = RequestId(1);
+    let token = FencingToken(1);
     Row::Held {
         name: A,
         session,
@@ -118,7 +122,9 @@ fn held(session: u64, value: &[u8]) -> Row<'_> {
 }
 
 fn ended(session: u64) -> Row<'static> {
-    let (session, acquire_id, token) = (SessionId(session), RequestId(1), FencingToken(1));
+    let session = SessionId(session);
+    let acquire_id = RequestId(1);
+    let token = FencingToken(1);
     Row::Ended { name: A, session, acquire_id, token, reason: EndReason::Expired, delay_ms: 0 }
 }
 

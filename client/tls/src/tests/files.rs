@@ -28,7 +28,8 @@ fn expiry_is_that_of_the_longest_lasting_chain() {
     let root = CertifiedIssuer::self_signed(authority("root", 2400), key()).unwrap();
     let old_root = CertifiedIssuer::self_signed(authority("old root", 2400), key()).unwrap();
     let issuer = CertifiedIssuer::signed_by(authority("issuer", 2200), key(), &root).unwrap();
-    let (ca, leaf_key) = (Ca::new("prod"), key());
+    let ca = Ca::new("prod");
+    let leaf_key = key();
     let options = ca.server_options();
     fs::write(&options.ca, root.pem()).unwrap();
     fs::write(&options.key, leaf_key.serialize_pem()).unwrap();
@@ -48,7 +49,8 @@ fn expiry_is_that_of_the_longest_lasting_chain() {
 fn no_certificate_in_a_bundle_is_silently_dropped() {
     let ca = Ca::new("prod");
     let pem = fs::read_to_string(ca.path("ca.crt")).unwrap();
-    let (bare, indented) = (pem.trim_end(), pem.replace("-----BEGIN", "  -----BEGIN"));
+    let bare = pem.trim_end();
+    let indented = pem.replace("-----BEGIN", "  -----BEGIN");
     let commented: String = pem.lines().map(|line| format!("# {line}\n")).collect();
     let utf16: String = pem.chars().flat_map(|character| [character, '\0']).collect();
     for (bundle, expected) in [
@@ -121,7 +123,9 @@ fn expired_root_is_named_and_a_leaf_must_not_be_a_ca() {
     let key = || KeyPair::generate().unwrap();
     let root = CertifiedIssuer::self_signed(authority("root", 2400), key()).unwrap();
     let old_root = CertifiedIssuer::self_signed(authority("old root", 2001), key()).unwrap();
-    let (ca, leaf_key, mut leaf) = (Ca::new("prod"), key(), node());
+    let ca = Ca::new("prod");
+    let leaf_key = key();
+    let mut leaf = node();
     let options = ca.server_options();
     fs::write(&options.ca, root.pem() + &old_root.pem()).unwrap();
     fs::write(&options.key, leaf_key.serialize_pem()).unwrap();

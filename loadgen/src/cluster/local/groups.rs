@@ -23,7 +23,8 @@ pub(super) fn add(cluster: &mut Cluster, cells: CellSet, options: &Options) -> a
         cluster.processes.push(None);
     }
     cluster.start_all();
-    let (endpoint, targets) = (cluster.nodes[0].client, targets.join(","));
+    let endpoint = cluster.nodes[0].client;
+    let targets = targets.join(",");
     let words = format!("cells move {cells} --to {targets} --endpoints {endpoint}");
     let result = run(words.split(' ').map(str::to_owned).chain(cluster.tls_flags("admin")));
     ensure_running(cluster)

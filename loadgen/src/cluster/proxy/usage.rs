@@ -28,7 +28,8 @@ impl Sample {
             let status =
                 procfs::process::Process::new(pid.cast_signed()).and_then(|process| process.status());
             let memory_kib_max = status.ok().and_then(|status| status.vmhwm).context("the proxy exited")?;
-            let (at, cpu) = (Instant::now(), cpu_time(*pid)?);
+            let at = Instant::now();
+            let cpu = cpu_time(*pid)?;
             let requests =
                 Metrics::scrape(nodes)?.iter().map(|node| node.sum("lockstep_requests_total", &[])).sum();
             Ok(Sample { at, cpu, memory_kib_max, requests })

@@ -216,8 +216,8 @@ impl GrpcClient {
         session.is_in_jeopardy = false;
         self.events.push_back(Event::Confirmed { sessions: 1, sent_at });
         if std::mem::replace(&mut session.change_counter, reply.change_counter) != reply.change_counter {
-            let (mut api, request) =
-                (self.api.clone(), GetSessionRequest { session: session.handle.clone() });
+            let mut api = self.api.clone();
+            let request = GetSessionRequest { session: session.handle.clone() };
             let holds = self.holds.iter().filter(|(_, hold)| hold.session == key);
             let mut missing: Vec<CallId> = holds.map(|(acquire, _)| *acquire).collect();
             self.calls.push(Box::pin(async move {
@@ -303,7 +303,8 @@ impl GrpcClient {
             return self.unclosed.push(session);
         }
         self.closes_in_flight += 1;
-        let (mut api, request) = (self.api.clone(), CloseSessionRequest { session });
+        let mut api = self.api.clone();
+        let request = CloseSessionRequest { session };
         self.calls.push(Box::pin(async move {
             Completion::Closed(match unary(async || api.close_session(request.clone()).await).await {
                 Ok(reply) => {
@@ -338,7 +339,9 @@ impl Sessions for GrpcClient {
     /// The proxy chooses the nonce.
     fn open_session(&mut self, ttl_ms: u32, _: Nonce, now: Time) -> (SessionKey, CallId) {
         self.last_session = (self.last_session + 1) % (1 << KEY_BITS);
-        let (key, call, mut api) = (SessionKey(self.last_session), self.next_call(), self.api.clone());
+        let key = SessionKey(self.last_session);
+        let call = self.next_call();
+        let mut api = self.api.clone();
         let session = Session {
             handle: String::new(),
             ttl_ms,
@@ -357,7 +360,8 @@ impl Sessions for GrpcClient {
     }
 
     fn acquire(&mut self, key: SessionKey, options: AcquireOptions, _: Time) -> CallId {
-        let (call, api) = (self.next_call(), self.api.clone());
+        let call = self.next_call();
+        let api = self.api.clone();
         let AcquireOptions { name, wait_ms, .. } = options;
         let request = AcquireRequest {
             session: self.handle(key),

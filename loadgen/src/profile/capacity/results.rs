@@ -314,7 +314,8 @@ impl Results {
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [target, sessions, locks] = [self.target_per_second, self.sessions, self.locks].map(grouped);
-        let (slo, fit) = (format_us(self.slo_p99_us), self.fit());
+        let slo = format_us(self.slo_p99_us);
+        let fit = self.fit();
         writeln!(
             f,
             "Target: {target} writes/s at p99 {slo}, with {sessions} sessions and {locks} locks: {fit}"

@@ -149,7 +149,8 @@ impl Scenario {
     /// Reports a pass that met the objective at a higher rate than one that missed it.
     pub(super) fn contradiction(&self) -> Option<Contradiction> {
         let rates = |is_met| self.passes.iter().filter(move |pass| pass.is_met == is_met).map(Pass::rate);
-        let (missed_rate, met_rate) = (rates(false).min()?, rates(true).max()?);
+        let missed_rate = rates(false).min()?;
+        let met_rate = rates(true).max()?;
         let contradiction = Contradiction { missed_in: self.name, missed_rate, met_in: self.name, met_rate };
         (missed_rate < met_rate).then_some(contradiction)
     }
@@ -157,7 +158,8 @@ impl Scenario {
     /// Reports that `other` had the same load and fewer nodes, yet sustained a rate that this scenario missed.
     pub(super) fn contradiction_with(&self, other: &Scenario) -> Option<Contradiction> {
         let has_fewer_nodes = other.is_degraded && !self.is_degraded;
-        let (missed_rate, met_rate) = (self.limit.upper_rate?, other.limit.rate?);
+        let missed_rate = self.limit.upper_rate?;
+        let met_rate = other.limit.rate?;
         let contradiction = Contradiction { missed_in: self.name, missed_rate, met_in: other.name, met_rate };
         (has_fewer_nodes && other.is_hot == self.is_hot && missed_rate <= met_rate).then_some(contradiction)
     }
@@ -177,7 +179,8 @@ impl Scenario {
             (Some(range), _) if self.is_lower_bound => format!("{range} writes/s (a lower bound)"),
             (Some(range), _) => format!("{range} writes/s"),
             (None, Some(best)) => {
-                let (p99, rate) = (format_us(best.p99_us()), grouped(best.rate()));
+                let p99 = format_us(best.p99_us());
+                let rate = grouped(best.rate());
                 format!("no rate met the SLO reliably; the best p99 was {p99} at {rate} writes/s")
             }
             (None, None) => "incomplete".to_owned(),

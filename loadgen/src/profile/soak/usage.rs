@@ -36,7 +36,9 @@ pub(super) struct DiskUsage {
 
 impl DiskUsage {
     pub(super) fn sample(&mut self, directory: &Path) -> io::Result<()> {
-        let (mut segments, mut snapshots, mut bytes) = (0, 0, 0);
+        let mut segments = 0;
+        let mut snapshots = 0;
+        let mut bytes = 0;
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             let metadata = match entry.metadata() {

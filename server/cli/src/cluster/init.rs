@@ -66,7 +66,9 @@ pub(crate) async fn run(
     InitArgs { ignore_backups, ignore_peers, mut cluster }: InitArgs,
 ) -> Result<u8, Error> {
     let deadline = Instant::now() + cluster.timeout;
-    let (mut layout, mut is_new, mut reported) = (None::<Layout>, false, String::new());
+    let mut layout = None::<Layout>;
+    let mut is_new = false;
+    let mut reported = String::new();
     loop {
         let addresses = layout.as_ref().map_or(&cluster.endpoints, |layout| &layout.members).clone();
         let nodes = observe(&cluster, &addresses).await?;
@@ -223,10 +225,8 @@ async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed,
         match members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await {
             // Only a bootstrapped cluster has nodes that lack a cell.
             Err(Error::NotHosted { node: info, .. }) => {
-                let (state, layout) = (
-                    MemberState::Bootstrapped(info.cluster),
-                    Layout { members: info.members, cells: info.cells },
-                );
+                let state = MemberState::Bootstrapped(info.cluster);
+                let layout = Layout { members: info.members, cells: info.cells };
                 return Ok(Observed { state, node: info.node, nonce: 0, layout });
             }
             result => result?,

@@ -283,7 +283,8 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
             if peer == client {
                 return Err(format!("node {node} needs different peer and client addresses").into());
             }
-            let (peer_address, client_address) = (peer.clone(), client.clone());
+            let peer_address = peer.clone();
+            let client_address = client.clone();
             let change = MembershipChange::SetAddresses { node, peer_address, client_address };
             let result = format!("node {node} updated: client address {client}, peer address {peer}");
             (Request::Update { change, wait: Duration::ZERO, result }, cells)

@@ -119,7 +119,8 @@ impl Command<'_> {
             let client = self.client.clone();
             async move { (cell, client.namespaces(cell).await) }
         };
-        let (mut newest, mut code) = (BTreeMap::<String, Row>::new(), 0);
+        let mut newest = BTreeMap::<String, Row>::new();
+        let mut code = 0;
         for (cell, result) in query_cells(cells, read).await {
             let rows = match result {
                 Ok(rows) => rows,
@@ -174,8 +175,8 @@ impl Command<'_> {
     }
 
     async fn move_namespace(&self, args: &MoveArgs) -> Result<u8, Error> {
-        let (namespace, target) =
-            (&*args.namespace, select_cells(self.cluster.cells, Some(args.to_cell))?[0]);
+        let namespace = &*args.namespace;
+        let target = select_cells(self.cluster.cells, Some(args.to_cell))?[0];
         let started = Instant::now();
         let result = |outcome: &str, source: CellId, blockers: &Blockers| {
             json!({
@@ -317,7 +318,8 @@ impl Command<'_> {
             };
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 reported = Instant::now();
-                let (holds, waits) = (pluralize(row.holds, "hold"), pluralize(row.waits, "waiter"));
+                let holds = pluralize(row.holds, "hold");
+                let waits = pluralize(row.waits, "waiter");
                 print_stderr(&format!("{}; {holds}, {waits}", describe(&row)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -328,7 +330,8 @@ impl Command<'_> {
     /// that did not drain.
     async fn blockers(&self, cell: CellId, namespace: &str) -> Result<Blockers, Error> {
         let mut pages = self.client.list(cell, Listing::Locks { path: format!("/ls/{namespace}") });
-        let (mut total, mut oldest) = (0, Vec::new());
+        let mut total = 0;
+        let mut oldest = Vec::new();
         while let Some(page) = pages.next().await? {
             let PageRows::Locks(locks) = page.rows else { continue };
             total += locks.iter().map(|lock| u64::from(lock.holders + lock.delays)).sum::<u64>();

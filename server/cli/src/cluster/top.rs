@@ -41,7 +41,8 @@ pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
         // This explains any error below.
         print(&health.describe());
     }
-    let (mut replies, mut errors) = (Vec::new(), Vec::new());
+    let mut replies = Vec::new();
+    let mut errors = Vec::new();
     for (cell, result) in results? {
         match result {
             Ok(reply) => replies.push(reply),
@@ -72,7 +73,8 @@ async fn read(args: &TopArgs) -> Result<Vec<(CellId, Result<CellActivity, Error>
     let cells: Vec<CellId> = (0..client.cells().await?).map(CellId).collect();
     let path = args.namespace.as_ref().map(|name| format!("/ls/{name}")).unwrap_or_default();
     let read_cell = |cell| {
-        let (client, path) = (client.clone(), path.clone());
+        let client = client.clone();
+        let path = path.clone();
         async move { (cell, CellActivity::read(&client, cell, &path, usize::MAX).await) }
     };
     Ok(query_cells(&cells, read_cell).await)

@@ -49,7 +49,8 @@ struct Transfer {
 }
 
 pub(crate) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
-    let (mut transfers, mut code) = (Vec::new(), 0);
+    let mut transfers = Vec::new();
+    let mut code = 0;
     let deadline = Instant::now() + args.cluster.timeout;
     let cells = args.cluster.discover_unique(args.cell).await?;
     let to = match &args.to {
@@ -107,7 +108,8 @@ async fn transfer_cell(
     cell: CellId,
     to: Option<NodeId>,
 ) -> Result<Transfer, Error> {
-    let (mut first, mut retry_deadline) = (None, None);
+    let mut first = None;
+    let mut retry_deadline = None;
     let (from, (leader, term)) = loop {
         let (address, current) = status::wait_for_leader_or_follower(&args.cluster, cell).await?;
         let from = *first.get_or_insert(current.leader);

@@ -38,7 +38,8 @@ pub(crate) async fn run(args: BlockedArgs) -> Result<u8, Error> {
     let path = args.path.as_deref().unwrap_or_default().trim_end_matches('/');
     let path = if path == "/ls" { "" } else { path };
     let replies = query_cells(&cells, |cell| read(client.clone(), cell, path.to_owned(), args.limit)).await;
-    let (mut waits, mut errors) = (Vec::new(), Vec::new());
+    let mut waits = Vec::new();
+    let mut errors = Vec::new();
     for (cell, reply) in cells.iter().zip(&replies) {
         match reply {
             Ok(pages) => waits.extend(pages.iter().flat_map(rows).map(|row| (*cell, row))),
@@ -69,7 +70,9 @@ pub(crate) async fn run(args: BlockedArgs) -> Result<u8, Error> {
 
 /// Reads pages until they have more than `limit` waits.
 async fn read(client: Client, cell: CellId, path: String, limit: usize) -> Result<Vec<Diagnosis>, Error> {
-    let (mut pages, mut found, mut count) = (client.diagnose(cell, Topic::Blocked { path }), Vec::new(), 0);
+    let mut pages = client.diagnose(cell, Topic::Blocked { path });
+    let mut found = Vec::new();
+    let mut count = 0;
     while count <= limit
         && let Some(page) = pages.next_diagnosis().await?
     {

@@ -106,7 +106,8 @@ fn describe(name: &str, lock: &LockInfo) -> String {
     };
     for holder in &lock.holders {
         let client = format_client(&holder.client_id, &holder.principal);
-        let (token, fence) = (holder.token, holder.fence);
+        let token = holder.token;
+        let fence = holder.fence;
         let since = since(holder.since_ms);
         let slot = slot(lock.mode, holder.slot);
         let id = format_claimant(holder.session, holder.acquire_id);
@@ -121,14 +122,16 @@ fn describe(name: &str, lock: &LockInfo) -> String {
     }
     text += &omitted_line(lock.holders_total, lock.holders.len());
     for delay in &lock.delays {
-        let (slot, id) = (slot(delay.mode, delay.slot), format_claimant(delay.session, delay.acquire_id));
+        let slot = slot(delay.mode, delay.slot);
+        let id = format_claimant(delay.session, delay.acquire_id);
         text += &format!("  delay    token {}{slot}  {id}  {}\n", delay.token, left(delay.left_ms));
     }
     if let more @ 1.. = (lock.delays_total as usize).saturating_sub(lock.delays.len()) {
         text += &format!("           and {more} more\n");
     }
     for waiter in &lock.waiters {
-        let (position, client) = (waiter.position, format_client(&waiter.client_id, &waiter.principal));
+        let position = waiter.position;
+        let client = format_client(&waiter.client_id, &waiter.principal);
         let since = since(waiter.since_ms);
         let mode = match waiter.mode {
             Mode::Permits(permits) => format!("semaphore({permits})"),

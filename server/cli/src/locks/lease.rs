@@ -126,7 +126,9 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<u8, Error> {
 }
 
 async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
-    let (client, name, path) = (args.cluster.connect_for(&new.name).await?, &new.name, &*new.key_file);
+    let client = args.cluster.connect_for(&new.name).await?;
+    let name = &new.name;
+    let path = &*new.key_file;
     client.cell(name).await?;
     // The acquire retries for its whole wait. Without a leader, fail within --timeout, before there is a key.
     if let Err(error @ Error::Unavailable { .. }) = client.get(name).await {
@@ -225,7 +227,8 @@ async fn claim_key_file(client: &Client, cluster: &str, new: &NewLease) -> Resul
         return Err(file_error(path, "it is a symbolic link"));
     }
     let owner = new.owner.clone().unwrap_or_else(|| client.id().to_owned());
-    let (name, key) = (new.name.clone(), LeaseKey::generate()?);
+    let name = new.name.clone();
+    let key = LeaseKey::generate()?;
     let record = Record { cluster: cluster.to_owned(), name, key, owner, ttl: new.ttl, token: None };
     for _ in 0..CREATE_ATTEMPTS_MAX {
         if let Some(file) = KeyFile::create(path, &record).map_err(invalid)? {
@@ -363,8 +366,11 @@ fn file_error(path: &Path, detail: &str) -> Error {
 }
 
 fn print_lease(lease: &Lease, is_json: bool) -> Result<u8, Error> {
-    let (token, fence, slot) = (lease.token()?.to_string(), lease.fence()?.to_string(), lease.slot());
-    let (valid_ms, is_requested) = (lease.remaining().as_millis(), lease.is_release_requested());
+    let token = lease.token()?.to_string();
+    let fence = lease.fence()?.to_string();
+    let slot = lease.slot();
+    let valid_ms = lease.remaining().as_millis();
+    let is_requested = lease.is_release_requested();
     if is_requested {
         print_stderr(&format!("an operator has requested the release of {}", lease.name()));
     }

@@ -57,7 +57,9 @@ pub(crate) async fn run(args: ListArgs) -> Result<u8, Error> {
     let listing = Listing::Locks { path: path.to_owned() };
     let cursor = |cell| Cursor { cell, pages: client.list(cell, listing.clone()), rows: VecDeque::new() };
     let mut cursors: Vec<Cursor> = cells.into_iter().map(cursor).collect();
-    let (mut batch, mut widths, mut total) = (Vec::new(), [0; 3], 0);
+    let mut batch = Vec::new();
+    let mut widths = [0; 3];
+    let mut total = 0;
     while let Some(lock) = next(&args.cluster, &mut cursors).await? {
         total += 1;
         if args.json {

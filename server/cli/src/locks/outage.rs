@@ -84,7 +84,8 @@ mod tests {
     /// The cluster is unresponsive from 10 s to 30 s, then refuses connections until 70 s.
     #[tokio::test(start_paused = true)]
     async fn outage_is_reported_until_a_probe_succeeds() {
-        let (start, messages) = (Instant::now(), RefCell::new(Vec::new()));
+        let start = Instant::now();
+        let messages = RefCell::new(Vec::new());
         let at = || start.elapsed().as_secs();
         let last_contact = Cell::new(start);
         let silence = || {

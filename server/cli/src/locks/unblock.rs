@@ -120,7 +120,8 @@ pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
         let namespace = args.namespace.clone();
         async move { (cell, client.end_grace_period(cell, namespace.as_deref()).await) }
     };
-    let (mut ended, mut code) = (Vec::new(), 0);
+    let mut ended = Vec::new();
+    let mut code = 0;
     for (cell, result) in query_cells(&cells, end).await {
         match result {
             Ok(()) => ended.push(cell),

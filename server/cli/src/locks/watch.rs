@@ -84,7 +84,8 @@ async fn run_until_stdout_closes(
     printing: impl AsyncFnOnce(&Cell<u64>) -> Result<Infallible, Error>,
 ) -> Result<u8, Error> {
     let activity = format!("still watching {path}");
-    let (seen, (resets, mut reset)) = (Cell::new(0), mpsc::channel(1));
+    let seen = Cell::new(0);
+    let (resets, mut reset) = mpsc::channel(1);
     // A watch on a cell that lost its history stays silent, which causes a probe.
     // The read is compared with what had been seen before it began.
     let seen_at_silence = Cell::new(0);
@@ -125,7 +126,8 @@ async fn print_changes(mut watch: Watch, is_json: bool, seen: &Cell<u64>) -> Res
         let batch = watch.next().await?;
         seen.set(batch.revision.0);
         if batch.is_initial_state {
-            let (count, revision) = (batch.changes.len(), batch.revision);
+            let count = batch.changes.len();
+            let revision = batch.revision;
             print(&if is_json {
                 json!({ "state": { "revision": revision.to_string(), "held": count } }).to_string()
             } else {
@@ -166,7 +168,8 @@ fn describe(change: &Change) -> String {
         Change::Held(holding) => {
             let HoldInfo { name, mode, token, client_id, session, acquire_id, .. } = holding;
             let id = format_claimant(*session, *acquire_id);
-            let (client, value) = (format_label(client_id), value_suffix(holding));
+            let client = format_label(client_id);
+            let value = value_suffix(holding);
             let mode = match mode {
                 Mode::Permits(permits) => format!("semaphore, {permits} permits"),
                 Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
@@ -235,7 +238,9 @@ mod tests {
     #[test]
     fn events_show_session_permits_and_revision() {
         let session = SessionName { cell: CellId(1), id: SessionId(2) };
-        let (name, acquire_id, token) = ("/ls/a/b".to_owned(), RequestId(1), FencingToken(7));
+        let name = "/ls/a/b".to_owned();
+        let acquire_id = RequestId(1);
+        let token = FencingToken(7);
         let mut hold = HoldInfo::default();
         hold.name = name.clone();
         hold.session = session;
@@ -248,7 +253,8 @@ mod tests {
         let ended = Change::ended(name, session, acquire_id, token, EndReason::Expired, 0);
         assert_eq!(describe(&held), "/ls/a/b is held (semaphore, 5 permits) by a, token 7, session 1:2\n");
         assert_eq!(describe(&ended), "/ls/a/b hold ended: expired, token 7, session 1:2\n");
-        let (held, ended) = (as_json(&held, Revision(9)), as_json(&ended, Revision(9)));
+        let held = as_json(&held, Revision(9));
+        let ended = as_json(&ended, Revision(9));
         assert_eq!(held["held"]["permits"], 5);
         for event in [&held["held"], &ended["ended"]] {
             assert_eq!(event["session"], "1:2");

@@ -144,8 +144,12 @@ async fn monitor(
     let mut reports = BufReader::new(reports).lines();
     let lost = lease.lost();
     tokio::pin!(lost);
-    let (mut sent_deadline, mut is_lost, mut group) = (Time(0), false, 0);
-    let (mut wants_terminal, mut terminal, mut has_yielded) = (false, None, false);
+    let mut sent_deadline = Time(0);
+    let mut is_lost = false;
+    let mut group = 0;
+    let mut wants_terminal = false;
+    let mut terminal = None;
+    let mut has_yielded = false;
     let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     loop {
         if wants_terminal && terminal.is_none() {
@@ -235,7 +239,8 @@ impl Terminal {
 
     fn give(group: i32) -> Option<Terminal> {
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
-        let (own_group_id, child_group_id) = (own_group()?, Pid::from_raw(group)?);
+        let own_group_id = own_group()?;
+        let child_group_id = Pid::from_raw(group)?;
         let is_ours = tcgetpgrp(&terminal).is_ok_and(|foreground| foreground == own_group_id);
         let is_given = is_ours && tcsetpgrp(&terminal, child_group_id).is_ok();
         is_given.then_some(Terminal { terminal, own_group_id, child_group_id })
@@ -326,7 +331,8 @@ mod tests {
         on_ready: impl AsyncFnOnce(&FakeLease),
     ) -> (Outcome, FakeLease) {
         command.current_dir(directory);
-        let (lease, mut forwarded) = (FakeLease::lasting(60_000), ForwardedSignals::new().unwrap());
+        let lease = FakeLease::lasting(60_000);
+        let mut forwarded = ForwardedSignals::new().unwrap();
         let (outcome, ()) = tokio::join!(run((command, margin), &lease, &mut forwarded), async {
             created(&directory.join("ready")).await;
             on_ready(&lease).await;
@@ -480,7 +486,8 @@ mod tests {
     #[tokio::test]
     async fn holder_exit_stops_command_by_last_deadline() {
         let directory = tempfile::tempdir().unwrap();
-        let (activity, got_term) = (directory.path().join("activity"), directory.path().join("got-term"));
+        let activity = directory.path().join("activity");
+        let got_term = directory.path().join("got-term");
         let (mut local, remote) = UnixStream::pair().unwrap();
         local
             .write_all(Request::Deadline(clock::now().plus_ms(60_000)).to_string().as_bytes())

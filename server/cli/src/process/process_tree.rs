@@ -118,7 +118,8 @@ pub(crate) fn become_subreaper() -> bool {
 /// Kills a command's process tree after its supervisor has died. Returns whether no process remains.
 pub(crate) async fn kill_all(group: i32) -> bool {
     let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
-    let (start, tree) = (Instant::now(), ProcessTree { group, is_subreaper });
+    let start = Instant::now();
+    let tree = ProcessTree { group, is_subreaper };
     while start.elapsed() < KILL_TIMEOUT {
         if tree.kill() {
             return true;

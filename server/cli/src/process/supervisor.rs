@@ -222,7 +222,8 @@ pub(crate) async fn supervise(
     if has_terminal {
         report(&reports, &Report::WantsTerminal);
     }
-    let (mut is_disconnected, mut has_orphans) = (false, false);
+    let mut is_disconnected = false;
+    let mut has_orphans = false;
     loop {
         let others = group.remaining_processes(std::mem::take(&mut has_orphans));
         let is_finished = group.is_finished(&others);
@@ -251,7 +252,8 @@ pub(crate) async fn supervise(
             () = tokio::time::sleep(wait) => {}
         }
     }
-    let (code, is_stopped) = (group.code(), group.is_stopped);
+    let code = group.code();
+    let is_stopped = group.is_stopped;
     let is_interrupted = code == signal_exit_code(Signal::INT.as_raw()) && !group.has_exited();
     report(&reports, &Report::Ended { code, is_interrupted, is_stopped });
     // Reap the leader last: the holder needs the group to exist to reclaim the terminal.
@@ -437,7 +439,8 @@ impl Group {
                 return vec![member];
             }
         }
-        let (own_pid, leader) = (getpid().as_raw_nonzero().get(), self.id.as_raw_nonzero().get());
+        let own_pid = getpid().as_raw_nonzero().get();
+        let leader = self.id.as_raw_nonzero().get();
         let before = children();
         let processes: Vec<(Process, ProcessStat)> = processes().collect();
         let is_orphan = |(process, stat): &&(Process, ProcessStat)| {

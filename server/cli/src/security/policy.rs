@@ -168,7 +168,8 @@ fn changes(old: &Policy, new: &Policy) -> Vec<String> {
         };
         policy.principals.iter().map(row).collect()
     };
-    let (old, new) = (access(old), access(new));
+    let old = access(old);
+    let new = access(new);
     let changed = new.iter().filter(|(name, it)| old.get(*name).is_some_and(|old| old != *it));
     let kinds: [(_, Vec<&str>); 3] = [
         ("added", new.keys().filter(|name| !old.contains_key(*name)).map(String::as_str).collect()),
@@ -205,7 +206,8 @@ async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Resul
     let id = next_id(&current, checksum(&policy.encode()));
     // An unavailable cell must not prevent a lock-out in the others.
     let results = query_cells(&cells, |cell| {
-        let (client, policy) = (client.clone(), policy.clone());
+        let client = client.clone();
+        let policy = policy.clone();
         let before = before[usize::from(cell.0)].as_ref().map(|info| info.id).map_err(Error::clone);
         async move {
             if before? == id {
@@ -215,7 +217,9 @@ async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Resul
         }
     })
     .await;
-    let (mut done, mut failed, mut code) = (Vec::new(), Vec::new(), 0);
+    let mut done = Vec::new();
+    let mut failed = Vec::new();
+    let mut code = 0;
     for (cell, result) in cells.into_iter().zip(results) {
         match result {
             Ok(message) => done.push((cell, message)),

@@ -220,7 +220,8 @@ impl Cell {
     }
 
     pub(crate) fn reject_excess(&self, call: Call, excess: &Excess<'_>, fx: &mut Effects) {
-        let (quota, limit) = (excess.quota.name(), excess.limit);
+        let quota = excess.quota.name();
+        let limit = excess.limit;
         let detail = match excess.namespace {
             Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
             None => format!("{} has reached {quota} = {limit}", self.authorizer().name_of(call)),

@@ -107,7 +107,8 @@ impl Cell {
                 let name = Some(namespace_of(row.lock));
                 // The sum of the untracked namespaces sorts first.
                 let index = reports.binary_search_by(|it| it.name.as_deref().cmp(&name)).unwrap_or(0);
-                let (lock, value) = (row.lock.to_owned(), row.value.to_vec());
+                let lock = row.lock.to_owned();
+                let value = row.value.to_vec();
                 reports[index].registrations.push(Registration { lock, value, is_late: row.is_late() });
             }
         }

@@ -98,7 +98,8 @@ impl Cell {
 
     /// Returns the work done.
     fn build_view(&mut self, call: Call, query: &Query, fx: &mut Effects) -> usize {
-        let (before, scanned) = (fx.bytes().len(), self.table.scanned());
+        let before = fx.bytes().len();
+        let scanned = self.table.scanned();
         // The policy may have changed since the query arrived.
         let call = Call { subject: self.authorizer().reidentify(call.connection, call.subject), ..call };
         let mut is_filter = false;

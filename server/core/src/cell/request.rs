@@ -120,7 +120,8 @@ impl Cell {
                 self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
             }
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let (owner, is_proxied) = (call.subject.id, call.subject.is_relayed());
+                let owner = call.subject.id;
+                let is_proxied = call.subject.is_relayed();
                 let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
                 let principal = &self.authorizer().logged_name(call, relayed);
                 let command = Command::Session(SessionCommand::OpenSession {
@@ -149,7 +150,9 @@ impl Cell {
                 if !self.check_owns_name(call, name, fx) {
                     return;
                 }
-                let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
+                let session = *session;
+                let acquire_id = *acquire_id;
+                let reason = EndReason::Revoked;
                 let command = Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason });
                 self.admit_sessionless(call, &command, backlog, now, fx);
             }
@@ -349,7 +352,8 @@ impl Cell {
             return self.reject_unattached(call, fx);
         }
         let Some(index) = self.admit(call, command, backlog, now, fx) else { return };
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
             let detail = "superseded by a retry with another correlation id";
             // A proxy repeats a queued acquire. The wait continues, so this reply must not be measured as its end.
@@ -451,7 +455,8 @@ impl Cell {
             return self.reject_overloaded(call, "too many of this caller's attaches are pending", fx);
         };
         self.attachments.on_connected(call.connection);
-        let (mut attaching, mut silent) = (Vec::new(), Vec::new());
+        let mut attaching = Vec::new();
+        let mut silent = Vec::new();
         let hashed =
             |proof: SessionProof| SessionProof { nonce: proof.nonce.hashed(call.subject.id), ..proof };
         let proofs: Box<[SessionProof]> = proofs.iter().map(hashed).collect();
@@ -459,7 +464,8 @@ impl Cell {
             if let Ok(session) = self.table.session(proof.session)
                 && session.is_opened_by(&proof.nonce)
             {
-                let (slot, silence_ms) = (session.slot(), session.silence_ms());
+                let slot = session.slot();
+                let silence_ms = session.silence_ms();
                 self.attach(proof.session, slot, call, fx);
                 attaching.push(slot);
                 if self.timers.is_silent(slot, silence_ms, self.table.applied()) {

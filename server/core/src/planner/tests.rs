@@ -70,7 +70,8 @@ impl Command {
 /// Returns whether any command was refused.
 fn interleave(commands: &[Command; 2]) -> bool {
     let cluster: Vec<CellState> = (0..CELLS).map(|cell| initial(CellId(cell), 2)).collect();
-    let (mut pending, mut visited) = (vec![(cluster, commands.clone())], BTreeSet::new());
+    let mut pending = vec![(cluster, commands.clone())];
+    let mut visited = BTreeSet::new();
     let mut is_refused = false;
     while let Some((cluster, running)) = pending.pop() {
         if !visited.insert(format!("{cluster:?}{running:?}")) {
@@ -80,7 +81,8 @@ fn interleave(commands: &[Command; 2]) -> bool {
         let nodes: BTreeSet<_> = members.clone().map(|it| (it.node, it.incarnation.0)).collect();
         assert_eq!(nodes.len(), members.map(|it| it.node).collect::<BTreeSet<_>>().len(), "{cluster:?}");
         for (index, owner) in [(0, 1), (1, 2)] {
-            let (mut cluster, mut running) = (cluster.clone(), running.clone());
+            let mut cluster = cluster.clone();
+            let mut running = running.clone();
             if running[index].outcome.is_none() {
                 running[index].advance(owner, &mut cluster);
                 pending.push((cluster, running));

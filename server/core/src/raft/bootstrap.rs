@@ -46,7 +46,8 @@ pub(super) struct Bootstrap {
 
 impl Bootstrap {
     pub(super) fn new(restored: &Restored, now: Time) -> Bootstrap {
-        let (manifest, is_bootstrapped) = (restored.manifest.clone(), restored.is_bootstrapped);
+        let manifest = restored.manifest.clone();
+        let is_bootstrapped = restored.is_bootstrapped;
         Bootstrap {
             origin: restored.origin.half_hash(),
             is_manifest_durable: manifest.is_some(),
@@ -74,7 +75,8 @@ impl Bootstrap {
     /// Returns an error message if the stored manifest names another incarnation of this node.
     pub(super) fn incarnation_error(&self, config: &RaftConfig) -> Option<String> {
         let manifest = self.manifest.as_ref()?;
-        let (cell, node) = (config.cell, config.node);
+        let cell = config.cell;
+        let node = config.node;
         (manifest.contains(node) && !manifest.contains_incarnation(node, config.incarnation)).then(|| {
             format!(
                 "cell {cell}: the log of node {node} belongs to a different incarnation of its data \
@@ -412,7 +414,8 @@ impl Raft {
         let Some(hello) = self.peers[peer_index].hello else { return };
         if self.is_waiting_to_join() {
             let offered = StoredManifest::from_wire(manifest);
-            let (node, incarnation) = (self.config.node, self.config.incarnation);
+            let node = self.config.node;
+            let incarnation = self.config.incarnation;
             if !offered.contains(node) {
                 self.store_manifest(offered, now, fx);
             } else if !offered.contains_incarnation(node, incarnation) {

@@ -132,7 +132,8 @@ impl Raft {
     }
 
     fn send_vote_requests(&mut self, vote_kind: VoteKind, term: Term, fx: &mut Effects) {
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         let message = PeerMessage::Vote { vote_kind, term, last_index, last_term };
         let is_reachable_voter =
             |peer_index: &usize| self.peers[*peer_index].is_voter && self.is_active(*peer_index);
@@ -248,7 +249,8 @@ impl Raft {
         self.on_newer_term(term, now, fx);
         let is_other = self.leader.is_some_and(|leader| leader != from);
         if is_other || self.role == Role::Leader {
-            let (cell, node) = (self.config.cell, self.config.node);
+            let cell = self.config.cell;
+            let node = self.config.node;
             let reason = format!(
                 "cell {cell}: node {node} has seen two leaders in term {term}, including node {from}"
             );

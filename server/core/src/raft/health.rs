@@ -81,7 +81,8 @@ impl Raft {
         for peer_index in 0..self.peers.len() {
             let is_reachable = self.is_reachable(self.peers[peer_index].node, now);
             let peer = &mut self.peers[peer_index];
-            let (matched, watchdog) = (peer.progress.matched, &mut peer.progress.watchdog);
+            let matched = peer.progress.matched;
+            let watchdog = &mut peer.progress.watchdog;
             // Unreachable members are reported separately, but becoming unreachable is not a recovery.
             let is_watched = (peer.is_member && is_reachable) || watchdog.is_stalled;
             let waited =

@@ -67,7 +67,8 @@ impl Raft {
             self.leadership.snapshot_transfer.as_mut().filter(|transfer| transfer.can_send())
         {
             transfer.is_reading = true;
-            let (snapshot, chunk) = (transfer.snapshot, transfer.next);
+            let snapshot = transfer.snapshot;
+            let chunk = transfer.next;
             fx.push(Effect::ReadSnapshot { snapshot, chunk });
         }
     }
@@ -138,7 +139,9 @@ impl Raft {
         transfer.next += 1;
         transfer.is_last_sent = is_last;
         let to = transfer.to;
-        let (term, snapshot, chunk) = (self.term, read.snapshot, read.chunk);
+        let term = self.term;
+        let snapshot = read.snapshot;
+        let chunk = read.chunk;
         let message = PeerMessage::SnapshotChunk(SnapshotChunk { term, snapshot, chunk, is_last, bytes });
         fx.send(to, Lane::Bulk, self.config.cell, &message);
         self.send_snapshots(now, fx);
@@ -355,7 +358,8 @@ impl Raft {
     /// Warns that the state is lost and there is no leader to resend it.
     pub(super) fn report_missing_snapshot(&self, fx: &mut Effects) {
         let Some(missing) = self.missing_snapshot else { return };
-        let (cell, node) = (self.config.cell, self.config.node);
+        let cell = self.config.cell;
+        let node = self.config.node;
         let reason = format!(
             "cell {cell}: snapshot {missing} of node {node} cannot be loaded, and no leader is reachable to \
              replace it; check that the other members are running. If none of them has the state, \

@@ -57,7 +57,8 @@ impl Raft {
     /// Returns whether this node may store data of `level` from the leader `from`, and reports it if not.
     pub(crate) fn check_level(&self, from: NodeId, level: FeatureLevel, fx: &mut Effects) -> bool {
         mutant!(FollowerIgnoresLevel, { return true });
-        let (cell, levels) = (self.config.cell, self.config.levels);
+        let cell = self.config.cell;
+        let levels = self.config.levels;
         if level > levels.max {
             let reason = format!(
                 "cell {cell}: leader {from} uses feature level {level}, but this version supports only \

@@ -104,7 +104,9 @@ impl Raft {
 
     fn send_heartbeats(&mut self, now: Time, fx: &mut Effects) {
         self.leadership.heartbeat_at = now + self.heartbeat_interval();
-        let (cell, term, round) = (self.config.cell, self.term, self.leadership.rounds.started());
+        let cell = self.config.cell;
+        let term = self.term;
+        let round = self.leadership.rounds.started();
         for peer_index in (0..self.peers.len()).filter(|peer_index| self.replicates_to(*peer_index)) {
             let peer = &self.peers[peer_index];
             let committed = self.committed.min(peer.progress.matched);
@@ -264,8 +266,8 @@ impl Raft {
                 self.peers[peer_index].progress.require_snapshot();
             }
             while self.peers[peer_index].progress.can_send(self.config.inflight_bytes_max) {
-                let (next, is_probing) =
-                    (self.peers[peer_index].progress.next, self.peers[peer_index].progress.is_probing());
+                let next = self.peers[peer_index].progress.next;
+                let is_probing = self.peers[peer_index].progress.is_probing();
                 let is_in_memory = next >= self.log.cache_first();
                 if !is_probing && (next > self.log.last_index() || !is_in_memory) {
                     break;
@@ -274,7 +276,8 @@ impl Raft {
                     Some(same) if same.next == next => same,
                     Some(_) | None => self.encode_append(next, is_in_memory, fx),
                 };
-                let (to, frame) = (self.peers[peer_index].node, sent.frame.clone());
+                let to = self.peers[peer_index].node;
+                let frame = sent.frame.clone();
                 fx.push(Effect::Send { to, lane: Lane::Bulk, frame });
                 self.peers[peer_index].progress.on_sent(sent.through, sent.bytes, now);
                 encoded = Some(sent);
@@ -326,7 +329,8 @@ impl Raft {
                 && progress.next < cache_first
                 && progress.can_send(self.config.inflight_bytes_max);
             if is_waiting && self.replicates_to(peer_index) {
-                let (first, last) = (progress.next, cache_first.prev());
+                let first = progress.next;
+                let last = cache_first.prev();
                 self.pending_read = Some(first);
                 self.read_cursor = peer_index + 1;
                 return fx.push(Effect::ReadLog { first, last, bytes_max: APPEND_BYTES_MAX });

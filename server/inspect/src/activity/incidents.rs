@@ -125,7 +125,8 @@ pub(super) fn find(
         }
         let is_spinning = load.failures >= RATE_MIN.max(FAILURE_SHARE_MIN * (load.failures + load.grants));
         if is_spinning {
-            let (rate, latest) = (format_rate(load.failures), describe_latest(row.latest_busy));
+            let rate = format_rate(load.failures);
+            let latest = describe_latest(row.latest_busy);
             report(
                 Kind::AcquiresFailing,
                 format!(

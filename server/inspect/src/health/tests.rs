@@ -293,7 +293,8 @@ fn differing_access_settings_are_reported() {
 
 #[test]
 fn rejected_connection_is_reported_with_its_cause() {
-    let (mut members, detail) = (healthy(), "TLS: wrong host".to_owned());
+    let mut members = healthy();
+    let detail = "TLS: wrong host".to_owned();
     let rejected =
         Error::Rejected { operation: String::new(), status: lockstep_wire::Status::Denied, detail };
     members.insert("n3:1".to_owned(), Err(rejected));

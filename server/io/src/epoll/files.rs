@@ -38,7 +38,8 @@ impl Workers {
         let mut queues = Vec::new();
         for index in 0..LogDisk::TOKENS {
             let (queue, jobs) = channel::<Job>();
-            let (results, waker) = (results.clone(), waker.clone());
+            let results = results.clone();
+            let waker = waker.clone();
             thread::Builder::new().name(format!("disk-{index}")).spawn(move || {
                 while let Ok(job) = jobs.recv()
                     && results.send(job()).is_ok()
@@ -173,7 +174,8 @@ impl FileIo for Epoll {
     }
 
     fn rename(&self, from: &Path, to: &Path, token: Token) -> io::Result<()> {
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         let work = || std::fs::rename(from, to);
         self.state
             .borrow()

@@ -58,7 +58,8 @@ fn durable_write_is_read_back(backend: Backend) {
 fn create_rename_sync_and_unlink(backend: Backend) {
     let driver = small_driver(backend);
     let directory = directory();
-    let (first, second) = (directory.path().join("first"), directory.path().join("second"));
+    let first = directory.path().join("first");
+    let second = directory.path().join("second");
     let file = open(&*driver, &first, CREATE);
     driver.rename(&first, &second, Token(3)).expect("paths");
     run_until(&*driver, |_, completion| match completion {

@@ -122,7 +122,8 @@ fn take_snapshot(driver: &dyn Driver, disk: &mut LogDisk, log: &mut Log, index: 
 fn durable_entries_survive_rotations_and_restarts(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
-    let (mut next, mut snapshots) = (1, 0);
+    let mut next = 1;
+    let mut snapshots = 0;
     for start in 0..4_u64 {
         let (mut storage, mut log, entries) = recover(directory.path(), start);
         let first = entries.first().map_or(next, |(index, _)| index.0);
@@ -168,7 +169,8 @@ fn durable_entries_survive_rotations_and_restarts(backend: Backend) {
 fn drop_during_write_keeps_durable_entries(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
-    let (mut next, mut durable) = (1, 0);
+    let mut next = 1;
+    let mut durable = 0;
     for start in 0..15_u64 {
         let (_storage, mut log, entries) = recover(directory.path(), start);
         let last = entries.last().map_or(0, |(index, _)| index.0);

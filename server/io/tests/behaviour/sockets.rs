@@ -85,7 +85,8 @@ fn echo_survives_starved_buffer_groups(backend: Backend) {
         (0..CLIENTS).map(|salt| thread::spawn(move || echo_client(address, salt, BYTES))).collect();
 
     let mut connections = BTreeMap::<u64, Echo>::new();
-    let (mut closed, mut starved) = (0, 0);
+    let mut closed = 0;
+    let mut starved = 0;
     run_until(&*driver, |driver, completion| {
         match completion {
             Completion::Accepted { fd, is_armed, .. } => {
@@ -261,7 +262,8 @@ fn close_cancels_operations_and_completes_last(backend: Backend) {
     driver.send(socket, vec![0; 50_000_000], SEND);
     driver.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
     driver.close(socket, CLOSE);
-    let (mut received, mut sent) = (false, false);
+    let mut received = false;
+    let mut sent = false;
     run_until(&*driver, |_, completion| match completion {
         Completion::ReceiveFailed { token: RECEIVE, error } => {
             assert_eq!(error.raw_os_error(), Some(125), "ECANCELED");
@@ -341,7 +343,8 @@ fn receive_barrier_is_exact(backend: Backend) {
     // Data that arrives after the barrier is not counted.
     client.write_all(&[2; 1000]).expect("writes");
     driver.receive_multishot(socket, group, RECEIVE);
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     run_until(&*driver, |driver, completion| {
         match completion {
             Completion::Received { bytes, is_armed, .. } => {

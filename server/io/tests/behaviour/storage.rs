@@ -201,8 +201,8 @@ fn list_tolerates_concurrent_rename_and_remove() {
         move || {
             let shard = ShardId(1);
             let mut storage = DataDirectory::open(&path).expect("opens");
-            let (staging, segment) =
-                (FileName::Staging { shard }, FileName::Segment { shard, sequence: SegmentSequence(1) });
+            let staging = FileName::Staging { shard };
+            let segment = FileName::Segment { shard, sequence: SegmentSequence(1) };
             while !stop.load(Ordering::Relaxed) {
                 storage.create(staging).expect("created");
                 storage.rename(staging, segment).expect("renamed");
@@ -273,7 +273,8 @@ fn frozen_shard_ignores_later_writes() {
 #[test]
 fn frozen_snapshot_survives_removal() {
     let directory = directory();
-    let (cell, index) = (CellId(2), LogIndex(9));
+    let cell = CellId(2);
+    let index = LogIndex(9);
     let file = FileName::Snapshot { cell, index };
     let mut writer = DataDirectory::open(directory.path()).expect("opens");
     let mut view = ReadOnlyDirectory::open(directory.path()).expect("opens");

@@ -90,7 +90,8 @@ struct PartialFile {
 #[async_trait]
 impl Parts for PartialFile {
     fn append(&mut self, part: Vec<u8>) -> BoxFuture<'static, Result<(), StoreError>> {
-        let (url, file) = (self.url.clone(), Arc::clone(&self.file));
+        let url = self.url.clone();
+        let file = Arc::clone(&self.file);
         Box::pin(async move { blocking(&url, move |_| (&*file).write_all(&part)).await })
     }
 

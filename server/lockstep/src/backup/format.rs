@@ -307,7 +307,9 @@ impl Index {
         }
         let header = BackupHeader::decode(&header)?;
         let mut index = Index { header, sections: BTreeMap::new(), nodes: BTreeSet::new() };
-        let (mut offset, mut record, mut current) = (HEADER_BYTES as u64, [0; RECORD_BYTES], None);
+        let mut offset = HEADER_BYTES as u64;
+        let mut record = [0; RECORD_BYTES];
+        let mut current = None;
         loop {
             if !read(offset, &mut record)? {
                 return Err(BackupError::Truncated);

@@ -140,7 +140,8 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     for (name, value) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy();
         if name.starts_with("AWS_")
             && let Ok(key) = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>()
         {

@@ -230,8 +230,8 @@ impl Scheduler {
                 if report["snapshots"][0].is_object() {
                     self.stats.saved += 1;
                     self.stats.duration = started.elapsed();
-                    let (url, deleted) =
-                        (report["file"].as_str(), report["deleted"].as_array().map(Vec::len));
+                    let url = report["file"].as_str();
+                    let deleted = report["deleted"].as_array().map(Vec::len);
                     tracing::info!(url, bytes = self.stats.newest_bytes, deleted, "saved a backup");
                 }
                 self.set_warning(String::new());
@@ -254,7 +254,8 @@ impl Scheduler {
         let failed = |error| format!("cannot run `lockstep snapshot save`: {error}");
         let scheduled = format!("--scheduled={}ms", period.as_millis());
         let mut child = lockstep(&self.config.arguments).arg(scheduled).spawn().map_err(failed)?;
-        let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
+        let stdout = read_all(child.stdout.take());
+        let stderr = read_all(child.stderr.take());
         let deposed = async {
             while self.duty().await != Duty::Idle {
                 sleep(RUNNING_POLL_INTERVAL).await;

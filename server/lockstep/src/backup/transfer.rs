@@ -46,7 +46,8 @@ impl Upload {
             )));
         }
         let parts = store.put_parts(&url).await?;
-        let (in_flight, digest) = (JoinSet::new(), Sha256::new());
+        let in_flight = JoinSet::new();
+        let digest = Sha256::new();
         Ok(Upload { store, url, parts, in_flight, digest, is_complete: false, keeps_unverified: exists })
     }
 

@@ -44,7 +44,8 @@ pub(crate) fn definition() -> clap::Command {
 
 /// Clap has no headings for subcommands, so the template lists them itself.
 fn help_template(root: &clap::Command) -> String {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
@@ -64,7 +65,8 @@ fn help_template(root: &clap::Command) -> String {
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
     let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input)?;
-    let (mut leaf_name, mut leaf) = ("", &matches);
+    let mut leaf_name = "";
+    let mut leaf = &matches;
     while let Some(subcommand) = leaf.subcommand() {
         (leaf_name, leaf) = subcommand;
     }
@@ -151,7 +153,8 @@ mod tests {
             let variable = option.get_env().map_or(String::new(), |name| format!("`{}`", name.display()));
             let default =
                 option.get_default_values().iter().map(|it| format!(" (default: `{}`)", it.display()));
-            let (name, help) = (option.get_long().unwrap(), option.get_help().unwrap());
+            let name = option.get_long().unwrap();
+            let help = option.get_help().unwrap();
             page += &format!("| `--{name}` | {variable} | {help}{} |\n", default.collect::<String>());
         }
         append_reference(&definition(), "lockstep", &mut page);

@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn logging_never_blocks_and_counts_dropped_lines() {
-        let ((started, writes), (finish, results)) = (channel(), channel());
+        let (started, writes) = channel();
+        let (finish, results) = channel();
         let writer = LogWriter::spawn(SteppedWriter { started, results }, LogFormat::Text);
         let log = |number| (&writer).write_all(format!("line {number}\n").as_bytes()).unwrap();
         let next_write = || writes.recv_timeout(TIMEOUT).unwrap();

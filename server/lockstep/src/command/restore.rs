@@ -251,7 +251,8 @@ fn initial_states(
     epoch: Epoch,
     grace: &Durations,
 ) -> Result<(Vec<InitialState>, RestoredCells), Failure> {
-    let (mut states, mut cells) = (Vec::new(), BTreeMap::new());
+    let mut states = Vec::new();
+    let mut cells = BTreeMap::new();
     for cell in (0..sources.header().cells()).map(CellId) {
         let (id, table, before) = match sources.newest(cell) {
             Some((source, id)) => {

@@ -88,7 +88,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         // The default port is best effort, since several nodes may share a host.
         None => http::bind(http::DEFAULT_ADDRESS).ok(),
     };
-    let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
+    let client = ports.client;
+    let peer = ports.peer;
+    let node = settings.node.node;
     let proxy_listener = match &settings.proxy {
         Some(table) => Some(proxy::bind(resolve_listen_address(&table.listen)?)?),
         None => None,
@@ -141,8 +143,10 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
             directory
         }
     };
-    let (node, has_tls) = (settings.node.node, tls.is_some());
-    let (cells, shards) = (directory.cells(), directory.placement().shards);
+    let node = settings.node.node;
+    let has_tls = tls.is_some();
+    let cells = directory.cells();
+    let shards = directory.placement().shards;
     let is_drill = directory.cluster().is_drill();
     let leader_priority = settings.node.leader_priority;
     let running = Node::start(settings.node, directory, ports, tls, backend)?;

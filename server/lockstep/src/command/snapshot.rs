@@ -264,7 +264,8 @@ fn run_inspect(selection: &Selection) -> u8 {
             (Some(format!("{}\nnodes: {nodes}", describe_header(file.header()))), json)
         }
     };
-    let (mut code, mut rows) = (0, Vec::new());
+    let mut code = 0;
+    let mut rows = Vec::new();
     let outcome = selection.scan(&mut source, &mut |key, outcome| match outcome {
         Ok(summary) => {
             if !selection.json {
@@ -319,7 +320,9 @@ fn run_verify(selection: &Selection) -> u8 {
         Err(Failure { message, code }) => return report_error(message, code),
     };
     let is_backup = source.is_backup();
-    let (mut snapshots, mut bytes, mut first_error) = (0_u64, 0, None);
+    let mut snapshots = 0_u64;
+    let mut bytes = 0;
+    let mut first_error = None;
     let mut record_error = |error: LoadError| {
         print_stderr(&selection.error_message(&error, is_backup));
         first_error.get_or_insert(error);

@@ -231,7 +231,8 @@ fn run_inspect(args: &InspectArgs) -> u8 {
     };
     let selection =
         args.entries.then_some(Selection { cell: args.cell.map(CellId), from: LogIndex(args.from) });
-    let (mut code, mut known) = (0, BTreeSet::new());
+    let mut code = 0;
+    let mut known = BTreeSet::new();
     let mut shards: Vec<Value> = Vec::new();
     if !args.entries && !args.json {
         print(&show::superblock(&opened.superblock));
@@ -276,7 +277,8 @@ fn run_inspect(args: &InspectArgs) -> u8 {
 /// Builds the error message for a cell without WAL records.
 pub(super) fn no_such_cell(data: &Path, cell: CellId, known: &BTreeSet<CellId>) -> String {
     let known: Vec<String> = known.iter().map(CellId::to_string).collect();
-    let (data, known) = (data.display(), known.join(", "));
+    let data = data.display();
+    let known = known.join(", ");
     format!("{data}: cell {cell} not found; the WAL contains cells: {known}")
 }
 
@@ -311,7 +313,9 @@ fn run_verify(args: &VerifyArgs) -> u8 {
             return code;
         }
     };
-    let (mut segments, mut records, mut is_torn) = (0_u64, 0, false);
+    let mut segments = 0_u64;
+    let mut records = 0;
+    let mut is_torn = false;
     for shard in opened.shards() {
         let (summary, invalid) = match opened.scan_with_snapshots(shard) {
             Ok(summary) => summary,

@@ -148,7 +148,8 @@ impl Dashboard {
         if !health.is_running && health.result.as_ref().is_none_or(|(at, _)| at.elapsed() >= HEALTH_INTERVAL)
         {
             health.is_running = true;
-            let (dashboard, credentials) = (Arc::clone(self), viewer.credentials.clone());
+            let dashboard = Arc::clone(self);
+            let credentials = viewer.credentials.clone();
             tokio::spawn(async move {
                 let endpoints = vec![dashboard.viewers.endpoint.clone()];
                 let result = health::check(&Cluster::new(endpoints, HEALTH_TIMEOUT, credentials), None).await;
@@ -166,7 +167,8 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
     let mut queries = JoinSet::new();
     let cells: Vec<CellId> = (0..dashboard.handle.cells).map(CellId).collect();
     for cell in cells.iter().copied() {
-        let (client, path) = (viewer.client.clone(), path.clone());
+        let client = viewer.client.clone();
+        let path = path.clone();
         queries.spawn(async move {
             let activity = CellActivity::read(&client, cell, &path, WORKER_PAGES_MAX);
             (cell, tokio::try_join!(activity, client.status(cell)))
@@ -225,7 +227,8 @@ async fn holds(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Res
     let (viewer, path) = dashboard.admit(request, "path").await?;
     let cell = viewer.client.cell(&routing_name(&path)).await?;
     let mut pages = viewer.client.list(cell, Listing::Locks { path });
-    let (mut locks, mut is_partial) = (Vec::new(), false);
+    let mut locks = Vec::new();
+    let mut is_partial = false;
     for _ in 0..HELD_PAGES_MAX {
         let Some(page) = pages.next().await? else { break };
         is_partial = !page.next.is_empty();

@@ -136,7 +136,8 @@ pub(crate) async fn wait(
             never = node.backups.refresh() => match never {},
             () = restored(&settings.node.data) => return Ok(()),
         };
-        let (data, local) = (settings.node.data.clone(), local.clone());
+        let data = settings.node.data.clone();
+        let local = local.clone();
         tokio::task::spawn_blocking(move || format(&data, local, order)).await.expect("formatting panicked")
     };
     tokio::select! {
@@ -157,8 +158,8 @@ async fn restored(data: &Path) {
 }
 
 fn format(data: &Path, settings: LocalNode, order: Order) -> Result<(), NodeError> {
-    let (LocalNode { name, cells, mut sizing, .. }, Order { cluster, node, hosted, contacts }) =
-        (settings, order);
+    let LocalNode { name, cells, mut sizing, .. } = settings;
+    let Order { cluster, node, hosted, contacts } = order;
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
     // The configuration is shared with nodes that may have more cells.

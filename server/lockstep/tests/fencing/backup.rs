@@ -102,7 +102,8 @@ fn fill(cluster: &Cluster) {
 
 #[test]
 fn backups_are_complete_or_absent_when_the_store_fails() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let (shell, mut store) = s3::start(files.path(), address, &[]);
     let (relay, faults) = relay::start(address);
     let mut cluster = Cluster::start(1);
@@ -221,7 +222,8 @@ fn scheduled_backups_restore_a_secured_cluster() {
 
     let certs = cluster.tls_file("");
     let file = |name: &str| certs.join(name).display().to_string();
-    let (files, https) = (directory(), free_port());
+    let files = directory();
+    let https = free_port();
     let flags = [
         ("port.https", https.port().to_string()),
         ("cert.file", file("node-1.crt")),

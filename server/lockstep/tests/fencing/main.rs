@@ -159,9 +159,11 @@ fn check_paused_holder(shell: &Shell<'_>) {
 fn check_moved_namespace(shell: &Shell<'_>) {
     let data = directory();
     let (_cluster, endpoints) = start_dev(&data.path().join("cluster"), &["--replicas", "1", "--cells", "2"]);
-    let (home, endpoint) = (cell_of("bank", 2), endpoints[0].to_string());
+    let home = cell_of("bank", 2);
+    let endpoint = endpoints[0].to_string();
     let applied = |cell| leader(&endpoints, cell, WAIT_TIMEOUT).status().unwrap().applied;
-    let (other, mut previous) = (CellId(1 - home.0), 0);
+    let other = CellId(1 - home.0);
+    let mut previous = 0;
     applied(home);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::connect(client_config(&endpoints)).await.unwrap();

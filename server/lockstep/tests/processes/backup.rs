@@ -34,7 +34,8 @@ fn restore(cli: &Cli, at: usize, arguments: &str) -> Value {
 #[track_caller]
 fn assert_restored(cluster: &Cluster, worker: &Worker) {
     let mut connection = connect(cluster, worker.cell);
-    let (name, before) = (&worker.holds[0].name, worker.token_max);
+    let name = &worker.holds[0].name;
+    let before = worker.token_max;
     let old = worker.session.expect("the worker had a session");
     let response = connection.call(&Request::GetSession { session: old }).expect("no reply");
     assert_eq!(response.reply().status(), Status::SessionExpired);
@@ -147,7 +148,8 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     recycle_wal(&cluster, cluster.leader(CELL));
     let old = Worker::start(&cluster, CELL, 40);
     let survivor = (cluster.leader(CELL) + 1) % 3;
-    let (id, data) = (cluster.nodes[survivor].id, cluster.nodes[survivor].data.clone());
+    let id = cluster.nodes[survivor].id;
+    let data = cluster.nodes[survivor].data.clone();
     let save = format!("snapshot save --data data-{id}");
     cli.fails(&format!("{save} backup"), 70, "in use by another process");
     cluster.await_caught_up(survivor, CELL);

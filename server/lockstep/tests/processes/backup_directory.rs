@@ -222,7 +222,8 @@ fn unreadable_files_are_not_called_corrupt() {
 
 #[test]
 fn force_does_not_replace_the_backup_of_another_cluster() {
-    let (first, second) = (Cluster::start(1), Cluster::start(1));
+    let first = Cluster::start(1);
+    let second = Cluster::start(1);
     let cli = Cli::of(&first);
     cli.ok("snapshot save backup");
     cli.at(&second.endpoints()).fails(
@@ -285,7 +286,8 @@ fn drill_on_a_decommissioned_machine_leaves_production_running() {
     fleet.move_cells(1, "0", &[2]);
     fleet.move_cells(1, "1", &[3]);
     fleet.wipe(1);
-    let (drill, production) = (fleet.cli(1), fleet.cli(2));
+    let drill = fleet.cli(1);
+    let production = fleet.cli(2);
     production.eventually("snapshot save backup", 0, "saved");
     drill.fails(&restore_line(&fleet, "--epoch 1 backup"), 70, "pass --drill");
     drill.prints(&restore_line(&fleet, "--epoch 1 --drill backup"), "--drill backup");
@@ -317,7 +319,8 @@ fn assert_init_refuses_after_moving(cells: &str) {
     fleet.move_cells(1, cells, &[2]);
     fleet.wipe(1);
     fleet.start_nodes(&[1]);
-    let (cli, peer) = (fleet.cli(1), format!("the peer \"{}:", fleet.name(2)));
+    let cli = fleet.cli(1);
+    let peer = format!("the peer \"{}:", fleet.name(2));
     cli.fails("init", 70, &peer);
     await_stderr(fleet.process(1), &peer);
     cli.prints("init --ignore-peers", "initialized");

@@ -74,7 +74,8 @@ fn quickstart_works_and_waiters_are_served_in_order() {
 
 #[test]
 fn unreachable_cluster_has_distinct_exit_code() {
-    let (directory, nowhere) = (directory(), free_port());
+    let directory = directory();
+    let nowhere = free_port();
     for line in ["lock /ls/a/b --timeout 500ms -- true", "get /ls/a/b --timeout 500ms"] {
         Cli::new(directory.path()).at(&[nowhere]).fails(line, 69, &nowhere.to_string());
     }
@@ -114,8 +115,10 @@ impl Relay {
         // A child forked by another test may briefly hold the previous relay's socket.
         let listener = wait_until("the port is free", WAIT_TIMEOUT, || TcpListener::bind(from).ok());
         listener.set_nonblocking(true).expect("an option can be set");
-        let (is_cut, is_over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (cut, over) = (Arc::clone(&is_cut), Arc::clone(&is_over));
+        let is_cut = Arc::new(AtomicBool::new(false));
+        let is_over = Arc::new(AtomicBool::new(false));
+        let cut = Arc::clone(&is_cut);
+        let over = Arc::clone(&is_over);
         let accepting = std::thread::spawn(move || {
             while !over.load(Ordering::Relaxed) {
                 match listener.accept() {
@@ -139,7 +142,8 @@ impl Relay {
 
 /// Forwards one direction on a thread that exits with the relay.
 fn forward(mut from: TcpStream, mut to: TcpStream, cut: &Arc<AtomicBool>, over: &Arc<AtomicBool>) {
-    let (cut, over) = (Arc::clone(cut), Arc::clone(over));
+    let cut = Arc::clone(cut);
+    let over = Arc::clone(over);
     from.set_nonblocking(false).expect("an option can be set");
     from.set_read_timeout(Some(Duration::from_millis(10))).expect("an option can be set");
     std::thread::spawn(move || {

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 /// Concatenates the files under a directory, except tests, joining string continuation lines.
 fn sources(directory: &Path) -> String {
-    let (mut text, mut directories) = (String::new(), vec![directory.to_owned()]);
+    let mut text = String::new();
+    let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
             let path: PathBuf = entry.unwrap().path();

@@ -41,7 +41,8 @@ fn killed_leader_is_replaced_quickly_without_data_loss() {
     }
     let kept = load.verify_kept();
     gaps.sort_unstable();
-    let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
+    let median = gaps[gaps.len() / 2];
+    let worst = gaps[gaps.len() - 1];
     println!("{rounds} kills: the longest gap is {median:.0?} at p50, {worst:.0?} at worst");
     println!("  all of them: {gaps:.0?}; {} successes, {kept} kept", load.successes());
     assert!(kept > 0, "the load keeps some locks");

@@ -55,7 +55,9 @@ fn connect(endpoint: SocketAddr) -> Connection {
 fn flood(endpoint: SocketAddr, number: u8) -> (u64, u64) {
     let mut connection = connect(endpoint);
     connection.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
-    let (mut granted, mut rejected, start) = (0, 0, Instant::now());
+    let mut granted = 0;
+    let mut rejected = 0;
+    let start = Instant::now();
     for round in (0..SESSIONS_MAX).take_while(|round| *round < 2 || start.elapsed() < FLOOD_MAX) {
         let nonce = Nonce([number, round, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
         let open = Request::OpenSession { client_id: "flood", ttl_ms: 60_000, nonce };
@@ -100,8 +102,8 @@ fn flood_with_requests(entry: Entry) {
     cluster.start_all();
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let leader_index = cluster.leader(CELL);
-    let (endpoints, before) =
-        (cluster.endpoints(), cluster.node_status(leader_index, CELL).expect("no reply"));
+    let endpoints = cluster.endpoints();
+    let before = cluster.node_status(leader_index, CELL).expect("no reply");
     let memory_before = cluster.process(leader_index).memory_kib();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
@@ -185,10 +187,8 @@ fn leave_replies_unread(entry: Entry) {
     cluster.start_all();
     let mut holder = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
     let leader_index = cluster.leader(CELL);
-    let (endpoint, before) = (
-        cluster.endpoints()[entry.node(leader_index)],
-        cluster.node_status(leader_index, CELL).expect("no reply"),
-    );
+    let endpoint = cluster.endpoints()[entry.node(leader_index)];
+    let before = cluster.node_status(leader_index, CELL).expect("no reply");
     let open = Request::OpenSession { client_id: "crowd", ttl_ms: 60_000, nonce: Nonce([9; 16]) };
     let opened = holder.call(&open).expect("no reply from the leader");
     let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };

@@ -42,7 +42,8 @@ admin = ['cert:owner']
 
 /// Starts three nodes, and returns their HTTP addresses too.
 fn start(layout: Layout) -> (Cluster, [SocketAddr; 3]) {
-    let (mut cluster, http) = (Cluster::format(3, layout, ""), [(); 3].map(|()| free_port()));
+    let mut cluster = Cluster::format(3, layout, "");
+    let http = [(); 3].map(|()| free_port());
     for (index, http) in http.iter().enumerate() {
         configure(
             &cluster,
@@ -94,7 +95,8 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
     cli.write("policy.toml", &POLICY.replace("HASH", cli.prints("token create app", "sha256:").trim()));
     cli.with_flags(&cluster.tls_flags("admin")).eventually("policy apply policy.toml", 0, "");
     cluster.assert_converged(CELL);
-    let (leader, token) = (cluster.leader(CELL), cli.read("app").parse().unwrap());
+    let leader = cluster.leader(CELL);
+    let token = cli.read("app").parse().unwrap();
     let follower = (leader + 1) % 3;
     let open = |node: usize, name: &str| {
         let mut options = cluster.tls_options(name);
@@ -102,7 +104,8 @@ fn follower_grants_exactly_the_permissions_of_the_leader() {
             options.cert = None;
             options.key = None;
         }
-        let (tls, token) = (options.load().unwrap(), Some(&token).filter(|_| name == "token"));
+        let tls = options.load().unwrap();
+        let token = Some(&token).filter(|_| name == "token");
         Connection::open_as(cluster.nodes[node].client, CELL, tls.as_ref(), token)?.open_stream()
     };
 
@@ -194,8 +197,10 @@ fn last_requests_of_a_client_that_exits_are_forwarded() {
 #[test]
 fn first_lock_needs_one_handshake_and_a_transfer_none() {
     let (cluster, http) = start(layout(4, 2));
-    let (cell, cli) = (CellId(3), Cli::of(&cluster));
-    let (leader, name) = (cluster.leader(cell), format!("/ls/{}/job", namespace_in_cell("app", cell, 4)));
+    let cell = CellId(3);
+    let cli = Cli::of(&cluster);
+    let leader = cluster.leader(cell);
+    let name = format!("/ls/{}/job", namespace_in_cell("app", cell, 4));
     cluster.assert_converged(cell);
     let mut operator = Connection::open(cluster.nodes[leader].client, cell).unwrap();
     let before = handshakes(&http);

@@ -70,7 +70,8 @@ fn generate() -> String {
     cluster.kill(0);
 
     start(&mut cluster);
-    let (root, shop) = (user(&cluster, "root"), user(&cluster, "shop"));
+    let root = user(&cluster, "root");
+    let shop = user(&cluster, "shop");
     root.ok(&format!("namespace move shop --to-cell {}", moved_to()));
     root.ok("policy apply policy.toml");
     for round in ["early", "late"] {
@@ -120,7 +121,8 @@ fn directory_and_backup_of_the_first_release_still_work() {
         fs::write(GOLDEN, generate()).unwrap();
     }
     let mut cluster = Cluster::format(1, layout(2, 2), "");
-    let (cli, shop) = (Cli::of(&cluster), user(&cluster, "shop"));
+    let cli = Cli::of(&cluster);
+    let shop = user(&cluster, "shop");
     cluster.wipe();
     unpack(&fs::read_to_string(GOLDEN).unwrap(), cluster.directory.path());
 

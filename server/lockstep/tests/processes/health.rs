@@ -31,7 +31,8 @@ fn await_health(cli: &Cli, options: &str, code: i32, text: &str) -> Output {
 #[test]
 fn health_reports_state_by_exit_code_within_timeout() {
     let mut cluster = Cluster::format(3, layout(10, 2), "");
-    let (endpoint, victim) = (cluster.nodes[0].client, cluster.nodes[1].client);
+    let endpoint = cluster.nodes[0].client;
+    let victim = cluster.nodes[1].client;
     let cli = Cli::of(&cluster).at(&[endpoint]);
     await_health(&cli, "", 2, &format!("unavailable: no response\nno response from {endpoint}"));
     cluster.start_node(0);

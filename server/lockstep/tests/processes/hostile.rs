@@ -129,7 +129,8 @@ fn good_client(endpoint: SocketAddr, stop: &AtomicBool, slowest: &Mutex<Duration
 
 /// Runs `work` and asserts that the leader keeps serving a well-behaved client promptly.
 fn with_good_client(cluster: &Cluster, leader: usize, work: impl FnOnce()) {
-    let (stop, slowest) = (AtomicBool::new(false), Mutex::new(Duration::ZERO));
+    let stop = AtomicBool::new(false);
+    let slowest = Mutex::new(Duration::ZERO);
     let endpoint = cluster.nodes[leader].client;
     std::thread::scope(|scope| {
         let good = scope.spawn(|| good_client(endpoint, &stop, &slowest));
@@ -239,7 +240,8 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     let (mut cluster, leader) = stable_cluster();
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(4_096);
     let count = usize::try_from(files.saturating_sub(400) / 2).unwrap_or(usize::MAX).min(3_000);
-    let (client, peer) = (cluster.nodes[leader].client, cluster.nodes[leader].peer);
+    let client = cluster.nodes[leader].client;
+    let peer = cluster.nodes[leader].peer;
     let before = node_state(&cluster, leader);
     let memory = cluster.process(leader).memory_kib();
     let mut grown = 0;
@@ -476,7 +478,8 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
         }
         // Well-formed messages from a non-member are read and ignored.
         let mut stream = connect_as_peer(&cluster, to, 9);
-        let (last_index, last_term) = (LogIndex(1 << 40), Term(1 << 40));
+        let last_index = LogIndex(1 << 40);
+        let last_term = Term(1 << 40);
         for message in [
             PeerMessage::Vote { vote_kind: VoteKind::Vote, term: Term(1 << 40), last_index, last_term },
             PeerMessage::TimeoutNow { term: Term(before.term) },

@@ -46,7 +46,8 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     let mut cluster = Cluster::start(3);
     let mut worker = Worker::start(&cluster, CELL, 20);
     let healthy = (cluster.leader(CELL) + 1) % 3;
-    let (id, before) = (cluster.nodes[healthy].id, cluster.node_status(healthy, CELL).expect("no reply"));
+    let id = cluster.nodes[healthy].id;
+    let before = cluster.node_status(healthy, CELL).expect("no reply");
     format_stray(&cluster, id);
     let stray = start_stray(&cluster, id, free_port());
     await_stderr(&stray, WRONG_DIRECTORY);
@@ -90,7 +91,8 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
     let mut cluster = Cluster::start(3);
     let mut worker = Worker::start(&cluster, CELL, 5);
     let third = cluster.leader(CELL);
-    let (moved, restarted) = ((third + 1) % 3, (third + 2) % 3);
+    let moved = (third + 1) % 3;
+    let restarted = (third + 2) % 3;
     cluster.kill(moved);
     cluster.kill(restarted);
     format_stray(&cluster, cluster.nodes[moved].id);

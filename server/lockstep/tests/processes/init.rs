@@ -32,10 +32,12 @@ impl Pods {
     /// Writes the configuration. `settings` may refer to the test's directory as `ROOT`.
     fn new(members: usize, settings: &str) -> Pods {
         static NEXT: AtomicU8 = AtomicU8::new(100);
-        let (subnet, ports) = (NEXT.fetch_add(4, Ordering::Relaxed), [(); 3].map(|()| free_port().port()));
+        let subnet = NEXT.fetch_add(4, Ordering::Relaxed);
+        let ports = [(); 3].map(|()| free_port().port());
         let pods =
             Pods { processes: Default::default(), directory: directory(), subnet, ports, flags: Vec::new() };
-        let (names, [client, peer, http]) = ((0..members).map(|at| pods.name(at)).collect::<Vec<_>>(), ports);
+        let names = (0..members).map(|at| pods.name(at)).collect::<Vec<_>>();
+        let [client, peer, http] = ports;
         let text = format!(
             "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n\
              [cluster]\nmembers = {names:?}\ncells = 2\nshards = 2\nsegment_mib = 1\n\
@@ -178,7 +180,8 @@ fn proxy_is_ready_before_init_only_on_request_and_if_it_reaches_a_node() {
 #[test]
 fn interrupted_restore_must_be_repeated() {
     let mut pods = Pods::new(1, "");
-    let (offline, name) = (pods.offline(), pods.name(0));
+    let offline = pods.offline();
+    let name = pods.name(0);
     pods.start(0);
     let cluster = cluster_id(&pods.cli(0).expect("init", 0, "initialized cluster"));
     let origin = format!("cluster {cluster}, 2 cells\n");
@@ -246,7 +249,8 @@ fn interrupted_init_resumes_with_the_same_id() {
     let mut pods = Pods::new(2, "");
     (0..2).for_each(|at| pods.start(at));
     pods.logged_command(0, "init");
-    let (address, cluster) = (pods.address(0, 0).to_string(), ClusterId([7; 16]));
+    let address = pods.address(0, 0).to_string();
+    let cluster = ClusterId([7; 16]);
     let send = |assignment| block_on(provision(&address, assignment, WAIT_TIMEOUT, &Credentials::default()));
     let empty = send(None).unwrap().unwrap();
     let assignment = Assignment {
@@ -270,7 +274,8 @@ fn lost_volumes_are_replaced_and_a_node_is_added_with_the_logged_commands() {
     pods.cli(0).expect("init", 0, "initialized cluster");
     // In the end, no id in the configuration is a member.
     for (at, old, voters) in [(0, 1, [2, 3, 4]), (1, 2, [3, 4, 5]), (2, 3, [4, 5, 6])] {
-        let (other, address) = ((at + 1) % 3, pods.address(at, 0));
+        let other = (at + 1) % 3;
+        let address = pods.address(at, 0);
         pods.lose_volume(at);
         pods.start(at);
         let replace = pods.logged_command(at, &format!("members replace {old} {address}"));

@@ -206,7 +206,8 @@ fn max_hold_stops_the_command_and_leaves_the_lock_delay() {
 
 #[test]
 fn restore_ends_leases_and_the_grace_period_can_be_ended() {
-    let (mut cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let mut cluster = Cluster::start(1);
+    let other = Cluster::start(1);
     let cli = Cli::of(&cluster);
     cli.ok(&acquire("key"));
     cli.ok("snapshot save backup");

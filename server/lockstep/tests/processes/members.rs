@@ -111,7 +111,9 @@ fn moved_member_is_reached_at_new_address() {
     let load = Load::start(&cluster.endpoints(), "load");
     load.await_successes(20);
     let moved = (cluster.leader(CELL) + 1) % 3;
-    let (id, client, peer) = (cluster.nodes[moved].id, free_port(), free_port());
+    let id = cluster.nodes[moved].id;
+    let client = free_port();
+    let peer = free_port();
     Cli::of(&cluster).ok(&format!("members move {id} --peer {peer} --client {client}"));
     cluster.kill(moved);
     cluster.nodes[moved].client = client;
@@ -121,7 +123,8 @@ fn moved_member_is_reached_at_new_address() {
     cluster.start_node(moved);
     cluster.await_caught_up(moved, CELL);
     // A restarted node can learn the new address only from its log.
-    let (other, third) = ((moved + 1) % 3, (moved + 2) % 3);
+    let other = (moved + 1) % 3;
+    let third = (moved + 2) % 3;
     cluster.kill(third);
     cluster.kill(other);
     cluster.start_node(other);
@@ -206,7 +209,8 @@ fn replace_resumes_after_the_last_promotion() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
     cli.ok(&start_joiner(&mut cluster));
-    let (second, fourth) = (cluster.nodes[1].client, cluster.nodes[3].client);
+    let second = cluster.nodes[1].client;
+    let fourth = cluster.nodes[3].client;
     promote_as_replacement(&cluster, 3);
     kill_all(&mut cluster);
     cluster.start_all();

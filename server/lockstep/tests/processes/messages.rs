@@ -99,7 +99,9 @@ fn range_errors_state_the_value_and_its_unit() {
 #[test]
 fn names_cannot_reorder_the_output() {
     let cluster = Cluster::start(1);
-    let (cli, name, escaped) = (Cli::of(&cluster), "/ls/demo/\u{202e}boj", r"/ls/demo/\u{202e}boj");
+    let cli = Cli::of(&cluster);
+    let name = "/ls/demo/\u{202e}boj";
+    let escaped = r"/ls/demo/\u{202e}boj";
     let _contenders = [(); 2].map(|()| cli.spawn(&format!("lock {name} -- sleep 60")));
     for line in ["blocked", "list", &format!("get {name}")] {
         cli.eventually(line, 0, escaped);

@@ -22,7 +22,8 @@ async fn tasks_locking_the_same_two_locks_are_serialized() {
     let cluster = start_cluster(1, layout(2, 1));
     let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
     assert_ne!(client.cell(FIRST).await, client.cell(SECOND).await);
-    let (mut tasks, is_taken) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
+    let mut tasks = JoinSet::new();
+    let is_taken = Arc::new(AtomicBool::new(false));
     for names in [[FIRST, SECOND], [SECOND, FIRST]].repeat(25) {
         let is_taken = Arc::clone(&is_taken);
         tasks.spawn(client.locks(names).wait(WAIT_TIMEOUT).run(async move |held| {

@@ -38,8 +38,10 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn move_finishes_after_its_command_is_killed() {
     let (cluster, client) = start().await;
-    let (cli, stale) = (Cli::of(&cluster), connect(&cluster).await);
-    let (mut observer, session) = (stale.observe(JOB), client.open_session(JOB, TTL).await.unwrap());
+    let cli = Cli::of(&cluster);
+    let stale = connect(&cluster).await;
+    let mut observer = stale.observe(JOB);
+    let session = client.open_session(JOB, TTL).await.unwrap();
     let hold = session.acquire(JOB).await.unwrap();
     let before = hold.token().unwrap();
     while within(observer.next()).await.unwrap().is_none() {}
@@ -83,7 +85,8 @@ async fn move_finishes_after_its_command_is_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn move_that_cannot_drain_names_the_cause_and_loses_no_hold() {
     let (cluster, client) = start().await;
-    let (cli, guard) = (Cli::of(&cluster), client.lock(JOB).acquire().await.unwrap());
+    let cli = Cli::of(&cluster);
+    let guard = client.lock(JOB).acquire().await.unwrap();
     cli.expect("namespace move pay --to-cell 2", 2, "cell 2 does not exist");
     cli.expect("namespace abort pay", 70, "is not being moved");
 
@@ -124,7 +127,8 @@ async fn target_refuses_a_move_from_a_cell_with_another_policy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn waiting_command_follows_a_move() {
     let (cluster, client) = start().await;
-    let (cli, guard) = (Cli::of(&cluster), client.lock(JOB).acquire().await.unwrap());
+    let cli = Cli::of(&cluster);
+    let guard = client.lock(JOB).acquire().await.unwrap();
     let command = cli.spawn("lock /ls/pay/job -- true");
     within(async { while client.get(JOB).await.unwrap().waiters.is_empty() {} }).await;
     client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
@@ -154,7 +158,8 @@ async fn restore_gives_every_cell_the_newest_route() {
 #[tokio::test]
 async fn list_pages_through_namespaces_in_the_order_of_their_locks() {
     let (_cluster, client) = start().await;
-    let (mut names, mut guards) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut guards = Vec::new();
     for name in (0..150).flat_map(|number| [format!("n{number}"), format!("n{number}-b")]) {
         guards.push(client.lock(format!("/ls/{name}/x")).acquire().await.unwrap());
         names.push(name);
@@ -171,7 +176,8 @@ async fn list_pages_through_namespaces_in_the_order_of_their_locks() {
 async fn proxies_follow_a_move() {
     let (cluster, client) = start().await;
     let new_proxy = || Upstream::start(UpstreamConfig::new([cluster.nodes[0].client.to_string()])).unwrap();
-    let (proxy, caller) = (new_proxy(), &Caller::UNKNOWN);
+    let proxy = new_proxy();
+    let caller = &Caller::UNKNOWN;
     let lock = || LockRequest {
         name: JOB.to_owned(),
         mode: Mode::Exclusive,
@@ -187,8 +193,10 @@ async fn proxies_follow_a_move() {
     let first = token(proxy.acquire(caller, &old, RequestId(1), lock()).await.unwrap());
     let mut watch = proxy.watch(caller, JOB, false, None);
     let cursor = watch.next().await.unwrap().unwrap().cursor;
-    let (key, waiting) = ("a".repeat(32).parse().unwrap(), proxy.acquire(caller, &old, RequestId(2), lock()));
-    let (ended, other) = ("b".repeat(32).parse().unwrap(), LockRequest { name: format!("{JOB}2"), ..lock() });
+    let key = "a".repeat(32).parse().unwrap();
+    let waiting = proxy.acquire(caller, &old, RequestId(2), lock());
+    let ended = "b".repeat(32).parse().unwrap();
+    let other = LockRequest { name: format!("{JOB}2"), ..lock() };
     let reuse = || proxy.acquire_lease(caller, &ended, "test", 60_000, other.clone());
     let before = token(reuse().await.unwrap());
     proxy.release_lease(caller, &other.name, &ended).await.unwrap();

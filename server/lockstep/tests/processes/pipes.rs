@@ -7,7 +7,8 @@ use crate::{PROGRAM, directory};
 
 #[test]
 fn backup_is_saved_to_and_restored_from_pipes() {
-    let (mut cluster, directory) = (Cluster::start(1), directory());
+    let mut cluster = Cluster::start(1);
+    let directory = directory();
     let cli = Cli::new(directory.path()).at(&cluster.endpoints());
     let data = cluster.nodes[0].data.clone();
     let check = |script: &str, code, expected: &str| {

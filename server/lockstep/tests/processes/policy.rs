@@ -170,7 +170,8 @@ fn holder_keeps_its_lock_when_its_token_file_is_rotated() {
     let job = "echo held; until test -e gate; do sleep 0.05; done";
     let holder = user(&cluster, "shop").spawn(&format!("lock /ls/shop/job --ttl 4s -- sh -c {job}"));
     await_stdout(&holder, "held");
-    let (old, new) = (cli.prints("token hash shop", "sha256:"), cli.ok("token create next"));
+    let old = cli.prints("token hash shop", "sha256:");
+    let new = cli.ok("token create next");
     cli.write("both.toml", &cli.read("both.toml").replace(old.trim(), new.trim()));
     fs::rename(cli.path("next"), cli.path("shop")).unwrap();
     user(&cluster, "root").prints("policy apply both.toml", "version 2");

@@ -100,7 +100,8 @@ fn one_shard_node_is_replaced_by_a_four_shard_node_and_back_under_load() {
     ] {
         cluster.layout = layout(4, shards);
         let index = cluster.add_node("");
-        let (id, client) = (cluster.nodes[index].id, cluster.nodes[index].client);
+        let id = cluster.nodes[index].id;
+        let client = cluster.nodes[index].client;
         cli.eventually(&format!("members replace {old} {client}"), 0, "");
         stop_removed(&mut cluster, old - 1, 4);
         cli.eventually(&format!("transfer-leader --to {id}"), 0, "");
@@ -173,7 +174,8 @@ fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {
 /// A stale endpoint may now belong to another cluster.
 #[test]
 fn commands_reject_endpoints_of_different_clusters() {
-    let (one, other) = (Cluster::start(1), Cluster::start(1));
+    let one = Cluster::start(1);
+    let other = Cluster::start(1);
     let cli = Cli::of(&one).at(&[one.nodes[0].client, other.nodes[0].client]);
     for line in ["transfer-leader", "members remove 1", "snapshot save backup"] {
         assert_eq!(cli.fails(line, 2, "the endpoints belong to more than one cluster").stdout, "");

@@ -38,8 +38,10 @@ fn node_with_snapshots() -> Cluster {
 #[test]
 fn inspect_and_verify_are_read_only() {
     let cluster = node_with_snapshots();
-    let (cli, data) = (Cli::of(&cluster), &cluster.nodes[0].data);
-    let (before, files) = (contents(data), snapshot_files(data));
+    let cli = Cli::of(&cluster);
+    let data = &cluster.nodes[0].data;
+    let before = contents(data);
+    let files = snapshot_files(data);
     cli.prints("snapshot verify data-1", &format!("ok: {} snapshot", files.len()));
     assert_eq!(cli.json("snapshot verify data-1")["snapshots"], files.len());
 
@@ -72,7 +74,8 @@ fn verify_works_while_snapshots_are_replaced() {
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
     recycle_wal(&cluster, 0);
-    let (mut last, mut replaced) = (0, 0);
+    let mut last = 0;
+    let mut replaced = 0;
     std::thread::scope(|scope| {
         let working = scope.spawn(|| recycle_wal(&cluster, 0));
         while !working.is_finished() {

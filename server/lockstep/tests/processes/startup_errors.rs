@@ -71,7 +71,8 @@ fn second_node_on_same_directory_fails_regardless_of_ports() {
 #[test]
 fn port_in_use_is_reported_and_other_port_is_released() {
     let cluster = Cluster::format(1, SINGLE_CELL, "");
-    let (cli, spec) = (Cli::of(&cluster), &cluster.nodes[0]);
+    let cli = Cli::of(&cluster);
+    let spec = &cluster.nodes[0];
     for (taken, free) in [(spec.client, spec.peer), (spec.peer, spec.client)] {
         let _other = TcpListener::bind(taken).expect("a free port");
         for line in [SERVE, &format!("dev --replicas 1 --data dev --listen {taken}")] {

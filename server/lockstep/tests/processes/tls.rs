@@ -25,10 +25,12 @@ fn connect(cluster: &Cluster, name: &str) -> Connection {
 #[test]
 fn commands_and_joining_work_over_tls() {
     let mut cluster = tls::format(2, layout(2, 2), "");
-    let (cli, admin) = (Cli::of(&cluster), cli_as(&cluster, "admin"));
+    let cli = Cli::of(&cluster);
+    let admin = cli_as(&cluster, "admin");
     cluster.start_all();
     admin.eventually("health", 0, "healthy");
-    let (client, peer) = (free_port(), free_port());
+    let client = free_port();
+    let peer = free_port();
     cluster.cert("certs", "node node-3 --host 127.0.0.1");
     let shared = cli.read("node-1.toml").replace("node-1.", "node-3.").replace("data-1", "data-3");
     cli.write("3.toml", &format!("cluster.cells = 2\ncluster.segment_mib = 1\n{shared}"));
@@ -58,7 +60,8 @@ fn client_hello_is_answered_only_if_its_connection_is_still_open() {
     let mut cluster = tls::format(1, SINGLE_CELL, "");
     cluster.start_all();
     cli_as(&cluster, "admin").eventually("health", 0, "healthy");
-    let (address, tls) = (cluster.nodes[0].client, cluster.tls.clone().unwrap());
+    let address = cluster.nodes[0].client;
+    let tls = cluster.tls.clone().unwrap();
     cluster.process(0).freeze();
     let clients = [true, false, true, false].map(|is_closed| {
         let mut stream = TcpStream::connect(address).unwrap();
@@ -86,11 +89,14 @@ fn failed_handshakes_are_explained_at_both_ends() {
     cluster.start_all();
     cli_as(&cluster, "admin").eventually("health", 0, "healthy");
     cli_as(&cluster, "old").eventually("status", 77, "");
-    let (client, peer, admin) = (cluster.nodes[0].client, cluster.nodes[0].peer, cluster.tls_flags("admin"));
+    let client = cluster.nodes[0].client;
+    let peer = cluster.nodes[0].peer;
+    let admin = cluster.tls_flags("admin");
     let other_ca = vec!["--tls-ca=other/ca.crt".to_owned()];
     let staging_ca = "--tls-ca=staging/ca.crt".to_owned();
     let visitor = cluster.tls_flags("visitor");
-    let (mismatch, at_node) = ("TLS cluster name is for \"staging\"", "credentials for another cluster");
+    let mismatch = "TLS cluster name is for \"staging\"";
+    let at_node = "credentials for another cluster";
     for (flags, port, at_client, at_node) in [
         (visitor.clone(), client, mismatch, at_node),
         ([&[staging_ca], &visitor[1..]].concat(), client, mismatch, at_node),
@@ -140,14 +146,16 @@ fn misconfigured_peers_are_explained_at_both_ends() {
 
 #[test]
 fn expiry_broken_files_and_the_deny_list_take_effect_without_a_restart() {
-    let (mut cluster, http) = (tls::format(2, SINGLE_CELL, SLOW_ELECTIONS), free_port());
+    let mut cluster = tls::format(2, SINGLE_CELL, SLOW_ELECTIONS);
+    let http = free_port();
     let config = &cluster.nodes[0].config;
     replace(config, &format!("listen.http = \"{http}\"\n{}http = false\n", read(config)));
     let cli = cli_as(&cluster, "admin");
     cluster.start_all();
     cli.eventually("health", 0, "healthy");
     cluster.cert("certs", "client stolen");
-    let (mut stolen, mut admin) = (connect(&cluster, "stolen"), connect(&cluster, "admin"));
+    let mut stolen = connect(&cluster, "stolen");
+    let mut admin = connect(&cluster, "admin");
 
     // The peer link is established with a certificate that then expires.
     cluster.kill(1);

@@ -24,7 +24,8 @@ fn inspect_and_verify_are_read_only() {
     Worker::start(&cluster, CELL, STEPS);
     let status = cluster.node_status(0, CELL).expect("the node replies");
     stop(&mut cluster, 0);
-    let (cli, data) = (Cli::of(&cluster), &cluster.nodes[0].data);
+    let cli = Cli::of(&cluster);
+    let data = &cluster.nodes[0].data;
     let before = contents(data);
 
     cli.prints("wal verify data-1", "ok: 1 shard, ");

@@ -56,9 +56,11 @@ fn read_all(runtime: &Runtime, connections: Vec<Connection>) -> Arc<AtomicU64> {
         runtime.spawn(async move {
             let mut stream =
                 tokio::net::TcpStream::from_std(connection.stream).expect("register socket with tokio");
-            let (mut assembler, mut buffer) = (Assembler::default(), vec![0; 16 * 1024]);
+            let mut assembler = Assembler::default();
+            let mut buffer = vec![0; 16 * 1024];
             while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-                let (mut bytes, mut frames) = (&buffer[..count], 0);
+                let mut bytes = &buffer[..count];
+                let mut frames = 0;
                 while let Ok(Some(frame)) = assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX) {
                     let reply = Reply::decode(&frame).expect("malformed reply");
                     frames +=
@@ -81,7 +83,8 @@ struct Performance {
 
 /// Acquires and releases a lock in a loop, and returns the latencies.
 async fn pairs(session: &Session, name: &str, duration: Duration) -> Vec<Duration> {
-    let (start, mut latencies) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut latencies = Vec::new();
     while latencies.is_empty() || start.elapsed() < duration {
         let sent_at = Instant::now();
         let hold = session.acquire(name).await.expect("the lock is uncontended");
@@ -101,8 +104,8 @@ fn measure_pairs(
 ) -> Performance {
     let mut running = Vec::new();
     for number in 0..clients {
-        let (client, name) =
-            (client.clone(), if number == 0 { name.to_owned() } else { format!("{name}-{number}") });
+        let client = client.clone();
+        let name = if number == 0 { name.to_owned() } else { format!("{name}-{number}") };
         running.push(runtime.spawn(async move {
             let session = client.open_session(&name, Duration::from_secs(30)).await.expect("a session");
             pairs(&session, &name, duration).await
@@ -138,7 +141,8 @@ fn watchers_of_one_lock_add_little_latency() {
     let runtime = || {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
     };
-    let (working, reading) = (runtime(), runtime());
+    let working = runtime();
+    let reading = runtime();
     let client = working.block_on(Client::connect(client_config(&cluster.endpoints()))).expect("a client");
     let measure = |label: &str| {
         println!("{label}; the leader has {} MiB", process.memory_kib() / 1_024);
@@ -169,7 +173,8 @@ fn watchers_of_one_lock_add_little_latency() {
         std::thread::sleep(Duration::from_millis(200));
         (notifications.load(Ordering::Relaxed) == before).then_some(())
     });
-    let (before, changed) = (notifications.load(Ordering::Relaxed), Instant::now());
+    let before = notifications.load(Ordering::Relaxed);
+    let changed = Instant::now();
     let held = working.block_on(client.lock(WATCHED).acquire()).expect("the lock is free");
     wait_until("all watchers are notified", WAIT_TIMEOUT, || {
         (notifications.load(Ordering::Relaxed) - before >= watches as u64).then_some(())

@@ -182,8 +182,10 @@ async fn replaced_cluster_fails_pending_and_new_operations() {
 
 #[test]
 fn elect_again_remembers_the_members_and_the_cluster() {
-    let (mut cluster, directory) = (Cluster::start(3), directory());
-    let (cli, endpoints) = (Cli::new(directory.path()), cluster.endpoints());
+    let mut cluster = Cluster::start(3);
+    let directory = directory();
+    let cli = Cli::new(directory.path());
+    let endpoints = cluster.endpoints();
     let elect = elect_again(&cli.at(&endpoints[..1]), PRINT_TOKEN);
     let first = line(&elect, 0);
     cluster.kill(0);

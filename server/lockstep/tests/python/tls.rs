@@ -34,7 +34,8 @@ fn spawn_as_admin(cluster: &Cluster, mut command: Command) -> Process {
 }
 
 fn assert_python_locks(cluster: &Cluster) {
-    let (mut python, mut get) = (interpreter(), Command::new(support::PROGRAM));
+    let mut python = interpreter();
+    let mut get = Command::new(support::PROGRAM);
     python.args(["lockstep.py", "lock", NAME]);
     get.args(["get", NAME]);
     let mut holder = spawn_as_admin(cluster, python);
@@ -58,7 +59,8 @@ fn openssl_and_python_accept_generated_certificates() {
     replace(&cluster.tls_file("cross"), "GET /metrics HTTP/1.1\r\nHost: any\r\nOrigin: https://evil\r\n\r\n");
     cluster.cert("other", "ca local");
     cluster.cert("other", "client foreign");
-    let (client, peer) = (cluster.nodes[0].client, cluster.nodes[0].peer);
+    let client = cluster.nodes[0].client;
+    let peer = cluster.nodes[0].peer;
     for (port, options, expected) in [
         (client, "-cert admin.crt -key admin.key <hello", "abababab"),
         (peer, "-cert node-1.crt -key node-1.key <hello", "abababab"),

@@ -66,7 +66,8 @@ fn run_chaos(network: Option<&Network>, seed: u64, duration: Duration) {
     let history = Arc::new(History::default());
     std::thread::scope(|scope| {
         for site in 0..CLIENT_SITES {
-            let (history, endpoints) = (&history, &endpoints);
+            let history = &history;
+            let endpoints = &endpoints;
             let run = move || run_clients(site, history, endpoints, seed);
             scope.spawn(move || match network {
                 Some(network) => network.run_at(NODES + site, run),

@@ -16,11 +16,13 @@ const SESSIONS: u64 = 20;
 
 #[tokio::test]
 async fn leases_that_expire_together_cost_no_election_or_session() {
-    let (cluster, count) = (Cluster::start(3), env_number("LOCKSTEP_LEASES").unwrap_or(100_000));
+    let cluster = Cluster::start(3);
+    let count = env_number("LOCKSTEP_LEASES").unwrap_or(100_000);
     let mut config = client_config(&cluster.endpoints());
     config.ttl = Duration::from_secs(2);
     let client = Client::connect(config.clone()).await.expect("a client");
-    let (expiry, mut tasks) = (Instant::now() + Duration::from_secs(30), JoinSet::new());
+    let expiry = Instant::now() + Duration::from_secs(30);
+    let mut tasks = JoinSet::new();
     for first in 0..TASKS as u64 {
         let client = client.clone();
         tasks.spawn(async move {

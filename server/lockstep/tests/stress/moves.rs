@@ -42,7 +42,8 @@ impl History {
         );
         let now = Instant::now();
         let update = |(last, longest): &mut (Instant, Duration)| {
-            (*last, *longest) = (now, (now - *last).max(*longest))
+            *longest = (now - *last).max(*longest);
+            *last = now
         };
         self.pauses.lock().unwrap().entry(namespace).and_modify(update).or_insert((now, Duration::ZERO));
         tokio::time::sleep(Duration::from_millis(1)).await;

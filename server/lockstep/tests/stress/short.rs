@@ -60,7 +60,8 @@ fn all_nodes_are_replaced_under_load_without_loss() {
     recycle_wal(&cluster, cluster.leader(CELL));
     for old in 0..3 {
         let new = cluster.add_node("");
-        let (id, address) = (cluster.nodes[new].id, cluster.nodes[new].client);
+        let id = cluster.nodes[new].id;
+        let address = cluster.nodes[new].client;
         let cli = Cli::of(&cluster).at(&cluster.endpoints()[old..]);
         cli.eventually(
             &format!("members add {address}"),

@@ -213,7 +213,8 @@ impl ProxyCaller {
         let open = json!({ "namespace": "proxied", "client_id": "caller", "ttl_ms": 30_000 });
         let session = call(address, "open-session", &open)["session"].clone();
         let stop = Arc::new(AtomicBool::new(false));
-        let (handle, is_stopped) = (session.clone(), Arc::clone(&stop));
+        let handle = session.clone();
+        let is_stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             let mut replies = Vec::new();
             for request_id in (1_u64..).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {

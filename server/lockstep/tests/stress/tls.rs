@@ -83,7 +83,8 @@ pub(crate) fn rotate_under_load(nodes: u16, layout: Layout, operations: usize) {
 
     cluster.cert("certs", "client leftover");
     cluster.cert("next", "ca local");
-    let (bundle, new_ca) = (cluster.tls_file("bundle.crt"), read(&cluster.tls_file("../next/ca.crt")));
+    let bundle = cluster.tls_file("bundle.crt");
+    let new_ca = read(&cluster.tls_file("../next/ca.crt"));
     replace(&bundle, &(read(&bundle) + &new_ca));
     await_reload(&mut cluster, 0);
     cluster.issue_all("next");
@@ -108,7 +109,8 @@ pub(crate) fn handshake_storm(count: usize, extra_config: &str) {
     let mut cluster = format(3, SINGLE_CELL, extra_config);
     cluster.start_all();
     let load = start_load(&cluster);
-    let (before, leader) = (term(&cluster), cluster.nodes[cluster.leader(CELL)].client);
+    let before = term(&cluster);
+    let leader = cluster.nodes[cluster.leader(CELL)].client;
     let mut config = Config::from(leader.to_string());
     config.credentials.tls.clone_from(&cluster.tls);
     let acquire = |number| {
@@ -135,8 +137,10 @@ pub(crate) fn half_open_flood(rounds: usize, extra_config: &str) {
         cluster.start_limited(index, "-n 1024");
     }
     let load = start_load(&cluster);
-    let (before, leader) = (term(&cluster), cluster.leader(CELL));
-    let (node, follower) = (cluster.nodes[leader].clone(), (leader + 1) % 3);
+    let before = term(&cluster);
+    let leader = cluster.leader(CELL);
+    let node = cluster.nodes[leader].clone();
+    let follower = (leader + 1) % 3;
     for round in 0..rounds {
         cluster.kill(follower);
         let ports = [(node.client, 1_050), (node.peer, 320), (http[leader], 120)];

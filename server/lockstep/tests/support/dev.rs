@@ -46,7 +46,8 @@ fn traffic_until_killed(
 ) {
     let counters: Vec<_> = workers.iter().map(|worker| Arc::clone(&worker.ack_count)).collect();
     let acknowledged = || counters.iter().map(|counter| counter.load(Ordering::Relaxed)).sum::<u64>();
-    let (before, stop) = (acknowledged(), AtomicBool::new(false));
+    let before = acknowledged();
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for worker in workers.iter_mut() {
             let connection = leader(endpoints, worker.cell, WAIT_TIMEOUT);
@@ -87,7 +88,8 @@ pub(crate) fn kill_and_verify(rounds: u64, options: &[&str], cells: u16, workers
             Worker::new(CellId(cell), &format!("/ls/{namespace}/worker-{number}"))
         })
         .collect();
-    let (mut restart_max, start) = (Duration::ZERO, Instant::now());
+    let mut restart_max = Duration::ZERO;
+    let start = Instant::now();
     let (mut process, mut endpoints) = start_dev(&data, options);
     for round in 0..rounds {
         for cell in (0..cells).map(CellId) {

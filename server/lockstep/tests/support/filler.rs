@@ -50,7 +50,8 @@ impl Filler {
 
     fn send(&mut self) -> io::Result<()> {
         self.last += 1;
-        let (session, request_id) = (self.session, RequestId(self.last));
+        let session = self.session;
+        let request_id = RequestId(self.last);
         self.connection.send(&Request::Acquire(Acquire {
             value: &[7; VALUE_BYTES_MAX],
             ..Acquire::exclusive(Mutation { session, request_id, seen: Rows::Slice(&self.seen) }, &self.name)

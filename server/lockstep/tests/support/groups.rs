@@ -41,7 +41,8 @@ impl Fleet {
     /// Writes the configuration. `settings` may refer to the test's directory as `ROOT`.
     pub(crate) fn configure(nodes: u8, cells: u16, settings: &str) -> Fleet {
         static NEXT: AtomicU8 = AtomicU8::new(1);
-        let (subnet, ports) = (NEXT.fetch_add(1, Ordering::Relaxed), [(); 3].map(|()| free_port().port()));
+        let subnet = NEXT.fetch_add(1, Ordering::Relaxed);
+        let ports = [(); 3].map(|()| free_port().port());
         let fleet = Fleet {
             processes: Vec::new(),
             directory: directory(),

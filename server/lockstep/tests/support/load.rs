@@ -76,7 +76,8 @@ impl Load {
         let records = Arc::new(Records::default());
         let tasks = (0..TASKS)
             .map(|number| {
-                let (client, records) = (client.clone(), Arc::clone(&records));
+                let client = client.clone();
+                let records = Arc::clone(&records);
                 let namespace = namespace.to_owned();
                 runtime.spawn(async move { work(&client, &records, &namespace, number).await })
             })
@@ -145,7 +146,8 @@ async fn work(client: &Client, records: &Records, namespace: &str, number: usize
         Ok(session) => session,
         Err(error) => return lock(&records.failures).push(format!("opening: {error}")),
     };
-    let (mut iteration, mut kept) = (0, 0);
+    let mut iteration = 0;
+    let mut kept = 0;
     while !records.stop.load(Ordering::Relaxed) {
         iteration += 1;
         let name = match iteration % 4 {

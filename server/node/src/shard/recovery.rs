@@ -217,7 +217,8 @@ mod tests {
         disk.corrupt(file, bytes / 2, 1);
         assert!(load(&mut disk, &guess).is_none(), "a chunk is corrupt");
 
-        let (name, other) = (b"/ls/own/10000", b"/ls/aaa/10000");
+        let name = b"/ls/own/10000";
+        let other = b"/ls/aaa/10000";
         let (mut disk, _) = disk_with(&mut table, |chunk| {
             if let Some(at) = chunk.windows(name.len()).position(|bytes| bytes == name) {
                 chunk[at..at + name.len()].copy_from_slice(other);

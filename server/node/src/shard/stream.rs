@@ -89,7 +89,8 @@ pub(super) struct Streams {
 impl Streams {
     pub(super) fn new(shard: u16, tls: Option<Tls>) -> Streams {
         let (by_id, unbound, plaintext, denied, warning) = Default::default();
-        let (check_due, earliest_expiry) = (Time(0), u64::MAX);
+        let check_due = Time(0);
+        let earliest_expiry = u64::MAX;
         Streams { shard, tls, by_id, unbound, plaintext, check_due, denied, earliest_expiry, warning }
     }
 
@@ -270,7 +271,8 @@ impl SystemHost<'_> {
         let Some(tls) = self.streams.tls.as_ref().filter(|_| now >= self.streams.check_due) else {
             return Ok(());
         };
-        let (state, unix_time) = (tls.state(), self.wall_clock_ms() / 1_000);
+        let state = tls.state();
+        let unix_time = self.wall_clock_ms() / 1_000;
         self.streams.check_due = now + CHECK_INTERVAL;
         if state.warning != self.streams.warning && !shard.is_stopping() {
             self.streams.warning.clone_from(&state.warning);

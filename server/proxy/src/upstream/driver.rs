@@ -100,7 +100,10 @@ impl Publisher {
         match result {
             Ok(update) => queue.updates.push_back(update),
             // The reader resumes from the last batch that it took.
-            Err(error) => (queue.updates, queue.end) = (VecDeque::new(), queue.end.take().or(Some(error))),
+            Err(error) => {
+                queue.updates = VecDeque::new();
+                queue.end = queue.end.take().or(Some(error));
+            }
         }
         queue.reader.take().into_iter().for_each(Waker::wake);
     }
@@ -181,8 +184,10 @@ impl Driver {
     }
 
     pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Command>) {
-        let (mut buffer, mut commands) = (vec![0; READ_BYTES], Vec::new());
-        let (mut sleep, mut sleeps_until) = (pin!(tokio::time::sleep(Default::default())), Time::NEVER);
+        let mut buffer = vec![0; READ_BYTES];
+        let mut commands = Vec::new();
+        let mut sleep = pin!(tokio::time::sleep(Default::default()));
+        let mut sleeps_until = Time::NEVER;
         loop {
             self.flush();
             // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it for every call.

@@ -63,7 +63,8 @@ async fn start(ttl_ms: u32) -> (Cell, [Upstream; 2], SessionHandle) {
 #[tokio::test(start_paused = true)]
 async fn long_poll_keeps_its_position_and_deadline_across_proxies() {
     let (cell, [a, b], session) = start(60_000).await;
-    let (_occupied, since) = (cell.occupy(NAME), Instant::now());
+    let _occupied = cell.occupy(NAME);
+    let since = Instant::now();
     for proxy in [&a, &b] {
         let result = proxy.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)).await;
         assert_eq!(result, Ok(Acquired::Queued { position: 1 }));
@@ -76,11 +77,12 @@ async fn long_poll_keeps_its_position_and_deadline_across_proxies() {
 #[tokio::test(start_paused = true)]
 async fn superseded_and_drained_polls_return_queued() {
     let (cell, [a, b], session) = start(60_000).await;
-    let (_occupied, since) = (cell.occupy(NAME), Instant::now());
+    let _occupied = cell.occupy(NAME);
+    let since = Instant::now();
     let first = a.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000));
     sleep(Duration::from_millis(100)).await;
-    let (second, mut watch) =
-        (b.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)), b.watch(ME, NAME, false, None));
+    let second = b.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000));
+    let mut watch = b.watch(ME, NAME, false, None);
     assert_eq!(first.await, Ok(Acquired::Queued { position: 1 }));
     b.drain();
     assert_eq!(second.await, Ok(Acquired::Queued { position: 1 }));
@@ -119,7 +121,8 @@ async fn holds_exceed_the_window_and_old_outcomes_are_evicted() {
     );
     assert_eq!(b.get_session(ME, &session).await.unwrap().claims.len(), 300);
     for path in ["", "/ls/demo"] {
-        let (mut locks, mut token) = (0, String::new());
+        let mut locks = 0;
+        let mut token = String::new();
         for _ in 0..3 {
             let page = b.list_locks(ME, path, &token).await.unwrap();
             locks += page.locks.len();
@@ -154,7 +157,8 @@ async fn keep_alives_are_batched_and_never_invented() {
 #[tokio::test(start_paused = true)]
 async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
     let (cell, [a, b], _) = start(60_000).await;
-    let (occupied, keys) = (cell.occupy(NAME), ["a", "b"].map(|it| it.repeat(32).parse().unwrap()));
+    let occupied = cell.occupy(NAME);
+    let keys = ["a", "b"].map(|it| it.repeat(32).parse().unwrap());
     let live = a.acquire_lease(ME, &keys[0], "live", 2_000, exclusive(NAME, 60_000));
     sleep(Duration::from_secs(1)).await;
     let dead = a.acquire_lease(ME, &keys[1], "dead", 3_600_000, exclusive(NAME, 60_000));
@@ -173,7 +177,8 @@ async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
 async fn vanished_caller_gets_the_whole_ttl_only_during_its_last_poll() {
     for (granted_after_s, blocked_until_s) in [(9, 3_609), (11, 30)] {
         let (cell, [a, _], _) = start(60_000).await;
-        let (occupied, key) = (cell.occupy(NAME), "a".repeat(32).parse().unwrap());
+        let occupied = cell.occupy(NAME);
+        let key = "a".repeat(32).parse().unwrap();
         let _never_read = a.acquire_lease(ME, &key, "dead", 3_600_000, exclusive(NAME, 60_000));
         sleep(Duration::from_secs(granted_after_s)).await;
         drop(occupied);
@@ -192,7 +197,8 @@ async fn watch_resumes_on_another_proxy_or_resyncs() {
     assert!(!first.is_initial_state && first.changes.is_empty());
     granted(a.acquire(ME, &session, RequestId(1), exclusive(NAME, 0)).await);
     let text = cursor.to_string();
-    let (foreign, future) = (format!("ffffffff{}", &text[8..]), format!("{}{}", &text[..20], "f".repeat(8)));
+    let foreign = format!("ffffffff{}", &text[8..]);
+    let future = format!("{}{}", &text[..20], "f".repeat(8));
     for (text, is_resync) in [(text, false), (foreign, true), (future, true)] {
         let batch = b.watch(ME, "/ls/demo", true, text.parse().ok()).next().await.unwrap().unwrap().batch;
         assert!(
@@ -235,7 +241,8 @@ async fn watches_of_the_greediest_caller_end_first() {
 #[tokio::test(start_paused = true)]
 async fn bad_input_and_floods_close_no_connection() {
     let (_cell, [proxy, _], session) = start(60_000).await;
-    let (long, id) = ("x".repeat(70_000), RequestId(1));
+    let long = "x".repeat(70_000);
+    let id = RequestId(1);
     let errors = [
         status(proxy.open_session(ME, "a/b", "test", 0).await),
         status(proxy.open_session(ME, "demo", &long, 0).await),

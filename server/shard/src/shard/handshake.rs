@@ -58,7 +58,9 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(socket) = connection.socket else { return Ok(()) };
         let Stage::Handshake { port, transport, bytes } = &mut connection.stage else { return Ok(()) };
         bytes.extend_from_slice(more);
-        let (port, transport, bytes) = (*port, Transport::clone(transport), std::mem::take(bytes));
+        let port = *port;
+        let transport = Transport::clone(transport);
+        let bytes = std::mem::take(bytes);
         let mut assembler = Assembler::default();
         let mut rest = bytes.as_slice();
         let hello = match assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX) {
@@ -137,7 +139,8 @@ impl<S: Copy + Debug> Shard<S> {
             }
         };
         if let Role::PeerControl(peer) = hello.role {
-            let (connected_at, last_contact) = (self.now, self.now);
+            let connected_at = self.now;
+            let last_contact = self.now;
             connection.activity = Some(PeerActivity {
                 shard: peer.shard,
                 address: hello.peer_address.to_owned(),
@@ -168,7 +171,8 @@ impl<S: Copy + Debug> Shard<S> {
             let detail = "this node is shutting down; try another member".to_owned();
             return Err(HelloRejection { status: Status::ShuttingDown, detail });
         }
-        let (replica, is_proxy) = (&self.cells.replicas()[&cell], hello.role == Role::Proxy);
+        let replica = &self.cells.replicas()[&cell];
+        let is_proxy = hello.role == Role::Proxy;
         let slot = Slot::Socket { free: free_slots(Port::Client, &self.config, &self.connections, host) };
         let admitted = replica
             .authenticate_as(is_proxy, transport, hello.credentials)

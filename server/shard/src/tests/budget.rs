@@ -155,7 +155,8 @@ fn starved_reads_take_turns_and_delay_neither_another_host_nor_expiry() {
 fn sparse_connection_is_served_on_arrival_during_a_flood() {
     let mut harness = with_clients(21);
     harness.shard.config.budget.buffer_bytes = usize::MAX;
-    let (flood, request) = (status_request().repeat(170), status_request());
+    let flood = status_request().repeat(170);
+    let request = status_request();
     // Connection 20 sends one burst, and is sparse afterwards.
     harness.iterate((0..21).map(|socket| harness.read_ended(socket, &flood)).collect());
     harness.host.reads.clear();
@@ -179,7 +180,8 @@ fn sparse_connection_is_served_on_arrival_during_a_flood() {
 #[test]
 fn connection_that_is_always_sending_becomes_writable() {
     let mut harness = with_clients(1);
-    let (connections, host) = (&mut harness.shard.connections, &mut harness.host);
+    let connections = &mut harness.shard.connections;
+    let host = &mut harness.host;
     let id = host.ids[0];
     connections.write(id, b"reply", usize::MAX);
     connections.flush(host);
@@ -240,7 +242,8 @@ fn costly_frames(count: usize) -> Vec<u8> {
 fn backlog_delays_only_the_sessions_of_its_connection() {
     for (unread, has_keep_alive) in [(vec![], false), (vec![0], false), (vec![], true)] {
         let mut harness = with_clients(2);
-        let (own, other) = (harness.open(0), harness.open(1));
+        let own = harness.open(0);
+        let other = harness.open(1);
         harness.advance(930);
         harness.slow_down();
         harness.host.unread.clone_from(&unread);
@@ -305,7 +308,8 @@ fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
     let mut harness = with_clients(FLOOD + 1);
     harness.shard.config.budget.buffer_bytes = usize::MAX;
     let other = harness.client_of_another_host();
-    let (abandoned, request) = (harness.open(other), status_request());
+    let abandoned = harness.open(other);
+    let request = status_request();
     harness.advance(100);
     let nonce = Nonce([2; 16]);
     harness.send(FLOOD, &encode(Request::OpenSession { client_id: "b", ttl_ms: 1_000, nonce }));
@@ -332,7 +336,8 @@ fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
 #[test]
 fn buffers_are_bounded_across_connections() {
     let partial_frame = frame_of(0x7777, 60_000)[..50_000].to_vec();
-    let (unread_replies, deferred_input) = (status_request().repeat(300), status_request().repeat(3_000));
+    let unread_replies = status_request().repeat(300);
+    let deferred_input = status_request().repeat(3_000);
     for attack in [partial_frame, unread_replies, deferred_input] {
         let mut harness = with_clients(51);
         for socket in 0..50 {
@@ -352,7 +357,8 @@ fn idle_buffers_are_freed_without_eviction() {
     let frame = frame_of(0x7777, 60_000);
     for socket in 0..50 {
         frame.chunks(16_384).for_each(|chunk| harness.send(socket, chunk));
-        let (id, buffer) = (harness.host.ids[socket], Vec::with_capacity(100_000));
+        let id = harness.host.ids[socket];
+        let buffer = Vec::with_capacity(100_000);
         harness.iterate(vec![Event::Sent { id, buffer, is_complete: true }]);
         let charged = harness.shard.connections.charged_bytes();
         assert!(charged <= BUFFER_BYTES && (socket > 0 || charged >= 160_000), "{charged} bytes");

@@ -11,7 +11,8 @@ use super::*;
 impl Harness {
     /// Passes a request to a cell, and discards the reply.
     fn request(&mut self, cell: u16, request: Request<'_>) {
-        let (connection, correlation) = (ConnectionId(u64::MAX), Correlation(1));
+        let connection = ConnectionId(u64::MAX);
+        let correlation = Correlation(1);
         let input = lockstep_core::Input::Request { connection, correlation, request };
         self.shard.step(CellId(cell), input, &mut self.host).unwrap();
     }
@@ -71,7 +72,8 @@ fn write_does_not_step_idle_cells() {
     let steps = [1, 64].map(|cells| {
         let mut harness = Harness::with_cells(cells);
         harness.iterate(Vec::new());
-        let (steps, applied) = (harness.host.steps, harness.shard.cells()[&CellId(0)].applied());
+        let steps = harness.host.steps;
+        let applied = harness.shard.cells()[&CellId(0)].applied();
         harness.write();
         (0..4).for_each(|_| _ = harness.iterate(Vec::new()));
         assert!(harness.shard.cells()[&CellId(0)].applied() > applied);
@@ -96,7 +98,8 @@ fn cells_share_one_write_backlog() {
 fn wal_backlog_shortens_iterations() {
     let [idle, behind] = [0, 8].map(|cells| {
         let mut harness = Harness::with_cells(8);
-        let (client, mut requests) = (harness.client(), Vec::new());
+        let client = harness.client();
+        let mut requests = Vec::new();
         (0..2_000).for_each(|_| Request::Status.encode(CellId(0), Correlation(1), &mut requests));
         harness.flood(cells);
         let before = harness.shard.metrics.cells[&CellId(0)].replies;
@@ -133,7 +136,8 @@ fn status_reports_the_duration_of_the_last_wal_write() {
     harness.host.is_disk_paused = true;
     harness.send(client, &status_request());
     let sent = harness.take_sent(client);
-    let (mut assembler, mut input) = (Assembler::default(), &sent[..]);
+    let mut assembler = Assembler::default();
+    let mut input = &sent[..];
     let frame = assembler.next(&mut input, sent.len()).unwrap().unwrap();
     let Ok(Reply::Status(status)) = Reply::decode(&frame) else { panic!("expected a status") };
     assert_eq!(status.wal_write_ms, 1_100);

@@ -26,7 +26,9 @@ fn accept(harness: &mut Harness, port: Port) -> usize {
 
 /// Opens an exchange for cell 0 as the peer.
 fn open_exchange(harness: &mut Harness) -> usize {
-    let (socket, remote, mut bytes) = (accept(harness, Port::Peer), remote(harness, 1), Vec::new());
+    let socket = accept(harness, Port::Peer);
+    let remote = remote(harness, 1);
+    let mut bytes = Vec::new();
     encode_peer_hello(
         &remote,
         "b:2",
@@ -39,7 +41,8 @@ fn open_exchange(harness: &mut Harness) -> usize {
 }
 
 fn send_directory(harness: &mut Harness, directory: &Directory) -> Result<bool, ShardExit> {
-    let (socket, mut bytes) = (open_exchange(harness), Vec::new());
+    let socket = open_exchange(harness);
+    let mut bytes = Vec::new();
     directory.encode(&mut bytes);
     let event = Event::Received { id: harness.host.ids[socket], bytes: &bytes, is_still_reading: true };
     harness.now = harness.now + Span::from_ms(100);
@@ -52,14 +55,16 @@ fn send_directory(harness: &mut Harness, directory: &Directory) -> Result<bool, 
 fn redirect(harness: &mut Harness) -> (Status, Vec<String>) {
     let socket = accept(harness, Port::Client);
     harness.send(socket, &hello(ClusterId::default()));
-    let (sent, mut assembler) = (harness.take_sent(socket), Assembler::default());
+    let sent = harness.take_sent(socket);
+    let mut assembler = Assembler::default();
     let frame = assembler.next(&mut &sent[..], CLIENT_FRAME_BYTES_MAX).unwrap().unwrap();
     let reply = HelloReply::decode(frame.body).unwrap();
     (reply.status, reply.members.iter().map(|member| member.0.to_owned()).collect())
 }
 
 fn notify(harness: &mut Harness, socket: usize, cell: u16, bootstrap_id: u8, incarnation: u8) {
-    let (bootstrap_id, incarnation) = (BootstrapId([bootstrap_id; 16]), Incarnation([incarnation; 16]));
+    let bootstrap_id = BootstrapId([bootstrap_id; 16]);
+    let incarnation = Incarnation([incarnation; 16]);
     let mut bytes = Vec::new();
     PeerMessage::Removed { bootstrap_id, incarnation }.encode(CellId(cell), &mut bytes);
     harness.send(socket, &bytes);
@@ -106,9 +111,11 @@ fn replica_without_state_dials_no_member_of_a_restored_cell() {
     for (epoch, is_dialed) in [(0, true), (1, false)] {
         let mut harness = Harness::hosting(2, CellSet::of(CellId(0)));
         harness.shard.config.connections_max = 100;
-        let (peer, mut bytes) = (connect(&mut harness, 0), Vec::new());
+        let peer = connect(&mut harness, 0);
+        let mut bytes = Vec::new();
         answer(&mut harness, 1..4, 1);
-        let (bootstrap_id, incarnation) = (BootstrapId([9; 16]), harness.shard.config.identity.incarnation);
+        let bootstrap_id = BootstrapId([9; 16]);
+        let incarnation = harness.shard.config.identity.incarnation;
         let levels = lockstep_wire::Levels::RELEASED;
         let hello = CellHello {
             incarnation,
@@ -145,7 +152,8 @@ fn step_of_another_epoch_is_ignored() {
     let drain = MoveStep::drain("moved", CellId(1), CellId(0), 1_000);
     let to = lockstep_wire::route::Route { generation: drain.to.generation.next(), ..drain.to };
     for (epoch, is_adopted) in [(1, false), (0, true)] {
-        let (socket, mut bytes) = (open_exchange(&mut harness), Vec::new());
+        let socket = open_exchange(&mut harness);
+        let mut bytes = Vec::new();
         let step = MoveStep { action, to, ..drain };
         ExchangeMessage::Step { epoch: Epoch(epoch), step }.encode(CellId(0), &mut bytes);
         harness.send(socket, &bytes);

@@ -17,7 +17,8 @@ pub(super) fn remote(harness: &Harness, shards: u16) -> Identity {
 /// Opens a control connection from a shard of the peer, which makes the local shard dial back.
 pub(super) fn connect(harness: &mut Harness, shard: u16) -> usize {
     harness.accepted = harness.host.ids.len();
-    let (socket, mut bytes) = (harness.connect(Port::Peer), Vec::new());
+    let socket = harness.connect(Port::Peer);
+    let mut bytes = Vec::new();
     let remote = remote(harness, 2);
     encode_peer_hello(
         &remote,
@@ -36,7 +37,8 @@ fn greet(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> 
     let mut heads = Vec::new();
     for socket in sockets.clone() {
         harness.iterate(vec![Event::Connected { id: harness.host.ids[socket] }]);
-        let (sent, mut assembler) = (harness.take_sent(socket), Assembler::default());
+        let sent = harness.take_sent(socket);
+        let mut assembler = Assembler::default();
         heads.push(assembler.next(&mut &sent[..], CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header);
     }
     for (socket, head) in sockets.zip(&heads) {

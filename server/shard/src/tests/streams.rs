@@ -35,8 +35,9 @@ fn after_silence_check() -> Harness {
 impl Harness {
     fn trunk(&mut self, address: &str) -> usize {
         self.accepted = self.host.ids.len();
-        let (socket, remote, mut bytes) =
-            (self.connect_from(Port::Peer, from(address)), remote(self, 1), Vec::new());
+        let socket = self.connect_from(Port::Peer, from(address));
+        let remote = remote(self, 1);
+        let mut bytes = Vec::new();
         encode_peer_hello(&remote, "b:2", Role::PeerStreams(remote.to_peer(0, NodeId(1))), CELL, &mut bytes);
         self.send(socket, &bytes);
         assert_eq!(hello_status(&self.take_sent(socket)), Status::Ok);
@@ -44,7 +45,8 @@ impl Harness {
     }
 
     fn start_stream(&mut self, trunk: usize, stream: u64, client: &str, token: &[u8]) {
-        let (term, transport) = (self.shard.cells()[&CELL].raft().term(), from(client));
+        let term = self.shard.cells()[&CELL].raft().term();
+        let transport = from(client);
         let origin = Origin::new(&transport, false, token).unwrap();
         self.send(trunk, &encode(stream, &StreamMessage::Start { term, origin }));
     }
@@ -52,8 +54,10 @@ impl Harness {
     /// Reads a trunk until it is idle. Returns the size of each batch of frames, and the other messages as text.
     fn read_trunk(&mut self, trunk: usize) -> (Vec<(u64, usize)>, String) {
         let bytes = (0..100).flat_map(|_| self.take_sent(trunk)).collect::<Vec<u8>>();
-        let (mut assembler, mut rest) = (Assembler::default(), &bytes[..]);
-        let (mut batches, mut others) = (Vec::new(), Vec::new());
+        let mut assembler = Assembler::default();
+        let mut rest = &bytes[..];
+        let mut batches = Vec::new();
+        let mut others = Vec::new();
         while let Some(frame) = assembler.next(&mut rest, STREAM_FRAME_BYTES_MAX).unwrap() {
             let stream = frame.header.correlation.0;
             match StreamMessage::decode(&frame).unwrap() {
@@ -108,7 +112,8 @@ fn slow_reader_loses_its_stream_but_not_the_trunk() {
 #[test]
 fn stream_is_refused_in_another_term_or_with_an_exposed_token() {
     let mut harness = Harness::new();
-    let (trunk, client) = (harness.trunk("10.0.0.2:1"), from("10.1.0.1:1"));
+    let trunk = harness.trunk("10.0.0.2:1");
+    let client = from("10.1.0.1:1");
     let origin = Origin::new(&client, false, b"").unwrap();
     harness.send(trunk, &encode(1, &StreamMessage::Start { term: Term(99), origin }));
     assert!(harness.read_trunk(trunk).1.contains("NotLeader"));
@@ -136,7 +141,8 @@ fn streams_end_when_their_trunk_is_closed_replaced_or_silent() {
 
 #[test]
 fn arbitrary_messages_leave_no_stream_behind() {
-    let (mut harness, mut rng) = (Harness::new(), Rng::new(1));
+    let mut harness = Harness::new();
+    let mut rng = Rng::new(1);
     harness.shard.config.connections_max = 10_000;
     harness.shard.config.budget.input_per_iteration = 1;
     for _ in 0..300 {

@@ -144,7 +144,8 @@ impl Harness {
             match self.core.poll_action() {
                 Some(Action::Connect { connection, .. }) => {
                     if rng.percent(90) {
-                        (self.connection, self.assembler) = (Some(connection), Assembler::default());
+                        self.connection = Some(connection);
+                        self.assembler = Assembler::default();
                         self.core.on_connected(connection, self.now);
                     } else {
                         self.core.on_connect_failed(connection, "refused", self.now);

@@ -103,7 +103,8 @@ pub(super) fn messages(rng: &mut RngStream) -> Result<(), String> {
 
 /// Decodes and re-encodes a message. Returns the new body, or `None` if decoding fails.
 fn round_trip(frame: &Frame<'_>) -> Option<Vec<u8>> {
-    let (head, mut out) = (frame.header, Vec::new());
+    let head = frame.header;
+    let mut out = Vec::new();
     let body = |out: Vec<u8>| Some(out[HEADER_BYTES..].to_vec());
     if head.kind == request::kind::HELLO {
         Hello::decode(frame.body).ok()?.put(&mut out);

@@ -15,8 +15,10 @@ fn faults(gap_ms: u64) -> FaultPlan {
 /// Callers contend through proxies, with sessions and leases, over a slow network.
 pub(super) fn proxied_callers(seed: u64) -> Plan {
     let mut plan = short(seed);
-    (plan.callers, plan.latency_mean) = (4, 2 * MS);
-    (plan.workload.clients, plan.workload.lease_percent) = (1, 30);
+    plan.callers = 4;
+    plan.latency_mean = 2 * MS;
+    plan.workload.clients = 1;
+    plan.workload.lease_percent = 30;
     plan.faults = FaultPlan { kills: true, ..faults(4_000) };
     plan
 }
@@ -125,7 +127,8 @@ pub(super) fn failing_disks(seed: u64) -> Plan {
 /// Nodes wait to join before the cells are bootstrapped.
 pub(super) fn early_spares(seed: u64) -> Plan {
     let mut plan = short(seed);
-    (plan.spares, plan.early_spares) = (2, 2);
+    plan.spares = 2;
+    plan.early_spares = 2;
     plan.start_mean = 20 * MS;
     plan
 }
@@ -147,7 +150,8 @@ pub(super) fn busy_watchers(seed: u64) -> Plan {
     plan.watch_limits.work_per_iteration = 1;
     plan.limits.transitions_per_entry_max = 4;
     plan.disk_latency_mean = 5 * MS;
-    (plan.workload.tasks, plan.workload.names) = (8, 12);
+    plan.workload.tasks = 8;
+    plan.workload.names = 12;
     plan.workload.think_mean = 50 * MS;
     plan.workload.permits_percent = 100;
     plan.workload.close_percent = 5;
@@ -157,7 +161,8 @@ pub(super) fn busy_watchers(seed: u64) -> Plan {
 /// A watched lock has another lock below it. The oracle sees a missed change only when a later batch arrives.
 pub(super) fn watchers_of_nested_names(seed: u64) -> Plan {
     let mut plan = busy_watchers(seed);
-    (plan.workload.names, plan.workload.has_edge_case_names) = (3, true);
+    plan.workload.names = 3;
+    plan.workload.has_edge_case_names = true;
     plan
 }
 
@@ -167,8 +172,10 @@ pub(super) fn leases(seed: u64) -> Plan {
     plan.drift_ppm_max = 500;
     plan.latency_mean = 3 * MS;
     plan.workload.hold_mean = 500 * MS;
-    (plan.workload.lease_percent, plan.workload.long_lease_percent) = (60, 20);
-    (plan.workload.option_percent, plan.workload.revokes) = (40, true);
+    plan.workload.lease_percent = 60;
+    plan.workload.long_lease_percent = 20;
+    plan.workload.option_percent = 40;
+    plan.workload.revokes = true;
     plan.faults = FaultPlan { kills: true, client_crashes: true, ..faults(1_500) };
     plan
 }
@@ -177,9 +184,13 @@ pub(super) fn leases(seed: u64) -> Plan {
 pub(super) fn release_requests(seed: u64) -> Plan {
     let mut plan = short(seed);
     plan.latency_mean = 10 * MS;
-    (plan.workload.names, plan.workload.read_percent, plan.workload.close_percent) = (4, 70, 0);
-    (plan.workload.option_percent, plan.workload.revokes) = (30, true);
-    (plan.workload.hold_mean, plan.workload.shared_percent) = (500 * MS, 100);
+    plan.workload.names = 4;
+    plan.workload.read_percent = 70;
+    plan.workload.close_percent = 0;
+    plan.workload.option_percent = 30;
+    plan.workload.revokes = true;
+    plan.workload.hold_mean = 500 * MS;
+    plan.workload.shared_percent = 100;
     plan.workload.edge_case_percent = 0;
     plan.faults = FaultPlan { resets: true, ..faults(20) };
     plan
@@ -226,7 +237,8 @@ pub fn moves(seed: u64) -> Plan {
 pub fn moves_and_restores(seed: u64) -> Plan {
     let mut plan = moves(seed);
     plan.draw_grace(2_000);
-    (plan.faults.snapshots, plan.faults.restores) = (true, true);
+    plan.faults.snapshots = true;
+    plan.faults.restores = true;
     // The grace period must outlast every session.
     plan.workload.ttl_ms = (1_000, 2_000);
     plan

@@ -46,7 +46,8 @@ pub(super) fn crash_between_vote_and_leader(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(4_000 * MS)?;
     let Some(old) = world.leader(CELL) else { return world.check_liveness() };
-    let (voter, late) = ((old + 1) % 3, (old + 2) % 3);
+    let voter = (old + 1) % 3;
+    let late = (old + 2) % 3;
     world.inject(&Fault::Cut(links(&[(late, old), (late, voter)])));
     world.inject(&Fault::Kill(old));
     world.inject(&Fault::Start(old));
@@ -80,7 +81,8 @@ pub(super) fn older_term_on_a_majority(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(4_000 * MS)?;
     let Some(first) = world.leader(CELL) else { return world.check_liveness() };
-    let (one, other) = ((first + 1) % 3, (first + 2) % 3);
+    let one = (first + 1) % 3;
+    let other = (first + 2) % 3;
     // The first leader appends entries that are not replicated.
     world.inject(&Fault::Cut(links(&[(first, one), (first, other)])));
     world.run_for(300 * MS)?;
@@ -117,7 +119,8 @@ pub(super) fn crash_after_truncation(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(4_000 * MS)?;
     let Some(first) = world.leader(CELL) else { return world.check_liveness() };
-    let (one, other) = ((first + 1) % 3, (first + 2) % 3);
+    let one = (first + 1) % 3;
+    let other = (first + 2) % 3;
     world.inject(&Fault::Cut(links(&[(first, one), (first, other)])));
     world.run_for(400 * MS)?;
     wait_for(&mut world, |world| world.leader(CELL).is_some_and(|leader| leader != first))?;
@@ -173,7 +176,8 @@ pub(super) fn election_with_corrupt_snapshots(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(8_000 * MS)?;
     let Some(old) = world.leader(CELL) else { return world.check_liveness() };
-    let (corrupt, late) = ((old + 1) % 3, (old + 2) % 3);
+    let corrupt = (old + 1) % 3;
+    let late = (old + 2) % 3;
     world.inject(&Fault::Kill(late));
     world.run_for(300 * MS)?;
     world.inject(&Fault::Kill(old));
@@ -225,7 +229,8 @@ pub(super) fn install_over_uncommitted_membership(mut plan: Plan) -> Verdict {
     let mut world = World::new(plan, Trace::silent());
     world.run_for(4_000 * MS)?;
     let Some(old) = world.leader(CELL) else { return world.check_liveness() };
-    let (one, other) = ((old + 1) % 3, (old + 2) % 3);
+    let one = (old + 1) % 3;
+    let other = (old + 2) % 3;
     let cuts = links(&[(old, one), (old, other), (old, 3), (old, 4)]);
     world.inject(&Fault::Cut(cuts.clone()));
     world.request_change(old, CELL, &Change::Remove(Plan::node_id(one)));
@@ -253,7 +258,8 @@ pub(super) fn install_over_uncommitted_membership(mut plan: Plan) -> Verdict {
 pub(super) fn follower_without_entries(mut plan: Plan) -> Verdict {
     plan.watchers = 8;
     // The longest name makes an append too large.
-    (plan.workload.names, plan.workload.has_edge_case_names) = (4, true);
+    plan.workload.names = 4;
+    plan.workload.has_edge_case_names = true;
     let mut world = World::new(plan, Trace::silent());
     world.run_for(3_000 * MS)?;
     let Some(leader) = world.leader(CELL) else { return world.check_liveness() };

@@ -63,7 +63,8 @@ impl Rules {
         if !(rights.has_token && rights.locks) {
             return violated(PERMITTED, format!("entry {index} is {command:?}, but {tenant} has {rights:?}"));
         }
-        let (old, new) = (usage(before, tenant), usage(after, tenant));
+        let old = usage(before, tenant);
+        let new = usage(after, tenant);
         if (0..3).any(|at| new[at] > old[at].max(self.quotas[at])) {
             return violated(
                 QUOTAS,

@@ -285,7 +285,8 @@ mod tests {
 
     #[test]
     fn restore_invalidates_earlier_outcomes() {
-        let (old, unknown) = (SessionId(1), SessionId(1 << 40));
+        let old = SessionId(1);
+        let unknown = SessionId(1 << 40);
         let mut acks = Acknowledgements::default();
         acks.on_entry(LogIndex(1), &[Outcome::Opened { session: old, ttl_ms: 1, is_new: true }]);
         let request = (old, RequestId(1));
@@ -352,7 +353,8 @@ mod tests {
     #[test]
     fn hold_end_must_match_committed_outcome() {
         let mut acks = Acknowledgements::default();
-        let (token, reason) = (FencingToken(2), EndReason::MaxHold);
+        let token = FencingToken(2);
+        let reason = EndReason::MaxHold;
         let acquire = (SessionId(1), RequestId(3));
         let ended = Outcome::HoldEnded {
             session: acquire.0,

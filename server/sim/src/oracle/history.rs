@@ -244,7 +244,8 @@ impl LogState {
 
     fn on_acquire(&mut self, acquire: &Acquire<'_>) {
         let Some(tag) = Tag::from_acquire(acquire) else { return };
-        let (session, request) = (acquire.mutation.session, acquire.mutation.request_id);
+        let session = acquire.mutation.session;
+        let request = acquire.mutation.request_id;
         let logged = self.acquires.entry(tag).or_insert_with(|| LoggedAcquire {
             session,
             requests: BTreeSet::new(),
@@ -315,7 +316,8 @@ impl Replay {
             }
             Event::Requested { client, session, tag, name, mode } => {
                 let floor = self.tokens.floor(&(CellId(0), name.clone()));
-                let (holder, session) = ((*client, session.0, tag.0), *session);
+                let holder = (*client, session.0, tag.0);
+                let session = *session;
                 let requested =
                     ClientAcquire { holder, session, name: name.clone(), mode: *mode, floor, grant: None };
                 self.acquires.insert(*tag, requested);
@@ -379,8 +381,9 @@ impl Replay {
         let requested = requested.clone();
         self.tally.grants += 1;
         self.acknowledge(Some(token.index()), state);
-        let (resource, grantee, mode) =
-            (requested.resource(), (requested.session, RequestId(tag.0)), requested.mode);
+        let resource = requested.resource();
+        let grantee = (requested.session, RequestId(tag.0));
+        let mode = requested.mode;
         self.tokens.on_granted(&ObservedGrant {
             resource,
             grantee,
@@ -450,7 +453,8 @@ fn check_overlapping_holds(events: &[Event]) -> Verdict {
             && last_valid_write.contains_key(tag)
         {
             let (holder, name, mode) = requested[tag].clone();
-            let (token, fence) = (*token, *fence);
+            let token = *token;
+            let fence = *fence;
             let client_hold = ClientHold { resource: (CellId(0), name), holder, mode, token, fence, slot: 0 };
             active.insert(*tag, client_hold);
             check_client_holds(&active.values().cloned().collect::<Vec<_>>())?;
@@ -513,7 +517,8 @@ mod tests {
     }
 
     fn requested(session: SessionId, tag: u64) -> Event {
-        let (client, name) = (usize::from(session == TWO), NAME.to_owned());
+        let client = usize::from(session == TWO);
+        let name = NAME.to_owned();
         Event::Requested { client, session, tag: Tag(tag), name, mode: Mode::Exclusive }
     }
 

@@ -103,7 +103,9 @@ mod tests {
 
     #[test]
     fn replica_may_return_only_until_its_retirement_is_durable_or_observed() {
-        let (node, both, first) = (NodeId(1), CellSet::all(2), CellSet::all(1));
+        let node = NodeId(1);
+        let both = CellSet::all(2);
+        let first = CellSet::all(1);
         let mut oracle = Hosting::new(2);
         assert!(oracle.on_started(node, first).is_err(), "cell 1 vanished");
         oracle.on_retiring(node, CellId(1));

@@ -126,7 +126,8 @@ impl Leadership {
             self.add_leaderless(since, self.now);
         }
         self.leader = leader;
-        (self.entries, self.rounds) = (Waiting::default(), Waiting::default());
+        self.entries = Waiting::default();
+        self.rounds = Waiting::default();
         if let Some(serving) = serving.filter(|serving| serving.term > self.newest) {
             self.newest = serving.term;
             self.changes.push(self.now);

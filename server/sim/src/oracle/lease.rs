@@ -146,13 +146,14 @@ impl Leases {
     }
 
     fn on_command(&mut self, lease: &Lease<'_, KeyHash>, response: Response, table: &Table) -> Verdict {
-        let (key, limits) = (lease.key, table.limits());
+        let key = lease.key;
+        let limits = table.limits();
         let capacity = limits.ended_keys_max.min(limits.ended_keys_per_namespace_max);
         let is_remembered = |(at, number): &(u64, u32)| {
             table.now_ms() < at + ENDED_MS && self.ended_total - number < capacity
         };
-        let (is_live, is_ended) =
-            (self.live.contains_key(&key), self.ended.get(&key).is_some_and(is_remembered));
+        let is_live = self.live.contains_key(&key);
+        let is_ended = self.ended.get(&key).is_some_and(is_remembered);
         let is_valid = match response {
             Response::Granted(_) | Response::Queued { .. } => {
                 self.live.entry(key).or_insert(SessionId(table.revision().0));

@@ -88,7 +88,8 @@ impl Disks {
         let known = self.durable.get(&node).map_or(&[][..], Vec::as_slice);
         if !held.starts_with(known) {
             let same = known.iter().zip(&held).take_while(|(known, held)| known == held).count();
-            let (known, held) = (known.len(), held.len());
+            let known = known.len();
+            let held = held.len();
             return violated(
                 KEPT,
                 format!("node {node} synced {known} entries but recovered {held}, matching up to {same}"),

@@ -344,7 +344,8 @@ impl Memberships {
     ) -> Result<Option<NodeId>, super::Violation> {
         self.pending.retain(|pending| pending.config.index > index);
         let Some(config) = decode_config(index, payload) else { return Ok(None) };
-        let (before, highest) = (self.newest().clone(), self.highest());
+        let before = self.newest().clone();
+        let highest = self.highest();
         for (node, member) in &config.members {
             let known = self.incarnations.insert(*node, member.incarnation);
             let is_valid = match known {

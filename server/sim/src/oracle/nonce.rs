@@ -142,7 +142,8 @@ mod tests {
             principal: Default::default(),
             is_proxied: false,
         });
-        let (session, is_new) = (SessionId(opened.0), opened.1);
+        let session = SessionId(opened.0);
+        let is_new = opened.1;
         nonces.on_entry(LogIndex(index), &command, &[Outcome::Opened { session, ttl_ms: 1_000, is_new }])
     }
 

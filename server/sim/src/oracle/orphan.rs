@@ -57,7 +57,8 @@ impl Orphans {
     ///
     /// Fails if a finished acquire holds or waits again.
     pub fn on_entry(&mut self, command: &Command<'_>, outcomes: &[Outcome]) -> Verdict {
-        let (mut own, mut undone) = (None, None);
+        let mut own = None;
+        let mut undone = None;
         match command {
             Command::Acquire(acquire) => {
                 own = Some(((acquire.mutation.session, acquire.mutation.request_id), acquire.name));

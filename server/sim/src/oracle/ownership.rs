@@ -131,7 +131,8 @@ impl Ownership {
             namespace.last().until.get_or_insert(from);
             namespace.periods.push(Period { cell: *cell, from, until: None });
             namespace.routes.extend(table.route(name).map(|row| row.route));
-            (namespace.drain, namespace.prepared) = (None, BTreeSet::new());
+            namespace.drain = None;
+            namespace.prepared = BTreeSet::new();
         }
         Ok(())
     }
@@ -193,10 +194,12 @@ fn check_namespace(
     step: Option<&MoveStep<'_>>,
     table: &Table,
 ) -> Verdict {
-    let (index, revision, last) = (table.applied(), table.revision(), *namespace.last());
+    let index = table.applied();
+    let revision = table.revision();
+    let last = *namespace.last();
     let at = || format!("{name} at entry {index} of cell {cell}, {step:?}");
-    let (was_owner, is_owner) =
-        (last.cell == cell && last.until.is_none(), claims(name, (cell, cells), table));
+    let was_owner = last.cell == cell && last.until.is_none();
+    let is_owner = claims(name, (cell, cells), table);
     namespace.routes.extend(table.route(name).map(|row| row.route));
     let prefix = format!("/ls/{name}/");
     let locks = || table.locks_from(&prefix).take_while(|(lock, _)| lock.starts_with(&prefix));

@@ -372,7 +372,8 @@ impl LockState {
             );
         }
         self.check_fence(holder, held)?;
-        (self.newest, self.newest_index) = (held.token, index);
+        self.newest = held.token;
+        self.newest_index = index;
         if held.mode != Mode::Shared {
             self.newest_exclusive = held.fence;
         }
@@ -418,7 +419,8 @@ mod tests {
     }
 
     fn granted(token: u64, fence: u64) -> Response {
-        let (token, fence) = (FencingToken(token), FencingToken(fence));
+        let token = FencingToken(token);
+        let fence = FencingToken(fence);
         Response::Granted(Grant {
             token,
             fence,

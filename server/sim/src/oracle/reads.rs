@@ -334,7 +334,8 @@ mod tests {
 
     fn held() -> Lock {
         let token = FencingToken(3);
-        let (session, acquire_id) = (SessionId(1), RequestId(1));
+        let session = SessionId(1);
+        let acquire_id = RequestId(1);
         let holder = Holder { session, acquire_id, token, fence: token, slot: 0, value: Vec::new() };
         Lock { holders: vec![holder], waiters: Vec::new(), delays: Vec::new() }
     }

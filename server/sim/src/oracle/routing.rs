@@ -39,7 +39,9 @@ mod tests {
 
     #[test]
     fn only_owning_cell_serves_a_name() {
-        let (name, owner, other) = ("/ls/pay/job", CellId(4), CellId(0));
+        let name = "/ls/pay/job";
+        let owner = CellId(4);
+        let other = CellId(0);
         let to = |cell| Reply::Rejected(Rejection { cell, ..Rejection::new(Status::WrongCell, "") });
         for (cell, reply, is_valid) in [
             (owner, Reply::TimedOut, true),

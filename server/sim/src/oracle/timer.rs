@@ -270,7 +270,8 @@ impl Timers {
         let Some(claim) = self.claims.get_mut(&id) else { return Ok(()) };
         let is_new = claim.stage == Stage::Waiting;
         if is_new {
-            (claim.stage, claim.slot) = (Stage::Held, grant.slot);
+            claim.stage = Stage::Held;
+            claim.slot = grant.slot;
             claim.limits = Vec::from_iter(start.option(claim.options.max_hold_ms));
             claim.min_hold = start.option(claim.options.min_hold_ms);
             if let (Some(queued), Some(ttl_ms)) = (claim.extensions.first_mut(), claim.ttl_ms) {
@@ -292,7 +293,8 @@ impl Timers {
 
     /// Checks a new hold against the delays of its lock. `queue` checks it against live holds alone.
     fn check_delays(&self, id: RequestKey) -> Verdict {
-        let (new, at) = (&self.claims[&id], self.start.time.appended);
+        let new = &self.claims[&id];
+        let at = self.start.time.appended;
         let occupants = self.claims.values().filter(|claim| {
             (claim.is_delaying(at) || matches!(claim.stage, Stage::Held | Stage::Unconfirmed))
                 && claim.name == new.name
@@ -324,7 +326,8 @@ impl Timers {
 
     /// The end of a delay has no outcome, so this reads the table.
     fn remove_ended_delays(&mut self, table: &Table) -> Verdict {
-        let (at, mut verdict) = (self.start.time.appended, Ok(()));
+        let at = self.start.time.appended;
+        let mut verdict = Ok(());
         self.claims.retain(|id, claim| {
             let remains = claim.stage != Stage::Delay
                 || table.lock(&claim.name).delays().any(|delay| (delay.session, delay.acquire_id) == *id);

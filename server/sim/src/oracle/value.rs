@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn detects_lost_value_update() {
-        let (session, token) = (SessionId(1), FencingToken(3));
+        let session = SessionId(1);
+        let token = FencingToken(3);
         let mutation = |id| Mutation { session, request_id: RequestId(id), seen: Rows::Slice(&[]) };
         let queued = Response::Queued { position: 1 };
         let reply = |id, response| [Outcome::Reply { session, request_id: RequestId(id), response }];

@@ -40,7 +40,8 @@ impl Changes {
 
     /// Records a committed entry. `table` is the state after applying it.
     pub fn on_entry(&mut self, outcomes: &[Outcome], table: &Table, leases: &Leases) {
-        let (cell, revision) = (self.cell, table.revision());
+        let cell = self.cell;
+        let revision = table.revision();
         let held = |id, acquire_id| {
             let hold = leases.key(id).map_or_else(|| table.held(id, acquire_id), |key| table.leased(key));
             let hold = hold.expect("a new or updated hold exists");
@@ -81,7 +82,8 @@ impl Changes {
     ///
     /// Fails if the batch differs from the committed history.
     pub fn on_batch(&self, path: &str, is_prefix: bool, since: Revision, batch: &Batch) -> Verdict {
-        let (through, epoch) = (batch.revision, FencingToken(batch.revision.0).epoch());
+        let through = batch.revision;
+        let epoch = FencingToken(batch.revision.0).epoch();
         if through < since || (!batch.is_initial_state && FencingToken(since.0).epoch() != epoch) {
             return violated(RULE, format!("{path}: a batch at {through} cannot follow one at {since}"));
         }

@@ -28,7 +28,8 @@ impl Model {
         let existing = self.sessions.iter().find(|session| session.nonce == Some(nonce));
         let rejection = match existing {
             Some(session) if session.client_id == client_id => {
-                let (session, ttl_ms) = (session.id, session.ttl_ms);
+                let ttl_ms = session.ttl_ms;
+                let session = session.id;
                 self.session_mut(session).silence_ms = 0;
                 out.push(Outcome::Opened { session, ttl_ms, is_new: false });
                 return;
@@ -72,7 +73,8 @@ impl Model {
         if !self.admit(&acquire.mutation, validation_error, &content, acquire.wait_ms, out) {
             return;
         }
-        let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
+        let session = acquire.mutation.session;
+        let request_id = acquire.mutation.request_id;
         let response = self.execute_acquire(acquire, content.clone(), None, out);
         let is_consumed = !matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Moving);
         if is_consumed {
@@ -188,7 +190,8 @@ impl Model {
         if !self.admit(mutation, validation_error, &content, 0, out) {
             return;
         }
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         let mut response = Response::Limit(LimitKind::UnseenOutcomes);
         if self.load(session) < WINDOW_MAX {
             response = Response::StaleToken;
@@ -233,7 +236,8 @@ impl Model {
         if !self.admit(mutation, None, &content, 0, out) {
             return;
         }
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         self.consume(session, request_id);
         let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id && hold.token == token;
         let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_target));
@@ -295,7 +299,8 @@ impl Model {
         if !self.admit(mutation, validation_error, &content, 0, out) {
             return;
         }
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         self.consume(session, request_id);
         let waiting = self
             .locks

@@ -117,7 +117,8 @@ impl Model {
         let is_same = |known: &Content, lease: &Option<LeaseFields>| {
             *known == content && lease.as_ref().is_some_and(|lease| lease.owner == request.owner)
         };
-        let (expiry, timeout) = (self.after(QUEUED_MS), self.after(request.wait_ms));
+        let expiry = self.after(QUEUED_MS);
+        let timeout = self.after(request.wait_ms);
         match found {
             Found::Ended(response) => response,
             Found::Hold(at) => {
@@ -137,7 +138,8 @@ impl Model {
                 Response::Queued { position: wait.position }
             }
             Found::Unknown => {
-                let (owner, ttl_ms) = (request.owner.to_owned(), request.ttl_ms);
+                let owner = request.owner.to_owned();
+                let ttl_ms = request.ttl_ms;
                 let principal = request.principal.to_owned();
                 let lease = LeaseFields { key, owner, principal, ttl_ms, expiry, is_confirmed: false };
                 let response = self.execute_acquire(&acquire, content, Some(lease), out);
@@ -157,7 +159,8 @@ impl Model {
             self.record_lease(name, ttl_ms);
             let expiry = self.after(ttl_ms);
             let lease = self.lock_mut(name).holds[at].lease.as_mut().expect("the hold has a key");
-            (lease.expiry, lease.is_confirmed) = (lease.expiry.max(expiry), true);
+            lease.expiry = lease.expiry.max(expiry);
+            lease.is_confirmed = true;
         }
         let lock = self.lock_record(name).expect("a held lock has a record");
         self.granted(lock, &lock.holds[at])
@@ -165,7 +168,8 @@ impl Model {
 
     pub(super) fn end_key(&mut self, name: &str, key: KeyHash, token: FencingToken, reason: EndReason) {
         let namespace = name.split('/').nth(2).unwrap_or_default();
-        let (response, deadline) = (Response::Lost { token, reason }, self.after(ENDED_MS));
+        let response = Response::Lost { token, reason };
+        let deadline = self.after(ENDED_MS);
         let keys = &mut self.ended_keys;
         keys.push(EndedKey { key, namespace: namespace.to_owned(), response, deadline });
         let in_namespace: Vec<usize> =

@@ -46,7 +46,8 @@ impl Model {
                     && !self.in_grace_period(step.namespace)
                     && self.has_room_for(step.namespace) =>
             {
-                let (target, deadline_ms) = (step.to.cell, self.after(timeout_ms));
+                let target = step.to.cell;
+                let deadline_ms = self.after(timeout_ms);
                 RouteRow {
                     state: RouteState::Draining { target, started: self.applied, deadline_ms },
                     ..swept

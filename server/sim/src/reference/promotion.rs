@@ -156,7 +156,8 @@ impl Model {
                 continue;
             }
             self.lock_mut(name).waits.remove(0);
-            let (session, acquire_id) = (head.session, head.id);
+            let session = head.session;
+            let acquire_id = head.id;
             out.push(Outcome::WaitEnded { session, acquire_id });
             if is_live {
                 let key = head.lease.as_ref().map(|lease| lease.key);

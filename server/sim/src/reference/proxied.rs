@@ -84,14 +84,16 @@ impl Model {
                 for lock in &mut self.locks {
                     if let Some(hold) = lock.holds.iter_mut().find(|hold| (hold.session, hold.id) == target) {
                         if version > hold.value_version {
-                            (hold.value, hold.value_version) = (value.to_vec(), version);
+                            hold.value = value.to_vec();
+                            hold.value_version = version;
                             out.push(Outcome::ValueChanged { session, acquire_id });
                         }
                         return (Response::Done, None);
                     }
                     if let Some(wait) = lock.waits.iter_mut().find(|wait| (wait.session, wait.id) == target) {
                         if version > wait.value_version {
-                            (wait.value, wait.value_version) = (value.to_vec(), version);
+                            wait.value = value.to_vec();
+                            wait.value_version = version;
                         }
                         return (Response::Done, None);
                     }

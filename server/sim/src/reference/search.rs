@@ -139,8 +139,11 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
     let (mut generator, epoch, limits) = Generator::new(seed);
     let mut table = Table::new(epoch, limits);
     let mut queues = Queues::new(limits.holders_per_lock_max);
-    let (mut once, mut orphans, mut values) = (ExactlyOnce::default(), Orphans::default(), Values::default());
-    let (mut leases, mut timers) = (Leases::default(), Timers::default());
+    let mut once = ExactlyOnce::default();
+    let mut orphans = Orphans::default();
+    let mut values = Values::default();
+    let mut leases = Leases::default();
+    let mut timers = Timers::default();
     let restored_after = generator.restored_after(entries);
     let mut outcomes = Outcomes::new();
     for index in (1..=entries).map(LogIndex) {
@@ -181,7 +184,8 @@ fn restored(table: &Table, grace: &Durations) -> Table {
 
 /// Writes a snapshot of `table` and loads it.
 fn reloaded(table: &mut Table) -> Table {
-    let (mut bytes, mut loader) = (Vec::new(), TableLoader::new(*table.limits()));
+    let mut bytes = Vec::new();
+    let mut loader = TableLoader::new(*table.limits());
     table.begin_snapshot();
     assert!(table.write_snapshot(&mut bytes, usize::MAX), "an unbounded write completes");
     loader.push(&bytes).expect("the snapshot is valid");

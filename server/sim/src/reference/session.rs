@@ -141,7 +141,8 @@ impl Model {
         wait_ms: u32,
         out: &mut Vec<Outcome>,
     ) -> bool {
-        let (session, request_id) = (mutation.session, mutation.request_id);
+        let session = mutation.session;
+        let request_id = mutation.request_id;
         let reply = |response| Outcome::Reply { session, request_id, response };
         if let Some(response) = self.early_rejection(mutation, validation_error) {
             out.push(reply(response));

@@ -290,7 +290,8 @@ impl Adversary {
             return self.reconnect(leader, env);
         }
         connection.is_ready = true;
-        let (session, nonce) = (self.session, self.nonce);
+        let session = self.session;
+        let nonce = self.nonce;
         match session {
             None => {
                 let ttl_ms = self.ttl_ms;
@@ -504,7 +505,8 @@ impl Adversary {
 
     /// Sends a duplicate open, an open with a different client id, or one with an empty client id.
     fn open_again(&mut self, env: &mut ClientEnv<'_>) {
-        let (nonce, ttl_ms) = (self.nonce, self.ttl_ms);
+        let nonce = self.nonce;
+        let ttl_ms = self.ttl_ms;
         let expected = Expected::Rejection(Status::Invalid, Status::Invalid);
         match self.rng.below(3) {
             0 => {

@@ -307,7 +307,8 @@ impl Checkers {
         payload: &[u8],
     ) {
         let index = LogIndex(mirror.len() as u64 + 1);
-        let (start, checkers) = (self.iteration_start, self.cell(id));
+        let start = self.iteration_start;
+        let checkers = self.cell(id);
         if index > checkers.committed_log.last() {
             checkers.appended.entry((index, term)).or_insert(start);
         }
@@ -402,7 +403,8 @@ impl Checkers {
         cell: &Cell,
         mirror: &Mirror,
     ) -> Verdict {
-        let (applied, now) = (cell.applied(), self.now);
+        let applied = cell.applied();
+        let now = self.now;
         self.versions.on_stored(node, cell.table().level())?;
         for index in (before.0 + 1..=applied.0).map(LogIndex) {
             let at = usize::try_from(index.0 - 1).expect("index fits in usize");

@@ -72,7 +72,9 @@ impl Client {
         }
         let pause = self.driver.rng.exponential(self.driver.workload.think_mean);
         let slot = &mut self.driver.slots[index];
-        (slot.session, slot.opening, slot.reopen_at) = (None, None, now + pause);
+        slot.session = None;
+        slot.opening = None;
+        slot.reopen_at = now + pause;
         for task in 0..self.driver.tasks.len() {
             // Pending calls get their own outcome. Only holds end without one.
             if self.driver.tasks[task].slot == index
@@ -161,7 +163,8 @@ impl Client {
         let slot = &mut self.driver.slots[index];
         slot.opening = None;
         if !matches!(outcome, Outcome::Opened { .. }) {
-            (slot.session, slot.reopen_at) = (None, now + 100 * MS);
+            slot.session = None;
+            slot.reopen_at = now + 100 * MS;
         }
     }
 

@@ -96,7 +96,8 @@ pub fn slow_leader(plan: Plan) -> Verdict {
     let (heartbeat_ms, election_ms_min, _) = world.plan.timing_ms;
     for _ in 0..ROUNDS {
         let node = world.await_leader(&mut rng)?;
-        let (term, served) = (world.term(node, CELL), world.served_wires());
+        let term = world.term(node, CELL);
+        let served = world.served_wires();
         let (fault, span) = if rng.percent(50) {
             // The followers may have waited for a heartbeat interval already.
             let span = (election_ms_min - heartbeat_ms) * MS - MARGIN_MESSAGES / 2 * world.plan.latency_mean;
@@ -254,7 +255,8 @@ impl World {
 
     /// Runs for two gap limits after `silent`, the leader of `term`, stopped responding.
     fn check_gaps(&mut self, silent: usize, term: Option<Term>) -> Verdict {
-        let (start, limit) = (self.now(), self.gap_limit());
+        let start = self.now();
+        let limit = self.gap_limit();
         let mut stale: Vec<_> = self.wires().collect();
         // Since when each sender has waited for the silent node.
         let mut waiting = BTreeMap::new();

@@ -106,7 +106,8 @@ impl World {
             return;
         }
         let rng = &mut self.groups.rng;
-        let (cells, count) = (CellSet(rng.between(1, all.0)), rng.one_of(&[1, 3, 3, self.plan.nodes]));
+        let cells = CellSet(rng.between(1, all.0));
+        let count = rng.one_of(&[1, 3, 3, self.plan.nodes]);
         if self.move_cells(cells, count) {
             self.disturb_move(cells, count);
         }

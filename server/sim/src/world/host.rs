@@ -224,7 +224,8 @@ impl Network for SimulatedHost<'_, '_> {
 impl Disk for SimulatedHost<'_, '_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         self.check_release(&op, log.durable());
-        let (host_state, machine) = (&mut *self.host_state, &mut *self.env.machine);
+        let host_state = &mut *self.host_state;
+        let machine = &mut *self.env.machine;
         self.io.disk_ops.insert(op.id, matches!(op.action, Action::Read { .. }));
         let delay = machine.disk_delay(self.env.fabric.now());
         let ticket = machine.disk.submit(log, op);
@@ -418,7 +419,8 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         if head.kind == RecordKind::Entry {
             self.check_expiry(cell, id, payload);
         }
-        let (host_state, checkers) = (&mut *self.host_state, &mut *self.env.checkers);
+        let host_state = &mut *self.host_state;
+        let checkers = &mut *self.env.checkers;
         self.io.appended = lsn;
         let node = host_state.node;
         // Bootstrap records carry no Raft promise. A joining node may get them from a member that never knew
@@ -428,7 +430,8 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             checkers.on_append_after_wipe(id, node, head);
         }
         let mirror = host_state.mirrors.entry(id).or_default();
-        let (index, term) = (head.index, head.term);
+        let index = head.index;
+        let term = head.term;
         let mut push_pending = |is_snapshot| {
             self.io.pending_records.push_back(PendingRecord { lsn, cell: id, index, term, is_snapshot })
         };
@@ -467,7 +470,8 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         if self.host_state.is_outdated {
             return;
         }
-        let (host_state, checkers) = (&mut *self.host_state, &mut *self.env.checkers);
+        let host_state = &mut *self.host_state;
+        let checkers = &mut *self.env.checkers;
         self.io.durable = durable;
         let node = host_state.node;
         while let Some(PendingRecord { lsn, cell, index, term, is_snapshot }) =
@@ -500,7 +504,8 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         let Some(mirror) = self.host_state.mirrors.get(&id).filter(|_| !self.host_state.is_outdated) else {
             return;
         };
-        let (node, incarnation) = (self.host_state.node, self.host_state.incarnation);
+        let node = self.host_state.node;
+        let incarnation = self.host_state.incarnation;
         self.env.checkers.on_stepped(id, node, before, cell, mirror);
         let term = cell.raft().term();
         if cell.raft().is_leader() && self.host_state.led_terms.insert(id, term) != Some(term) {

@@ -337,7 +337,8 @@ impl World {
     }
 
     fn check_cell_set(&mut self, node: usize) {
-        let (id, running) = (Plan::node_id(node), self.hosted(node));
+        let id = Plan::node_id(node);
+        let running = self.hosted(node);
         if self.nodes[node].is_outdated {
             return;
         }
@@ -456,7 +457,9 @@ impl World {
         if old.is_running {
             return false;
         }
-        let (incarnation, clock, cell) = (old.incarnation + 1, old.clock.clone(), old.cell);
+        let incarnation = old.incarnation + 1;
+        let clock = old.clock.clone();
+        let cell = old.cell;
         let mut new = Client::new(&self.plan, (client, cell), self.plan.endpoints(), incarnation, clock, now);
         new.driver.inherit_keys(&old.driver);
         self.clients[client] = new;

@@ -36,7 +36,8 @@ impl SimulatedHost<'_, '_> {
         let mut assembler = Assembler::default();
         let Ok(Some(frame)) = assembler.next(&mut rest, REPLY_FRAME_BYTES_MAX) else { return };
         let Ok(reply) = Reply::decode(&frame) else { return };
-        let (leader, now) = (self.leader_id(cell), self.now.0);
+        let leader = self.leader_id(cell);
+        let now = self.now.0;
         let keep_alives = &mut self.env.checkers.cell(id).keep_alives;
         let mut renew = |session: SessionId, ttl_ms: u32| {
             keep_alives.on_acknowledged(leader, session, now, ttl_ms, connection.0)
@@ -75,7 +76,8 @@ impl SimulatedHost<'_, '_> {
         }
         let leader = self.leader_id(cell);
         let ended: Vec<SessionId> = sessions.iter().collect();
-        let (io, checkers) = (&*self.io, &mut *self.env.checkers);
+        let io = &*self.io;
+        let checkers = &mut *self.env.checkers;
         let undrained = io.unread(id).flat_map(|arrival| io.client_input(arrival, id));
         let unread: Vec<SessionId> = undrained.flat_map(|(_, bytes)| keep_alives_in(&bytes)).collect();
         let mut all = Vec::new();

@@ -109,8 +109,8 @@ impl World {
                 let table = node.cell(id).filter(|_| is_checked)?.table();
                 let has_long_lease =
                     checkers.timers.sessionless().any(|name| name.ends_with(LONG_LEASE_SUFFIX));
-                let (sessions, locks) =
-                    (table.sessions_len(), table.locks_len() - usize::from(has_long_lease));
+                let sessions = table.sessions_len();
+                let locks = table.locks_len() - usize::from(has_long_lease);
                 let open = checkers.lateness.sessions().count();
                 ((sessions, locks, open) != (0, 0, 0)).then(|| {
                     format!(
@@ -179,7 +179,8 @@ impl World {
         let mut cuts = Cuts::new();
         let shape = rng.below(3);
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
-            let (own, other) = (Site::Node(node), Site::Node(other));
+            let own = Site::Node(node);
+            let other = Site::Node(other);
             match shape {
                 0 => cuts.push((own, other)),
                 1 => cuts.push((other, own)),

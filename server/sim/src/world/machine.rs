@@ -291,7 +291,8 @@ impl Machine {
     }
 
     pub(super) fn slow_down(&mut self, until: SimTime, delay: u64) {
-        (self.slow_until, self.extra_delay_mean) = (until, delay);
+        self.slow_until = until;
+        self.extra_delay_mean = delay;
     }
 
     /// Draws the latency of the next operation.

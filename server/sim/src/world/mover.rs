@@ -148,7 +148,8 @@ impl Mover {
                 Task::Release(cell, hold) => drop(self.core(cell).release(hold, now)),
                 Task::Watch(path) => {
                     self.serial += 1;
-                    let (id, cell) = (WatchId(self.serial), self.routes.cell(&path));
+                    let id = WatchId(self.serial);
+                    let cell = self.routes.cell(&path);
                     self.core(cell).watch(id, &path, true, now);
                     self.watches.insert(id, Consumer { cell, path, since: Revision(0), unconsumed_bytes: 0 });
                 }
@@ -216,7 +217,8 @@ impl Mover {
             0..2 => return self.routes = Routes::new(self.cells),
             2..14 => {
                 let target = CellId(u16::try_from(rng.below(self.cells.into())).expect("a cell id fits"));
-                let (timeout_ms, is_dry_run) = (rng.one_of(&[1, 100, 1_500, 1_500]), rng.percent(5));
+                let timeout_ms = rng.one_of(&[1, 100, 1_500, 1_500]);
+                let is_dry_run = rng.percent(5);
                 Call::Query(
                     name,
                     Query::Namespace(NamespaceRequest::Move { namespace, target, timeout_ms, is_dry_run }),
@@ -249,7 +251,8 @@ impl Mover {
     }
 
     fn start(&mut self, call: Call, now: Time) {
-        let (cell, nonce) = (self.routes.cell(call.name()), Nonce(self.rng.bytes_16()));
+        let cell = self.routes.cell(call.name());
+        let nonce = Nonce(self.rng.bytes_16());
         let core = self.cores.get_mut(&cell).expect("there is a core for every cell");
         let id = match call.clone() {
             Call::Acquire(options) => {

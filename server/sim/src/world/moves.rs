@@ -35,7 +35,8 @@ impl World {
 
     /// Runs a mover for an arrival, or for its timer.
     pub(super) fn poll_mover(&mut self, number: usize, arrival: Option<ClientArrival>) {
-        let (mover, now) = (&mut self.moves.movers[number], self.fabric.now());
+        let mover = &mut self.moves.movers[number];
+        let now = self.fabric.now();
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         match arrival {
             Some(arrival) => mover.on_arrival(arrival, &mut env),
@@ -67,7 +68,8 @@ impl World {
 
     pub(super) fn schedule_relays(&mut self) {
         for (node, cell, step) in std::mem::take(&mut self.checkers.relays) {
-            let (rng, is_faulty) = (&mut self.moves.rng, !self.faults_stopped);
+            let rng = &mut self.moves.rng;
+            let is_faulty = !self.faults_stopped;
             let mut delays = vec![rng.below(MS / 10)];
             if is_faulty && rng.percent(20) {
                 delays.clear();
@@ -77,7 +79,8 @@ impl World {
                 delays.push(rng.exponential(mean));
             }
             for delay in delays {
-                let (step, epoch) = (step.clone(), self.epoch);
+                let step = step.clone();
+                let epoch = self.epoch;
                 self.fabric.schedule.after(delay, Event::Relay { node, cell, step, epoch });
             }
             if is_faulty {
@@ -89,8 +92,10 @@ impl World {
     /// Sometimes crashes the sender or the recipient's leader around this step, or takes or restores a backup.
     fn disturb_step(&mut self, sender: usize, recipient: CellId) {
         let leader = self.leader(recipient).unwrap_or(sender);
-        let (rng, faults) = (&mut self.moves.rng, &self.plan.faults);
-        let (node, delay) = (rng.one_of(&[sender, leader]), rng.below(4 * self.plan.disk_latency_mean));
+        let rng = &mut self.moves.rng;
+        let faults = &self.plan.faults;
+        let node = rng.one_of(&[sender, leader]);
+        let delay = rng.below(4 * self.plan.disk_latency_mean);
         let fault = match rng.below(150) {
             0 if faults.kills => Fault::Kill(node),
             1 if faults.power_losses => Fault::PowerLoss(node),
@@ -114,7 +119,8 @@ impl World {
     /// Delivers an input between iterations, unless the node is down or stalled.
     pub(super) fn step_cell(&mut self, node: usize, cell: CellId, input: Input<'_>) {
         let World { nodes, fabric, checkers, .. } = self;
-        let (state, now) = (&mut nodes[node], fabric.now());
+        let state = &mut nodes[node];
+        let now = fabric.now();
         let is_stalled = state.is_stalled();
         let Some(process) = state.process.as_mut().filter(|_| !is_stalled) else { return };
         let words = [60, node as u64, u64::from(cell.0)];

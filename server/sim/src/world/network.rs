@@ -276,7 +276,8 @@ impl Fabric {
         let network = &mut self.network;
         let Some(state) = network.wires.get_mut(&wire) else { return };
         state.is_open[End::Acceptor as usize] = is_accepted;
-        let (from, to) = (state.acceptor, state.dialer);
+        let from = state.acceptor;
+        let to = state.dialer;
         if network.is_cut(from, to) {
             return;
         }
@@ -373,7 +374,9 @@ impl Fabric {
         if state.is_reset {
             return;
         }
-        let (source, target, listener) = (state.site(to.other()), state.site(to), state.listener);
+        let source = state.site(to.other());
+        let target = state.site(to);
+        let listener = state.listener;
         let latency = self.network.latency_between(source, target, now);
         let is_too_large = matches!(&packet, Packet::Bytes(bytes) if bytes.len() > SMALL_PACKET_BYTES_MAX)
             && self.network.mtu_black_holes.get(&(source, target)).is_some_and(|until| now < *until);

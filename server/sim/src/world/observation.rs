@@ -101,7 +101,8 @@ impl Checkers {
                 if rows.iter().any(|row| row.status == Status::OutcomeUnknown) {
                     self.hit(Mark::ConfirmationWithheld);
                 }
-                let (requested, observed) = (proofs.iter().map(|(proof, _)| proof.session), rows.iter());
+                let requested = proofs.iter().map(|(proof, _)| proof.session);
+                let observed = rows.iter();
                 if !requested.eq(observed.map(|row| row.session)) {
                     return violated(ROWS, format!("attach of {proofs:?} returned {rows:?}"));
                 }

@@ -239,7 +239,8 @@ impl Plan {
             RngStream::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
         plan.preferring_clients = RngStream::new(seed, Purpose::Plan, 63).one_of(&[0, 0, 1, 2]);
         plan.watchers = RngStream::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
-        let (mut watching, limits) = (RngStream::new(seed, Purpose::Watching, u64::MAX), plan.watch_limits);
+        let mut watching = RngStream::new(seed, Purpose::Watching, u64::MAX);
+        let limits = plan.watch_limits;
         plan.watch_limits = WatchLimits {
             node_bytes_max: watching.one_of(&[limits.node_bytes_max, limits.node_bytes_max, 4_096]),
             history_bytes_max: watching.one_of(&[limits.history_bytes_max, limits.history_bytes_max, 2_048]),

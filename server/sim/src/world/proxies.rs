@@ -193,7 +193,8 @@ impl Proxies {
 
     /// Returns whether a caller may have gained a valid hold.
     fn poll(&mut self, env: &mut ClientEnv<'_>) -> bool {
-        let (now, mut has_responses) = (env.fabric.now(), false);
+        let now = env.fabric.now();
+        let mut has_responses = false;
         if self.applications.is_empty() {
             return false;
         }
@@ -259,16 +260,18 @@ impl Proxies {
             self.proxies[proxy].core.abandon(call);
         }
         self.serial += 1;
-        let (proxy, call) = (self.rng.index(PROXIES), CallId(self.serial));
+        let proxy = self.rng.index(PROXIES);
+        let call = CallId(self.serial);
         let watch =
             Operation::Watch { path: self.watch.path.clone(), is_prefix: true, cursor: self.watch.cursor };
         self.proxies[proxy].core.submit(call, Caller::UNKNOWN, watch, Time(now));
-        (self.watch.call, self.watch.restart_at) =
-            (Some((proxy, call)), now + self.rng.exponential(1_000 * MS));
+        self.watch.call = Some((proxy, call));
+        self.watch.restart_at = now + self.rng.exponential(1_000 * MS);
     }
 
     fn inject_fault(&mut self, env: &mut ClientEnv<'_>) {
-        let (now, proxy) = (env.fabric.now(), self.rng.index(PROXIES));
+        let now = env.fabric.now();
+        let proxy = self.rng.index(PROXIES);
         match self.rng.below(4) {
             0 => self.proxies[proxy].paused_until = now + self.rng.exponential(500 * MS),
             1 => {
@@ -296,7 +299,8 @@ impl Proxies {
     }
 
     fn run(&mut self, index: usize, env: &mut ClientEnv<'_>) {
-        let (now, proxy) = (env.fabric.now(), &mut self.proxies[index]);
+        let now = env.fabric.now();
+        let proxy = &mut self.proxies[index];
         proxy.receive(Time(now));
         proxy.core.flush(Time(now));
         while let Some((call, result)) = self.proxies[index].core.poll_result() {

@@ -119,7 +119,9 @@ impl ShardIo {
         if self.client_cells.get(&wire) == Some(&cell) {
             return self.connection(wire).map(|id| (id, bytes.clone())).into_iter().collect();
         }
-        let (mut assembler, mut rest, mut input) = (Assembler::default(), &bytes[..], Vec::new());
+        let mut assembler = Assembler::default();
+        let mut rest = &bytes[..];
+        let mut input = Vec::new();
         while let Ok(Some(frame)) = assembler.next(&mut rest, STREAM_FRAME_BYTES_MAX) {
             let channel = Channel { wire, stream: Some(StreamId(frame.header.correlation.0)) };
             if frame.header.cell == cell

@@ -123,7 +123,8 @@ impl World {
         let mut in_time = if trigger == Trigger::Overload { Vec::new() } else { waiting.clone() };
         while self.now() < deadline + TTL {
             self.run_for(STEP)?;
-            let (now, leader) = (self.now(), self.leader(CELL));
+            let now = self.now();
+            let leader = self.leader(CELL);
             for index in waiting.extract_if(.., |index| self.clients[*index].is_connected_to(leader)) {
                 if self.clients[index].is_safe_at(now + STEP) && !in_time.contains(&index) {
                     in_time.push(index);
@@ -139,7 +140,8 @@ impl World {
                 return violated(KEEPS_SESSION, format!("{trigger:?}: client {index} is in jeopardy"));
             }
         }
-        let (queued, computed) = (self.handshakes.queued, self.handshakes.computed);
+        let queued = self.handshakes.queued;
+        let computed = self.handshakes.computed;
         if queued * 10 > trigger.connections_max() * displaced {
             let detail = format!(
                 "{trigger:?}: {queued} connections and {computed} handshakes for {displaced} clients"

@@ -350,7 +350,8 @@ impl Checkers {
             Request::RequestRelease(hold) => Pending::RequestRelease((hold.session, hold.acquire_id)),
             Request::ClearDelay(hold) => Pending::ClearDelay((hold.session, hold.acquire_id)),
             Request::Lease(lease) => {
-                let (lease, committed) = (lease.hashed(), self.cell(cell).committed_log.last());
+                let lease = lease.hashed();
+                let committed = self.cell(cell).committed_log.last();
                 Pending::Lease {
                     name: lease.name.to_owned(),
                     key: lease.key,

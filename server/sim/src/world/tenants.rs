@@ -54,7 +54,8 @@ struct Tenants {
 
 /// Runs the scenario on a fault-free plan.
 pub(crate) fn policy_changes(mut plan: Plan) -> Verdict {
-    (plan.latency_mean, plan.disk_latency_mean) = (MS, 4 * MS);
+    plan.latency_mean = MS;
+    plan.disk_latency_mean = 4 * MS;
     let rng = RngStream::new(plan.seed, Purpose::Fault, 40);
     let (serial, rules, connections, sessions, observations) = Default::default();
     let mut tenants = Tenants {
@@ -81,7 +82,9 @@ pub(crate) fn policy_changes(mut plan: Plan) -> Verdict {
 
 /// Adds contended leases and session locks, both direct and through proxies.
 pub(crate) fn policy_changes_with_proxies(mut plan: Plan) -> Verdict {
-    (plan.callers, plan.workload.clients, plan.workload.lease_percent) = (6, 1, 60);
+    plan.callers = 6;
+    plan.workload.clients = 1;
+    plan.workload.lease_percent = 60;
     policy_changes(plan)
 }
 
@@ -90,14 +93,16 @@ impl Tenants {
         let rng = &mut self.rng;
         let quotas @ [sessions_max, locks_max, waiters_max] =
             [[2, UNLIMITED], [4, 20], [2, 12]].map(|it| rng.one_of(&it));
-        let (mut policy, mut rights) = (Policy::default(), BTreeMap::new());
+        let mut policy = Policy::default();
+        let mut rights = BTreeMap::new();
         policy.declare(ANONYMOUS).is_cluster_admin = true;
         policy.namespaces.insert(NAMESPACE.to_owned(), Quotas { locks_max, waiters_max, ..Quotas::NONE });
         for tenant in TENANTS {
-            let (has_token, locks) = (rng.percent(75), rng.percent(65));
+            let has_token = rng.percent(75);
+            let locks = rng.percent(65);
             let reads = locks || rng.percent(40);
-            let (principal, permission) =
-                (policy.declare(tenant), if locks { Permission::Lock } else { Permission::Read });
+            let principal = policy.declare(tenant);
+            let permission = if locks { Permission::Lock } else { Permission::Read };
             principal.sessions_max = sessions_max;
             principal.grants.extend(reads.then(|| (NAMESPACE.to_owned(), permission)));
             policy
@@ -158,8 +163,8 @@ impl Tenants {
     fn act(&mut self, node: usize) {
         let tenant = self.rng.one_of(&TENANTS);
         let Some(connection) = self.connect(node, tenant) else { return };
-        let (session, name) =
-            (self.sessions[&connection].1, &format!("/ls/{NAMESPACE}/{}", self.rng.below(3)));
+        let session = self.sessions[&connection].1;
+        let name = &format!("/ls/{NAMESPACE}/{}", self.rng.below(3));
         let request = match self.rng.below(32) {
             0 => Request::Watch(Watch {
                 path: name,
@@ -239,7 +244,8 @@ impl Tenants {
 
     fn deliver(&mut self, node: usize, input: Input<'_>) {
         let World { nodes, fabric, checkers, .. } = &mut self.world;
-        let (state, now) = (&mut nodes[node], fabric.now());
+        let state = &mut nodes[node];
+        let now = fabric.now();
         let Some(process) = &mut state.process else { return };
         checkers.now = now;
         checkers.on_iteration(now);

@@ -95,7 +95,8 @@ impl Driver {
 
 impl Client {
     pub(super) fn start_lease(&mut self, index: usize, name: String, mode: Mode, now: SimTime) {
-        let (local, timing) = (self.local_time(now), self.driver.draw_options());
+        let local = self.local_time(now);
+        let timing = self.driver.draw_options();
         let Driver { timed_rng: rng, workload, names, finished_leases, .. } = &mut self.driver;
         if !finished_leases.is_empty() && rng.percent(20) {
             self.core.lease(finished_leases.swap_remove(rng.index(finished_leases.len())), local);
@@ -132,7 +133,8 @@ impl Client {
             LeaseOperation::Acquire(lease.options.clone())
         };
         let call = self.core.lease(lease.request(operation), local);
-        (lease.call, lease.holder.2) = (Some(call), call.0);
+        lease.call = Some(call);
+        lease.holder.2 = call.0;
         let cancel_at =
             if rng.percent(workload.cancel_percent) { now + rng.exponential(50 * MS) } else { NEVER };
         self.continue_lease(index, lease, cancel_at);
@@ -140,7 +142,8 @@ impl Client {
 
     fn continue_lease(&mut self, index: usize, lease: LeaseTask, due: SimTime) {
         let task = &mut self.driver.tasks[index];
-        (task.state, task.due) = (State::Leasing(Box::new(lease)), due);
+        task.state = State::Leasing(Box::new(lease));
+        task.due = due;
     }
 
     fn finish_lease(&mut self, index: usize, lease: &LeaseTask, now: SimTime) {
@@ -163,12 +166,14 @@ impl Client {
         }
         let is_valid = lease.grant.is_some_and(|(_, grant)| local < grant.safe_until);
         if let Some((_, LeaseGrant { fence, slot, .. })) = lease.grant.filter(|_| is_valid) {
-            let (resource, mode) = (self.resource(&lease.name), lease.options.mode);
+            let resource = self.resource(&lease.name);
+            let mode = lease.options.mode;
             self.write(Write { resource, holder: lease.holder, mode, fence, slot }, env);
         }
         let rng = &mut self.driver.timed_rng;
         let operation = if lease.is_releasing || (now >= lease.stop_at && !lease.lets_expire) {
-            (lease.grant, lease.is_releasing) = (None, true);
+            lease.grant = None;
+            lease.is_releasing = true;
             // The core releases by key, which waives the lock-delay whatever the local deadline.
             if let Some(granted) = &lease.granted {
                 env.checkers.cell(self.cell).promises.on_ended(&lease.name, granted, Ending::Released);
@@ -211,7 +216,8 @@ impl Client {
         if let Some((_, earlier)) = lease.grant.filter(|(known, _)| *known == id) {
             grant.safe_until = grant.safe_until.max(earlier.safe_until);
         }
-        let (rng, hold_mean) = (&mut self.driver.timed_rng, self.driver.workload.hold_mean);
+        let rng = &mut self.driver.timed_rng;
+        let hold_mean = self.driver.workload.hold_mean;
         if grant.is_release_requested {
             env.checkers.hit(Mark::LeaseAskedToRelease);
             lease.stop_at = now;
@@ -219,8 +225,10 @@ impl Client {
             lease.stop_at = now + rng.exponential(hold_mean);
         }
         let due = lease.stop_at.clamp(now, now + rng.exponential(hold_mean.min(700 * MS)));
-        (lease.call, lease.grant) = (None, Some((id, grant)));
-        (self.driver.last_token, self.driver.holds_changed) = (grant.token, true);
+        lease.call = None;
+        lease.grant = Some((id, grant));
+        self.driver.last_token = grant.token;
+        self.driver.holds_changed = true;
         self.continue_lease(index, lease, due);
     }
 
@@ -248,7 +256,8 @@ impl Client {
             let State::Leasing(lease) = &task.state else { return None };
             let (id, LeaseGrant { token, fence, slot, safe_until, .. }) = lease.grant?;
             let is_valid = self.local_time(now) < safe_until && !checkers.is_revoked(self.cell, id, token);
-            let (holder, mode) = (lease.holder, lease.options.mode);
+            let holder = lease.holder;
+            let mode = lease.options.mode;
             is_valid.then(|| ClientHold {
                 resource: self.resource(&lease.name),
                 holder,

@@ -29,8 +29,8 @@ impl World {
         let rng = &mut self.upgrade_rng;
         let gap = rng.exponential(500 * MS);
         self.fabric.schedule.after(gap, Event::Upgrade);
-        let (count, cell) =
-            (self.nodes.len(), rng.one_of(&self.checkers.each_cell().map(|it| it.0).collect::<Vec<_>>()));
+        let count = self.nodes.len();
+        let cell = rng.one_of(&self.checkers.each_cell().map(|it| it.0).collect::<Vec<_>>());
         let first = rng.index(count);
         match rng.below(10) {
             0 => self.restart_as(first, Levels::RELEASED),
@@ -59,16 +59,15 @@ impl World {
             return;
         };
         let World { nodes, fabric, checkers, .. } = self;
-        let (state, now) = (&mut nodes[leader], fabric.now());
+        let state = &mut nodes[leader];
+        let now = fabric.now();
         let Some(process) = &mut state.process else { return };
         let last_index = |process: &Process| process.cell(cell).map(|cell| cell.raft().last_index());
         let last = last_index(process);
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
-        let (call, request) = (
-            (UPGRADE_CONNECTION, Correlation(1)),
-            Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST)),
-        );
+        let call = (UPGRADE_CONNECTION, Correlation(1));
+        let request = Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST));
         process.request(cell, call, request, Time(state.clock.read(now)), &mut env);
         let is_proposed = last_index(process) > last;
         state.schedule_iteration(now, &mut fabric.schedule);
@@ -82,7 +81,8 @@ impl World {
 
     /// Runs the server's check of the data directory. Returns whether the node may start.
     pub(super) fn check_version(&mut self, node: usize) -> bool {
-        let (state, id) = (&mut self.nodes[node], Plan::node_id(node));
+        let state = &mut self.nodes[node];
+        let id = Plan::node_id(node);
         if self.plan.faults.upgrades && state.levels == Levels::RELEASED {
             let disk = &mut state.machine.disk;
             match Superblock::load(disk).and_then(|it| find_unsupported_level(disk, &it, state.levels)) {

@@ -290,7 +290,8 @@ impl Client {
             let ttl_ms = self.driver.rng.between(u64::from(low), u64::from(high));
             let ttl_ms = u32::try_from(ttl_ms).expect("TTL fits in u32");
             let (key, call) = self.core.open_session(ttl_ms, Nonce(self.driver.rng.bytes_16()), local);
-            (slot.session, slot.opening) = (Some(key), Some(call));
+            slot.session = Some(key);
+            slot.opening = Some(call);
         }
     }
 
@@ -365,7 +366,8 @@ impl Client {
                     name: None,
                 };
             }
-            (options.name, draw) = (foreign, 9);
+            options.name = foreign;
+            draw = 9;
         }
         let call = match draw {
             0 | 1 => match held {

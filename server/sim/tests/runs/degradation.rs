@@ -97,7 +97,8 @@ fn transfer_to_partitioned_member_aborts_and_writes_resume() {
     for seed in 1..=10 {
         let mut world = running_world(seed, |plan| plan.workload.read_percent = 30);
         let old = leader(&mut world);
-        let (to, term) = ((old + 1) % 3, world.term(old, CELL));
+        let to = (old + 1) % 3;
+        let term = world.term(old, CELL);
         let inbound = vec![(Site::Node(old), Site::Node(to))];
         world.inject(&Fault::Cut(inbound.clone()));
         let aborted = world.summary().marks.count(Mark::TransferAborted);

@@ -80,7 +80,8 @@ fn leader_halts_on_reading_corrupt_log() {
 
 #[test]
 fn wipe_that_blocks_bootstrap_loses_no_acknowledged_write() {
-    let (mut not_bootstrapped, mut bootstrapped) = (0, 0);
+    let mut not_bootstrapped = 0;
+    let mut bootstrapped = 0;
     for step in 0..40 {
         let mut world = World::new(Plan::fault_free(1), Trace::kept());
         if let Err(violation) = world.run_for(2 * MS + step * MS / 10) {

@@ -14,9 +14,14 @@ const HOUR_MS: u64 = 3_600_000;
 /// Each client has one task, which takes an exclusive lease on the same lock and keeps renewing it.
 fn leasing(plan: &mut Plan) {
     let workload = &mut plan.workload;
-    (workload.clients, workload.tasks, workload.names) = (1, 1, 1);
-    (workload.lease_percent, workload.hold_mean) = (100, 20_000 * MS);
-    (workload.shared_percent, workload.cancel_percent, workload.edge_case_percent) = (0, 0, 0);
+    workload.clients = 1;
+    workload.tasks = 1;
+    workload.names = 1;
+    workload.lease_percent = 100;
+    workload.hold_mean = 20_000 * MS;
+    workload.shared_percent = 0;
+    workload.cancel_percent = 0;
+    workload.edge_case_percent = 0;
 }
 
 #[test]
@@ -64,7 +69,8 @@ fn paused_lease_holder_stays_exclusive_across_a_restore() {
 fn day_long_lease_ends_just_after_its_holders_deadline() {
     let mut world = running_world(1, |plan| {
         leasing(plan);
-        (plan.nodes, plan.workload.long_lease_percent) = (1, 100);
+        plan.nodes = 1;
+        plan.workload.long_lease_percent = 100;
     });
     world.inject(&Fault::ClockRate(Site::Node(0), 500));
     world.inject(&Fault::ClockRate(Site::Client(0), -500));

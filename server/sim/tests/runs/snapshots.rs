@@ -33,7 +33,9 @@ fn install_over_slow_link_happens_once_without_election() {
         let away = (old + 1) % 3;
         world.inject(&Fault::Kill(away));
         advance(&mut world, 6_000);
-        let (term, elections, before) = (world.term(old, CELL), world.elections(), installs(&world));
+        let term = world.term(old, CELL);
+        let elections = world.elections();
+        let before = installs(&world);
         let slow: Cuts = links(&[(old, away)]);
         world.inject(&Fault::Lag(slow, 20_000 * MS, 60 * MS));
         world.inject(&Fault::Start(away));
@@ -90,7 +92,9 @@ fn single_node_survives_restarts_after_snapshot_fallback() {
     for seed in 1..=6 {
         let mut world = running_world_with(seed, Trace::kept(), |plan| {
             busy(plan);
-            (plan.nodes, plan.cells, plan.workload.clients) = (1, 3, 2);
+            plan.nodes = 1;
+            plan.cells = 3;
+            plan.workload.clients = 2;
         });
         assert!(world.inject(&Fault::CorruptSnapshot(0)), "seed {seed}: there are snapshots");
         for _ in 0..30 {
@@ -127,7 +131,8 @@ fn retries_are_exactly_once_across_install_and_restart() {
             plan.workload.ttl_ms = (10_000, 10_000);
         });
         let old = leader(&mut world);
-        let (next, other) = ((old + 1) % 3, (old + 2) % 3);
+        let next = (old + 1) % 3;
+        let other = (old + 2) % 3;
         world.inject(&Fault::Kill(next));
         advance(&mut world, 8_000);
         // Drop all replies, so that the snapshots contain outcomes that clients have not seen.
@@ -137,7 +142,8 @@ fn retries_are_exactly_once_across_install_and_restart() {
         world.inject(&Fault::Snapshot(old));
         world.inject(&Fault::Snapshot(other));
         advance(&mut world, 60);
-        let (before, is_installed) = (retries(&world), seed % 2 == 0);
+        let before = retries(&world);
+        let is_installed = seed % 2 == 0;
         if is_installed {
             let installed = installs(&world);
             world.inject(&Fault::Start(next));
@@ -217,7 +223,8 @@ fn snapshots_resume_after_full_disk() {
         assert!(world.is_running(full), "seed {seed}");
         world.inject(&Fault::FreeSpace(full));
         advance(&mut world, 3_000);
-        let (after, taken) = (no_space(&world), world.summary().marks.count(Mark::SnapshotTaken));
+        let after = no_space(&world);
+        let taken = world.summary().marks.count(Mark::SnapshotTaken);
         advance(&mut world, 5_000);
         assert_eq!(no_space(&world), after, "seed {seed}");
         assert!(world.summary().marks.count(Mark::SnapshotTaken) > taken + 3, "seed {seed}");

@@ -18,7 +18,8 @@ const fn row(state: RouteState) -> NamespaceRow<&'static str> {
 }
 
 pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
-    let (namespace, request) = ("pay", |request| Message::Request(Request::Namespace(request)));
+    let namespace = "pay";
+    let request = |request| Message::Request(Request::Namespace(request));
     let step = |action| {
         Message::Peer(PeerMessage::Move(MoveStep {
             namespace,

@@ -32,7 +32,8 @@ pub(super) fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
             MemberIncarnation { node: NodeId(2), incarnation: Incarnation([0xee; 16]) },
         ]),
     };
-    let (last_index, last_term) = (LogIndex(97), term);
+    let last_index = LogIndex(97);
+    let last_term = term;
     let snapshot = SnapshotId { index: LogIndex(80), term: Term(3) };
     let chunk = SnapshotChunk { term, snapshot, chunk: 2, is_last: true, bytes: b"the end" };
     let reply = |outcome| PeerMessage::SnapshotReply(SnapshotReply { term, snapshot, outcome });
@@ -89,7 +90,8 @@ fn exchange_messages() -> [(&'static str, ExchangeMessage<'static>); 2] {
         &[Contact { node: NodeId(6), peer_address: "127.0.0.1:7500", client_address: ADDRESS }];
     const ROWS: &[LocationRow<'_>] =
         &[LocationRow { cell: CellId(4), index: LogIndex(90), members: Rows::Slice(MEMBERS) }];
-    let (epoch, step) = (Epoch(1), MoveStep::drain("demo", CellId(1), CellId(3), 5_000));
+    let epoch = Epoch(1);
+    let step = MoveStep::drain("demo", CellId(1), CellId(3), 5_000);
     let directory = DirectoryView { epoch, hosted: CellSet(0x0f), locations: Rows::Slice(ROWS) };
     [
         ("exchange.directory", ExchangeMessage::Directory(directory)),

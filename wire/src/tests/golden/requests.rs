@@ -8,7 +8,8 @@ pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
         PeerIdentity { node: NodeId(1), to: NodeId(2), shard: 1, incarnation: INCARNATION, cells: 8, timing };
     let hello = |role, namespace| {
         let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
-        let (protocol_min, protocol_max) = (1, 1);
+        let protocol_min = 1;
+        let protocol_max = 1;
         Message::Hello(Hello {
             protocol_min,
             protocol_max,

@@ -7,7 +7,9 @@ use crate::transport::KeyPrefix;
 
 pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     let request = |principal, token| {
-        let (term, to, key) = (Term(5), NodeId(3), KeyPrefix(0xabcd));
+        let term = Term(5);
+        let to = NodeId(3);
+        let key = KeyPrefix(0xabcd);
         Message::Peer(PeerMessage::Transfer(TransferRequest { id: 7, term, to, principal, token, key }))
     };
     let reply = |outcome| Message::Peer(PeerMessage::TransferReply(TransferReply { id: 7, outcome }));

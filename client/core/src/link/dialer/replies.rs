@@ -38,7 +38,8 @@ impl Dialer {
     /// Consumes an attempt's next frame. Returns whether there was one.
     pub(in crate::link) fn read(&mut self, connection: ConnectionId, bytes: &mut &[u8], now: Time) -> bool {
         let Some(attempt) = self.attempts.get_mut(connection) else { return false };
-        let (mut assembler, is_greeted) = (std::mem::take(&mut attempt.assembler), attempt.is_greeted());
+        let mut assembler = std::mem::take(&mut attempt.assembler);
+        let is_greeted = attempt.is_greeted();
         match assembler.next(bytes, REPLY_FRAME_BYTES_MAX) {
             Ok(None) => {
                 attempt.assembler = assembler;

@@ -110,7 +110,8 @@ fn dead_group_delays_the_end_of_an_election_by_one_timeout_at_most() {
 
 #[test]
 fn first_connection_starts_at_the_node_that_answered_last() {
-    let (book, endpoints) = (AddressBook::default(), [A, B].concat());
+    let book = AddressBook::default();
+    let endpoints = [A, B].concat();
     let network = |address: &str, _| if address < "b" { Node::PoweredOff } else { leading(B) };
     link_to(0, &endpoints, &book, 0).find_leader(network);
     assert_eq!(link_to(1, &endpoints, &book, 0).find_leader(network), 0);

@@ -210,7 +210,8 @@ fn session_reattaches_with_a_keep_alive_in_flight() {
 
 #[test]
 fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
-    let (config, known) = (Harness::new().core.config, KnownCell::default());
+    let config = Harness::new().core.config;
+    let known = KnownCell::default();
     let connect = |epoch: u8| {
         let mut cell = FaultyCell::serving();
         cell.faults.lineage = Lineage { epoch: Epoch(epoch.into()), bootstrap_id: BootstrapId([epoch; 16]) };
@@ -225,7 +226,8 @@ fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
         }
         link
     };
-    let (mut old, mut new) = (connect(1), connect(2));
+    let mut old = connect(1);
+    let mut new = connect(2);
     assert!(old.is_ready() && !connect(1).is_ready());
     old.connect_if(true, Time(0));
     new.connect_if(true, Time(0));

@@ -122,7 +122,8 @@ fn acquire_without_reply_fails_as_unknown_and_is_cancelled() {
 
 #[test]
 fn admin_request_without_a_reply_has_an_unknown_outcome() {
-    let (session, node) = (SessionId(1), lockstep_wire::NodeId(2));
+    let session = SessionId(1);
+    let node = lockstep_wire::NodeId(2);
     let revoke = Query::Revoke { name: NAME.to_owned(), session, acquire_id: lockstep_wire::RequestId(1) };
     for (query, is_retried) in [
         (revoke, true),

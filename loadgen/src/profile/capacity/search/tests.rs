@@ -105,7 +105,8 @@ impl NoisyCluster {
 
 #[test]
 fn three_runs_under_outside_load_are_usually_within_25_percent() {
-    let (mut agreeing, mut total_ms) = (0, 0);
+    let mut agreeing = 0;
+    let mut total_ms = 0;
     for seed in (0..600).step_by(3) {
         let mut runs = [seed, seed + 1, seed + 2].map(NoisyCluster::measure);
         runs.sort_unstable();

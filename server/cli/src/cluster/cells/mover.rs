@@ -97,7 +97,8 @@ pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool
 
 impl Move {
     async fn check(cluster: &Cluster, options: &MoveArgs) -> Result<Move, Failure> {
-        let (mut targets, deadline) = (Vec::new(), Instant::now() + cluster.timeout);
+        let mut targets = Vec::new();
+        let deadline = Instant::now() + cluster.timeout;
         for endpoint in &options.to {
             targets.push(Target::query(cluster, endpoint, deadline).await?);
         }
@@ -236,7 +237,8 @@ async fn abort(cluster: &Cluster, options: &MoveArgs, is_json: bool) -> u8 {
 
 /// Returns the cells, and the learners to remove from them.
 async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<(Vec<CellView>, Vec<Subject>), Failure> {
-    let (survey, mut addresses) = (Survey::take(cluster).await, options.to.clone());
+    let survey = Survey::take(cluster).await;
+    let mut addresses = options.to.clone();
     for endpoint in &options.to {
         if let Ok(target) = Target::query(cluster, endpoint, Instant::now()).await {
             target.check_lineage(cluster, &survey).await?;
@@ -254,7 +256,8 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<(Vec<CellVi
             )));
         }
     }
-    let (mut cells, mut removals) = (Vec::new(), Vec::new());
+    let mut cells = Vec::new();
+    let mut removals = Vec::new();
     for cell in options.cells.iter() {
         let view = query_settled(cluster, cell).await?;
         let is_target = |member: &&MemberDetailInfo| addresses.contains(&member.client_address);

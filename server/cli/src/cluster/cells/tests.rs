@@ -95,7 +95,8 @@ fn lost_learner_can_be_replaced_at_every_step() {
 
 #[test]
 fn impossible_moves_are_explained() {
-    let (three, nine) = (view(0, 5, &[1, 2, 3]), view(0, 9, &Vec::from_iter(1..=9)));
+    let three = view(0, 5, &[1, 2, 3]);
+    let nine = view(0, 9, &Vec::from_iter(1..=9));
     let twin = Target { node: NodeId(6), ..formatted(7) };
     for (view, targets, expected) in [
         (&nine, (10..=16).map(empty).collect(), "more than 15 members"),

@@ -68,7 +68,8 @@ fn validate_source_ids(cells: &[CellView]) -> Result<(), String> {
         let is_twin =
             |other: &&MemberDetailInfo| other.node == member.node && other.incarnation != member.incarnation;
         if let Some(twin) = members.clone().find(is_twin) {
-            let (first, second) = (&member.client_address, &twin.client_address);
+            let first = &member.client_address;
+            let second = &twin.client_address;
             return Err(format!(
                 "{first} and {second} both have the id {}, so their cells cannot share a group; first run \
                  `lockstep members replace {second} NEW_NODE`",

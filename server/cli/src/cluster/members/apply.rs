@@ -40,7 +40,8 @@ pub(crate) async fn apply_to_cell(
     let cell = view.cell;
     let deadline = Instant::now() + cluster.timeout;
     let mut conflict_deadline = wait_deadline.max(Instant::now() + status::SETTLE_TIME);
-    let (mut unknown, mut is_retry_reported) = (None, false);
+    let mut unknown = None;
+    let mut is_retry_reported = false;
     // A leader needs a moment to reach a node that was just added.
     let quiet_until = Instant::now() + 2 * status::SETTLE_TIME;
     loop {
@@ -94,7 +95,8 @@ enum Attempt {
 
 async fn try_once(cluster: &Cluster, view: &CellView, request: &MembershipChange) -> Result<Attempt, Error> {
     let (address, leader) = status::find_leader(cluster, view.cell).await?;
-    let (cell, credentials) = ((cluster.id, view.cell), &cluster.credentials);
+    let cell = (cluster.id, view.cell);
+    let credentials = &cluster.credentials;
     if node_to_step_down(&view.members, request) == Some(leader.node) {
         // Any other voter may be the next to be removed.
         let is_replacement =

@@ -49,7 +49,8 @@ impl From<&MemberDetailInfo> for Subject {
 impl Subject {
     /// Returns the leaders' verdict.
     pub(crate) fn usage(&self, survey: &Survey) -> Usage {
-        let (mut listing, mut unchecked) = (CellSet::default(), CellSet::default());
+        let mut listing = CellSet::default();
+        let mut unchecked = CellSet::default();
         for Located { cell, view, .. } in &survey.cells {
             match view.as_ref().ok().filter(|view| view.is_settled()) {
                 Some(view) if view.members.members.iter().any(|member| self.may_be(member)) => {

@@ -87,7 +87,8 @@ impl NodeArg {
         };
         if let Some(other) = members.find(|other| !is_same(other)) {
             return Err(self.error(&if other.node == node {
-                let (first, second) = (&member.client_address, &other.client_address);
+                let first = &member.client_address;
+                let second = &other.client_address;
                 format!("{first} and {second} both have the id {node}; pass one of these addresses")
             } else {
                 format!("nodes {node} and {} both have that name; pass an id", other.node)

@@ -147,7 +147,8 @@ impl<'a> Plan<'a> {
 fn to_request(change: MemberChange<'_>) -> MembershipChange {
     match change {
         MemberChange::AddLearner { node, incarnation, peer_address, client_address } => {
-            let (peer_address, client_address) = (peer_address.to_owned(), client_address.to_owned());
+            let peer_address = peer_address.to_owned();
+            let client_address = client_address.to_owned();
             MembershipChange::AddLearner { node, incarnation, peer_address, client_address }
         }
         MemberChange::Promote { node, replaces } => MembershipChange::Promote { node, replaces },

@@ -53,7 +53,8 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         Ok(replacement) => replacement,
         Err(failure) => return Ok(failure.report_unchanged()),
     };
-    let (new, plan) = (targets[0].node, Plan::hand_over(&targets, Leaving::Only(vec![old])));
+    let new = targets[0].node;
+    let plan = Plan::hand_over(&targets, Leaving::Only(vec![old]));
     if let Err(failure) = plan.execute(&args.cluster, &cells, Instant::now() + options.wait).await {
         let code = failure.report();
         print_stderr(&format!(
@@ -196,7 +197,9 @@ mod tests {
     #[test]
     fn rerun_is_valid_after_every_change() {
         for (voters, cells) in [(1, 1), (3, 1), (3, 2), (4, 2), (5, 8), (6, 8)] {
-            let (mut cells, old, new) = (cluster(voters, cells), NodeId(1), voters + 1);
+            let mut cells = cluster(voters, cells);
+            let old = NodeId(1);
+            let new = voters + 1;
             for step in Plan::hand_over(&add(new, new), Leaving::Only(vec![old])).steps(&cells[0]).unwrap() {
                 for index in 0..cells.len() {
                     apply(&mut cells[index], &step);

@@ -100,7 +100,8 @@ pub(super) fn contacts<'a>(
     let is_usable = |member: &&MemberDetailInfo| {
         [&member.peer_address, &member.client_address].iter().all(|it| !it.is_empty() && !is_taken(it))
     };
-    let (mut first, mut all) = (BTreeSet::new(), BTreeMap::new());
+    let mut first = BTreeSet::new();
+    let mut all = BTreeMap::new();
     for cell in cells {
         let usable = cell.members.iter().filter(is_usable);
         first.extend(usable.clone().find(|member| member.is_reachable).map(|member| member.node));

@@ -65,7 +65,8 @@ impl Target {
     }
 
     async fn query_once(cluster: &Cluster, endpoint: &str) -> Result<Target, Failure> {
-        let (timeout, credentials) = (ATTEMPT_TIMEOUT.min(cluster.timeout), &cluster.credentials);
+        let timeout = ATTEMPT_TIMEOUT.min(cluster.timeout);
+        let credentials = &cluster.credentials;
         if let Some(empty) = provision(endpoint, None, timeout, credentials).await? {
             if empty.cells != cluster.cells {
                 return Err(Failure::Refused(format!(
@@ -168,7 +169,8 @@ impl Target {
     /// Checks that the node's replicas come from the same bootstrap as their cells. A node that has outlived a restore
     /// has the right cluster id, and its own leaders would pass for the cells'.
     pub(crate) async fn check_lineage(&self, cluster: &Cluster, survey: &Survey) -> Result<(), Failure> {
-        let (endpoint, hosted) = (&self.endpoint, self.hosted().unwrap_or_default());
+        let endpoint = &self.endpoint;
+        let hosted = self.hosted().unwrap_or_default();
         for CellView { cell, lineage, .. } in survey.views().filter(|view| hosted.contains(view.cell)) {
             let own = status_of(endpoint, (cluster.id, *cell), cluster.timeout, &cluster.credentials)
                 .await?

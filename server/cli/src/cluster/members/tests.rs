@@ -80,7 +80,8 @@ fn find(survey: &Survey, text: &str, preferred: CellSet) -> Result<Listed, Strin
 pub(crate) fn empty(node: u16) -> Target {
     let MemberDetailInfo { node, incarnation, peer_address, client_address, .. } =
         member(node, false, true, 0);
-    let (endpoint, state) = (client_address.clone(), State::Empty { nonce: 1 });
+    let endpoint = client_address.clone();
+    let state = State::Empty { nonce: 1 };
     Target { endpoint, node, incarnation, peer_address, client_address, state }
 }
 
@@ -108,7 +109,8 @@ fn remove(node: u16) -> MembershipChange {
 #[test]
 fn partial_addition_can_be_removed() {
     let cells = [view(0, 4, &[1, 2, 3, 4]), view(1, 3, &[1, 2, 3]), view(2, 4, &[1, 2, 3])];
-    let (request, plan) = (Request::Remove(NodeId(4)), Plan::removal(vec![NodeId(4)]));
+    let request = Request::Remove(NodeId(4));
+    let plan = Plan::removal(vec![NodeId(4)]);
     assert_eq!(request.check(&cells), Ok(()));
     assert_eq!(cells.each_ref().map(|view| plan.steps(view).unwrap()), [vec![remove(4)], vec![], vec![]]);
     let expected = [
@@ -338,7 +340,8 @@ pub(crate) fn groups_with_one_id() -> [CellView; 2] {
 fn id_of_two_groups_needs_an_address_or_a_cell() {
     let mut cells = groups_with_one_id();
     cells[1].members.leader = NodeId(0);
-    let (survey, second) = (survey(cells), CellSet::of(CellId(1)));
+    let survey = survey(cells);
+    let second = CellSet::of(CellId(1));
     assert!(find(&survey, "4", CellSet::ALL).unwrap_err().contains("both have the id 4"));
     let expected = Ok(Listed { node: NodeId(4), cells: second });
     assert_eq!(find(&survey, "10.0.0.9:7400", CellSet::ALL), expected);

@@ -117,9 +117,10 @@ pub(crate) async fn until_caught_up(
     (node, goal): (NodeId, Goal),
     deadline: Instant,
 ) -> Result<(), String> {
-    let (mut pending, mut targets) = (cells.to_vec(), BTreeMap::new());
-    let (mut summary, mut last_report): (_, Option<(String, Instant)>) =
-        ("no response from a leader".to_owned(), None);
+    let mut pending = cells.to_vec();
+    let mut targets = BTreeMap::new();
+    let mut summary = "no response from a leader".to_owned();
+    let mut last_report: Option<(String, Instant)> = None;
     loop {
         let query = |cell| {
             let timeout = deadline.saturating_duration_since(Instant::now()).max(status::RETRY_INTERVAL);

@@ -149,7 +149,8 @@ mod tests {
     #[tokio::test]
     async fn locked_or_replaced_file_is_not_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, key) = (directory.path().join("key"), LeaseKey::generate().unwrap());
+        let path = directory.path().join("key");
+        let key = LeaseKey::generate().unwrap();
         let [cluster, name, owner] = ["c", "a", "b"].map(str::to_owned);
         let record = Record { cluster, name, key, owner, ttl: Duration::ZERO, token: None };
         let first = KeyFile::create(&path, &record).unwrap().unwrap();

@@ -176,7 +176,8 @@ pub(super) fn render(policy: &Policy) -> String {
     let list = |key: &str, items: Vec<String>| {
         (!items.is_empty()).then(|| format!("{key} = {}", Value::from(items)))
     };
-    let (mut lines, principals) = (Vec::new(), by_name(policy));
+    let mut lines = Vec::new();
+    let principals = by_name(policy);
     for principal in &principals {
         lines.push(format!("\n[principals.{}]", Value::from(&*principal.name)));
         let id = PrincipalId::of(&principal.name);

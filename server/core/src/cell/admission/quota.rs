@@ -187,7 +187,8 @@ impl QuotaCheck<'_> {
         command: &Command<'a>,
         now: Time,
     ) -> Result<Usage, Excess<'a>> {
-        let (meters, mut usage) = (self.meters, Usage::default());
+        let meters = self.meters;
+        let mut usage = Usage::default();
         // The lock whose namespace pays for the entry. Without one, the principal pays.
         let name = match *command {
             Command::Session(SessionCommand::OpenSession { nonce, .. }) => {
@@ -277,7 +278,9 @@ impl QuotaCheck<'_> {
     /// Exempts a lease's first release from the rate limits, and one renewal or refresh per quarter TTL.
     fn exemption(&self, call: Call, lease: &Lease<'_, KeyHash>, now: Time) -> Option<Usage> {
         let claim = self.table.owned_lease(call.subject.id, lease.key)?;
-        let (is_wait, slot, serial) = (claim.is_wait, claim.slot, claim.serial);
+        let is_wait = claim.is_wait;
+        let slot = claim.slot;
+        let serial = claim.serial;
         let ttl_ms = match lease.action {
             LeaseAction::Release => return self.meters.exempt_release(is_wait, slot, serial),
             LeaseAction::Renew { ttl_ms: 0 } | LeaseAction::Acquire(AcquireLease { ttl_ms: 0, .. }) => {
@@ -316,7 +319,8 @@ impl QuotaCheck<'_> {
 
     /// Checks that a new hold or wait fits in its namespace.
     fn claim_usage<'a>(&self, policy: &Policy, name: &'a str, can_wait: bool) -> Result<Usage, Excess<'a>> {
-        let (namespace, meters) = (namespace_of(name), self.meters);
+        let namespace = namespace_of(name);
+        let meters = self.meters;
         let (_, quotas) = policy.quotas(namespace);
         if quotas.locks_max.min(quotas.waiters_max) == UNLIMITED {
             return Ok(Usage::default());

@@ -76,7 +76,8 @@ fn overload_sheds_opens_then_acquires_but_not_releases_reads_or_keep_alives() {
 fn write_flood_is_bounded_in_bytes_and_spares_the_other_connections_of_its_flow() {
     let long_name = format!("/ls/a/{}", "x".repeat(500));
     let mut harness = Harness::serving(1);
-    let (flooder, other) = (harness.connect(1), harness.connect(1));
+    let flooder = harness.connect(1);
+    let other = harness.connect(1);
     harness.hold_disk(1);
     let large = Request::Revoke { name: &long_name, session: SessionId(1), acquire_id: RequestId(9) };
     assert!((1 << 19..2 << 20).contains(&(flood(&mut harness, flooder, large) * long_name.len())));
@@ -125,8 +126,10 @@ fn deposed_leader_refunds_its_backlog() {
 fn keep_alives_bypass_a_blocked_attach() {
     let mut harness = Harness::serving(3);
     let leader = harness.leader();
-    let (a, b) = (harness.connect(leader), harness.connect(leader));
-    let (one, two) = (harness.open(a, 1, 2_000), harness.open(b, 2, 2_000));
+    let a = harness.connect(leader);
+    let b = harness.connect(leader);
+    let one = harness.open(a, 1, 2_000);
+    let two = harness.open(b, 2, 2_000);
     harness.is_bulk_cut = true;
     harness.submit(a, acquire(one, 1, NAME, 0));
     let c = harness.connect(leader);
@@ -214,7 +217,8 @@ fn name_owned_by_another_cell_is_redirected() {
     let a = harness.connect(1);
     let session = harness.open(a, 1, 60_000);
     let entries = harness.log(1).len();
-    let (here, elsewhere) = ("/ls/demo/job", "/ls/pay/job");
+    let here = "/ls/demo/job";
+    let elsewhere = "/ls/pay/job";
     harness.submit(a, acquire(session, 1, elsewhere, 0));
     harness.submit(a, release(session, 1, 1, elsewhere, 1));
     harness.submit(a, Request::GetLock { name: elsewhere });

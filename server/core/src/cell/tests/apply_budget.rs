@@ -61,7 +61,8 @@ fn read_waits_until_read_index_is_applied() {
     let (mut harness, connection, session) = with_uncommitted(3, 50);
     let leader = harness.leader();
     (1..=3).for_each(|node| harness.release_disk(node));
-    let (applied, committed) = (harness.cell(leader).applied(), harness.cell(leader).raft().committed());
+    let applied = harness.cell(leader).applied();
+    let committed = harness.cell(leader).raft().committed();
     assert!(applied.0 + 10 < committed.0, "expected a backlog: applied {applied} of {committed}");
     let reader = harness.connect(leader);
     harness.submit(reader, Request::GetLock { name: &name(50) });

@@ -101,7 +101,8 @@ fn stale_in_progress_snapshot_is_not_used() {
 #[test]
 fn save_requires_confirmed_leadership() {
     let mut harness = Harness::serving(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     let b = harness.connect(follower);
     let hint = format!("NOT_LEADER ask node {leader} at node{leader}:4600");
     assert_eq!(harness.call(b, begin()), [hint]);
@@ -133,7 +134,8 @@ fn step_down_fails_pending_saves() {
     harness.heal();
     harness.release_snapshots(leader);
     harness.advance(2_000);
-    let (to, now) = (harness.connect(harness.leader()), harness.leader());
+    let to = harness.connect(harness.leader());
+    let now = harness.leader();
     assert!(
         harness.call(to, Request::Admin(AdminRequest::TransferLeader { to: lockstep_wire::NodeId(leader) }))
             [0]
@@ -290,7 +292,8 @@ fn save_fails_on_full_disk() {
 #[test]
 fn concurrent_save_and_install_each_get_their_chunks() {
     let mut harness = Harness::uncached(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     let client = harness.connect(leader);
     harness.crash(follower);
     grow(&mut harness, client, 10..60);

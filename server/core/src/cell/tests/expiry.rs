@@ -69,7 +69,8 @@ fn expiry_waits_for_drain() {
 fn buffered_attach_or_open_prevents_expiry() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
-    let (first, second) = (harness.open(a, 1, 1_000), harness.open(a, 2, 1_000));
+    let first = harness.open(a, 1, 1_000);
+    let second = harness.open(a, 2, 1_000);
     let b = harness.connect(harness.leader());
     harness.are_drains_held = true;
     harness.advance(1_100);
@@ -218,7 +219,8 @@ fn failed_expiry_proposal_keeps_session_and_backs_off() {
 fn sessions_on_one_connection_expire_independently() {
     let mut harness = Harness::serving(1);
     let a = harness.connect(1);
-    let (live, silent) = (harness.open(a, 1, 1_000), harness.open(a, 2, 1_000));
+    let live = harness.open(a, 1, 1_000);
+    let silent = harness.open(a, 2, 1_000);
     for _ in 0..5 {
         harness.submit(a, Request::KeepAlive(Rows::Slice(&[live])));
         harness.advance(300);
@@ -231,7 +233,8 @@ fn sessions_on_one_connection_expire_independently() {
 #[test]
 fn open_flood_is_shed_while_expiry_is_behind() {
     let mut harness = Harness::serving(1);
-    let (flooder, other) = (harness.connect(1), harness.connect(1));
+    let flooder = harness.connect(1);
+    let other = harness.connect(1);
     open_many(&mut harness, flooder, 3_000, 1_000);
     harness.are_drains_held = true;
     harness.advance(1_200);
@@ -247,7 +250,8 @@ fn open_flood_is_shed_while_expiry_is_behind() {
 #[test]
 fn skipped_connection_must_catch_up_with_the_deadline() {
     let mut harness = Harness::serving(1);
-    let (slow, other) = (harness.connect(1), harness.connect(1));
+    let slow = harness.connect(1);
+    let other = harness.connect(1);
     let sessions = [harness.open(slow, 1, 1_000), harness.open(other, 2, 1_000)];
     let live = |harness: &Harness| sessions.map(|id| harness.cell(1).table().session(id).is_ok());
     harness.skipped = vec![slow];

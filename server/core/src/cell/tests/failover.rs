@@ -183,7 +183,8 @@ fn new_leader_arms_full_ttls_in_slices() {
 fn wait_timer_continues_after_failover() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
-    let (one, two) = (harness.open(a, 1, 30_000), harness.open(a, 2, 30_000));
+    let one = harness.open(a, 1, 30_000);
+    let two = harness.open(a, 2, 30_000);
     harness.submit(a, acquire(one, 1, NAME, 0));
     harness.submit(a, acquire(two, 1, NAME, 3_000));
     harness.advance(2_000);
@@ -319,13 +320,15 @@ fn leader_that_diverged_as_follower_halts() {
 #[test]
 fn replica_halted_by_raft_stops_replying() {
     let mut harness = Harness::serving(3);
-    let (leader, other) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let other = harness.follower();
     let a = harness.connect(leader);
     let session = harness.open(a, 1, 10_000);
     harness.send_keep_alive(a, session);
     // A second node claims leadership in the same term.
     let term = harness.cell(leader).raft().term();
-    let (round, committed) = (RoundId(0), LogIndex(0));
+    let round = RoundId(0);
+    let committed = LogIndex(0);
     let heartbeat = Heartbeat {
         declines_leadership: false,
         candidacy: Candidacy::NONE,

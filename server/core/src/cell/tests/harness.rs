@@ -237,11 +237,16 @@ impl Harness {
 
     /// Starts a member from its disk.
     pub(super) fn start(&mut self, node: u16) {
-        let (now, limits, cells) = (self.now, self.limits, self.cells);
+        let now = self.now;
+        let limits = self.limits;
+        let cells = self.cells;
         let admins = self.admins.clone();
         let state_bytes_max = self.state_bytes_max;
-        let (cache_bytes_max, apply_per_iteration) = (self.cache_bytes_max, self.apply_per_iteration);
-        let (is_joining, watch_limits, levels) = (self.is_joining, self.watch_limits, self.levels);
+        let cache_bytes_max = self.cache_bytes_max;
+        let apply_per_iteration = self.apply_per_iteration;
+        let is_joining = self.is_joining;
+        let watch_limits = self.watch_limits;
+        let levels = self.levels;
         let members = (1..=u16::try_from(self.nodes.len()).unwrap())
             .map(|node| Member {
                 node: NodeId(node),
@@ -297,7 +302,8 @@ impl Harness {
     pub(super) fn restored(&mut self, node: u16) -> Restore {
         let limits = self.limits;
         let this = self.node(NodeId(node));
-        let (stored, recorded) = (&this.snapshots.stored, this.snapshots.recorded(&this.records));
+        let stored = &this.snapshots.stored;
+        let recorded = this.snapshots.recorded(&this.records);
         let replay = |mut restore: Restore| {
             this.records.iter().for_each(|(head, payload)| restore.on_record(*head, payload));
             restore
@@ -363,7 +369,8 @@ impl Harness {
     pub(super) fn release_disk(&mut self, node: u16) {
         let this = self.node(NodeId(node));
         this.is_disk_held = false;
-        let (append, records) = (this.last_append, this.records.len());
+        let append = this.last_append;
+        let records = this.records.len();
         if append.0 > 0 {
             self.queue.push_back(Delivery::Durable { node: NodeId(node), append, records });
         }
@@ -681,7 +688,8 @@ impl Harness {
             for node in 1..=u16::try_from(self.nodes.len()).unwrap() {
                 let now = self.now;
                 let Some(cell) = &self.node(NodeId(node)).cell else { continue };
-                let (is_due, is_slice_due) = (cell.deadline() <= now, cell.slice_deadline() <= now);
+                let is_due = cell.deadline() <= now;
+                let is_slice_due = cell.slice_deadline() <= now;
                 if is_slice_due {
                     self.step(node, Input::SliceDue);
                 }

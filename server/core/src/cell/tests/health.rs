@@ -57,7 +57,8 @@ fn frozen_majority_stalls_an_idle_cell_until_thawed() {
 #[test]
 fn frozen_follower_does_not_stall_the_cell() {
     let mut harness = idle(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     harness.hold_disk(follower);
     harness.advance(DETECTION_MS);
     harness.release_disk(follower);
@@ -68,7 +69,8 @@ fn frozen_follower_does_not_stall_the_cell() {
 #[test]
 fn follower_with_heartbeats_but_no_entries_is_stalled() {
     let mut harness = idle(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     harness.bulk_cut_to = Some(follower);
     harness.advance(DETECTION_MS);
     harness.bulk_cut_to = None;

@@ -124,7 +124,8 @@ fn invalid_lease_requests_are_not_proposed() {
 #[test]
 fn latest_attempt_gets_the_grant_and_watchers_see_it() {
     let (mut harness, first) = connected(1);
-    let (second, watcher) = (harness.connect(1), harness.connect(1));
+    let second = harness.connect(1);
+    let watcher = harness.connect(1);
     harness.call(first, lease(NAME, ONE, take_with(HoldOptions { lock_delay_ms: 500, ..HoldOptions::NONE })));
     let watch = Watch { path: NAME, is_prefix: false, since: Revision(0), at_least: Revision(0) };
     harness.submit(watcher, Request::Watch(watch));
@@ -148,7 +149,8 @@ fn latest_attempt_gets_the_grant_and_watchers_see_it() {
 #[test]
 fn holder_is_notified_of_release_request_and_max_hold() {
     let (mut harness, holder) = connected(3);
-    let (operator, session) = (harness.connect(harness.leader()), harness.open(holder, 1, 60_000));
+    let operator = harness.connect(harness.leader());
+    let session = harness.open(holder, 1, 60_000);
     let options = HoldOptions { max_hold_ms: 2_000, lock_delay_ms: 60_000, min_hold_ms: 0 };
     let request = Request::Acquire(Acquire { options, ..Acquire::exclusive(mutation(session, 1), NAME) });
     harness.call(holder, request);
@@ -167,7 +169,8 @@ fn holder_is_notified_of_release_request_and_max_hold() {
 #[test]
 fn lease_that_reaps_a_revoked_hold_gets_its_own_reply() {
     let mut harness = Harness::with_limits(1, Limits { transitions_per_entry_max: 4, ..Limits::default() });
-    let (holder, client) = (harness.connect(1), harness.connect(1));
+    let holder = harness.connect(1);
+    let client = harness.connect(1);
     let session = harness.open(holder, 1, 60_000);
     for (id, name) in (1..).zip(["/ls/a/1", "/ls/a/2", NAME]) {
         harness.submit(holder, acquire(session, id, name, 0));

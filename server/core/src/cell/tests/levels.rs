@@ -112,7 +112,8 @@ fn members_downgraded_during_a_raise_do_not_acknowledge_it() {
 #[test]
 fn old_member_is_rejected_after_a_raise_until_it_is_upgraded() {
     let mut harness = Harness::upgraded();
-    let (leader, old) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let old = harness.follower();
     harness.bulk_cut_to = Some(old);
     assert_eq!(harness.call_leader(RAISE), "OK");
     harness.restart_as(old, OLD);
@@ -135,7 +136,8 @@ fn old_member_does_not_install_a_newer_snapshot() {
     let snapshot = harness.cell(1).raft().newest_snapshot().unwrap();
 
     let mut old = Harness::serving(3);
-    let (leader, follower) = (old.leader(), old.follower());
+    let leader = old.leader();
+    let follower = old.follower();
     let term = old.cell(leader).raft().term().max(snapshot.term);
     let chunk = SnapshotChunk { term, snapshot, chunk: 0, is_last: true, bytes: &bytes };
     old.step(follower, Input::Peer { from: NodeId(leader), message: PeerMessage::SnapshotChunk(chunk) });
@@ -148,7 +150,8 @@ fn old_member_does_not_install_a_newer_snapshot() {
 fn old_node_cannot_be_added() {
     let mut harness = Harness::upgraded();
     assert_eq!(harness.call_leader(RAISE), "OK");
-    let (node, incarnation) = (NodeId(4), lockstep_wire::Incarnation([4; 16]));
+    let node = NodeId(4);
+    let incarnation = lockstep_wire::Incarnation([4; 16]);
     let hello = lockstep_wire::peer::CellHello {
         incarnation,
         members_hash: 0,

@@ -12,8 +12,10 @@ const NAME: &str = "/ls/a/b";
 #[test]
 fn lock_is_granted_tried_queued_cancelled_released_and_timed_out() {
     let mut harness = Harness::serving(3);
-    let (a, b) = (harness.connect(harness.leader()), harness.connect(harness.leader()));
-    let (one, two) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    let a = harness.connect(harness.leader());
+    let b = harness.connect(harness.leader());
+    let one = harness.open(a, 1, 60_000);
+    let two = harness.open(b, 2, 60_000);
     let granted = harness.call(a, acquire(one, 1, NAME, 0));
     let first = token(&granted[0]);
     harness.submit(b, acquire(two, 1, NAME, 0));
@@ -75,8 +77,10 @@ fn reused_request_id_is_rejected() {
 #[test]
 fn grant_while_disconnected_is_returned_on_retry() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
-    let (holder, waiter) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
+    let holder = harness.open(a, 1, 60_000);
+    let waiter = harness.open(b, 2, 60_000);
     let first = token(&harness.call(a, acquire(holder, 1, NAME, 0))[0]);
     harness.submit(b, acquire(waiter, 1, NAME, 60_000));
     harness.disconnect(b);
@@ -90,8 +94,10 @@ fn grant_while_disconnected_is_returned_on_retry() {
 #[test]
 fn retried_wait_keeps_earlier_deadline() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
-    let (holder, waiter) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
+    let holder = harness.open(a, 1, 60_000);
+    let waiter = harness.open(b, 2, 60_000);
     harness.submit(a, acquire(holder, 1, NAME, 0));
     harness.submit(b, acquire(waiter, 1, NAME, 1_000));
     harness.advance(500);

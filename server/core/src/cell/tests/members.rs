@@ -6,7 +6,8 @@ use lockstep_wire::{Incarnation, MemberChange, NodeId};
 use super::harness::Harness;
 
 fn add(node: u16, client_address: &str) -> Request<'_> {
-    let (node, incarnation) = (NodeId(node), Incarnation([44; 16]));
+    let node = NodeId(node);
+    let incarnation = Incarnation([44; 16]);
     Request::ChangeMembers(MemberChange::AddLearner {
         node,
         incarnation,

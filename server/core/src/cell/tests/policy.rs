@@ -259,7 +259,8 @@ fn session_needs_its_owner_and_a_nonce_that_is_never_stored() {
     assert_eq!(harness.attach(thief, session, 1), [format!("attached: {session} DENIED")]);
     let rotated = harness.login("token:rotated");
     assert!(harness.attach(rotated, session, 1)[0].contains(" OK "));
-    let (mut table, mut bytes) = (harness.cell(1).table().clone(), Vec::new());
+    let mut table = harness.cell(1).table().clone();
+    let mut bytes = Vec::new();
     table.begin_snapshot();
     table.write_snapshot(&mut bytes, usize::MAX);
     assert!(!bytes.windows(16).any(|window| window == nonce(1).0));
@@ -283,7 +284,8 @@ fn list_searches_a_bounded_number_of_the_readers_namespaces() {
         (JOB, ""),
     ] {
         let request = Request::List(List { target: ListTarget::Locks { path: "" }, after: after.as_bytes() });
-        let (page, next) = (harness.call(shop, request), next.bytes().map(|it| format!("{it:02x}")));
+        let page = harness.call(shop, request);
+        let next = next.bytes().map(|it| format!("{it:02x}"));
         assert!(page[0].ends_with(&format!("next={}", next.collect::<String>())), "{after}: {page:?}");
     }
 }
@@ -356,8 +358,9 @@ fn large_policy_is_atomic_across_snapshots_and_survives_a_restore() {
 #[test]
 fn stale_incomplete_or_malformed_policy_changes_nothing() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (ops, empty, other) =
-        (harness.login("cert:ops"), Policy::default().encode(), without_shop_grant().encode());
+    let ops = harness.login("cert:ops");
+    let empty = Policy::default().encode();
+    let other = without_shop_grant().encode();
     let first = |version, bytes| PolicyPart::split(version, bytes).next().unwrap();
     let valid = first(2, &empty);
     for part in [
@@ -403,7 +406,8 @@ fn leader_authorizes_and_audits_a_relayed_transfer() {
         ("cert:ops", "OK", AuditOutcome::Accepted),
         ("token:ops", "OK", AuditOutcome::Accepted),
     ] {
-        let (leader, follower) = (harness.leader(), harness.follower());
+        let leader = harness.leader();
+        let follower = harness.follower();
         harness.step(leader, Input::DenyList(&[key_of("stolen")]));
         let connection = harness.hello(follower, principal).unwrap();
         let transfer = Request::Admin(AdminRequest::TransferLeader { to: lockstep_wire::NodeId(follower) });

@@ -132,13 +132,15 @@ fn nothing_is_granted_in_the_grace_period() {
 #[test]
 fn status_reports_grace_period() {
     let mut harness = serving(&backup(), 1);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     let grace = Report::GracePeriod { left: Span::from_ms(GRACE_MS) };
     assert_eq!(harness.reports(leader).iter().filter(|report| **report == grace).count(), 1);
     assert!(!harness.reports(follower).contains(&grace), "only the leader reports it");
     harness.advance(10_000);
     harness.advance(100);
-    let (client, other) = (harness.connect(leader), harness.connect(follower));
+    let client = harness.connect(leader);
+    let other = harness.connect(follower);
     let left = GRACE_MS - 10_000;
     assert_eq!(
         harness.call(client, Request::Status),
@@ -192,7 +194,8 @@ fn grace_period_can_be_ended_early() {
 
 #[test]
 fn different_grace_periods_do_not_bootstrap() {
-    let (backup, mut harness) = (backup(), Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX));
+    let backup = backup();
+    let mut harness = Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX);
     for (node, grace_ms) in [(1, 1_000), (2, 2_000)] {
         harness.seed_from_snapshot(
             node,

@@ -11,12 +11,11 @@ const NAME: &str = "/ls/a/b";
 #[test]
 fn revoke_needs_no_session_and_notifies_holder() {
     let mut harness = Harness::serving(3);
-    let (holder, waiter, operator) = (
-        harness.connect(harness.leader()),
-        harness.connect(harness.leader()),
-        harness.connect(harness.leader()),
-    );
-    let (one, two) = (harness.open(holder, 1, 60_000), harness.open(waiter, 2, 60_000));
+    let holder = harness.connect(harness.leader());
+    let waiter = harness.connect(harness.leader());
+    let operator = harness.connect(harness.leader());
+    let one = harness.open(holder, 1, 60_000);
+    let two = harness.open(waiter, 2, 60_000);
     let first = token(&harness.call(holder, acquire(one, 1, NAME, 0))[0]);
     harness.call(waiter, acquire(two, 1, NAME, 60_000));
     let revoke = |name| Request::Revoke { name, session: one, acquire_id: RequestId(1) };
@@ -32,7 +31,8 @@ fn revoke_needs_no_session_and_notifies_holder() {
 #[test]
 fn end_session_needs_no_attachment_and_notifies_client() {
     let mut harness = Harness::serving(3);
-    let (holder, operator) = (harness.connect(harness.leader()), harness.connect(harness.leader()));
+    let holder = harness.connect(harness.leader());
+    let operator = harness.connect(harness.leader());
     let session = harness.open(holder, 1, 60_000);
     harness.call(holder, acquire(session, 1, NAME, 0));
     assert_eq!(

@@ -12,7 +12,8 @@ const NAME: &str = "/ls/a/b";
 #[test]
 fn session_is_opened_once_attached_anywhere_and_closed_once() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
     harness.submit(a, open(1, 5_000));
     harness.submit(a, open(1, 5_000));
     let session = SessionId(2);
@@ -111,7 +112,8 @@ fn close_before_serving_marks_session_expiring() {
 #[test]
 fn expiry_notifies_client_and_fails_pending_calls() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
     let holder = harness.open(a, 1, 60_000);
     harness.submit(a, acquire(holder, 1, NAME, 0));
     let waiter = harness.open(b, 2, 1_000);
@@ -139,7 +141,8 @@ fn expiry_notifies_client_and_fails_pending_calls() {
 #[test]
 fn old_connection_does_not_detach_reused_slot() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
     let previous = harness.open(a, 1, 5_000);
     harness.submit(a, Request::CloseSession { session: previous });
     let session = harness.open(b, 2, 5_000);
@@ -180,7 +183,9 @@ fn latest_attach_wins_regardless_of_reply_order() {
 #[test]
 fn moved_session_gets_replies_on_new_connection() {
     let mut harness = Harness::serving(1);
-    let (a, b, c) = (harness.connect(1), harness.connect(1), harness.connect(1));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
+    let c = harness.connect(1);
     let holder = harness.open(c, 9, 60_000);
     harness.submit(c, acquire(holder, 1, NAME, 0));
     let session = harness.open(a, 1, 60_000);
@@ -202,7 +207,8 @@ fn moved_session_gets_replies_on_new_connection() {
 #[test]
 fn earlier_open_does_not_undo_later_attach() {
     let mut harness = Harness::serving(3);
-    let (a, b) = (harness.connect(harness.leader()), harness.connect(harness.leader()));
+    let a = harness.connect(harness.leader());
+    let b = harness.connect(harness.leader());
     let session = harness.open(a, 1, 5_000);
     harness.send(a, open(1, 5_000));
     harness.send_attach(b, session, 1);
@@ -215,7 +221,8 @@ fn earlier_open_does_not_undo_later_attach() {
 #[test]
 fn unattached_connection_cannot_use_session() {
     let mut harness = Harness::serving(1);
-    let (a, b) = (harness.connect(1), harness.connect(1));
+    let a = harness.connect(1);
+    let b = harness.connect(1);
     let session = harness.open(a, 1, 60_000);
     harness.submit(a, acquire(session, 1, NAME, 0));
     harness.open(b, 2, 60_000);

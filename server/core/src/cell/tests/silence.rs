@@ -128,7 +128,8 @@ fn uncommitted_silence_blocks_acknowledgement() {
 fn silent_session_does_not_delay_its_batch() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
-    let (silent, other) = (harness.open(a, 1, 4_000), harness.open(a, 2, 4_000));
+    let silent = harness.open(a, 1, 4_000);
+    let other = harness.open(a, 2, 4_000);
     harness.advance_with_keep_alives(2_400, 600, &[(a, other)]);
     harness.advance(10);
     let followers = hold_followers(&mut harness);
@@ -320,7 +321,8 @@ fn expire_across_failovers(ttl_ms: u32, term_ms: u64) -> (u64, u64, u64) {
     let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, ttl_ms);
     let opened: Time = harness.now;
-    let (mut served, mut changes) = (0, 0);
+    let mut served = 0;
+    let mut changes = 0;
     while changes < 10 {
         let from = harness.now;
         for _ in 0..term_ms / 10 {

@@ -42,7 +42,8 @@ struct Fixture {
 
 fn fixture() -> Fixture {
     let mut harness = Harness::uncached(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     let client = harness.connect(leader);
     let session = harness.open(client, 1, 60_000);
     let granted = harness.call(client, acquire(session, 1, NAME, 0));
@@ -51,7 +52,8 @@ fn fixture() -> Fixture {
 
 /// Crashes the follower, grows the state and compacts the leader's log. Returns the leader's snapshot.
 fn leave_behind(fixture: &mut Fixture, sessions: u64) -> SnapshotId {
-    let (leader, follower) = (fixture.leader, fixture.follower);
+    let leader = fixture.leader;
+    let follower = fixture.follower;
     fixture.harness.crash(follower);
     grow(&mut fixture.harness, fixture.client, 10..10 + sessions);
     fixture.harness.take_snapshot(leader);
@@ -106,7 +108,8 @@ fn slices_are_paced_after_first_chunk() {
         made += 1;
     }
     let bytes = harness.snapshot_bytes(1, harness.snapshots(1)[0]).len();
-    let (whole, rest) = (bytes / SNAPSHOT_CHUNK_BYTES_MAX, bytes % SNAPSHOT_CHUNK_BYTES_MAX);
+    let whole = bytes / SNAPSHOT_CHUNK_BYTES_MAX;
+    let rest = bytes % SNAPSHOT_CHUNK_BYTES_MAX;
     assert_eq!(made, whole * FIRST_CHUNK_SLICES + rest.div_ceil(crate::SNAPSHOT_SLICE_BYTES));
 }
 

@@ -172,7 +172,8 @@ fn new_leader_learns_from_its_followers_that_they_are_full() {
 #[test]
 fn transfer_to_full_disk_is_rejected() {
     let mut harness = Harness::serving(3);
-    let (leader, full) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let full = harness.follower();
     let a = harness.connect(leader);
     set_low_space(&mut harness, &[full], true);
     let replies = harness.call(a, Request::Admin(AdminRequest::TransferLeader { to: NodeId(full) }));

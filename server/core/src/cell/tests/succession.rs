@@ -14,7 +14,8 @@ fn expects_leader(harness: &Harness, node: u16) -> bool {
 fn follower_expects_a_leader_only_while_an_election_can_succeed() {
     let mut harness = Harness::serving(3);
     assert!((1..=3).all(|node| !expects_leader(&harness, node)));
-    let (old, follower) = (harness.leader(), harness.follower());
+    let old = harness.leader();
+    let follower = harness.follower();
     harness.crash(old);
     assert!(expects_leader(&harness, follower));
     harness.advance_until(100, Harness::has_leader);
@@ -46,7 +47,8 @@ fn isolated_leader_doubts_itself_before_it_can_be_replaced() {
 #[test]
 fn transfer_redirects_to_its_target() {
     let mut harness = Harness::serving(3);
-    let (old, new) = (harness.leader(), harness.follower());
+    let old = harness.leader();
+    let new = harness.follower();
     let connection = harness.connect(old);
     harness.hold_disk(new);
     harness.call(connection, Request::Admin(AdminRequest::TransferLeader { to: NodeId(new) }));

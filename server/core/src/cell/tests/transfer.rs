@@ -47,7 +47,8 @@ fn transfer_is_not_counted_as_an_election() {
 #[test]
 fn impossible_transfer_is_rejected_immediately() {
     let mut harness = Harness::serving(3);
-    let (leader, follower) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let follower = harness.follower();
     let a = harness.connect(leader);
     assert_eq!(harness.call(a, transfer(9)), ["INVALID (node 9 is not a member of this cell)"]);
     assert_eq!(harness.call(a, transfer(leader)), [format!("INVALID (node {leader} is already the leader)")]);
@@ -68,7 +69,8 @@ fn impossible_transfer_is_rejected_immediately() {
 #[test]
 fn transfer_to_partitioned_member_times_out() {
     let mut harness = Harness::serving(3);
-    let (leader, to) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let to = harness.follower();
     let a = harness.connect(leader);
     let session = harness.open(a, 1, 10_000);
     harness.isolate(to);
@@ -106,7 +108,8 @@ fn transfer_to_partitioned_member_times_out() {
 #[test]
 fn unreachable_member_is_not_a_target() {
     let mut harness = Harness::serving(3);
-    let (leader, isolated) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let isolated = harness.follower();
     let other = 6 - leader - isolated;
     let a = harness.connect(leader);
     harness.isolate(isolated);
@@ -121,7 +124,8 @@ fn unreachable_member_is_not_a_target() {
 #[test]
 fn lost_timeout_now_yields_outcome_unknown() {
     let mut harness = Harness::serving(3);
-    let (leader, to) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let to = harness.follower();
     let a = harness.connect(leader);
     harness.isolate(to);
     harness.submit(a, transfer(to));
@@ -136,7 +140,8 @@ fn lost_timeout_now_yields_outcome_unknown() {
 #[test]
 fn step_down_fails_pending_transfer() {
     let mut harness = Harness::serving(3);
-    let (leader, to) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let to = harness.follower();
     let a = harness.connect(leader);
     let session = harness.open(a, 1, 10_000);
     harness.isolate(leader);

@@ -76,7 +76,8 @@ fn follower_without_entries_goes_silent_until_it_catches_up() {
         let mut harness = Harness::uncached(3);
         let one = client(&mut harness, 1);
         harness.advance(60);
-        let (leader, behind) = (harness.leader(), harness.follower());
+        let leader = harness.leader();
+        let behind = harness.follower();
         let watcher = harness.connect(behind);
         assert_eq!(harness.call(watcher, Request::Watch(watch(NAME))).len(), 1);
         harness.bulk_cut_to = Some(behind);
@@ -184,7 +185,8 @@ fn snapshot_install_ends_watches_with_compacted() {
     let mut harness = Harness::uncached(3);
     let one = client(&mut harness, 1);
     harness.advance(60);
-    let (leader, behind) = (harness.leader(), harness.follower());
+    let leader = harness.leader();
+    let behind = harness.follower();
     let watcher = harness.connect(behind);
     harness.call(watcher, Request::Watch(watch(NAME)));
     harness.isolate(behind);
@@ -206,7 +208,8 @@ fn snapshot_install_ends_watches_with_compacted() {
 #[test]
 fn resumed_watch_sees_holder_but_not_waiters() {
     let mut harness = Harness::serving(3);
-    let (one, two) = (client(&mut harness, 1), client(&mut harness, 2));
+    let one = client(&mut harness, 1);
+    let two = client(&mut harness, 2);
     let watcher = harness.connect(harness.leader());
     let replies = harness.call(watcher, Request::Watch(watch(NAME))).remove(0);
     let since =
@@ -236,7 +239,8 @@ fn slow_watcher_is_paused_and_then_catches_up() {
     harness.call(fast, watch_prefix("/ls/a"));
     let names: Vec<String> = (0..400).map(|number| format!("/ls/a/{number}")).collect();
     let value = [7; 1_000];
-    let (mut replies, mut received) = (String::new(), 0);
+    let mut replies = String::new();
+    let mut received = 0;
     for (name, number) in names.iter().zip(0..) {
         let (connection, session) = clients[number / 50];
         let mutation = mutation(session, (number % 50) as u64 + 1);

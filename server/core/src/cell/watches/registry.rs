@@ -472,7 +472,8 @@ impl Registry {
 
     fn set_state(&mut self, key: Key, state: State) {
         let watcher = self.watcher_mut(key);
-        let (owner, old) = (watcher.owner.id, std::mem::replace(&mut watcher.state, state));
+        let owner = watcher.owner.id;
+        let old = std::mem::replace(&mut watcher.state, state);
         self.unindex(key, owner, old);
         self.index(key, owner, state);
     }

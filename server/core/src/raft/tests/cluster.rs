@@ -147,7 +147,9 @@ impl Cluster {
         let members: Vec<NodeId> = (1..=self.initial_count).map(NodeId).collect();
         let is_joining = node.0 > self.initial_count || self.misconfigured.contains(&node);
         let seed = self.rng.below(u64::MAX);
-        let (now, cache_bytes_max, rebalance_delay) = (self.now, self.cache_bytes_max, self.rebalance_delay);
+        let now = self.now;
+        let cache_bytes_max = self.cache_bytes_max;
+        let rebalance_delay = self.rebalance_delay;
         let member = self.member(node.0);
         assert!(member.raft.is_none());
         let mut restored = Restored::new();
@@ -261,7 +263,8 @@ impl Cluster {
         let now = self.now;
         let member = self.member(node);
         member.is_disk_stuck = false;
-        let (generation, records) = (member.generation, member.records.len());
+        let generation = member.generation;
+        let records = member.records.len();
         let append = member.raft.as_ref().map(|raft| raft.durability.last_append());
         member.disk_free_at = now;
         if let Some(append) = append {
@@ -526,7 +529,8 @@ impl Cluster {
                 self.trace_line(format_args!("{node}    log {}: {record}", append.0));
                 let member = &mut self.members[usize::from(node.0) - 1];
                 member.records.push((*head, bytes[payload.clone()].to_vec()));
-                let (generation, records) = (member.generation, member.records.len());
+                let generation = member.generation;
+                let records = member.records.len();
                 let done_at = (self.now + member.disk_delay).max(member.disk_free_at);
                 member.disk_free_at = done_at;
                 let event = Event::Disk { node, generation, append: *append, records };
@@ -552,7 +556,10 @@ impl Cluster {
                 let member = &mut self.members[usize::from(node.0) - 1];
                 member.log_reads += 1;
                 assert!(last.0 <= member.disk_log.len() as u64, "only durable entries are read");
-                let (generation, first, last, bytes_max) = (member.generation, *first, *last, *bytes_max);
+                let generation = member.generation;
+                let first = *first;
+                let last = *last;
+                let bytes_max = *bytes_max;
                 self.schedule(Span(300_000), Event::LogRead { node, generation, first, last, bytes_max });
             }
             Effect::Report(report) => {

@@ -170,7 +170,9 @@ fn change_that_loses_quorum_is_rejected() {
 fn stalled_member_is_not_relied_on_but_can_be_removed() {
     let mut cluster = Cluster::serving(3, 5);
     let (leader, others) = cluster.roles::<2>();
-    let (stalled, healthy, node) = (others[0], others[1], add(&mut cluster));
+    let stalled = others[0];
+    let healthy = others[1];
+    let node = add(&mut cluster);
     cluster.member(stalled.0).is_disk_stuck = true;
     cluster.member(node.0).is_disk_stuck = true;
     cluster.propose(leader, b"entry").unwrap();
@@ -215,7 +217,8 @@ fn new_leader_counts_only_responding_peers_as_reachable() {
     let mut cluster = Cluster::serving(3, 10);
     let leader = cluster.leader();
     let mut others = cluster.nodes().into_iter().filter(|node| *node != leader);
-    let (paused, to) = (others.next().unwrap(), others.next().unwrap());
+    let paused = others.next().unwrap();
+    let to = others.next().unwrap();
     cluster.member(paused.0).paused_until = cluster.now + Span::from_ms(60_000);
     cluster.run_for(Span::from_ms(3_000));
     assert!(cluster.transfer(leader, to));
@@ -251,8 +254,10 @@ fn paused_member_is_not_a_transfer_target() {
 #[test]
 fn concurrent_change_and_reused_id_are_rejected() {
     let mut cluster = Cluster::serving(3, 6);
-    let (one, two) = (cluster.add_node(), cluster.add_node());
-    let (first, second) = (learner(&mut cluster, one), learner(&mut cluster, two));
+    let one = cluster.add_node();
+    let two = cluster.add_node();
+    let first = learner(&mut cluster, one);
+    let second = learner(&mut cluster, two);
     assert!(change(&mut cluster, &first).is_ok());
     assert_eq!(change(&mut cluster, &second), Err(MembershipError::ChangeInProgress));
     cluster.run_for(Span::from_ms(100));
@@ -268,7 +273,8 @@ fn change_during_transfer_or_shutdown_reports_the_cause() {
     for is_stopping in [false, true] {
         let mut cluster = Cluster::serving(3, 6);
         cluster.run_for(Span::from_ms(100));
-        let (leader, node) = (cluster.leader(), cluster.add_node());
+        let leader = cluster.leader();
+        let node = cluster.add_node();
         let request = learner(&mut cluster, node);
         if is_stopping {
             cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
@@ -449,7 +455,8 @@ fn learner_without_progress_is_not_promoted() {
 fn undecodable_membership_halts_before_append() {
     let mut cluster = Cluster::serving(3, 17);
     let (leader, [follower, _]) = cluster.roles();
-    let (term, last) = (cluster.raft(leader.0).term(), cluster.raft(leader.0).last_index());
+    let term = cluster.raft(leader.0).term();
+    let last = cluster.raft(leader.0).last_index();
     // A membership entry with an unknown format level.
     let rows = [EntryRow { term, payload: &[2, 0, 0x41, 0, 0, 0] }];
     let append = PeerMessage::Append(Append {
@@ -498,7 +505,8 @@ fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) 
         leader_priority: 1,
         round_interval: Span::from_ms(3),
     };
-    let (mut raft, mut fx) = (Raft::new(config, restored, Time(0)), Effects::new());
+    let mut raft = Raft::new(config, restored, Time(0));
+    let mut fx = Effects::new();
     raft.on_tick(Time(10_000_000_000), &mut fx);
     let halted = fx.list().iter().find_map(|effect| match effect {
         Effect::Halt(halt) => Some(halt.reason.clone()),

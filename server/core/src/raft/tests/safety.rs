@@ -94,7 +94,8 @@ fn run(count: u16, seed: u64) -> Cluster {
 
 fn inject_fault(cluster: &mut Cluster, count: u16) {
     let pick = |cluster: &mut Cluster| NodeId(1 + u16::try_from(cluster.rng.below(count.into())).unwrap());
-    let (a, b) = (pick(cluster), pick(cluster));
+    let a = pick(cluster);
+    let b = pick(cluster);
     match cluster.rng.below(27) {
         0 | 1 if cluster.member(a.0).raft.is_some() => cluster.crash(a),
         2..=5 if cluster.member(a.0).raft.is_none() => cluster.start(a),

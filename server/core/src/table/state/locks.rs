@@ -252,7 +252,10 @@ impl Table {
     pub(crate) fn replace_with_delay(&mut self, slot: HoldSlot, ends_ms: u64) {
         self.unclaim_hold(slot);
         let terms = Terms { delay_ends_ms: Some(ends_ms), ..Terms::default() };
-        self.update_hold(slot, |hold| (hold.session, hold.payload) = (None, Payload::new(b"", Some(terms))));
+        self.update_hold(slot, |hold| {
+            hold.session = None;
+            hold.payload = Payload::new(b"", Some(terms));
+        });
     }
 
     fn unclaim_hold(&mut self, slot: HoldSlot) {

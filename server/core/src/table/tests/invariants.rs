@@ -72,7 +72,8 @@ fn assert_index_invariants(table: &Table) {
         .waits
         .iter()
         .map(|(slot, wait)| (wait.lock, Some(wait.timer()), &wait.payload, ClaimState::Waiting(slot)));
-    let (mut timers, mut leases) = (table.timers.clone(), table.leases.clone());
+    let mut timers = table.timers.clone();
+    let mut leases = table.leases.clone();
     for (lock, timer, payload, record) in holds.chain(waits) {
         assert!(timer.is_none_or(|timer| timers.remove(table.namespace_key(lock), timer) == Some(record)));
         if let Some(lease) = payload.lease() {

@@ -172,7 +172,8 @@ impl Harness {
         let no_ids = Rows::Slice(&[]);
         match step {
             Step::Open { nonce } => {
-                let (client_id, nonce) = ("client", Nonce([*nonce; 16]));
+                let client_id = "client";
+                let nonce = Nonce([*nonce; 16]);
                 self.apply(&Command::Session(SessionCommand::OpenSession {
                     client_id,
                     ttl_ms: 5_000,
@@ -207,7 +208,8 @@ impl Harness {
                     return;
                 }
                 let claim = claims[usize::from(*claim_index) % claims.len()];
-                let (acquire_id, name) = (claim.acquire_id, claim.name.to_owned());
+                let acquire_id = claim.acquire_id;
+                let name = claim.name.to_owned();
                 let token = FencingToken(claim.token.0 + u64::from(*is_stale));
                 let mutation = Mutation { session, request_id: self.request_id(session, *id), seen: no_ids };
                 self.request(&Command::Release { mutation, acquire_id, name: &name, token });
@@ -289,7 +291,8 @@ impl Harness {
             assert_eq!(response, predicted, "replay and apply must agree");
         }
         let digest = self.table.digest();
-        let (predicted, retried) = (self.table.replay(command), self.apply_request(command));
+        let predicted = self.table.replay(command);
+        let retried = self.apply_request(command);
         let is_rejected = matches!(response, Response::Limit(_) | Response::Invalid(_));
         if !is_rejected {
             assert_eq!(predicted, Some(retried), "a consumed request id must be replayed");
@@ -336,7 +339,8 @@ impl Harness {
         let mut out = Vec::new();
         self.table.apply(self.table.applied().next(), &command, &mut out);
         assert_invariants(&self.table);
-        let (outcomes, digest) = (out.clone(), self.table.digest());
+        let outcomes = out.clone();
+        let digest = self.table.digest();
         for outcome in &out {
             match outcome {
                 Outcome::Opened { session, is_new: true, .. } => self.sessions.push(*session),

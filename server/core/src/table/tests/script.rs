@@ -171,7 +171,8 @@ impl Script {
                 self.table.apply(index, &Command::Lease(lease.hashed()), &mut out);
             }
             [verb @ ("request-release" | "clear"), name, id, lock] => {
-                let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
+                let session = self.id(name);
+                let acquire_id = RequestId(id.parse().unwrap());
                 let hold = HoldId { name: &format!("/ls/t/{lock}"), session, acquire_id };
                 let command = if verb == "clear" {
                     Command::Admin(AdminCommand::ClearDelay(hold))
@@ -181,8 +182,10 @@ impl Script {
                 self.table.apply(index, &command, &mut out);
             }
             ["revoke", name, id, lock] => {
-                let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
-                let (name, reason) = (format!("/ls/t/{lock}"), EndReason::Revoked);
+                let session = self.id(name);
+                let acquire_id = RequestId(id.parse().unwrap());
+                let name = format!("/ls/t/{lock}");
+                let reason = EndReason::Revoked;
                 let command =
                     Command::Admin(AdminCommand::EndHold { session, acquire_id, name: &name, reason });
                 self.table.apply(index, &command, &mut out);
@@ -267,7 +270,8 @@ impl Script {
                 execute(&mut self.table, &Command::Acquire(acquire))
             }
             ("release", [name]) => {
-                let (path, token) = (format!("/ls/t/{name}"), FencingToken(line.number("token")));
+                let path = format!("/ls/t/{name}");
+                let token = FencingToken(line.number("token"));
                 execute(&mut self.table, &Command::Release { mutation, acquire_id, name: &path, token })
             }
             ("set-value", []) => {
@@ -303,7 +307,9 @@ impl Script {
                 .unwrap();
         }
         for waiter in lock.waiters() {
-            let (client, id, mode) = (waiter.client_id, waiter.acquire_id, format_mode(waiter.mode));
+            let client = waiter.client_id;
+            let id = waiter.acquire_id;
+            let mode = format_mode(waiter.mode);
             writeln!(
                 trace,
                 "  waits {}: {client}.{id} {mode}{}",
@@ -331,7 +337,8 @@ impl Script {
                     0 => String::new(),
                     ms => format!(" silent for {ms}"),
                 };
-                let (ttl_ms, next) = (session.ttl_ms(), session.next_request_id());
+                let ttl_ms = session.ttl_ms();
+                let next = session.next_request_id();
                 writeln!(trace, "  ttl {ttl_ms} next {next}{silence}").unwrap();
                 for claim in session.claims() {
                     writeln!(

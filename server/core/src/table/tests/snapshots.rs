@@ -422,7 +422,8 @@ fn snapshot_excludes_changes_at_any_offset() {
     let expected = snapshot(&mut fixture().table);
     for slice in 0..expected.len() {
         let mut script = fixture();
-        let (unchanged, mut bytes) = (script.trace.len(), Vec::new());
+        let unchanged = script.trace.len();
+        let mut bytes = Vec::new();
         script.table.begin_snapshot();
         write_slice(&mut script.table, &mut bytes, slice);
         script.lines(&commands(&changes));
@@ -496,7 +497,9 @@ fn released_locks_leave_no_state() {
     let before = snapshot(&mut script.table);
     script.lines("open B ttl=9000");
     for number in 0..12_345 {
-        let (acquire, release, seen) = (2 * number + 1, 2 * number + 2, 2 * number);
+        let acquire = 2 * number + 1;
+        let release = 2 * number + 2;
+        let seen = 2 * number;
         let token = 4 + 2 * number;
         script.lines(&format!("B acquire {acquire} {number} x seen={seen}"));
         script.lines(&format!("B release {release} of={acquire} {number} token={token} seen={acquire}"));
@@ -504,7 +507,8 @@ fn released_locks_leave_no_state() {
     script.lines("close B");
     assert_eq!((script.table.locks_len(), script.table.sessions_len()), (1, 1));
     let after = snapshot(&mut script.table);
-    let (before, after) = (items(&before), items(&after));
+    let before = items(&before);
+    let after = items(&after);
     assert_ne!(before[0], after[0], "the headers differ");
     assert_eq!(before[1..], after[1..]);
 }
@@ -643,7 +647,8 @@ fn changing_a_long_queue_copies_only_the_affected_records() {
     (0..100).for_each(|key| script.lines(&lease(key)));
     let expected = snapshot(&mut script.table);
     for offset in (0..expected.len()).step_by(997) {
-        let (mut table, mut bytes) = (Script::new(Limits::default()), Vec::new());
+        let mut table = Script::new(Limits::default());
+        let mut bytes = Vec::new();
         table.table = script.table.clone();
         table.table.begin_snapshot();
         table.table.write_snapshot(&mut bytes, offset);

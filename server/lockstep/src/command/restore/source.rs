@@ -199,7 +199,8 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     let name = |path: &Path| path.display().to_string();
     for (index, first) in backups.iter().enumerate() {
         for second in &backups[index + 1..] {
-            let (ours, theirs) = (first.file.header(), second.file.header());
+            let ours = first.file.header();
+            let theirs = second.file.header();
             if ours.cluster != theirs.cluster || ours.cells() != theirs.cells() {
                 return fail(format!(
                     "{} is from cluster {} with {}, but {} is from cluster {} with {}; use backups of a single \

@@ -51,7 +51,8 @@ impl Survivors {
         credentials: &Credentials,
     ) -> Result<Survivors, Failure> {
         let mut queue = Vec::from_iter(addresses.iter().cloned());
-        let (mut findings, mut in_flight) = (BTreeMap::new(), FuturesUnordered::new());
+        let mut findings = BTreeMap::new();
+        let mut in_flight = FuturesUnordered::new();
         while addresses.len() <= ADDRESSES_MAX {
             while in_flight.len() < CONCURRENT_NODES_MAX
                 && let Some(address) = queue.pop()
@@ -127,7 +128,8 @@ async fn examine(
     if cluster != header.cluster {
         return Ok(Finding::Idle);
     }
-    let (mut cells, mut highest) = (CellSet::default(), None);
+    let mut cells = CellSet::default();
+    let mut highest = None;
     for cell in (0..header.cells()).map(CellId) {
         let reply = status_of(address, (cluster, cell), TIMEOUT, credentials).await;
         listed.extend(listed_members(&reply).into_iter().cloned());

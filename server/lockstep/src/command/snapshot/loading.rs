@@ -79,7 +79,8 @@ impl LoadError {
 
     /// Formats the error for the backup at `path`. Offsets are relative to the cell's section.
     pub(crate) fn backup_message(&self, path: &Path) -> String {
-        let (text, path) = (self.to_string(), path.display().to_string());
+        let text = self.to_string();
+        let path = path.display().to_string();
         match self.file_and_offset().0 {
             Some(file) => text.replacen(&file.to_string(), &format!("{path}{}", cell_suffix(file)), 1),
             None => format!("{path}: {text}"),
@@ -113,7 +114,8 @@ pub(crate) fn load(
     let file = FileName::Snapshot { cell, index };
     // All nodes use the default limits.
     let mut loader = TableLoader::new(Limits::default());
-    let (mut chunks, mut failed) = (0_u64, None);
+    let mut chunks = 0_u64;
+    let mut failed = None;
     let visited = inspect_snapshot(storage, cell, index, &mut |bytes| {
         if let Err(error) = loader.push(bytes) {
             failed.get_or_insert((chunks, error));

@@ -186,7 +186,8 @@ struct Description {
 }
 
 async fn describe_cluster(cluster: &mut Cluster, cells: &[CellId]) -> Result<Description, Failure> {
-    let (mut lineages, mut nodes) = (vec![Lineage::default(); cluster.cells.into()], BTreeSet::new());
+    let mut lineages = vec![Lineage::default(); cluster.cells.into()];
+    let mut nodes = BTreeSet::new();
     let mut indexes = BTreeMap::new();
     for cell in cells {
         let (address, leader) = locate_leader(cluster, *cell).await?;
@@ -304,7 +305,8 @@ async fn write_backup(
 }
 
 async fn interrupted() -> std::io::Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
@@ -378,8 +380,10 @@ async fn save_once(
 ) -> Result<Option<SnapshotSummary>, Failure> {
     let mut loader = TableLoader::new(Limits::default());
     let Some(mut chunk) = save.begin().await? else { return Ok(None) };
-    let (id, mut chunks) = (chunk.snapshot, 1);
-    let (mut in_flight, mut next_chunk) = (VecDeque::new(), 1);
+    let id = chunk.snapshot;
+    let mut chunks = 1;
+    let mut in_flight = VecDeque::new();
+    let mut next_chunk = 1;
     let corrupt = |error: SnapshotError| Failure {
         message: format!("cell {cell}: the leader sent an invalid snapshot: {error}; nothing was saved"),
         code: exit::CORRUPT,

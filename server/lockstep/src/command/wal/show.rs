@@ -29,7 +29,8 @@ pub(super) fn shard(number: u16, summary: &ShardSummary) -> String {
     let inspection = &summary.inspection;
     let mut text = format!("shard {number}: last lsn {}\n", inspection.last_lsn);
     for segment in &inspection.segments {
-        let (sequence, state) = (segment.sequence.0, state_name(segment.state));
+        let sequence = segment.sequence.0;
+        let state = state_name(segment.state);
         text += &match segment.state {
             SegmentState::Spare => format!("  segment {sequence}  {state}\n"),
             SegmentState::Retired | SegmentState::Sealed | SegmentState::Tail => format!(

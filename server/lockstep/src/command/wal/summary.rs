@@ -129,7 +129,9 @@ pub(super) fn on_record(
                     Ok(command) => entry::fields(record.cell, command),
                     Err(error) => Map::from_iter([("error".to_owned(), json!(error.to_string()))]),
                 };
-                let (index, term, command) = (record.index, record.term, entry::name(kind));
+                let index = record.index;
+                let term = record.term;
+                let command = entry::name(kind);
                 cell.listed.push(ListedEntry { index, term, lsn, command, fields });
             }
         }
@@ -177,7 +179,8 @@ mod tests {
         let mut cells = BTreeMap::new();
         let selection = Some(Selection { cell: None, from: LogIndex(from) });
         for (lsn, (kind, term, index, payload)) in (1..).zip(records) {
-            let (term, index) = (Term(*term), LogIndex(*index));
+            let term = Term(*term);
+            let index = LogIndex(*index);
             let record = Record { cell: CellId(4), kind: *kind, term, index, payload };
             on_record(&mut cells, selection, Lsn(lsn), &record);
         }

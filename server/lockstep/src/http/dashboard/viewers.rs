@@ -59,7 +59,8 @@ pub(super) struct Viewers {
 
 impl Viewers {
     pub(super) fn new(endpoint: SocketAddr, connected_max: usize) -> Viewers {
-        let (endpoint, sign_ins) = (endpoint.to_string(), Semaphore::new(SIGN_INS_MAX));
+        let endpoint = endpoint.to_string();
+        let sign_ins = Semaphore::new(SIGN_INS_MAX);
         Viewers { endpoint, connected: Arc::default(), connected_max, sign_ins }
     }
 
@@ -92,7 +93,8 @@ impl Viewers {
             connected.remove(idle);
         }
         connected.push(Arc::clone(&viewer));
-        let (connected, expiring) = (Arc::clone(&self.connected), Arc::downgrade(&viewer));
+        let connected = Arc::clone(&self.connected);
+        let expiring = Arc::downgrade(&viewer);
         tokio::spawn(async move {
             tokio::time::sleep(CONNECTION_LIFETIME).await;
             lock(&connected).retain(|other| Arc::as_ptr(other) != expiring.as_ptr());
@@ -107,7 +109,8 @@ impl Viewers {
 
     fn find(&self, token: Option<&BearerToken>) -> Option<Arc<Viewer>> {
         // Comparing hashes keeps the timing independent of other viewers' secrets.
-        let (mut connected, hash) = (lock(&self.connected), token.map(BearerToken::hash));
+        let mut connected = lock(&self.connected);
+        let hash = token.map(BearerToken::hash);
         let index = connected
             .iter()
             .position(|it| it.credentials.token.as_ref().map(|it| it.current().hash()) == hash)?;

@@ -84,14 +84,17 @@ impl Waiting {
     async fn serve(&self, connection: &mut Connection, established: Established, port: Port) -> Option<()> {
         let Connection { stream: socket, remote, .. } = connection;
         let Established { transport, mut channel, plaintext, .. } = established;
-        let (mut assembler, mut rest) = (Assembler::default(), &plaintext[..]);
+        let mut assembler = Assembler::default();
+        let mut rest = &plaintext[..];
         let first = assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX).ok()??;
         let hello = Hello::decode(first.body).ok().filter(|_| first.header.kind == kind::HELLO)?;
         if port == Port::Peer && !hello.peer_address.is_empty() {
             self.peers.send_modify(|peers| peers.on_hello(hello.cluster, hello.peer_address));
         }
         let access = authorize(&self.admins, &transport, hello.credentials);
-        let (cluster, incarnation, timing) = (ClusterId::default(), Incarnation([0; 16]), Timing::default());
+        let cluster = ClusterId::default();
+        let incarnation = Incarnation([0; 16]);
+        let timing = Timing::default();
         let nobody = Identity {
             cluster,
             node: NodeId(0),
@@ -192,7 +195,8 @@ async fn send(socket: &mut TcpStream, channel: &mut Option<Channel>, mut bytes: 
 }
 
 async fn receive(socket: &mut TcpStream, channel: &mut Option<Channel>) -> Option<(Header, Vec<u8>)> {
-    let (mut assembler, mut input) = (Assembler::default(), [0; 2_048]);
+    let mut assembler = Assembler::default();
+    let mut input = [0; 2_048];
     while let Ok(len @ 1..) = socket.read(&mut input).await {
         let mut plaintext = Vec::new();
         match channel {

@@ -11,8 +11,8 @@ use crate::support::{WAIT_TIMEOUT, directory, wait_until};
 
 /// Returns the number of a node's scheduled backups with this outcome.
 fn count(fleet: &Fleet, node: u8, outcome: &str) -> u64 {
-    let (page, name) =
-        (http_get(fleet.http(node), "/metrics").1, format!("lockstep_backups_total{{outcome={outcome:?}}}"));
+    let page = http_get(fleet.http(node), "/metrics").1;
+    let name = format!("lockstep_backups_total{{outcome={outcome:?}}}");
     page.lines().find_map(|line| line.strip_prefix(&name)?.trim().parse().ok()).expect(&name)
 }
 
@@ -27,7 +27,8 @@ fn await_more(fleet: &Fleet, node: u8, outcome: &str, more: u64) {
 
 #[test]
 fn one_series_continues_across_moves_and_keeps_its_backups_while_a_group_is_down() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let _store = s3::start(files.path(), address, &[]);
     let schedule = "backup = { url = 's3://bank/prod', interval = '1s', timeout = '20s', keep = 2 }";
     let mut fleet = Fleet::configure(1, 2, schedule);

@@ -69,7 +69,8 @@ impl Site {
 
 #[test]
 fn reformat_and_reused_epoch_leave_the_backups_alone() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let (shell, _store) = s3::start(files.path(), address, &[]);
     let mut site = Site::new(&format!("http://{address}"));
     let original = site.operator.list("prod").pop().unwrap();
@@ -110,7 +111,8 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
 
 #[test]
 fn init_refuses_while_the_prefix_may_have_backups() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let (_shell, _store) = s3::start(files.path(), address, &[]);
     let Site { mut cluster, operator } = Site::new(&format!("http://{address}"));
     let node = cluster.nodes[0].clone();
@@ -154,7 +156,8 @@ fn fleet_with_store(store: SocketAddr, settings: &str) -> Fleet {
 
 #[test]
 fn bucket_keeps_and_restores_the_newest_state() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let (shell, _store) = s3::start(files.path(), address, &[]);
     let put = |url: &str, text: &str| {
         fs::write(files.path().join("upload"), text).unwrap();
@@ -188,7 +191,8 @@ fn rollback_fails_health_until_a_restore() {
 
 #[test]
 fn check_and_init_fail_only_until_the_bucket_exists() {
-    let (files, address) = (directory(), free_port());
+    let files = directory();
+    let address = free_port();
     let (shell, _store) = s3::start(files.path(), address, &[]);
     check_missing_location(fleet_with_store(address, "backup.url = 's3://later/prod/'"), || {
         shell.run(1, &format!("s3 -X PUT http://{address}/later")).unwrap();

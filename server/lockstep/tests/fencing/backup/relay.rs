@@ -29,13 +29,16 @@ impl Faults {
 }
 
 pub(super) fn start(store: SocketAddr) -> (SocketAddr, Arc<Faults>) {
-    let (listener, faults) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::<Faults>::default());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let faults = Arc::<Faults>::default();
     let result = (listener.local_addr().unwrap(), Arc::clone(&faults));
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let Ok(server) = TcpStream::connect(store) else { continue };
             for (from, to, is_request) in [(&client, &server, true), (&server, &client, false)] {
-                let (from, to, faults) = (from.try_clone().unwrap(), to.try_clone().unwrap(), faults.clone());
+                let from = from.try_clone().unwrap();
+                let to = to.try_clone().unwrap();
+                let faults = faults.clone();
                 thread::spawn(move || {
                     let _ = forward(&from, &to, is_request, &faults);
                     let _ = to.shutdown(Shutdown::Both);
@@ -52,7 +55,8 @@ fn lacks_checksum(bytes: &[u8]) -> bool {
 }
 
 fn forward(mut from: &TcpStream, mut to: &TcpStream, is_request: bool, faults: &Faults) -> io::Result<()> {
-    let (mut buffer, mut total) = (vec![0; 64 * 1024], 0);
+    let mut buffer = vec![0; 64 * 1024];
+    let mut total = 0;
     while let count @ 1.. = from.read(&mut buffer)? {
         total += count;
         if is_request && faults.requires_checksums.load(Ordering::SeqCst) && lacks_checksum(&buffer[..count])

@@ -156,7 +156,8 @@ fn secured_cluster_is_administered_across_groups() {
     fleet.move_cells(1, "0", &[2]);
     fleet.move_cells(1, "1", &[3]);
 
-    let (namespace, name) = (fleet.namespace(0), lock_name(&fleet, 0, "job"));
+    let namespace = fleet.namespace(0);
+    let name = lock_name(&fleet, 0, "job");
     let [token, unknown] = [7, 8].map(|byte| BearerToken::from_random([byte; 32]));
     let principal = format!("[principals.'token:ci']\ntokens = ['{}']", token.hash());
     fleet

@@ -20,7 +20,8 @@ fn has_snapshot(fleet: &Fleet, node: u8, cell: u16) -> bool {
 #[test]
 fn move_keeps_holds_waits_and_watches_and_deletes_the_old_replica() {
     let mut fleet = Fleet::start(1, 2);
-    let (cli, lock) = (fleet.cli(1), format!("/ls/{}/job", fleet.namespace(1)));
+    let cli = fleet.cli(1);
+    let lock = format!("/ls/{}/job", fleet.namespace(1));
     let script = "echo $LOCKSTEP_TOKEN; while [ ! -e done ]; do sleep 0.1; done";
     let holder = cli.spawn(&format!("lock {lock} -- sh -c {script}"));
     let first: u64 = await_stdout(&holder, "\n").trim().parse().unwrap();
@@ -35,7 +36,8 @@ fn move_keeps_holds_waits_and_watches_and_deletes_the_old_replica() {
     wait_until("the snapshot is deleted", WAIT_TIMEOUT, || (!has_snapshot(&fleet, 1, 1)).then_some(()));
     assert!(has_snapshot(&fleet, 1, 0));
     let groups = cli.json("cells")["groups"].take();
-    let (node, cell) = (&groups[1]["nodes"][0], &groups[1]["cells"][0]);
+    let node = &groups[1]["nodes"][0];
+    let cell = &groups[1]["cells"][0];
     assert!(node["node"] == 3 && cell["leader"] == 3 && cell["sessions"] == "2", "{groups}");
     cli.prints(&fleet.move_line("1", &[2]), "cell 1: already on node 3");
 
@@ -91,7 +93,8 @@ fn concurrent_moves_out_of_one_group_both_succeed() {
 #[test]
 fn move_is_aborted_or_finished_with_other_targets() {
     let mut fleet = Fleet::start(2, 2);
-    let (cli, line) = (fleet.cli(1), fleet.move_line("1", &[3, 4]));
+    let cli = fleet.cli(1);
+    let line = fleet.move_line("1", &[3, 4]);
     fleet.start_nodes(&[3, 4]);
     add_targets(&fleet, &line);
     cli.prints("cells", "a move or membership change of cell 1 is in progress");
@@ -125,9 +128,12 @@ fn move_is_aborted_or_finished_with_other_targets() {
 
 #[test]
 fn invalid_move_names_its_cause_and_changes_nothing() {
-    let (mut fleet, foreign) = (Fleet::start(2, 2), Cluster::start(1));
+    let mut fleet = Fleet::start(2, 2);
+    let foreign = Cluster::start(1);
     fleet.start_nodes(&[3]);
-    let (cli, member, empty) = (fleet.cli(1), fleet.client(2), fleet.client(3));
+    let cli = fleet.cli(1);
+    let member = fleet.client(2);
+    let empty = fleet.client(3);
     let plan = cli.prints(
         &format!("cells move 1 --to {empty} --allow-fewer-voters --dry-run"),
         &format!("format {empty} as node 3"),
@@ -162,7 +168,8 @@ fn members_of_one_group_change_even_if_the_other_is_down() {
     let mut fleet = Fleet::start(1, 3);
     fleet.move_cells(1, "1-2", &[2]);
     fleet.start_nodes(&[3, 4]);
-    let (cli, [first, third, fourth]) = (fleet.cli(2), [1, 3, 4].map(|node| fleet.client(node)));
+    let cli = fleet.cli(2);
+    let [first, third, fourth] = [1, 3, 4].map(|node| fleet.client(node));
     cli.fails(&format!("members add {third}"), 70, "the cluster has several groups");
     cli.prints(&format!("members add {third} --group 2"), "cells 1 and 2: node 4 added as a learner");
     cli.prints(&format!("members promote {third}"), "cells 1 and 2: node 4 is a voter");
@@ -184,7 +191,8 @@ fn secured_cells_move_with_their_policy() {
     let settings =
         "admins = ['cert:ops']\ntls = { ca = 'ROOT/ca.crt', cert = 'ROOT/node.crt', key = 'ROOT/node.key' }";
     let mut fleet = Fleet::configure(1, 2, settings);
-    let (offline, hosts) = (fleet.offline(), [1, 2, 3].map(|node| fleet.name(node)).join(","));
+    let offline = fleet.offline();
+    let hosts = [1, 2, 3].map(|node| fleet.name(node)).join(",");
     for command in ["ca prod", "client ops", "client shop", &format!("node node --host {hosts}")] {
         offline.ok(&format!("cert {command} --dir ."));
     }
@@ -192,7 +200,8 @@ fn secured_cells_move_with_their_policy() {
     let flags = |name: &str| flags(name).map(|flag| format!("--tls-{flag}")).to_vec();
     fleet.flags = flags("ops");
     fleet.init(1);
-    let (ops, namespace) = (fleet.cli(1), fleet.namespace(1));
+    let ops = fleet.cli(1);
+    let namespace = fleet.namespace(1);
     let shop = ops.with_flags(&flags("shop"));
     offline.write(
         "policy.toml",

@@ -26,7 +26,8 @@ fn restore_line(fleet: &Fleet, config: &str, node: u8, arguments: &str) -> Strin
 /// Acquires a lease through `node`. Checks that `cell` owns the namespace, and returns the token's epoch.
 #[track_caller]
 fn epoch_of_grant(fleet: &Fleet, node: u8, namespace: &str, cell: u16) -> u64 {
-    let (cli, lock) = (fleet.cli(node), format!("/ls/{namespace}/a"));
+    let cli = fleet.cli(node);
+    let lock = format!("/ls/{namespace}/a");
     let line = format!("lease acquire {lock} --ttl 1m --key-file {namespace}.key --wait 15s");
     let token = number(&cli.json(&line)["token"]);
     cli.prints(&format!("get {lock}"), &format!("lease {cell}:"));
@@ -36,7 +37,8 @@ fn epoch_of_grant(fleet: &Fleet, node: u8, namespace: &str, cell: u16) -> u64 {
 #[test]
 fn two_groups_are_restored_as_one_under_other_ids() {
     let mut fleet = start_two_groups();
-    let (offline, moved) = (fleet.offline(), fleet.namespace(1));
+    let offline = fleet.offline();
+    let moved = fleet.namespace(1);
     for (file, options) in [("all", ""), ("one", " --cell 0")] {
         fleet.cli(2).ok(&format!("snapshot save {file}{options}"));
         let nodes = &offline.json(&format!("snapshot inspect {file}"))["nodes"];
@@ -151,7 +153,8 @@ fn survivor_is_never_accepted_as_a_new_node() {
 #[test]
 fn partial_and_retired_directories_are_inspected_and_restored() {
     let mut fleet = Fleet::start(1, 2);
-    let (offline, moved) = (fleet.offline(), fleet.namespace(0));
+    let offline = fleet.offline();
+    let moved = fleet.namespace(0);
     // This leaves a snapshot record of cell 1 on node 1.
     fleet.cli(1).ok("snapshot save online");
     fleet.move_cells(1, "1", &[2]);

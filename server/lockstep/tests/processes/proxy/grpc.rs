@@ -17,8 +17,10 @@ fn sessions_work_through_any_proxy() {
     let dev = dev();
     let (_process, second) = start_proxy(&dev.endpoint, "--threads 2");
     run(async {
-        let (mut a, mut b) = (dev.caller.client().await, second.client().await);
-        let (holder, waiter) = (open(&mut a, 60_000).await, open(&mut b, 60_000).await);
+        let mut a = dev.caller.client().await;
+        let mut b = second.client().await;
+        let holder = open(&mut a, 60_000).await;
+        let waiter = open(&mut b, 60_000).await;
         let token = b.acquire(acquire(&holder, 1, 0)).await.unwrap().into_inner().grant.unwrap().token;
         let repeat = a.acquire(acquire(&holder, 1, 0)).await.unwrap().into_inner().grant.unwrap();
         assert_eq!((repeat.token, repeat.fence, repeat.valid_ms), (token, token, None));

@@ -14,7 +14,9 @@ use crate::process;
 #[test]
 fn one_call_takes_a_lock_and_one_releases_it() {
     let dev = dev();
-    let (caller, key, other) = (&dev.caller, "a".repeat(32), "b".repeat(32));
+    let caller = &dev.caller;
+    let key = "a".repeat(32);
+    let other = "b".repeat(32);
     run(async {
         let watch = caller.send(&post_head("watch"), &json!({ "name": LOCK }).to_string()).await.unwrap();
         let mut lines = BufReader::new(watch).lines();
@@ -78,7 +80,8 @@ async fn change_policy_during_wait(dev: &Dev, rules: &str) -> (String, JoinHandl
     let (_, first) = caller.post("acquire-lease", waiting_lease("a")).await;
     let waiter = tokio::spawn(async move { caller.post("acquire-lease", waiting_lease("b")).await });
     await_waiters(&mut dev.caller.client().await, 1).await;
-    let (policy, hash) = (dev.directory.path().join("policy.toml"), admin_token().hash());
+    let policy = dev.directory.path().join("policy.toml");
+    let hash = admin_token().hash();
     let admin = format!("[principals.'token:admin']\ntokens = ['{hash}']\ncluster_admin = true");
     fs::write(&policy, format!("{admin}\n{rules}")).unwrap();
     run_as_admin(dev, &format!("policy apply {}", policy.display()));
@@ -102,7 +105,8 @@ fn policy_change_never_hides_a_lease_from_its_caller() {
     for (rules, reason) in
         [("read = ['anonymous']", "DENIED"), ("lock = ['anonymous']\nmax_lease = '2s'", "LIMIT")]
     {
-        let (dev, rules) = (dev(), format!("[principals.anonymous]\n[namespaces.shop]\n{rules}"));
+        let dev = dev();
+        let rules = format!("[principals.anonymous]\n[namespaces.shop]\n{rules}");
         run(async {
             let (token, waiter) = change_policy_during_wait(&dev, &rules).await;
             let (_, repeat) = dev.caller.post("acquire-lease", waiting_lease("a")).await;

@@ -55,13 +55,16 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
     let mut dev = dev();
     let (mut process, draining) = start_proxy(&dev.endpoint, "--drain-delay 500ms");
     run(async {
-        let (mut old, mut new) = (draining.client().await, dev.caller.client().await);
-        let (holder, first, second) =
-            (open(&mut old, 60_000).await, open(&mut old, 60_000).await, open(&mut old, 60_000).await);
+        let mut old = draining.client().await;
+        let mut new = dev.caller.client().await;
+        let holder = open(&mut old, 60_000).await;
+        let first = open(&mut old, 60_000).await;
+        let second = open(&mut old, 60_000).await;
         old.acquire(acquire(&holder, 1, 0)).await.unwrap();
         let mut polls = Vec::new();
         for (count, session) in [(1, &first), (2, &second)] {
-            let (mut client, request) = (old.clone(), acquire(session, 1, 600_000));
+            let mut client = old.clone();
+            let request = acquire(session, 1, 600_000);
             polls.push(tokio::spawn(async move { client.acquire(request).await.unwrap().into_inner() }));
             await_waiters(&mut new, count).await;
         }
@@ -124,7 +127,8 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
     run(async {
         let mut victim = caller(0).client().await;
         let session = open(&mut victim, 60_000).await;
-        let (mut streams, mut rejected) = (Vec::new(), 0);
+        let mut streams = Vec::new();
+        let mut rejected = 0;
         for seed in 1..=4 {
             let mut attacker = caller(seed).client().await;
             for _ in 0..50 {
@@ -142,7 +146,8 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
         }
         assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the flood displaces itself");
         let renewals = (0..50).map(|_| {
-            let (mut client, session) = (victim.clone(), session.clone());
+            let mut client = victim.clone();
+            let session = session.clone();
             async move { client.keep_alive(KeepAliveRequest { session }).await }
         });
         futures_util::future::try_join_all(renewals).await.unwrap();

@@ -40,7 +40,8 @@ fn with_tls(caller: &ApiClient, cluster: &Cluster, name: Option<&str>) -> ApiCli
 fn cell_authorizes_the_callers_certificate_or_token() {
     let mut cluster =
         Cluster::format(1, SINGLE_CELL, "admins = ['cert:admin']\nproxy.listen = '127.0.0.1:0'");
-    let (denied, policy) = (cluster.tls_file("denied"), cluster.tls_file("policy.toml"));
+    let denied = cluster.tls_file("denied");
+    let policy = cluster.tls_file("policy.toml");
     cluster.enable_tls(&format!("deny_list = {denied:?}"));
     replace(&denied, "");
     cluster.cert("certs", "client shop");
@@ -57,7 +58,8 @@ fn cell_authorizes_the_callers_certificate_or_token() {
     );
     cli_as(&cluster, "admin").ok(&format!("policy apply {}", policy.display()));
 
-    let (endpoint, flags) = (cluster.nodes[0].client.to_string(), cluster.tls_flags("edge").join(" "));
+    let endpoint = cluster.nodes[0].client.to_string();
+    let flags = cluster.tls_flags("edge").join(" ");
     let (_process, separate) =
         start_proxy(&endpoint, &format!("{flags} --tls-deny-list {}", denied.display()));
     let (_sidecar_process, sidecar) = start_proxy(&endpoint, &format!("{flags} --plaintext"));
@@ -65,7 +67,8 @@ fn cell_authorizes_the_callers_certificate_or_token() {
     let (_listless_process, listless) = start_proxy(&endpoint, &flags);
     let token = Some(token.expose().to_owned());
     run(async {
-        let (mut last_token, mut connections) = (0, Vec::new());
+        let mut last_token = 0;
+        let mut connections = Vec::new();
         for proxy in [&separate, &embedded] {
             let anonymous = with_tls(proxy, &cluster, None);
             let mut shop = with_tls(proxy, &cluster, Some("shop")).client().await;

@@ -159,7 +159,9 @@ impl Actor {
     }
 
     fn record_request(&self, session: &Session, tag: Tag, name: &str, mode: Mode) {
-        let (client, session, name) = (self.number, session.id().id, name.to_owned());
+        let client = self.number;
+        let session = session.id().id;
+        let name = name.to_owned();
         self.history.record(Event::Requested { client, session, tag, name, mode });
     }
 
@@ -253,7 +255,8 @@ impl Actor {
     pub(super) async fn acquire_each_lock(mut self) {
         let session = self.open(10_000).await.expect("the cell opens a session");
         for number in 0..NAMES {
-            let (tag, name) = (Tag(self.history.next_id()), name(number));
+            let tag = Tag(self.history.next_id());
+            let name = name(number);
             self.record_request(&session, tag, &name, Mode::Exclusive);
             let guard = self
                 .client

@@ -67,7 +67,8 @@ impl Nemesis<'_> {
         };
         let cluster =
             Cluster::format_at(directory(), &addresses, SINGLE_CELL, SEGMENT_MIB, "insecure = true");
-        let (rng, faults) = (RngStream::new(seed, Purpose::Fault, 0), Vec::new());
+        let rng = RngStream::new(seed, Purpose::Fault, 0);
+        let faults = Vec::new();
         let mut nemesis =
             Nemesis { cluster, network, client_sites, rng, faults, counts: FaultCounts::default() };
         (0..nodes).for_each(|at| nemesis.start(at));
@@ -90,7 +91,8 @@ impl Nemesis<'_> {
         let end = Instant::now() + duration;
         if self.network.is_some() {
             // Always partition one client group for longer than its sessions' TTL.
-            let (first, last) = (self.nodes(), self.nodes() + self.client_sites);
+            let first = self.nodes();
+            let last = self.nodes() + self.client_sites;
             let from = self.rng.index(last - first) + first;
             let cuts = (0..self.nodes()).map(|node| (from, node)).collect();
             self.cut_links(None, cuts, 5_000);

@@ -44,7 +44,8 @@ struct SmallDisk {
 impl SmallDisk {
     /// Creates and mounts the file system, or returns the reason why this host cannot.
     fn mount(directory: &Path) -> Result<SmallDisk, String> {
-        let (image, mount_point) = (directory.join("image"), directory.join("disk"));
+        let image = directory.join("image");
+        let mount_point = directory.join("disk");
         std::fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(DISK_BYTES).map_err(|error| error.to_string())?;

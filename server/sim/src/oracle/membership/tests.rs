@@ -62,7 +62,8 @@ fn late_bootstrap_report_keeps_later_configs() {
 
 #[test]
 fn detects_multi_voter_and_concurrent_changes() {
-    let (node, term) = (NodeId(1), Term(1));
+    let node = NodeId(1);
+    let term = Term(1);
     let mut oracle = bootstrapped();
     let two = oracle.on_appended(node, &[], term, &config(&[1, 2, 3, 4, 5], &[]), LogIndex(0));
     assert_eq!(rule(two), Some(ONE_AT_A_TIME));
@@ -134,7 +135,8 @@ fn only_removed_nodes_exit_and_they_never_lead_again() {
     let log = [(Term(2), config(&[1, 2], &[]))];
     oracle.on_appended(NodeId(1), &[], Term(2), &log[0].1, LogIndex(0)).unwrap();
     assert_eq!(rule(oracle.on_removed(NodeId(3))), Some(REMOVED), "may still be truncated");
-    let (on_disks, on_none) = (|_: Term, _: &Config| true, |_: Term, _: &Config| false);
+    let on_disks = |_: Term, _: &Config| true;
+    let on_none = |_: Term, _: &Config| false;
     oracle.on_commit_index(&log, LogIndex(0), on_disks);
     oracle.on_commit_index(&[(Term(3), Vec::new())], LogIndex(1), on_disks);
     assert_eq!(rule(oracle.on_removed(NodeId(3))), Some(REMOVED), "something else is committed");

@@ -25,7 +25,8 @@ pub(super) struct Period {
 impl Period {
     /// How long ago the entry that ends the period should have committed.
     pub(super) fn overdue(&self, leadership: &Leadership, excused: u64) -> u64 {
-        let (since, now) = (self.committed, leadership.now());
+        let since = self.committed;
+        let now = leadership.now();
         let stable = since + self.length + self.length.div_ceil(1_999) + LATE_MAX;
         if now <= stable {
             return 0;
@@ -50,7 +51,10 @@ mod tests {
     use crate::oracle::leadership::Serving;
 
     fn serving(term: u64) -> Option<Serving> {
-        let (node, term, last, round) = (NodeId(1), Term(term), LogIndex(5), RoundId(0));
+        let node = NodeId(1);
+        let term = Term(term);
+        let last = LogIndex(5);
+        let round = RoundId(0);
         Some(Serving { node, term, applied: last, last, confirmed: round, round, can_act: true })
     }
 

@@ -36,7 +36,8 @@ impl Generator {
                 OwnedCommand::Update(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel })
             }
             OwnedCommand::SetValue { session, acquire_id, .. } => {
-                let (version, value) = (self.rng.below(4), &b"value"[..self.rng.index(6)]);
+                let version = self.rng.below(4);
+                let value = &b"value"[..self.rng.index(6)];
                 OwnedCommand::Update(UpdateClaim {
                     session,
                     acquire_id,

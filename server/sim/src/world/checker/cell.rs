@@ -22,14 +22,16 @@ impl CellCheckers {
     /// Discards the history after the backup and ends the old epoch. Issued tokens and the clients' leases
     /// stay in force.
     pub(super) fn on_restored(&mut self, term: Term, table: Table, grace: &Durations, now: SimTime) {
-        let (epoch, through) = (table.epoch(), table.applied());
+        let epoch = table.epoch();
+        let through = table.applied();
         self.committed_log.on_restored(through, term);
         self.elections.on_restored();
         self.acknowledgements.on_restored(epoch, through);
         self.reads.on_restored(through);
         self.restored_index = through;
         self.bootstrap.on_restored();
-        (self.is_bootstrapped, self.has_served_client) = (false, false);
+        self.is_bootstrapped = false;
+        self.has_served_client = false;
         self.leadership.on_restored();
         self.lateness = Lateness::default();
         self.waits = Waits::default();

@@ -50,7 +50,8 @@ impl World {
             cells.iter().flat_map(|cell| self.config(cell).members()).map(node_index).collect();
         let rng = &mut self.groups.rng;
         if rng.percent(30) {
-            let (node, downtime) = (rng.one_of(&sources), rng.exponential(6_000 * MS));
+            let node = rng.one_of(&sources);
+            let downtime = rng.exponential(6_000 * MS);
             self.crash(node, 0, downtime);
         }
         if self.plan.faults.wipes && self.groups.rng.percent(50) {
@@ -67,7 +68,8 @@ impl World {
             self.groups.notices.push(notice);
             let rng = &mut self.groups.rng;
             if !self.faults_stopped && rng.percent(30) {
-                let (delay, downtime) = (rng.below(3 * self.plan.disk_latency_mean), rng.below(500 * MS));
+                let delay = rng.below(3 * self.plan.disk_latency_mean);
+                let downtime = rng.below(500 * MS);
                 self.crash(notice.node, delay, downtime);
             }
         }

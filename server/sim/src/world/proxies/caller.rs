@@ -94,7 +94,9 @@ impl Application {
     }
 
     pub(super) fn wind_down(&mut self) {
-        (self.session, self.hold, self.is_winding_down) = (None, None, true);
+        self.session = None;
+        self.hold = None;
+        self.is_winding_down = true;
         self.start(Operation::GetLock { name: self.names.name(0) }, 0);
     }
 
@@ -165,18 +167,23 @@ impl Application {
     }
 
     fn start(&mut self, task: Operation, now: SimTime) {
-        (self.task, self.tasks, self.was_queued, self.due) = (Some(task), self.tasks + 1, false, now);
+        self.task = Some(task);
+        self.tasks = self.tasks + 1;
+        self.was_queued = false;
+        self.due = now;
     }
 
     fn next_task(&mut self) -> Operation {
         if self.rng.percent(2) {
-            (self.session, self.hold) = (None, None);
+            self.session = None;
+            self.hold = None;
         }
         if let Some(hold) = self.hold.take() {
             return self.next_for(hold);
         }
         let Some(session) = self.session.as_ref().map(|session| session.handle.clone()) else {
-            let (namespace, ttl_ms) = (self.names.namespace.clone(), self.workload.ttl_ms.0);
+            let namespace = self.names.namespace.clone();
+            let ttl_ms = self.workload.ttl_ms.0;
             return Operation::OpenSession {
                 namespace,
                 client_id: "c".to_owned(),
@@ -255,14 +262,18 @@ impl Application {
             (Intent::Task(number), _, result) if number == self.tasks && self.task.is_some() => {
                 match result {
                     Ok(Response::Acquired(Acquired::Queued { .. })) => {
-                        (self.due, self.was_queued) = (now + MS, true)
+                        self.due = now + MS;
+                        self.was_queued = true;
                     }
                     Ok(response) => self.on_result(attempt, response, env),
                     Err(error) if error.is_unavailable() || error.status == Status::Overloaded => {}
                     // Another attempt may still execute.
                     Err(_) => match undo(&attempt.operation) {
                         Some(undo) => self.start(undo, now),
-                        None => (self.task, self.due) = (None, now + 100 * MS),
+                        None => {
+                            self.task = None;
+                            self.due = now + 100 * MS;
+                        }
                     },
                 }
             }
@@ -283,7 +294,8 @@ impl Application {
             _ => {}
         }
         let mean = if self.hold.is_some() { self.workload.hold_mean } else { self.workload.think_mean };
-        (self.task, self.due) = (None, now + self.rng.exponential(mean));
+        self.task = None;
+        self.due = now + self.rng.exponential(mean);
     }
 
     fn on_granted(

@@ -235,7 +235,8 @@ fn session_with_logged_silence_is_not_renewed() {
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
     let silence_ms = silence_due(&mut timers, 600).unwrap();
     timers.on_silence_proposed(slot(), silence_ms, TTL, LogIndex(5));
-    let (before, after) = (LogIndex(4), LogIndex(5));
+    let before = LogIndex(4);
+    let after = LogIndex(5);
     assert_eq!(timers.renew(slot(), TTL, 0, before), Renewal::Silent, "silence is appended");
     assert_eq!(timers.renew(slot(), TTL, 1, after), Renewal::Silent, "silence is applied");
     assert_eq!(timers.renew(slot(), TTL, 0, after), Renewal::Renewed, "silence is cleared");

@@ -132,7 +132,8 @@ impl Harness {
     pub(super) fn read_log(&mut self, node: NodeId, first: LogIndex, bytes_max: usize) {
         let records = &self.node(node).records;
         let mut entries = Vec::new();
-        let (mut next, mut bytes) = (first, 0);
+        let mut next = first;
+        let mut bytes = 0;
         for (head, payload) in records.iter().filter(|(head, _)| head.kind == RecordKind::Entry) {
             if head.index == next && (entries.is_empty() || bytes + payload.len() <= bytes_max) {
                 entries.push((head.term, payload.clone()));

@@ -106,7 +106,8 @@ fn excess_namespaces_are_summed_and_a_busy_one_displaces_an_idle_one() {
 #[test]
 fn registrations_are_paged_filtered_and_show_silence() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (ops, shop) = (harness.login("cert:ops"), harness.login("token:shop"));
+    let ops = harness.login("cert:ops");
+    let shop = harness.login("token:shop");
     let mut holds = vec![("/ls/pay/a", Mode::Shared, "v"); 130];
     holds.extend([(JOB, Mode::Shared, "v"), (JOB, Mode::Shared, ""), ("/ls/shop/b", Mode::Exclusive, "v")]);
     for (number, (name, mode, value)) in (1..).zip(holds) {

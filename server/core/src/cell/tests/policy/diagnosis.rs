@@ -44,7 +44,8 @@ fn overview_ranks_what_the_caller_may_read() {
 #[test]
 fn work_is_bounded_and_paging_finds_the_rest() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (pay, shop) = (harness.login("cert:pay"), harness.login("token:shop"));
+    let pay = harness.login("cert:pay");
+    let shop = harness.login("token:shop");
     for client in 0..SCANS_MAX as u64 / 32 + 4 {
         let session = harness.open(pay, client + 10, 60_000);
         for id in 1..=64 {
@@ -94,7 +95,8 @@ fn delegation_has_only_the_permissions_of_the_caller() {
         let credentials = Delegation { certificate, token }.encode();
         harness.cell(1).authenticate(&transport, credentials.expose().as_bytes()).map_err(|it| it.status)
     };
-    let (mut harness, node) = (Harness::serving(1), CertificateRole::Node);
+    let mut harness = Harness::serving(1);
+    let node = CertificateRole::Node;
     assert_eq!(hello(&harness, node, None, ""), Err(Status::Unauthenticated));
     assert_eq!(hello(&harness, node, None, "token:any"), Err(Status::Unauthenticated));
     harness.apply_policy(&tenants());
@@ -107,7 +109,8 @@ fn delegation_has_only_the_permissions_of_the_caller() {
         (None, "token:shop", "DENIED"),
         (Some("ops"), "token:shop", "DENIED"),
     ] {
-        let (caller, connection) = (hello(&harness, node, certificate, token).unwrap(), harness.connect(1));
+        let caller = hello(&harness, node, certificate, token).unwrap();
+        let connection = harness.connect(1);
         harness.step(1, Input::Connected { connection, caller: &caller });
         assert!(harness.call(connection, Request::GetLock { name: "/ls/pay/a" })[0].starts_with(expected));
     }

@@ -14,8 +14,8 @@ const RENEW: LeaseAction<'_> = LeaseAction::Renew { ttl_ms: 2_000 };
 fn lease_outlives_its_permission_and_can_only_be_released() {
     let (mut harness, shop, _) = limited(Quotas::NONE);
     harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
-    let (ops, survivors) =
-        (harness.login("cert:ops"), Request::Policy(PolicyRequest::SurvivingHolds { after: "" }));
+    let ops = harness.login("cert:ops");
+    let survivors = Request::Policy(PolicyRequest::SurvivingHolds { after: "" });
     assert_eq!(harness.call(ops, survivors), ["OK: next="]);
     harness.apply_policy(&without_shop_grant());
     assert!(harness.call(ops, survivors)[0].contains(JOB));
@@ -37,7 +37,8 @@ fn refused_repeat_reports_a_confirmed_lease_without_extending_it() {
         let (mut harness, shop, _) = limited(Quotas::NONE);
         let options = HoldOptions { min_hold_ms: 2_000, ..HoldOptions::NONE };
         let acquire = AcquireLease { options, ..AcquireLease::exclusive("ci", 9_000) };
-        let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, ONE, LeaseAction::Acquire(acquire)));
+        let proxy = harness.proxy("proxy:a");
+        let repeat = lease(JOB, ONE, LeaseAction::Acquire(acquire));
         let granted = token(&harness.call(shop, repeat)[0]);
         harness.apply_policy(&policy);
         harness.advance(4_000);
@@ -56,7 +57,8 @@ fn refused_repeat_first_ends_a_queued_or_unconfirmed_lease() {
     for (policy, status) in refusing_policies() {
         for is_granted in [false, true] {
             let (mut harness, shop, _) = limited(Quotas::NONE);
-            let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, TWO, take(9_000, 60_000)));
+            let proxy = harness.proxy("proxy:a");
+            let repeat = lease(JOB, TWO, take(9_000, 60_000));
             harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
             assert_eq!(harness.relay(proxy, "token:shop", 0, repeat), "QUEUED 1");
             harness.apply_policy(&policy);
@@ -96,7 +98,8 @@ fn refused_repeats_count_against_the_rate_of_their_principal() {
 #[test]
 fn removed_token_learns_nothing_about_its_lease_through_a_proxy() {
     let (mut harness, shop, _) = limited(Quotas::NONE);
-    let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, ONE, take(9_000, 0)));
+    let proxy = harness.proxy("proxy:a");
+    let repeat = lease(JOB, ONE, take(9_000, 0));
     harness.call(shop, repeat);
     harness.apply_policy(&Policy::default());
     assert!(harness.relay(proxy, "token:shop", 0, repeat).starts_with("UNAUTHENTICATED"));

@@ -34,10 +34,12 @@ const KNOWN: &str = "nor*laC";
 const READERS: &str = "r*laC";
 
 fn prepare(name: &str) -> (Harness, ConnectionId, [SessionId; 2]) {
-    let (mut harness, mut policy) = (Harness::with_admins(&["cert:root"]), tenants());
+    let mut harness = Harness::with_admins(&["cert:root"]);
+    let mut policy = tenants();
     grant(&mut policy, name, "shop", Permission::Lock);
     harness.apply_policy(&policy);
-    let ((connection, own), (_, foreign)) = (harness.session_of(name, 1), harness.session_of("node:1", 2));
+    let (connection, own) = harness.session_of(name, 1);
+    let (_, foreign) = harness.session_of("node:1", 2);
     assert_eq!(harness.status_of(connection, acquire(own, 1, JOB, 0)), "OK");
     harness.apply_policy(&policy_under_test());
     (harness, connection, [own, foreign])
@@ -55,9 +57,14 @@ fn policy_under_test() -> Policy {
 #[test]
 fn every_request_is_allowed_for_exactly_the_expected_principals() {
     let (_, _, sessions @ [own, foreign]) = prepare("anonymous");
-    let (proofs, encoded) = ([SessionProof { session: own, nonce: nonce(1) }], tenants().encode());
-    let (name, acquire_id, node, incarnation) = (JOB, RequestId(1), NodeId(9), Incarnation([9; 16]));
-    let (peer_address, client_address) = ("a:1", "a:2");
+    let proofs = [SessionProof { session: own, nonce: nonce(1) }];
+    let encoded = tenants().encode();
+    let name = JOB;
+    let acquire_id = RequestId(1);
+    let node = NodeId(9);
+    let incarnation = Incarnation([9; 16]);
+    let peer_address = "a:1";
+    let client_address = "a:2";
     let cancel_claim =
         Request::UpdateClaim(UpdateClaim { session: own, acquire_id, action: ClaimAction::Cancel });
     let cases = [
@@ -166,7 +173,8 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
 
 /// Like [`prepare`], through a proxy with a node's certificate.
 fn prepare_relayed(name: &str) -> (Harness, ConnectionId, SessionId) {
-    let (mut harness, mut policy) = (Harness::with_admins(&["cert:root"]), tenants());
+    let mut harness = Harness::with_admins(&["cert:root"]);
+    let mut policy = tenants();
     grant(&mut policy, name, "shop", Permission::Lock);
     harness.apply_policy(&policy);
     let proxy = harness.proxy("node:1");
@@ -179,7 +187,8 @@ fn prepare_relayed(name: &str) -> (Harness, ConnectionId, SessionId) {
 #[test]
 fn relayed_requests_have_only_the_grants_of_their_caller() {
     let (_, _, session) = prepare_relayed("anonymous");
-    let (name, token) = (JOB, FencingToken(1));
+    let name = JOB;
+    let token = FencingToken(1);
     let update = |action| Request::UpdateClaim(UpdateClaim { session, acquire_id: RequestId(1), action });
     let cases = [
         (ANYONE, update(ClaimAction::Release { name, token })),
@@ -210,7 +219,8 @@ fn relayed_requests_have_only_the_grants_of_their_caller() {
     for (allowed, request) in cases {
         for (class, principal) in PRINCIPALS.into_iter().filter(|(_, name)| *name != "node:2") {
             let (mut harness, proxy, _) = prepare_relayed(principal);
-            let (log, reply) = (harness.log(1), harness.relay(proxy, principal, 1, request));
+            let log = harness.log(1);
+            let reply = harness.relay(proxy, principal, 1, request);
             let status = reply.split(' ').next().unwrap();
             // A node's admins are unknown through a proxy, and a removed token no longer names its principal.
             let class = if principal == "cert:root" { '-' } else { class };

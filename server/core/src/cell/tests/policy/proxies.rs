@@ -34,8 +34,8 @@ fn transport(peer: &str) -> Transport {
 impl Harness {
     pub(super) fn proxy(&mut self, peer: &str) -> ConnectionId {
         let node = self.leader();
-        let (caller, connection) =
-            (self.cell(node).authenticate_proxy(&transport(peer)).unwrap(), self.connect(node));
+        let caller = self.cell(node).authenticate_proxy(&transport(peer)).unwrap();
+        let connection = self.connect(node);
         self.step(node, Input::Connected { connection, caller: &caller });
         connection
     }
@@ -117,7 +117,8 @@ fn plaintext_proxy_is_limited_and_locked_out_as_anonymous() {
     let mut harness = Harness::with_policy(1, &policy);
     let caller = harness.cell(1).authenticate_proxy(&transport("127.0.0.1:1")).unwrap();
     assert_eq!(harness.cell(1).policy_entry(&caller).unwrap().name, "anonymous");
-    let (proxy, get) = (harness.proxy("127.0.0.1:1"), Request::GetLock { name: JOB });
+    let proxy = harness.proxy("127.0.0.1:1");
+    let get = Request::GetLock { name: JOB };
     assert!(harness.relay(proxy, SHOP, 0, get).starts_with("OK") && !harness.cell(1).is_locked_out(proxy));
     harness.apply_policy(&tenants());
     assert!(harness.relay(proxy, SHOP, 0, get).starts_with("UNAUTHENTICATED"));
@@ -127,7 +128,8 @@ fn plaintext_proxy_is_limited_and_locked_out_as_anonymous() {
 #[test]
 fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (proxy, (client, attached)) = (harness.proxy("proxy:a"), harness.session_of(SHOP, 2));
+    let proxy = harness.proxy("proxy:a");
+    let (client, attached) = harness.session_of(SHOP, 2);
     let session = harness.open_relayed(proxy, SHOP, 1);
     assert_eq!(harness.relay(proxy, "cert:ops", 1, Request::CloseSession { session }), "SESSION_EXPIRED");
     for (principal, session, client) in [(SHOP, session, 9), (SHOP, attached, 2)] {
@@ -151,7 +153,8 @@ fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
 #[test]
 fn proxied_session_waits_for_every_skipped_proxy_and_no_client() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let ([a, b], (client, _)) = (["proxy:a"; 2].map(|peer| harness.proxy(peer)), harness.session_of(SHOP, 2));
+    let [a, b] = ["proxy:a"; 2].map(|peer| harness.proxy(peer));
+    let (client, _) = harness.session_of(SHOP, 2);
     let session = harness.open_relayed(a, SHOP, 1);
     for proxy in [a, b] {
         harness.renew(proxy, &[(SHOP, session, 1)]);
@@ -171,11 +174,14 @@ fn session_of_another_tenant_looks_like_one_that_has_ended() {
     let mut policy = tenants();
     grant(&mut policy, "cert:pay", "pay", Permission::Admin);
     let mut harness = Harness::with_policy(1, &policy);
-    let (proxy, (owner, session), (pay, _)) =
-        (harness.proxy("proxy:a"), harness.session_of(SHOP, 1), harness.session_of("cert:pay", 2));
+    let proxy = harness.proxy("proxy:a");
+    let (owner, session) = harness.session_of(SHOP, 1);
+    let (pay, _) = harness.session_of("cert:pay", 2);
     harness.call(owner, acquire(session, 1, JOB, 0));
-    let (ids, proofs) = ([session], [SessionProof { session, nonce: nonce(9) }]);
-    let (name, acquire_id) = ("/ls/pay/run", RequestId(1));
+    let ids = [session];
+    let proofs = [SessionProof { session, nonce: nonce(9) }];
+    let name = "/ls/pay/run";
+    let acquire_id = RequestId(1);
     let relayable = [
         Request::GetSession { session },
         Request::CloseSession { session },
@@ -215,8 +221,9 @@ fn session_of_another_tenant_looks_like_one_that_has_ended() {
 #[test]
 fn grant_goes_to_the_latest_proxy_and_changes_are_counted_instead_of_sent() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (first, second, admin) =
-        (harness.proxy("proxy:a"), harness.proxy("proxy:b"), harness.login("cert:ops"));
+    let first = harness.proxy("proxy:a");
+    let second = harness.proxy("proxy:b");
+    let admin = harness.login("cert:ops");
     let session = harness.open_relayed(first, SHOP, 1);
     harness.relay(second, SHOP, 1, acquire(session, 1, JOB, 0));
     for proxy in [first, second] {
@@ -327,7 +334,8 @@ fn callers_of_a_proxy_have_separate_shares_of_wide_locks() {
 #[test]
 fn cluster_admin_sees_no_locks_through_a_proxy() {
     let mut harness = Harness::with_policy(1, &tenants());
-    let (proxy, (client, session)) = (harness.proxy("node:a"), harness.session_of(SHOP, 1));
+    let proxy = harness.proxy("node:a");
+    let (client, session) = harness.session_of(SHOP, 1);
     harness.call(client, acquire(session, 1, JOB, 0));
     for (caller, sees_lock) in [("cert:ops", false), (SHOP, true)] {
         assert_eq!(
@@ -360,7 +368,8 @@ fn deny_list_stops_the_requests_renewals_and_watches_of_a_relayed_certificate() 
     const PAY: &str = "cert:pay";
     // Without a policy, every certificate that is not denied has full access.
     for mut harness in [Harness::serving(1), Harness::with_policy(1, &tenants())] {
-        let (proxy, watches) = (harness.proxy("proxy:a"), harness.proxy("proxy:a"));
+        let proxy = harness.proxy("proxy:a");
+        let watches = harness.proxy("proxy:a");
         let session = harness.open_relayed(proxy, PAY, 1);
         assert!(harness.relay(watches, PAY, 0, watch("/ls/pay")).starts_with("state"));
         harness.step(1, Input::DenyList(&[KeyPrefix::NONE, key_of("pay")]));

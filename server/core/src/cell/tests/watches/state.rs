@@ -19,7 +19,9 @@ type State = BTreeMap<(SessionId, RequestId), String>;
 
 /// A watcher's state after each complete batch.
 fn states(harness: &Harness, watcher: ConnectionId) -> BTreeMap<Revision, State> {
-    let (mut state, mut states, mut assembler) = (State::new(), BTreeMap::new(), Assembler::default());
+    let mut state = State::new();
+    let mut states = BTreeMap::new();
+    let mut assembler = Assembler::default();
     let mut bytes = &harness.watch_frames[&watcher][..];
     while let Some(frame) = assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX).unwrap() {
         let Ok(Reply::Changes(changes)) = Reply::decode(&frame) else { panic!("the watch has ended") };

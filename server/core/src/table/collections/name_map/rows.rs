@@ -78,7 +78,8 @@ impl<T> Rows<T> {
 
     /// Returns `Ok(index)` if the name is present, or `Err(insertion_index)`.
     pub(super) fn find(&self, name: &str) -> Result<usize, usize> {
-        let (prefix, name) = (&self.names.as_bytes()[..self.prefix_len], name.as_bytes());
+        let prefix = &self.names.as_bytes()[..self.prefix_len];
+        let name = name.as_bytes();
         if !name.starts_with(prefix) {
             return Err(if name < prefix { 0 } else { self.len() });
         }
@@ -86,7 +87,8 @@ impl<T> Rows<T> {
         let first = self.rows.partition_point(|row| row.head < head);
         let ties = self.rows[first..].iter().take_while(|row| row.head == head).count();
         // Break ties between equal heads by comparing full names.
-        let (mut low, mut high) = (first, first + ties);
+        let mut low = first;
+        let mut high = first + ties;
         while low < high {
             let middle = low.midpoint(high);
             match self.name(middle).as_bytes().cmp(name) {

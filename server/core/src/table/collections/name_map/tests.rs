@@ -55,7 +55,9 @@ fn depth<V>(node: &Node<V>, is_root: bool) -> usize {
 
 #[test]
 fn random_operations_match_btree_map() {
-    let (mut names, mut expected, mut rng) = (NameMap::new(), BTreeMap::new(), Rng::new(1));
+    let mut names = NameMap::new();
+    let mut expected = BTreeMap::new();
+    let mut rng = Rng::new(1);
     for round in 0..60_000_u64 {
         let name = random_name(&mut rng);
         // The map grows, shrinks to empty, and grows again.

@@ -215,7 +215,8 @@ fn is_consumed(session: &Session, id: RequestId) -> bool {
 /// Finds `id` by interpolating its position and galloping from there. A binary search of a long list would
 /// miss the cache at every step.
 fn interpolation_search(sessions: &[SessionId], id: SessionId) -> Option<usize> {
-    let (first, last) = (*sessions.first()?, *sessions.last()?);
+    let first = *sessions.first()?;
+    let last = *sessions.last()?;
     if id < first || last < id {
         return None;
     }

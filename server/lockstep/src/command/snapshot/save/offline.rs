@@ -95,7 +95,8 @@ async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<S
     for LastState { cell, id, mut table, .. } in states {
         file.begin(cell);
         table.begin_snapshot();
-        let (mut bytes, mut chunks) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut chunks = 0;
         loop {
             bytes.clear();
             let is_last = table.write_snapshot(&mut bytes, SNAPSHOT_CHUNK_BYTES_MAX);
@@ -118,7 +119,8 @@ fn last_states(
     selected: &[CellId],
     states: &mut Vec<LastState>,
 ) -> Result<(), Failure> {
-    let (path, directory) = (data.display(), &mut opened.directory);
+    let path = data.display();
+    let directory = &mut opened.directory;
     directory.freeze(shard).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     let mut restores: BTreeMap<CellId, Restore> =
         selected.iter().map(|cell| (*cell, Restore::new())).collect();
