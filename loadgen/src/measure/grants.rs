@@ -86,7 +86,9 @@ impl Safety {
     /// Records the violations that another check has found, if any.
     pub(crate) fn add_violations(&mut self, count: u64, description: String) {
         self.violations_total += count;
-        self.violations.extend((count > 0).then_some(description));
+        if count > 0 {
+            self.violations.push(description);
+        }
     }
 }
 

@@ -212,7 +212,9 @@ impl Cell {
             }
             Input::DialFailed { peer, is_probe_lost } => {
                 self.health.lost_probes.remove(&peer);
-                self.health.lost_probes.extend(is_probe_lost.then_some(peer));
+                if is_probe_lost {
+                    self.health.lost_probes.insert(peer);
+                }
             }
             Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
             Input::Peer { from, message } => self.on_peer(from, &message, now, fx),

@@ -272,9 +272,13 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
         checks.push(Err("the node hosts no cells".to_owned()));
     }
     let is_stopping = statuses.iter().flatten().any(|status| status.shard.is_stopping);
-    checks.extend(is_stopping.then(|| Err("the node is shutting down".to_owned())));
+    if is_stopping {
+        checks.push(Err("the node is shutting down".to_owned()));
+    }
     let is_expired = handle.ingress.tls_state().is_some_and(|state| state.is_expired);
-    checks.extend(is_expired.then(|| Err("the node's certificate has expired".to_owned())));
+    if is_expired {
+        checks.push(Err("the node's certificate has expired".to_owned()));
+    }
     probe_response(&checks, query.as_deref())
 }
 

@@ -113,7 +113,9 @@ impl Builder {
                 // The JSON mapping treats null as unset.
                 schema = json!({ "anyOf": [schema, { "type": "null" }] });
             }
-            required.extend(is_required.then(|| field.name().to_owned()));
+            if is_required {
+                required.push(field.name().to_owned());
+            }
             schema["description"] = comment.into();
             properties.insert(field.name().to_owned(), schema);
         }

@@ -133,12 +133,15 @@ impl Operation {
 
     /// Checks names and sizes. The cell checks the rest.
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        let check_size = |field: &str, bytes: &[u8], bytes_max: usize| match bytes.len() <= bytes_max {
-            true => Ok(()),
-            false => Err(Error::invalid(format!(
-                "{field}: must be at most {bytes_max} bytes long, got {} bytes",
-                bytes.len()
-            ))),
+        let check_size = |field: &str, bytes: &[u8], bytes_max: usize| {
+            if bytes.len() <= bytes_max {
+                Ok(())
+            } else {
+                Err(Error::invalid(format!(
+                    "{field}: must be at most {bytes_max} bytes long, got {} bytes",
+                    bytes.len()
+                )))
+            }
         };
         match self {
             Operation::OpenSession { namespace, client_id, .. } => {

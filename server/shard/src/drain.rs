@@ -154,7 +154,9 @@ impl Drains {
             let has_unread =
                 connections.socket(id).is_some_and(|socket| host.received_bytes(socket) < position);
             let is_behind = has_unread || deferred.has_bytes(id);
-            caught_up.extend((!is_behind).then_some((cell, id)));
+            if !is_behind {
+                caught_up.push((cell, id));
+            }
             is_behind
         });
         caught_up

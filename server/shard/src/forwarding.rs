@@ -146,10 +146,11 @@ impl Forwarding {
         cell.lost_at = found.is_none().then(|| cell.lost_at.unwrap_or(now));
         let is_pending = cell.lost_at.is_some_and(|at| now < at + election_min && raft.awaits_leader(now));
         let path = found.unwrap_or(if is_pending { Path::Pending } else { Path::Unavailable });
-        (path != cell.path).then(|| {
-            self.due.extend(&cell.clients);
-            std::mem::replace(&mut cell.path, path)
-        })
+        if path == cell.path {
+            return None;
+        }
+        self.due.extend(&cell.clients);
+        Some(std::mem::replace(&mut cell.path, path))
     }
 
     /// Asks all clients to move to another member.
@@ -247,7 +248,9 @@ impl<S: Copy> Forwarder<'_, S> {
         let Client { cell, number, state, .. } = *client;
         let needs_dismissal = std::mem::take(&mut client.needs_dismissal);
         let CellPath { path, clients, .. } = self.forwarding.cells.get_mut(&cell)?;
-        clients.extend((state == State::Waiting).then_some(id));
+        if state == State::Waiting {
+            clients.insert(id);
+        }
         let path = *path;
         if needs_dismissal {
             self.write(id, |out| Event::ShuttingDown.encode(cell, out));

@@ -278,7 +278,9 @@ fn abandoned_staging_file_is_removed_not_truncated() {
     while actions.len() < 2 {
         while let Some(op) = harness.log.poll_op() {
             let is_synced = op.action == Action::SyncDirectory;
-            actions.extend((op.lane == Lane::Snapshot && !is_synced).then_some(op.action));
+            if op.lane == Lane::Snapshot && !is_synced {
+                actions.push(op.action);
+            }
             harness.disk.submit(&mut harness.log, op);
         }
         assert!(harness.step(), "{actions:?}");

@@ -195,7 +195,9 @@ impl Script {
                             self.questions.push((connection, frame.header));
                         }
                     }
-                    self.asked.extend((self.questions.len() > before).then_some(connection));
+                    if self.questions.len() > before {
+                        self.asked.push_back(connection);
+                    }
                 }
                 Action::Disconnect { connection } => {
                     self.open.remove(&connection);

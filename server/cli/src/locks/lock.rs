@@ -373,7 +373,9 @@ fn environment(names: &[String], holds: &[Hold]) -> Vec<(String, String)> {
     for (number, name) in (1..).zip(names) {
         let hold = holds.iter().find(|hold| hold.name() == name).expect("every name is held");
         for (variable, value) in variables(hold) {
-            all.extend((number == 1).then(|| (variable.to_owned(), value.clone())));
+            if number == 1 {
+                all.push((variable.to_owned(), value.clone()));
+            }
             all.push((format!("{variable}_{number}"), value));
         }
     }

@@ -138,7 +138,9 @@ fn check(policy: &Policy, only: Option<&str>) -> String {
 /// Describes a principal's effective permissions and quotas.
 fn explain(policy: &Policy, principal: &Principal) -> String {
     let mut heading = vec![escape(&principal.name)];
-    heading.extend(principal.is_cluster_admin.then(|| "cluster admin".to_owned()));
+    if principal.is_cluster_admin {
+        heading.push("cluster admin".to_owned());
+    }
     heading.extend(file::principal_quotas(principal));
     let rows = principal.grants.keys().map(|namespace| {
         let permissions = Permission::ALL.into_iter().filter(|it| principal.may(*it, namespace));

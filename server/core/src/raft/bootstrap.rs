@@ -202,15 +202,14 @@ impl Raft {
         let predates_bootstrap = hello.bootstrap_id.is_none() && self.is_bootstrapped();
         mutant!(WipedNodeVotes, predates_bootstrap = false);
         if predates_bootstrap {
-            return match self.bootstrap.manifest.as_ref().is_some_and(|manifest| manifest.contains(from)) {
-                true => self.on_stale_hello(peer_index, fx),
+            return if self.bootstrap.manifest.as_ref().is_some_and(|manifest| manifest.contains(from)) {
+                self.on_stale_hello(peer_index, fx)
+            } else {
                 // A joining node needs the manifest, and accepts it only after a post-bootstrap hello.
-                false => {
-                    self.peers[peer_index].hello = None;
-                    self.peers[peer_index].rejection = None;
-                    self.send_hello(peer_index, now, fx);
-                    self.send_manifest_to(from, fx);
-                }
+                self.peers[peer_index].hello = None;
+                self.peers[peer_index].rejection = None;
+                self.send_hello(peer_index, now, fx);
+                self.send_manifest_to(from, fx);
             };
         }
         // A repeated hello means that the peer missed ours.
@@ -587,9 +586,10 @@ impl Raft {
         }
         if self.is_waiting_for_others() && now >= self.bootstrap.report_at {
             self.bootstrap.report_at = now + WAITING_REPORT_INTERVAL;
-            match self.bootstrap.is_bootstrapped {
-                true => self.report_missing_snapshot(fx),
-                false => self.report_not_bootstrapped(fx),
+            if self.bootstrap.is_bootstrapped {
+                self.report_missing_snapshot(fx)
+            } else {
+                self.report_not_bootstrapped(fx)
             }
         }
         if now >= self.bootstrap.report_joined_at {

@@ -281,10 +281,11 @@ impl Raft {
         self.applied = index;
         self.verified = self.verified.max(index);
         self.missing_snapshot = None;
-        let append = match matches {
-            true => self.durability.append(now),
+        let append = if matches {
+            self.durability.append(now)
+        } else {
             // Once the record is durable, so is everything through `index`.
-            false => self.durability.append_entry(index, now),
+            self.durability.append_entry(index, now)
         };
         self.append_snapshot_record(append, snapshot, fx);
         self.durability.defer(append, Deferred::SnapshotInstalled(snapshot));

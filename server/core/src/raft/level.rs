@@ -13,9 +13,10 @@ use crate::{Effect, Effects, Report, Time};
 impl Raft {
     /// The levels that `node` supports, if it is this node or has sent a hello on its current link.
     pub fn levels_of(&self, node: NodeId) -> Option<Levels> {
-        match node == self.config.node {
-            true => Some(self.config.levels),
-            false => self.peers[self.find_peer(node)?].levels,
+        if node == self.config.node {
+            Some(self.config.levels)
+        } else {
+            self.peers[self.find_peer(node)?].levels
         }
     }
 

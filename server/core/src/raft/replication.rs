@@ -91,9 +91,10 @@ impl Raft {
 
     /// The leader's commit index as last known here, and when it was learned.
     pub fn leader_commit(&self, now: Time) -> Option<(LogIndex, Time)> {
-        match self.role == Role::Leader && self.has_quorum_contact(now) {
-            true => self.commit_in_term().map(|index| (index, now)),
-            false => self.leader_commit,
+        if self.role == Role::Leader && self.has_quorum_contact(now) {
+            self.commit_in_term().map(|index| (index, now))
+        } else {
+            self.leader_commit
         }
     }
 

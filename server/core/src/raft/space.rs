@@ -56,9 +56,10 @@ impl Raft {
     pub(super) fn transfer_if_low_on_space(&mut self, now: Time, fx: &mut Effects) {
         let is_due =
             self.leadership.is_serving && now >= self.leadership.low_space_transfer_at && self.stop.is_none();
-        let is_unfit = match self.is_low_on_space {
-            true => self.peers_with_space(now).count() >= self.majority(),
-            false => self.declines_leadership,
+        let is_unfit = if self.is_low_on_space {
+            self.peers_with_space(now).count() >= self.majority()
+        } else {
+            self.declines_leadership
         };
         if !is_unfit || !is_due {
             return;

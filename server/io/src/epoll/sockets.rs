@@ -234,7 +234,9 @@ impl State {
             Ok(len) => {
                 // A short read has drained the socket, which saves the call that would return EAGAIN.
                 let is_queued = len == capacity || socket.is_read_closed || socket.has_urgent_data;
-                readable.extend(is_queued.then_some(key));
+                if is_queued {
+                    readable.push_back(key);
+                }
                 socket.ops.receive = Some(PendingReceive { is_queued, ..receive });
                 Completion::Received { token, bytes, is_armed: true }
             }

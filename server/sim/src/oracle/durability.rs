@@ -109,12 +109,13 @@ impl Acknowledgements {
     ///
     /// Fails if the session predates the last restore.
     pub fn on_kept_alive(&self, session: SessionId) -> super::Verdict {
-        match self.is_from_old_epoch(session) {
-            true => violated(
+        if self.is_from_old_epoch(session) {
+            violated(
                 "no session survives a restore (guarantee 2)",
                 format!("session {session} is confirmed in epoch {}", self.epoch),
-            ),
-            false => Ok(()),
+            )
+        } else {
+            Ok(())
         }
     }
 

@@ -193,7 +193,9 @@ impl Network for SimulatedHost<'_, '_> {
 
     fn stop_accepting(&mut self, port: Port) {
         // Shard 0 owns the listeners.
-        self.host_state.closed_ports.extend((self.io.number == 0).then_some(port));
+        if self.io.number == 0 {
+            self.host_state.closed_ports.push(port);
+        }
     }
 
     fn set_receive_barrier(&mut self) -> bool {

@@ -104,10 +104,12 @@ impl Tenants {
             let principal = policy.declare(tenant);
             let permission = if locks { Permission::Lock } else { Permission::Read };
             principal.sessions_max = sessions_max;
-            principal.grants.extend(reads.then(|| (NAMESPACE.to_owned(), permission)));
-            policy
-                .tokens
-                .extend(has_token.then(|| (TokenHash::of(tenant.as_bytes()), PrincipalId::of(tenant))));
+            if reads {
+                principal.grants.insert(NAMESPACE.to_owned(), permission);
+            }
+            if has_token {
+                policy.tokens.insert(TokenHash::of(tenant.as_bytes()), PrincipalId::of(tenant));
+            }
             rights.insert(tenant, Rights { has_token, reads, locks });
         }
         if self.world.plan.callers > 0 {

@@ -102,15 +102,14 @@ impl Client {
             self.core.lease(finished_leases.swap_remove(rng.index(finished_leases.len())), local);
         }
         let is_long = rng.percent(workload.long_lease_percent);
-        let (name, ttl_ms, wait_ms) = match is_long {
-            true => {
-                (format!("/ls/{}{LONG_LEASE_SUFFIX}", names.namespace), LEASE_MS_MAX, rng.one_of(&[0, 500]))
-            }
-            false => (
+        let (name, ttl_ms, wait_ms) = if is_long {
+            (format!("/ls/{}{LONG_LEASE_SUFFIX}", names.namespace), LEASE_MS_MAX, rng.one_of(&[0, 500]))
+        } else {
+            (
                 name,
                 rng.one_of(&[1_000, 1_000, 2_000, LEASE_TTL_MS_MAX]),
                 rng.one_of(&[0, 50, 500, 5_000, 40_000]),
-            ),
+            )
         };
         let owner = "shared-label".to_owned();
         let mut lease = LeaseTask {

@@ -113,7 +113,9 @@ fn nodes<'a>(group: &'a Group, cells: &[CellRow<'a>]) -> Vec<NodeRow<'a>> {
                 nodes.len() - 1
             });
             nodes[index].is_reachable |= member.is_reachable;
-            nodes[index].learning.extend((!member.is_voter).then_some(view.cell));
+            if !member.is_voter {
+                nodes[index].learning.push(view.cell);
+            }
         }
     }
     if nodes.is_empty() {
@@ -128,9 +130,9 @@ fn describe(group: &Group, cells: &[CellRow<'_>]) -> String {
         let name = row.member.and_then(name_of).map_or(String::new(), |name| format!(" ({name})"));
         let node = row.member.map_or("node ?".to_owned(), |member| format!("node {}{name}", member.node));
         let mut states = Vec::from_iter((!row.is_reachable).then(|| "unreachable".to_owned()));
-        states.extend(
-            (!row.learning.is_empty()).then(|| format!("learner of {}", format_cells(&row.learning))),
-        );
+        if !row.learning.is_empty() {
+            states.push(format!("learner of {}", format_cells(&row.learning)));
+        }
         let address = if row.address.is_empty() { "address unknown" } else { row.address };
         [node, address.to_owned(), states.join("; ")]
     });

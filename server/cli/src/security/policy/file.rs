@@ -183,7 +183,9 @@ pub(super) fn render(policy: &Policy) -> String {
         let id = PrincipalId::of(&principal.name);
         let tokens = policy.tokens.iter().filter(|(_, owner)| **owner == id);
         lines.extend(list("tokens", tokens.map(|(hash, _)| hash.to_string()).collect()));
-        lines.extend(principal.is_cluster_admin.then(|| "cluster_admin = true".to_owned()));
+        if principal.is_cluster_admin {
+            lines.push("cluster_admin = true".to_owned());
+        }
         lines.extend(principal_quotas(principal));
     }
     let granted = principals.iter().flat_map(|principal| principal.grants.keys());
@@ -228,7 +230,9 @@ pub(super) fn namespace_quotas(quotas: Quotas) -> Vec<String> {
         ("max_writes_per_second", quotas.writes_per_second_max),
     ]);
     let lease = humantime::format_duration(Duration::from_millis(quotas.lease_ms_max.into()));
-    lines.extend((quotas.lease_ms_max != UNLIMITED).then(|| format!("max_lease = \"{lease}\"")));
+    if quotas.lease_ms_max != UNLIMITED {
+        lines.push(format!("max_lease = \"{lease}\""));
+    }
     lines
 }
 

@@ -147,7 +147,9 @@ impl Traffic {
                 while goes_on() {
                     let Ok(Some(guard)) = lock.try_acquire().await else { continue };
                     successes.push(Instant::now());
-                    successes.extend(guard.release().await.is_ok().then(Instant::now));
+                    if guard.release().await.is_ok() {
+                        successes.push(Instant::now());
+                    }
                 }
                 successes
             };

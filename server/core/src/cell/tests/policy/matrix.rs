@@ -224,10 +224,12 @@ fn relayed_requests_have_only_the_grants_of_their_caller() {
             let status = reply.split(' ').next().unwrap();
             // A node's admins are unknown through a proxy, and a removed token no longer names its principal.
             let class = if principal == "cert:root" { '-' } else { class };
-            let is_expected = match allowed.contains(class) && principal != "token:removed" {
-                true => !["", "DENIED", "UNAUTHENTICATED", "OVERLOADED", "NOT_ATTACHED"].contains(&status),
-                false if class == '-' => status == "UNAUTHENTICATED" && harness.log(1) == log,
-                false => status == "DENIED" && harness.log(1) == log,
+            let is_expected = if allowed.contains(class) && principal != "token:removed" {
+                !["", "DENIED", "UNAUTHENTICATED", "OVERLOADED", "NOT_ATTACHED"].contains(&status)
+            } else if class == '-' {
+                status == "UNAUTHENTICATED" && harness.log(1) == log
+            } else {
+                status == "DENIED" && harness.log(1) == log
             };
             assert!(is_expected, "{principal} got {reply:?} for {request:?}");
         }
