@@ -149,7 +149,8 @@ proptest! {
         let mut stream = Vec::new();
         let header = Header { kind, cell: CellId(1), correlation: Correlation(1) };
         frame::encode(&mut stream, header, |out| out.extend_from_slice(&body));
-        let (mut sink, mut count) = (Sink { bytes: 0 }, 0);
+        let mut sink = Sink { bytes: 0 };
+        let mut count = 0;
         let info = measure(|| count = read_stream(&stream, &mut sink));
         prop_assert_eq!(count, 1);
         prop_assert_eq!(info.count_total, 0, "{:?}", info);

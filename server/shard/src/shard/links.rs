@@ -272,7 +272,8 @@ impl<S: Copy + Debug> Shard<S> {
         self.exchanges.publish_locations(self.cells.replicas(), host);
         let leaderless = self.cells.leaderless(self.now);
         mutant!(DirectoryRemovesReplica, {
-            let (own, directory) = (self.config.identity.node, host.directory());
+            let own = self.config.identity.node;
+            let directory = host.directory();
             let omits = |members: &[Member]| !members.is_empty() && members.iter().all(|it| it.node != own);
             for cell in leaderless.iter().filter(|cell| omits(directory.members(*cell))) {
                 self.lifecycle.on_removed(cell);

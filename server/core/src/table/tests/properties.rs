@@ -490,7 +490,8 @@ proptest! {
     ) {
         let mut harness = Harness::new(limits);
         steps.iter().for_each(|step| harness.step(step));
-        let (mut sessions, mut cursor) = (Vec::new(), Some(0));
+        let mut sessions = Vec::new();
+        let mut cursor = Some(0);
         while let Some(from) = cursor {
             cursor = harness.table.scan_sessions(from, slots_max, |step| sessions.push((step.session, step.slot)));
         }

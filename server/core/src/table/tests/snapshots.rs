@@ -251,7 +251,8 @@ proptest! {
         let at = harness.log.len();
 
         harness.table.begin_snapshot();
-        let (mut bytes, mut is_end) = (Vec::new(), false);
+        let mut bytes = Vec::new();
+        let mut is_end = false;
         for (step, slice) in &concurrent {
             harness.step(step);
             is_end = is_end || write_slice(&mut harness.table, &mut bytes, *slice);
@@ -290,7 +291,8 @@ proptest! {
         steps.iter().for_each(|step| harness.step(step));
         let bytes = snapshot(&mut harness.table);
         let mut loader = TableLoader::new(limits);
-        let (mut rest, mut cuts) = (&bytes[..], cuts.iter().chain(&[1]).cycle());
+        let mut rest = &bytes[..];
+        let mut cuts = cuts.iter().chain(&[1]).cycle();
         while !rest.is_empty() {
             let cut = *cuts.next().expect("the iterator is infinite");
             let (head, tail) = rest.split_at(cut.min(rest.len()));

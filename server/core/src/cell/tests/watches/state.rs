@@ -117,7 +117,8 @@ proptest! {
                     watchers.push(start(&mut harness, request));
                 }
                 last_ids[index] += 1;
-                let (client, id) = (clients[index], last_ids[index]);
+                let client = clients[index];
+                let id = last_ids[index];
                 match NAMES.get(action) {
                     Some(name) => acquire_as(&mut harness, client, id, name, 0),
                     None => harness.submit(client.0, cancel(client.1, id, 1 + action as u64 % (id - 1))),
