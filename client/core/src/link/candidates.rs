@@ -226,6 +226,8 @@ impl Candidates {
 mod tests {
     use super::*;
 
+    const BACKOFF: &str = "backoff";
+
     fn list(addresses: &str) -> Vec<String> {
         addresses.split_whitespace().map(str::to_owned).collect()
     }
@@ -238,15 +240,22 @@ mod tests {
         Candidates { rotation: 0, ..candidates }
     }
 
-    /// Lists the next selections, which all fail after `visit`. A `.` marks a backoff.
-    fn order(it: &mut Candidates, count: usize, busy: &[&str], visit: fn(&mut Candidates, &str)) -> String {
-        let mut order = String::new();
+    /// Lists the next selections, which all fail after `visit`. It includes the backoffs between them.
+    fn order(
+        it: &mut Candidates,
+        count: usize,
+        busy: &[&str],
+        visit: fn(&mut Candidates, &str),
+    ) -> Vec<String> {
+        let mut order = Vec::new();
         for _ in 0..count {
-            order += if it.needs_backoff(busy) { "." } else { "" };
+            if it.needs_backoff(busy) {
+                order.push(BACKOFF.to_owned());
+            }
             let address = it.select(busy).unwrap();
             visit(it, &address);
             it.on_tried(&address);
-            order += &address;
+            order.push(address);
         }
         order
     }
@@ -255,30 +264,36 @@ mod tests {
     fn hint_precedes_members_which_precede_other_nodes() {
         let mut candidates = candidates("x y", "a b c");
         candidates.hint = Some("b".to_owned());
-        assert_eq!(order(&mut candidates, 10, &[], |_, _| {}), "bacxy.b.a.cxy");
+        assert_eq!(
+            order(&mut candidates, 10, &[], |_, _| {}),
+            ["b", "a", "c", "x", "y", BACKOFF, "b", BACKOFF, "a", BACKOFF, "c", "x", "y"]
+        );
         candidates.reset();
         candidates.on_tried("a");
-        assert_eq!(order(&mut candidates, 2, &[], |_, _| {}), "bc");
+        assert_eq!(order(&mut candidates, 2, &[], |_, _| {}), ["b", "c"]);
     }
 
     #[test]
     fn round_ends_at_another_node_that_answers_or_is_silent() {
         for visit in [Candidates::on_answer, Candidates::on_silence] {
-            assert_eq!(order(&mut candidates("x y", "a b"), 9, &[], visit), "abx.a.by.a.bx");
+            assert_eq!(
+                order(&mut candidates("x y", "a b"), 9, &[], visit),
+                ["a", "b", "x", BACKOFF, "a", BACKOFF, "b", "y", BACKOFF, "a", BACKOFF, "b", "x"]
+            );
         }
     }
 
     #[test]
     fn other_nodes_are_asked_early_if_two_members_are_silent() {
         let mut candidates = candidates("x y", "a b c d e");
-        assert_eq!(order(&mut candidates, 5, &["a", "b"], Candidates::on_silence), "cxdye");
+        assert_eq!(order(&mut candidates, 5, &["a", "b"], Candidates::on_silence), ["c", "x", "d", "y", "e"]);
     }
 
     #[test]
     fn other_endpoints_precede_members_if_the_home_is_not_advertised() {
         let mut candidates = candidates("x y", "a b");
         candidates.choose_home();
-        assert_eq!(order(&mut candidates, 3, &[], |_, _| {}), "yab");
+        assert_eq!(order(&mut candidates, 3, &[], |_, _| {}), ["y", "a", "b"]);
     }
 
     #[test]
@@ -298,6 +313,6 @@ mod tests {
                 it.set_members(list(if address == "a" { "a b x" } else { "a b" }));
             }
         });
-        assert!(order.contains('c') && order.contains('d'), "{order}");
+        assert!(list("c d").iter().all(|address| order.contains(address)), "{order:?}");
     }
 }

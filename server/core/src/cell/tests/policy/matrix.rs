@@ -11,27 +11,47 @@ use lockstep_wire::{
     Correlation, FeatureLevel, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
 };
 
+use self::Class::*;
 use super::*;
 use crate::cell::tests::leases::{ONE, lease, take};
 
+/// What the policy under test grants a principal, seen from the namespace `shop`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    Unknown,
+    NoGrants,
+    OtherTenant,
+    Reader,
+    GlobalReader,
+    Locker,
+    Admin,
+    ClusterAdmin,
+}
+
 /// Each principal connects and takes a lock under a permissive policy, before the policy under test.
-const PRINCIPALS: [(char, &str); 12] = [
-    ('-', "anonymous"),
-    ('-', "token:removed"),
-    ('-', "cert:removed"),
-    ('n', "cert:no-grants"),
-    ('o', "cert:pay"),
-    ('r', "token:reader"),
-    ('*', "cert:reads-all"),
-    ('l', "token:shop"),
-    ('a', "cert:shop-admin"),
-    ('C', "cert:ops"),
-    ('C', "cert:root"),
-    ('C', "node:2"),
+const PRINCIPALS: [(Class, &str); 12] = [
+    (Unknown, "anonymous"),
+    (Unknown, "token:removed"),
+    (Unknown, "cert:removed"),
+    (NoGrants, "cert:no-grants"),
+    (OtherTenant, "cert:pay"),
+    (Reader, "token:reader"),
+    (GlobalReader, "cert:reads-all"),
+    (Locker, "token:shop"),
+    (Admin, "cert:shop-admin"),
+    (ClusterAdmin, "cert:ops"),
+    (ClusterAdmin, "cert:root"),
+    (ClusterAdmin, "node:2"),
 ];
-const ANYONE: &str = "-nor*laC";
-const KNOWN: &str = "nor*laC";
-const READERS: &str = "r*laC";
+const ANYONE: &[Class] = &[Unknown, NoGrants, OtherTenant, Reader, GlobalReader, Locker, Admin, ClusterAdmin];
+const KNOWN: &[Class] = &[NoGrants, OtherTenant, Reader, GlobalReader, Locker, Admin, ClusterAdmin];
+const READERS: &[Class] = &[Reader, GlobalReader, Locker, Admin, ClusterAdmin];
+const NOBODY: &[Class] = &[];
+const LOCKERS: &[Class] = &[Locker, Admin, ClusterAdmin];
+const ADMINS: &[Class] = &[Admin, ClusterAdmin];
+const CLUSTER_ADMINS: &[Class] = &[ClusterAdmin];
+const RELAYED_READERS: &[Class] = &[Reader, GlobalReader, Locker, Admin];
+const RELAYED_LOCKERS: &[Class] = &[Locker, Admin];
 
 fn prepare(name: &str) -> (Harness, ConnectionId, [SessionId; 2]) {
     let mut harness = Harness::with_admins(&["cert:root"]);
@@ -68,16 +88,16 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
     let cancel_claim =
         Request::UpdateClaim(UpdateClaim { session: own, acquire_id, action: ClaimAction::Cancel });
     let cases = [
-        ("", cancel_claim),
+        (NOBODY, cancel_claim),
         (
-            "",
+            NOBODY,
             Request::Proxied(Proxied::new(
                 Identity::Certificate("ops", key_of("ops")),
                 nonce(1),
                 &cancel_claim,
             )),
         ),
-        ("", Request::ProxiedKeepAlive(Rows::Slice(&[]))),
+        (NOBODY, Request::ProxiedKeepAlive(Rows::Slice(&[]))),
         (ANYONE, release(own, 2, 1, name, 1)),
         (ANYONE, cancel(own, 2, 1)),
         (ANYONE, Request::CloseSession { session: own }),
@@ -105,23 +125,23 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         (READERS, Request::GetLock { name }),
         (READERS, Request::CheckToken { name, token: FencingToken(1), session: own }),
         (READERS, watch("/ls/shop")),
-        ("*C", watch("/ls/shop2")),
-        ("*C", watch("/ls")),
+        (&[GlobalReader, ClusterAdmin], watch("/ls/shop2")),
+        (&[GlobalReader, ClusterAdmin], watch("/ls")),
         (KNOWN, Request::GetSession { session: foreign }),
         (KNOWN, list(ListTarget::Claims { session: foreign })),
-        ("olaC", open(3, 10_000)),
-        ("laC", acquire(own, 2, name, 0)),
-        ("laC", Request::SetValue { mutation: mutation(own, 2), acquire_id, value: b"x" }),
-        ("laC", lease(name, ONE, take(1_000, 0))),
-        ("laC", lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
-        ("laC", lease(name, ONE, LeaseAction::Release)),
-        ("aC", Request::RequestRelease(HoldId { name, session: own, acquire_id })),
-        ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
-        ("aC", Request::Revoke { name, session: own, acquire_id }),
-        ("C", Request::Admin(AdminRequest::EndGracePeriod { namespace: "" })),
-        ("C", Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::FIRST))),
+        (&[OtherTenant, Locker, Admin, ClusterAdmin], open(3, 10_000)),
+        (LOCKERS, acquire(own, 2, name, 0)),
+        (LOCKERS, Request::SetValue { mutation: mutation(own, 2), acquire_id, value: b"x" }),
+        (LOCKERS, lease(name, ONE, take(1_000, 0))),
+        (LOCKERS, lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
+        (LOCKERS, lease(name, ONE, LeaseAction::Release)),
+        (ADMINS, Request::RequestRelease(HoldId { name, session: own, acquire_id })),
+        (ADMINS, Request::ClearDelay(HoldId { name, session: own, acquire_id })),
+        (ADMINS, Request::Revoke { name, session: own, acquire_id }),
+        (CLUSTER_ADMINS, Request::Admin(AdminRequest::EndGracePeriod { namespace: "" })),
+        (CLUSTER_ADMINS, Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::FIRST))),
         (
-            "C",
+            CLUSTER_ADMINS,
             Request::Namespace(NamespaceRequest::Move {
                 namespace: "shop",
                 target: lockstep_wire::CellId(0),
@@ -129,13 +149,16 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
                 is_dry_run: false,
             }),
         ),
-        ("C", Request::Namespace(NamespaceRequest::Abort { namespace: "shop" })),
-        ("C", Request::Namespace(NamespaceRequest::Get { namespace: "shop" })),
-        ("C", Request::Namespace(NamespaceRequest::List { after: "" })),
+        (CLUSTER_ADMINS, Request::Namespace(NamespaceRequest::Abort { namespace: "shop" })),
+        (CLUSTER_ADMINS, Request::Namespace(NamespaceRequest::Get { namespace: "shop" })),
+        (CLUSTER_ADMINS, Request::Namespace(NamespaceRequest::List { after: "" })),
         // The session is hidden from all but these two, so only a reader of everything is denied.
-        ("norlaC", Request::EndSession { session: foreign }),
         (
-            "C",
+            &[NoGrants, OtherTenant, Reader, Locker, Admin, ClusterAdmin],
+            Request::EndSession { session: foreign },
+        ),
+        (
+            CLUSTER_ADMINS,
             Request::ChangeMembers(MemberChange::AddLearner {
                 node: NodeId(1),
                 incarnation,
@@ -143,14 +166,20 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
                 client_address,
             }),
         ),
-        ("C", Request::ChangeMembers(MemberChange::Promote { node, replaces: NodeId(0) })),
-        ("C", Request::ChangeMembers(MemberChange::Remove { node })),
-        ("C", Request::ChangeMembers(MemberChange::SetAddresses { node, peer_address, client_address })),
-        ("C", Request::Admin(AdminRequest::TransferLeader { to: node })),
-        ("C", Request::Admin(AdminRequest::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 })),
-        ("C", upload(PolicyPart::split(3, &encoded).next().unwrap())),
-        ("C", Request::Policy(PolicyRequest::Get)),
-        ("C", Request::Policy(PolicyRequest::SurvivingHolds { after: "" })),
+        (CLUSTER_ADMINS, Request::ChangeMembers(MemberChange::Promote { node, replaces: NodeId(0) })),
+        (CLUSTER_ADMINS, Request::ChangeMembers(MemberChange::Remove { node })),
+        (
+            CLUSTER_ADMINS,
+            Request::ChangeMembers(MemberChange::SetAddresses { node, peer_address, client_address }),
+        ),
+        (CLUSTER_ADMINS, Request::Admin(AdminRequest::TransferLeader { to: node })),
+        (
+            CLUSTER_ADMINS,
+            Request::Admin(AdminRequest::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
+        ),
+        (CLUSTER_ADMINS, upload(PolicyPart::split(3, &encoded).next().unwrap())),
+        (CLUSTER_ADMINS, Request::Policy(PolicyRequest::Get)),
+        (CLUSTER_ADMINS, Request::Policy(PolicyRequest::SurvivingHolds { after: "" })),
     ];
     let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
     assert_eq!(kinds, Kind::all().map(Kind::code).collect(), "every kind needs a case");
@@ -161,7 +190,7 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
             harness.submit(connection, request);
             harness.advance(20);
             let status = harness.statuses(connection);
-            let is_expected = if allowed.contains(class) {
+            let is_expected = if allowed.contains(&class) {
                 !["", "DENIED", "OVERLOADED", "NOT_ATTACHED"].contains(&&*status)
             } else {
                 status == "DENIED" && harness.log(1) == log
@@ -198,17 +227,17 @@ fn relayed_requests_have_only_the_grants_of_their_caller() {
         (KNOWN, Request::GetSession { session }),
         (KNOWN, list(ListTarget::Claims { session })),
         (KNOWN, list(ListTarget::Locks { path: "" })),
-        ("r*la", list(ListTarget::Locks { path: "/ls/shop" })),
-        ("r*la", Request::GetLock { name }),
-        ("r*la", Request::CheckToken { name, token, session }),
-        ("r*la", watch("/ls/shop")),
-        ("*", watch("/ls/shop2")),
-        ("ola", open(3, 10_000)),
-        ("la", acquire(session, 2, name, 0)),
-        ("la", update(ClaimAction::SetValue { version: 1, value: b"x" })),
-        ("la", lease(name, ONE, take(1_000, 0))),
-        ("la", lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
-        ("la", lease(name, ONE, LeaseAction::Release)),
+        (RELAYED_READERS, list(ListTarget::Locks { path: "/ls/shop" })),
+        (RELAYED_READERS, Request::GetLock { name }),
+        (RELAYED_READERS, Request::CheckToken { name, token, session }),
+        (RELAYED_READERS, watch("/ls/shop")),
+        (&[GlobalReader], watch("/ls/shop2")),
+        (&[OtherTenant, Locker, Admin], open(3, 10_000)),
+        (RELAYED_LOCKERS, acquire(session, 2, name, 0)),
+        (RELAYED_LOCKERS, update(ClaimAction::SetValue { version: 1, value: b"x" })),
+        (RELAYED_LOCKERS, lease(name, ONE, take(1_000, 0))),
+        (RELAYED_LOCKERS, lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
+        (RELAYED_LOCKERS, lease(name, ONE, LeaseAction::Release)),
     ];
     let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
     assert_eq!(
@@ -223,10 +252,10 @@ fn relayed_requests_have_only_the_grants_of_their_caller() {
             let reply = harness.relay(proxy, principal, 1, request);
             let status = reply.split(' ').next().unwrap();
             // A node's admins are unknown through a proxy, and a removed token no longer names its principal.
-            let class = if principal == "cert:root" { '-' } else { class };
-            let is_expected = if allowed.contains(class) && principal != "token:removed" {
+            let class = if principal == "cert:root" { Unknown } else { class };
+            let is_expected = if allowed.contains(&class) && principal != "token:removed" {
                 !["", "DENIED", "UNAUTHENTICATED", "OVERLOADED", "NOT_ATTACHED"].contains(&status)
-            } else if class == '-' {
+            } else if class == Unknown {
                 status == "UNAUTHENTICATED" && harness.log(1) == log
             } else {
                 status == "DENIED" && harness.log(1) == log
