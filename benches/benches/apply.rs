@@ -19,7 +19,7 @@ fn acquire_and_release(bench: &mut Bench, client: &mut Client, name: &str) {
 }
 
 /// Queues `waiter`, then releases the lock to it: two entries.
-fn hand_off(bench: &mut Bench, (holder, hold): (&mut Client, Hold), waiter: &mut Client, name: &str) -> Hold {
+fn hand_off(bench: &mut Bench, holder: &mut Client, hold: Hold, waiter: &mut Client, name: &str) -> Hold {
     let Hold { acquire_id, .. } = bench.acquire(waiter, name);
     bench.release(holder, name, hold);
     Hold { acquire_id, token: FencingToken(bench.index.0) }
@@ -46,7 +46,7 @@ fn bench_apply(criterion: &mut Criterion) {
     let [one, other, ..] = &mut clients[..] else { unreachable!("there are more than two clients") };
     let name = "/ls/demo/contended";
     let mut hold = bench.acquire(one, name);
-    hold = hand_off(&mut bench, (one, hold), other, name);
+    hold = hand_off(&mut bench, one, hold, other, name);
     assert!(
         matches!(bench.replies()[..], [Response::Done, Response::Granted(grant)] if grant.token == hold.token)
     );
@@ -54,7 +54,7 @@ fn bench_apply(criterion: &mut Criterion) {
     let mut waiter = one;
     group.bench_function("enqueue-and-hand-off", |bencher| {
         bencher.iter(|| {
-            hold = hand_off(&mut bench, (holder, hold), waiter, black_box(name));
+            hold = hand_off(&mut bench, holder, hold, waiter, black_box(name));
             std::mem::swap(&mut holder, &mut waiter);
         });
     });

@@ -206,7 +206,8 @@ impl Query {
     /// Converts a reply to an outcome. Returns `None` if the reply does not match the query.
     pub(super) fn outcome(
         &self,
-        (cluster, hosted): (ClusterId, CellSet),
+        cluster: ClusterId,
+        hosted: CellSet,
         cell: CellId,
         reply: &Reply<'_>,
     ) -> Option<Outcome> {

@@ -123,7 +123,8 @@ pub fn encode_reply(
     local: &Identity,
     Hosting { hosted, replica: cell, expects_election, members }: Hosting<'_>,
     head: Header,
-    (status, detail): (Status, &str),
+    status: Status,
+    detail: &str,
     out: &mut Vec<u8>,
 ) {
     let (leader, leader_address) = match cell {

@@ -81,9 +81,9 @@ impl Node {
         let disk = &mut host.disk;
         lockstep_wal::format(disk, &superblock).unwrap();
         let mut recovery = Recovery::new(&configs, disk).unwrap();
-        let (mut log, _) = recovery.read_log(disk, &superblock, (ShardId(0), 7), &mut |_| {}).unwrap();
+        let (mut log, _) = recovery.read_log(disk, &superblock, ShardId(0), 7, &mut |_| {}).unwrap();
         let (restores, _) =
-            recovery.finish(disk, &superblock, (ShardId(0), &mut log), Default::default()).unwrap();
+            recovery.finish(disk, &superblock, ShardId(0), &mut log, Default::default()).unwrap();
         let config = ShardConfig {
             shard: 0,
             identity: Identity {
@@ -101,7 +101,7 @@ impl Node {
         };
         let now = Time(1_000_000_000);
         host.directory = Directory::new(hosted);
-        let shard = Shard::new(config, (log, restores), configs, &mut host.directory, now);
+        let shard = Shard::new(config, log, restores, configs, &mut host.directory, now);
         let mut node = Node { shard, host, now };
         node.settle();
         node

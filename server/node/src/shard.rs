@@ -116,7 +116,7 @@ impl From<ShardExit> for ShardError {
 pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), ShardError> {
     let driver = plan.backend.open(RING).map_err(kernel("cannot set up the I/O backend"))?;
     let started = time_since(plan.origin, Instant::now());
-    let recovered = recovery::recover(&plan)?;
+    let (log, restores) = recovery::recover(&plan)?;
     let mut host = SystemHost::new(&*driver, &mut plan)?;
     // Pin last, so that the recovery, disk and acceptor threads do not inherit the CPU.
     plan.cpu.map(pin).transpose().map_err(kernel("cannot pin a shard to its CPU; check `shard_cpus`"))?;
@@ -129,7 +129,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         budget: ClientBudget::per_shard(plan.identity.placement.shards),
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     };
-    let mut shard = Shard::new(config, recovered, plan.cells, &mut plan.locations.lock(), started);
+    let mut shard = Shard::new(config, log, restores, plan.cells, &mut plan.locations.lock(), started);
     let mut is_first_iteration = true;
     ready();
     let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];

@@ -129,7 +129,8 @@ impl Forwarding {
     /// Finds the current path to a cell's leader. Returns the previous one if it differs.
     pub(crate) fn update_path(
         &mut self,
-        (id, replica): (CellId, &Cell),
+        id: CellId,
+        replica: &Cell,
         peers: &mut Peers,
         election_min: Span,
         now: Time,
@@ -318,7 +319,7 @@ impl<S: Copy> Forwarder<'_, S> {
             .ok_or("the certificate's name is too long to be forwarded")?;
         let stream = self.trunks.next_stream_id();
         self.trunks.bind(trunk, stream, id, self.connections);
-        trunks::send(trunk, (cell, stream), &StreamMessage::Start { term, origin }, self.connections);
+        trunks::send(trunk, cell, stream, &StreamMessage::Start { term, origin }, self.connections);
         self.connections.forward(id, |out| Request::OpenStream.encode(cell, number, out));
         Ok(())
     }

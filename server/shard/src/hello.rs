@@ -34,7 +34,7 @@ impl<S: Copy> HelloResponder<'_, S> {
         if accepted.map_err(|rejection| rejection.detail)? != Accepted::Client(cell) {
             return Err("a repeated Hello names another cell".to_owned());
         }
-        self.reply(id, head, (Status::Ok, ""), host);
+        self.reply(id, head, Status::Ok, "", host);
         Ok(())
     }
 
@@ -42,14 +42,15 @@ impl<S: Copy> HelloResponder<'_, S> {
         &mut self,
         id: ConnectionId,
         head: Header,
-        (status, detail): (Status, &str),
+        status: Status,
+        detail: &str,
         host: &mut impl Host<Socket = S>,
     ) {
         // A rejected connection learns nothing about the members.
         let replica = self.cells.get(&head.cell).filter(|_| status == Status::Ok);
         let expects_election = replica.is_some_and(|cell| cell.raft().awaits_leader(self.now));
         let hosting = Hosting { hosted: host.directory().hosted(), replica, expects_election, members: &[] };
-        self.write(id, hosting, head, (status, detail));
+        self.write(id, hosting, head, status, detail);
     }
 
     /// Points the connection to the last known members of its cell. That needs no credentials, because only the
@@ -60,12 +61,12 @@ impl<S: Copy> HelloResponder<'_, S> {
         members.retain(|member| member.node != node);
         let hosting = Hosting { hosted: host.directory().hosted(), members: &members, ..Hosting::default() };
         let detail = format!("node {node} does not host cell {}", head.cell);
-        self.write(id, hosting, head, (Status::NotHosted, &detail));
+        self.write(id, hosting, head, Status::NotHosted, &detail);
     }
 
-    fn write(&mut self, id: ConnectionId, hosting: Hosting<'_>, head: Header, result: (Status, &str)) {
+    fn write(&mut self, id: ConnectionId, hosting: Hosting<'_>, head: Header, status: Status, detail: &str) {
         self.connections.write_with(id, HANDSHAKE_BACKLOG_BYTES_MAX, |out| {
-            encode_reply(self.identity, hosting, head, result, out);
+            encode_reply(self.identity, hosting, head, status, detail, out);
         });
     }
 }

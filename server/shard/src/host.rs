@@ -220,7 +220,8 @@ pub trait Observer<S> {
     fn on_forwarded(
         &mut self,
         _connection: ConnectionId,
-        _stream: (S, StreamId),
+        _trunk: S,
+        _stream: StreamId,
         _origin: &Origin<'_>,
         _caller: &Credentials,
     ) {

@@ -128,7 +128,8 @@ impl Recovery {
         &mut self,
         storage: &mut dyn Storage,
         superblock: &Superblock,
-        (shard, salt): (ShardId, u64),
+        shard: ShardId,
+        salt: u64,
         visit: &mut dyn FnMut(&Record<'_>),
     ) -> Result<(Log, Inspection), ShardRecoveryError> {
         let mut unknown_cell = None;
@@ -154,7 +155,8 @@ impl Recovery {
         mut self,
         storage: &mut dyn Storage,
         superblock: &Superblock,
-        (shard, log): (ShardId, &mut Log),
+        shard: ShardId,
+        log: &mut Log,
         mut loaded: BTreeMap<CellId, LoadedSnapshot>,
     ) -> Result<(BTreeMap<CellId, Restore>, Vec<UnusableSnapshot>), ShardRecoveryError> {
         let is_wrong = |candidate: &&SnapshotCandidate| {

@@ -67,7 +67,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// Creates a shard from its recovered log and cell state. Retired cells are omitted, also from the directory.
     pub fn new(
         config: ShardConfig,
-        (log, restores): (Log, BTreeMap<CellId, Restore>),
+        log: Log,
+        restores: BTreeMap<CellId, Restore>,
         mut cells: Vec<lockstep_core::CellConfig>,
         directory: &mut Directory,
         now: Time,

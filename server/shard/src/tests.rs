@@ -228,9 +228,8 @@ impl Harness {
         };
         let cells: Vec<_> = hosted.iter().map(cell_config).collect();
         let mut recovery = Recovery::new(&cells, disk).unwrap();
-        let (mut log, _) = recovery.read_log(disk, &superblock, (shard, 7), &mut |_| {}).unwrap();
-        let (restores, _) =
-            recovery.finish(disk, &superblock, (shard, &mut log), Default::default()).unwrap();
+        let (mut log, _) = recovery.read_log(disk, &superblock, shard, 7, &mut |_| {}).unwrap();
+        let (restores, _) = recovery.finish(disk, &superblock, shard, &mut log, Default::default()).unwrap();
         let config = ShardConfig {
             shard: 0,
             identity: Identity {
@@ -247,7 +246,7 @@ impl Harness {
             uncovered_entries_max: 1_000,
         };
         let now = Time(1_000_000_000);
-        let shard = Shard::new(config, (log, restores), cells, &mut host.directory, now);
+        let shard = Shard::new(config, log, restores, cells, &mut host.directory, now);
         shard.start_accepting(&mut host);
         Harness { shard, host, now, accepted: 0 }
     }

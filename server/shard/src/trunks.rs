@@ -152,7 +152,8 @@ impl Trunks {
 /// Sends a message that needs no credit, ahead of the frames that wait for a turn.
 pub(crate) fn send<S: Copy>(
     trunk: ConnectionId,
-    (cell, stream): (CellId, StreamId),
+    cell: CellId,
+    stream: StreamId,
     message: &StreamMessage<'_>,
     connections: &mut Connections<S>,
 ) {
@@ -163,13 +164,13 @@ pub(crate) fn send<S: Copy>(
 
 /// Sends a probe, or sends one back.
 pub(crate) fn send_probe<S: Copy>(trunk: ConnectionId, padding: &[u8], connections: &mut Connections<S>) {
-    send(trunk, (CellId(0), StreamId(0)), &StreamMessage::Probe(padding), connections);
+    send(trunk, CellId(0), StreamId(0), &StreamMessage::Probe(padding), connections);
 }
 
 /// Like [`send`], on the stream of `client`, if it has one.
 fn send_for<S: Copy>(client: ConnectionId, message: &StreamMessage<'_>, connections: &mut Connections<S>) {
     if let Some((cell, &mut StreamEnd { trunk, id, .. })) = connections.stream(client) {
-        send(trunk, (cell, id), message, connections);
+        send(trunk, cell, id, message, connections);
     }
 }
 

@@ -396,7 +396,7 @@ impl EntryCoverage {
                 // No mark for an acquire that first reaps the holds of ended sessions: full runs rarely reach
                 // that. The command-level search covers it and detects the `dead-holds-linger` mutant.
                 if let Some(response) = response_to(outcomes, session, request_id) {
-                    self.on_acquire((session, request_id), &response);
+                    self.on_acquire(session, request_id, &response);
                 }
             }
             Command::Cancel { mutation, acquire_id } => {
@@ -467,7 +467,7 @@ impl EntryCoverage {
         }
     }
 
-    fn on_acquire(&mut self, wait: (SessionId, RequestId), response: &Response) {
+    fn on_acquire(&mut self, session: SessionId, request_id: RequestId, response: &Response) {
         match response {
             Response::SessionExpired => self.marks.set(Mark::AcquireAfterSessionEnd),
             Response::StaleRequest => self.marks.set(Mark::AcquireWasStale),
@@ -475,7 +475,7 @@ impl EntryCoverage {
             Response::Limit(_) => self.marks.set(Mark::LimitReached),
             Response::Granted(grant) if grant.slot > 0 => self.marks.set(Mark::SemaphoreShared),
             Response::Queued { .. } => {
-                let is_new = self.waiting.insert(wait);
+                let is_new = self.waiting.insert((session, request_id));
                 self.set_if(!is_new, Mark::QueuedAcquireRetried);
             }
             _ => {}

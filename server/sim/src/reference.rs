@@ -213,7 +213,7 @@ impl Model {
                 principal,
                 is_proxied,
             }) => {
-                self.open_session(client_id, *ttl_ms, (*nonce, principal), *is_proxied, &mut out);
+                self.open_session(client_id, *ttl_ms, *nonce, principal, *is_proxied, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
             Command::Cancel { mutation, acquire_id } => self.cancel(mutation, *acquire_id, &mut out),

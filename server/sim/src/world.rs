@@ -160,7 +160,7 @@ impl World {
         let nodes: Vec<Node> =
             (0..plan.nodes_total()).map(|index| Node::new(&plan, index, clock())).collect();
         let clients: Vec<Client> = (0..plan.workload.clients)
-            .map(|index| Client::new(&plan, (index, plan.cell_of(index)), plan.endpoints(), 0, clock(), 0))
+            .map(|index| Client::new(&plan, index, plan.cell_of(index), plan.endpoints(), 0, clock(), 0))
             .chain((0..plan.cells).map(|cell| probe::inactive_client(&plan, CellId(cell))))
             .collect();
         let mut nemesis = Nemesis::new(&plan);

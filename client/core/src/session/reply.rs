@@ -118,7 +118,7 @@ impl ClientCore {
         }
         if let Body::Query(query) = &body
             && let Some(outcome) =
-                query.outcome((self.link.cluster(), self.link.hosted()), self.config.cell, reply)
+                query.outcome(self.link.cluster(), self.link.hosted(), self.config.cell, reply)
         {
             return self.finish(call, outcome);
         }

@@ -154,7 +154,7 @@ impl Replica {
                 replica: Some(&self.cell),
                 ..Default::default()
             };
-            hello::encode_reply(&IDENTITY, hosting, frame.header, (Status::Ok, ""), &mut reply);
+            hello::encode_reply(&IDENTITY, hosting, frame.header, Status::Ok, "", &mut reply);
             return self.send(connection, Output::Frame(reply));
         }
         self.step(match Request::decode(frame) {

@@ -64,7 +64,7 @@ pub(crate) async fn watch(args: WatchArgs) -> Result<u8, Error> {
     };
     let last_contact = watch.last_contact();
     let print = async |seen: &Cell<u64>| print_changes(watch, args.json, seen).await;
-    run_until_stdout_closes(&client, (&name, &args.path), last_contact, print).await
+    run_until_stdout_closes(&client, &name, &args.path, last_contact, print).await
 }
 
 pub(crate) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
@@ -72,14 +72,15 @@ pub(crate) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
     let holder = client.observe(&args.name);
     let last_contact = holder.last_contact();
     let print = async |seen: &Cell<u64>| print_leaders(holder, args.json, seen).await;
-    run_until_stdout_closes(&client, (&args.name, &args.name), last_contact, print).await
+    run_until_stdout_closes(&client, &args.name, &args.name, last_contact, print).await
 }
 
 /// Drives `printing` until stdout is closed, reporting outages on stderr. `printing` records the latest revision
 /// or fence that it has seen.
 async fn run_until_stdout_closes(
     client: &Client,
-    (name, path): (&str, &str),
+    name: &str,
+    path: &str,
     last_contact: LastContact,
     printing: impl AsyncFnOnce(&Cell<u64>) -> Result<Infallible, Error>,
 ) -> Result<u8, Error> {

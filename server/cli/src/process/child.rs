@@ -327,13 +327,13 @@ mod tests {
     /// slow start cannot let a signal arrive before the script's traps are set.
     async fn run_script(
         directory: &Path,
-        (mut command, margin): (Command, Duration),
+        mut task: Task,
         on_ready: impl AsyncFnOnce(&FakeLease),
     ) -> (Outcome, FakeLease) {
-        command.current_dir(directory);
+        task.command.current_dir(directory);
         let lease = FakeLease::lasting(60_000);
         let mut forwarded = ForwardedSignals::new().unwrap();
-        let (outcome, ()) = tokio::join!(run((command, margin), &lease, &mut forwarded), async {
+        let (outcome, ()) = tokio::join!(run(task, &lease, &mut forwarded), async {
             created(&directory.join("ready")).await;
             on_ready(&lease).await;
         });
@@ -354,16 +354,21 @@ mod tests {
         }
     }
 
-    /// Returns a shell command and its SIGTERM margin.
-    fn shell(script: &str, margin_ms: u64) -> (Command, Duration) {
+    /// A command and its SIGTERM margin.
+    struct Task {
+        command: Command,
+        margin: Duration,
+    }
+
+    fn shell(script: &str, margin_ms: u64) -> Task {
         let mut command = Command::new("sh");
         command.args(["-c", script]).env("LOCKSTEP_TOKEN", "7");
-        (command, Duration::from_millis(margin_ms))
+        Task { command, margin: Duration::from_millis(margin_ms) }
     }
 
     /// Runs the supervisor in-process.
     async fn run(
-        (command, margin): (Command, Duration),
+        Task { command, margin }: Task,
         lease: &FakeLease,
         forwarded: &mut ForwardedSignals,
     ) -> io::Result<Outcome> {
@@ -514,7 +519,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_command_is_an_error() {
-        let task = (Command::new("/nonexistent/command"), Duration::from_millis(100));
+        let task = Task { command: Command::new("/nonexistent/command"), margin: Duration::from_millis(100) };
         let error =
             run(task, &FakeLease::lasting(1_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound);

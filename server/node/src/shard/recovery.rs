@@ -52,16 +52,15 @@ pub(super) fn recover(plan: &ShardPlan) -> Result<(Log, BTreeMap<CellId, Restore
                 source,
             })?;
         let opened = recovery
-            .read_log(&mut directory, &plan.superblock, (shard, plan.salt), &mut |_| {})
+            .read_log(&mut directory, &plan.superblock, shard, plan.salt, &mut |_| {})
             .map_err(to_shard_error);
         let loaded: BTreeMap<_, _> = loading.join().unwrap_or_else(|panic| resume_unwind(panic));
         let (log, found) = opened?;
         tracing::debug!(shard = plan.shard, records = %found.last_lsn, torn = found.is_torn, "WAL recovered");
         Ok::<_, ShardError>((log, loaded))
     })?;
-    let (restores, warnings) = recovery
-        .finish(&mut directory, &plan.superblock, (shard, &mut log), loaded)
-        .map_err(to_shard_error)?;
+    let (restores, warnings) =
+        recovery.finish(&mut directory, &plan.superblock, shard, &mut log, loaded).map_err(to_shard_error)?;
     for UnusableSnapshot { cell, message, .. } in warnings {
         tracing::warn!(%cell, "{message}; falling back to an older snapshot or the leader's");
     }

@@ -252,7 +252,7 @@ impl<S: Copy + Debug> Shard<S> {
             Sender::Link { is_established: true, .. } => {
                 Ok(Err("unexpected frame on a send-only link".to_owned()))
             }
-            Sender::Link { link, lane, .. } => self.on_hello_reply(id, (link, lane), frame, host).map(Ok),
+            Sender::Link { link, lane, .. } => self.on_hello_reply(id, link, lane, frame, host).map(Ok),
         }
     }
 

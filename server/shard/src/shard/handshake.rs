@@ -25,6 +25,14 @@ use crate::listener::free_slots;
 use crate::tenants::Slot;
 use crate::trunks::Dialer;
 
+/// An accepted connection that has not been admitted yet.
+struct Incoming<S> {
+    id: ConnectionId,
+    socket: S,
+    port: Port,
+    transport: Transport,
+}
+
 impl<S: Copy + Debug> Shard<S> {
     /// Starts the handshake, or closes the connection if the node is full.
     pub(super) fn on_accepted(
@@ -58,8 +66,7 @@ impl<S: Copy + Debug> Shard<S> {
         let Some(socket) = connection.socket else { return Ok(()) };
         let Stage::Handshake { port, transport, bytes } = &mut connection.stage else { return Ok(()) };
         bytes.extend_from_slice(more);
-        let port = *port;
-        let transport = Transport::clone(transport);
+        let incoming = Incoming { id, socket, port: *port, transport: Transport::clone(transport) };
         let bytes = std::mem::take(bytes);
         let mut assembler = Assembler::default();
         let mut rest = bytes.as_slice();
@@ -82,7 +89,7 @@ impl<S: Copy + Debug> Shard<S> {
             Err(error) => Err(error.to_string()),
         };
         match hello {
-            Ok((head, hello)) => self.on_hello((id, socket), (port, transport), (head, &hello), rest, host),
+            Ok((head, hello)) => self.on_hello(incoming, head, &hello, rest, host),
             Err(reason) => {
                 host.log(LogEvent::ProtocolError { from: Remote::Socket(socket), reason: &reason });
                 self.close_connection(id, false, host)
@@ -93,39 +100,40 @@ impl<S: Copy + Debug> Shard<S> {
     /// Handles a decoded Hello. `rest` is the input after it.
     fn on_hello(
         &mut self,
-        (id, socket): (ConnectionId, S),
-        (port, transport): (Port, Transport),
-        (head, hello): (Header, &Hello<'_>),
+        incoming: Incoming<S>,
+        head: Header,
+        hello: &Hello<'_>,
         rest: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
+        let Incoming { id, socket, port, .. } = incoming;
         let identity = &self.config.identity;
         let head = Header { cell: hello.cell(head.cell, identity.cells), ..head };
         let accepted = match accept(identity, self.cells().values(), port, head.cell, hello) {
             Ok(accepted) => accepted,
             Err(HelloRejection { status, detail }) => {
                 host.log(LogEvent::HelloRejected { from: socket, detail: &detail });
-                self.hello_responder().reply(id, head, (status, &detail), host);
+                self.hello_responder().reply(id, head, status, &detail, host);
                 return self.close_connection(id, true, host);
             }
         };
         if accepted != Accepted::Exchange && !self.cells.ids().contains(head.cell) {
-            return self.on_hello_for_other_cell((id, socket), head, host);
+            return self.on_hello_for_other_cell(id, socket, head, host);
         }
         let mut flow = Flow::Unknown;
         if let Accepted::Client(cell) = accepted {
-            match self.admit_client((id, socket), cell, &transport, hello, host) {
+            match self.admit_client(&incoming, cell, hello, host) {
                 Ok(caller) => {
                     flow = caller.flow();
                     self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?;
                 }
                 Err(rejection) => {
-                    self.hello_responder().reply(id, head, (rejection.status, &rejection.detail), host);
+                    self.hello_responder().reply(id, head, rejection.status, &rejection.detail, host);
                     return self.close_connection(id, true, host);
                 }
             }
         }
-        self.hello_responder().reply(id, head, (Status::Ok, ""), host);
+        self.hello_responder().reply(id, head, Status::Ok, "", host);
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         connection.stage = match accepted {
             Accepted::Client(cell) => {
@@ -139,20 +147,19 @@ impl<S: Copy + Debug> Shard<S> {
             }
         };
         if let Role::PeerControl(peer) = hello.role {
-            let connected_at = self.now;
-            let last_contact = self.now;
             connection.activity = Some(PeerActivity {
                 shard: peer.shard,
                 address: hello.peer_address.to_owned(),
-                connected_at,
-                last_contact,
+                connected_at: self.now,
+                last_contact: self.now,
             });
         }
         if let Accepted::Peer { node, .. } = accepted {
             self.peers.on_incoming(node, hello.peer_address, self.cells.ids(), self.now);
         }
         if let Role::PeerStreams(peer) = hello.role {
-            self.on_trunk_accepted(id, Dialer { node: peer.node, shard: peer.shard, transport }, host)?;
+            let dialer = Dialer { node: peer.node, shard: peer.shard, transport: incoming.transport };
+            self.on_trunk_accepted(id, dialer, host)?;
         }
         self.connections.resume_reading(id, host);
         self.on_bytes(id, rest, host)
@@ -161,12 +168,12 @@ impl<S: Copy + Debug> Shard<S> {
     /// Authenticates and registers a client.
     fn admit_client(
         &mut self,
-        (id, socket): (ConnectionId, S),
+        incoming: &Incoming<S>,
         cell: CellId,
-        transport: &Transport,
         hello: &Hello<'_>,
         host: &mut impl Host<Socket = S>,
     ) -> Result<Credentials, HelloRejection> {
+        let Incoming { id, socket, ref transport, .. } = *incoming;
         if matches!(self.lifecycle.phase(), Phase::Dismissing { .. } | Phase::Drained) {
             let detail = "this node is shutting down; try another member".to_owned();
             return Err(HelloRejection { status: Status::ShuttingDown, detail });
@@ -189,7 +196,8 @@ impl<S: Copy + Debug> Shard<S> {
 
     fn on_hello_for_other_cell(
         &mut self,
-        (id, socket): (ConnectionId, S),
+        id: ConnectionId,
+        socket: S,
         head: Header,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {

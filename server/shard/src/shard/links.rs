@@ -129,7 +129,8 @@ impl<S: Copy + Debug> Shard<S> {
     pub(super) fn on_hello_reply(
         &mut self,
         id: ConnectionId,
-        (link_id, lane): (LinkId, Lane),
+        link_id: LinkId,
+        lane: Lane,
         frame: &Frame<'_>,
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {

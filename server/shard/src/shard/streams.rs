@@ -76,7 +76,7 @@ impl<S: Copy + Debug> Shard<S> {
         let stream = StreamId(frame.header.correlation.0);
         let Some(id) = self.trunks.client(trunk, stream) else {
             if let StreamMessage::Start { term, origin } = message {
-                self.on_stream_start(trunk, (frame.header.cell, stream), term, &origin, host)?;
+                self.on_stream_start(trunk, frame.header.cell, stream, term, &origin, host)?;
             }
             return Ok(Ok(()));
         };
@@ -119,7 +119,8 @@ impl<S: Copy + Debug> Shard<S> {
     fn on_stream_start(
         &mut self,
         trunk: ConnectionId,
-        (cell, stream): (CellId, StreamId),
+        cell: CellId,
+        stream: StreamId,
         term: Term,
         origin: &Origin<'_>,
         host: &mut impl Host<Socket = S>,
@@ -132,7 +133,7 @@ impl<S: Copy + Debug> Shard<S> {
         else {
             let refusal =
                 StreamMessage::Refused { status: Status::NotLeader, detail: "the leader has stepped down" };
-            trunks::send(trunk, (cell, stream), &refusal, &mut self.connections);
+            trunks::send(trunk, cell, stream, &refusal, &mut self.connections);
             return Ok(());
         };
         let transport = origin.transport(&dialer.transport);
@@ -153,14 +154,14 @@ impl<S: Copy + Debug> Shard<S> {
                     self.connections.get(id).expect("it was just inserted").socket = Some(socket);
                 });
                 self.trunks.bind(trunk, stream, id, &mut self.connections);
-                host.on_forwarded(id, (socket, stream), origin, &caller);
+                host.on_forwarded(id, socket, stream, origin, &caller);
                 self.step(cell, Input::Connected { connection: id, caller: &caller }, host)
             }
             Err(HelloRejection { status, detail }) => {
                 self.metrics.authentication_failures += 1;
                 host.log(LogEvent::Unauthenticated { from: Remote::Forwarded(address), detail: &detail });
                 let refusal = StreamMessage::Refused { status, detail: &detail };
-                trunks::send(trunk, (cell, stream), &refusal, &mut self.connections);
+                trunks::send(trunk, cell, stream, &refusal, &mut self.connections);
                 Ok(())
             }
         }
@@ -206,7 +207,7 @@ impl<S: Copy + Debug> Shard<S> {
     ) -> Result<(), ShardExit> {
         let Some(replica) = self.cells.get(cell) else { return Ok(()) };
         let election_min = election_timeout(&self.config.identity.timing);
-        let previous = self.forwarding.update_path((cell, replica), &mut self.peers, election_min, self.now);
+        let previous = self.forwarding.update_path(cell, replica, &mut self.peers, election_min, self.now);
         if let Some(Path::Local(_)) = previous {
             // The last replies may spare the clients an unknown outcome.
             self.fill_trunks(host);

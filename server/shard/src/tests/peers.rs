@@ -44,7 +44,7 @@ fn greet(harness: &mut Harness, sockets: Range<usize>, shards: u16) -> Vec<u16> 
     for (socket, head) in sockets.zip(&heads) {
         let mut bytes = Vec::new();
         let hosting = Hosting { hosted: CellSet::ALL, ..Hosting::default() };
-        encode_reply(&remote(harness, shards), hosting, *head, (Status::Ok, ""), &mut bytes);
+        encode_reply(&remote(harness, shards), hosting, *head, Status::Ok, "", &mut bytes);
         harness.send(socket, &bytes);
     }
     heads.iter().map(|head| head.cell.0).collect()

@@ -248,7 +248,8 @@ impl Acknowledgements {
         &self,
         acquire: RequestKey,
         name: &str,
-        (token, reason): (FencingToken, EndReason),
+        token: FencingToken,
+        reason: EndReason,
     ) -> Origin {
         match self.ended_holds.get(&acquire) {
             Some(known) if (&*known.name, known.token, known.reason) == (name, token, reason) => {
@@ -367,10 +368,10 @@ mod tests {
             reason,
         };
         acks.on_entry(LogIndex(4), &[ended]);
-        assert_eq!(acks.on_hold_ended(acquire, "n", (token, reason)), Ok(LogIndex(4)));
-        assert!(acks.on_hold_ended(acquire, "m", (token, reason)).is_err());
-        assert!(acks.on_hold_ended(acquire, "n", (FencingToken(3), reason)).is_err());
-        assert!(acks.on_hold_ended(acquire, "n", (token, EndReason::Revoked)).is_err());
-        assert!(acks.on_hold_ended((SessionId(2), RequestId(3)), "n", (token, reason)).is_err());
+        assert_eq!(acks.on_hold_ended(acquire, "n", token, reason), Ok(LogIndex(4)));
+        assert!(acks.on_hold_ended(acquire, "m", token, reason).is_err());
+        assert!(acks.on_hold_ended(acquire, "n", FencingToken(3), reason).is_err());
+        assert!(acks.on_hold_ended(acquire, "n", token, EndReason::Revoked).is_err());
+        assert!(acks.on_hold_ended((SessionId(2), RequestId(3)), "n", token, reason).is_err());
     }
 }

@@ -323,7 +323,7 @@ impl Replay {
                 self.acquires.insert(*tag, requested);
                 Ok(())
             }
-            Event::Granted { tag, token, fence } => self.on_granted(*tag, (*token, *fence), state),
+            Event::Granted { tag, token, fence } => self.on_granted(*tag, *token, *fence, state),
             Event::Denied { tag } => {
                 self.tally.denials += 1;
                 match state.acquires.get(tag).filter(|logged| !logged.grants.is_empty()) {
@@ -331,7 +331,7 @@ impl Replay {
                     None => Ok(()),
                 }
             }
-            Event::Wrote { tag, safe_until, now } => self.on_write(*tag, (*safe_until, *now), state),
+            Event::Wrote { tag, safe_until, now } => self.on_write(*tag, *safe_until, *now, state),
             Event::Released { tag } => {
                 let requested = self.acquires[tag].clone();
                 self.tally.releases += 1;
@@ -373,7 +373,8 @@ impl Replay {
     fn on_granted(
         &mut self,
         tag: Tag,
-        (token, fence): (FencingToken, FencingToken),
+        token: FencingToken,
+        fence: FencingToken,
         state: &mut LogState,
     ) -> Verdict {
         let requested = self.acquires.get_mut(&tag).expect("a grant follows its request");
@@ -411,7 +412,7 @@ impl Replay {
         )
     }
 
-    fn on_write(&mut self, tag: Tag, (safe_until, now): (u64, u64), state: &LogState) -> Verdict {
+    fn on_write(&mut self, tag: Tag, safe_until: u64, now: u64, state: &LogState) -> Verdict {
         let requested = self.acquires[&tag].clone();
         let (_, fence) = requested.grant.expect("a write follows its grant");
         let ends = [state.ended.get(&requested.session), state.hold_ends.get(&tag)];

@@ -129,12 +129,15 @@ mod tests {
     const ONE: Nonce = Nonce([1; 16]);
     const OTHER: Nonce = Nonce([2; 16]);
 
-    fn open(
-        nonces: &mut Nonces,
-        index: u64,
-        (nonce, client_id): (Nonce, &str),
-        opened: (u64, bool),
-    ) -> Verdict {
+    fn created(session: u64) -> Outcome {
+        Outcome::Opened { session: SessionId(session), ttl_ms: 1_000, is_new: true }
+    }
+
+    fn replayed(session: u64) -> Outcome {
+        Outcome::Opened { session: SessionId(session), ttl_ms: 1_000, is_new: false }
+    }
+
+    fn open(nonces: &mut Nonces, index: u64, nonce: Nonce, client_id: &str, outcome: Outcome) -> Verdict {
         let command = Command::Session(SessionCommand::OpenSession {
             client_id,
             ttl_ms: 1_000,
@@ -142,20 +145,18 @@ mod tests {
             principal: Default::default(),
             is_proxied: false,
         });
-        let session = SessionId(opened.0);
-        let is_new = opened.1;
-        nonces.on_entry(LogIndex(index), &command, &[Outcome::Opened { session, ttl_ms: 1_000, is_new }])
+        nonces.on_entry(LogIndex(index), &command, &[outcome])
     }
 
     #[test]
     fn detects_second_live_session_for_one_nonce() {
         let mut nonces = Nonces::default();
-        assert!(open(&mut nonces, 3, (ONE, "me"), (3, true)).is_ok());
-        assert!(open(&mut nonces, 4, (ONE, "me"), (3, false)).is_ok());
-        assert!(open(&mut nonces, 5, (OTHER, "me"), (5, true)).is_ok());
-        assert!(open(&mut nonces, 6, (ONE, "me"), (6, true)).is_err());
-        assert!(open(&mut nonces, 6, (ONE, "me"), (5, false)).is_err());
-        assert!(open(&mut nonces, 6, (ONE, "thief"), (3, false)).is_err());
+        assert!(open(&mut nonces, 3, ONE, "me", created(3)).is_ok());
+        assert!(open(&mut nonces, 4, ONE, "me", replayed(3)).is_ok());
+        assert!(open(&mut nonces, 5, OTHER, "me", created(5)).is_ok());
+        assert!(open(&mut nonces, 6, ONE, "me", created(6)).is_err());
+        assert!(open(&mut nonces, 6, ONE, "me", replayed(5)).is_err());
+        assert!(open(&mut nonces, 6, ONE, "thief", replayed(3)).is_err());
         let ended = Outcome::SessionEnded {
             session: SessionId(3),
             reason: EndReason::Expired,
@@ -163,14 +164,14 @@ mod tests {
             released: Vec::new(),
         };
         assert!(nonces.on_entry(LogIndex(7), &Command::Noop, &[ended]).is_ok());
-        assert!(open(&mut nonces, 8, (ONE, "me"), (3, false)).is_err());
-        assert!(open(&mut nonces, 8, (ONE, "me"), (8, true)).is_ok());
+        assert!(open(&mut nonces, 8, ONE, "me", replayed(3)).is_err());
+        assert!(open(&mut nonces, 8, ONE, "me", created(8)).is_ok());
     }
 
     #[test]
     fn only_opener_may_use_session() {
         let mut nonces = Nonces::default();
-        assert!(open(&mut nonces, 3, (ONE, "me"), (3, true)).is_ok());
+        assert!(open(&mut nonces, 3, ONE, "me", created(3)).is_ok());
         let session = SessionId(3);
         let me = Opener { nonce: ONE, client_id: "me".to_owned() };
         assert!(nonces.on_open_reply(session, &me).is_ok());

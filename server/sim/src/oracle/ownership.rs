@@ -109,7 +109,7 @@ impl Ownership {
         }
         for (name, namespace) in &mut self.namespaces {
             let step = step.filter(|step| step.namespace == name);
-            check_namespace((name, namespace), (cell, self.cells), step, table)?;
+            check_namespace(name, namespace, cell, self.cells, step, table)?;
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ impl Ownership {
     pub fn on_restored(&mut self, tables: &[(CellId, &Table)]) -> Verdict {
         for (name, namespace) in &mut self.namespaces {
             let owners: Vec<_> =
-                tables.iter().filter(|(cell, table)| claims(name, (*cell, self.cells), table)).collect();
+                tables.iter().filter(|(cell, table)| claims(name, *cell, self.cells, table)).collect();
             let [(cell, table)] = owners[..] else {
                 let owners: Vec<CellId> = owners.iter().map(|(cell, _)| *cell).collect();
                 return violated(ONE_OWNER, format!("after a restore, {name} is owned by cells {owners:?}"));
@@ -184,13 +184,15 @@ pub fn check_epoch(cell: CellId, epoch: Epoch, step: &MoveStep<'_>) -> Verdict {
     Ok(())
 }
 
-fn claims(namespace: &str, (cell, cells): (CellId, u16), table: &Table) -> bool {
+fn claims(namespace: &str, cell: CellId, cells: u16, table: &Table) -> bool {
     table.route(namespace).map_or(cell_of(namespace, cells) == cell, |row| row.state.is_owner())
 }
 
 fn check_namespace(
-    (name, namespace): (&str, &mut Namespace),
-    (cell, cells): (CellId, u16),
+    name: &str,
+    namespace: &mut Namespace,
+    cell: CellId,
+    cells: u16,
     step: Option<&MoveStep<'_>>,
     table: &Table,
 ) -> Verdict {
@@ -199,7 +201,7 @@ fn check_namespace(
     let last = *namespace.last();
     let at = || format!("{name} at entry {index} of cell {cell}, {step:?}");
     let was_owner = last.cell == cell && last.until.is_none();
-    let is_owner = claims(name, (cell, cells), table);
+    let is_owner = claims(name, cell, cells, table);
     namespace.routes.extend(table.route(name).map(|row| row.route));
     let prefix = format!("/ls/{name}/");
     let locks = || table.locks_from(&prefix).take_while(|(lock, _)| lock.starts_with(&prefix));

@@ -205,7 +205,7 @@ impl Queues {
                 let name = self.names.entry(requested.name.clone()).or_default();
                 // A token from an earlier entry must be a replay of an existing hold.
                 if grant.token.index() == index {
-                    name.admit(index, request, (held, false), self.holders_per_lock_max)?;
+                    name.admit(index, request, held, false, self.holders_per_lock_max)?;
                 } else if name.holds.get(&request) != Some(&held) {
                     let known = name.holds.get(&request);
                     let is_retry = self.requested.contains_key(&request);
@@ -231,7 +231,7 @@ impl Queues {
                 }
                 let held = Held::from_grant(requested.mode, grant);
                 let name = self.names.entry(requested.name).or_default();
-                name.admit(index, request, (held, true), self.holders_per_lock_max)?;
+                name.admit(index, request, held, true, self.holders_per_lock_max)?;
             }
             _ => {}
         }
@@ -329,7 +329,8 @@ impl LockState {
         &mut self,
         index: LogIndex,
         holder: RequestKey,
-        (held, has_waited): (Held, bool),
+        held: Held,
+        has_waited: bool,
         holders_max: usize,
     ) -> Result<(), Violation> {
         if let Some((first, _)) = self.queue.first()

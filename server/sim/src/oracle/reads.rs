@@ -127,7 +127,8 @@ impl Reads {
     pub fn on_lock_read(
         &mut self,
         name: &str,
-        (revision, fence_floor): (LogIndex, FencingToken),
+        revision: LogIndex,
+        fence_floor: FencingToken,
         actual: &Lock,
         floor: LogIndex,
     ) -> Verdict {
@@ -363,8 +364,7 @@ mod tests {
     #[test]
     fn detects_stale_read() {
         let read = |revision, floor, actual: &Lock, since| {
-            let view = (LogIndex(revision), FencingToken(floor));
-            reads().on_lock_read("n", view, actual, LogIndex(since))
+            reads().on_lock_read("n", LogIndex(revision), FencingToken(floor), actual, LogIndex(since))
         };
         let free = Lock::default();
         assert!(read(2, 2, &free, 0).is_ok());
@@ -389,8 +389,8 @@ mod tests {
     #[test]
     fn detects_wrong_fence_floor() {
         let free = Lock::default();
-        assert!(reads().on_lock_read("n", (LogIndex(7), FencingToken(6)), &free, LogIndex(0)).is_err());
-        assert!(reads().on_lock_read("n", (LogIndex(4), FencingToken(4)), &held(), LogIndex(0)).is_err());
+        assert!(reads().on_lock_read("n", LogIndex(7), FencingToken(6), &free, LogIndex(0)).is_err());
+        assert!(reads().on_lock_read("n", LogIndex(4), FencingToken(4), &held(), LogIndex(0)).is_err());
     }
 
     #[test]

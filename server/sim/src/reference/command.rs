@@ -21,7 +21,8 @@ impl Model {
         &mut self,
         client_id: &str,
         ttl_ms: u32,
-        (nonce, principal): (Nonce, &str),
+        nonce: Nonce,
+        principal: &str,
         is_proxied: bool,
         out: &mut Vec<Outcome>,
     ) {

@@ -419,7 +419,7 @@ impl Checkers {
             if checkers.committed_log.on_applied(node, index, *term, payload, newest)? {
                 checkers.check_majority(index, *term, cell.raft().is_leader(), mirror)?;
                 let removed = checkers.memberships.on_committed(index, payload, newest)?;
-                let outcomes = checkers.on_committed(index, (*term, newest), payload, now)?;
+                let outcomes = checkers.on_committed(index, *term, newest, payload, now)?;
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
                 let command = Command::decode(payload).expect("the entry was just decoded");
                 self.ownership.on_entry(id, &command, self.cells[&id].tables.table())?;

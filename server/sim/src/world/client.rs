@@ -56,7 +56,8 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(
         plan: &Plan,
-        (index, cell): (usize, CellId),
+        index: usize,
+        cell: CellId,
         endpoints: Vec<String>,
         incarnation: u64,
         clock: Clock,
@@ -75,7 +76,7 @@ impl Client {
             cell,
             core: ClientCore::new(config, local),
             clock,
-            driver: Driver::new(plan, (index, cell), incarnation, now),
+            driver: Driver::new(plan, index, cell, incarnation, now),
             worker: (plan.partitions > 0).then(|| Worker::new(plan, cell, number, local)),
             is_paused: false,
             is_running: true,
@@ -241,7 +242,8 @@ impl Client {
     pub(super) fn has_valid_hold(
         &self,
         checkers: &Checkers,
-        (incarnation, call): (u64, u64),
+        incarnation: u64,
+        call: u64,
         now: SimTime,
     ) -> bool {
         if self.valid_leases(checkers, now).any(|lease| lease.holder == (self.index, incarnation, call)) {

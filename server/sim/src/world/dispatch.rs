@@ -380,7 +380,7 @@ impl World {
     fn on_resource_write(&mut self, write: &Write) {
         let now = self.fabric.now();
         let (client, incarnation, call) = write.holder;
-        let is_valid = self.clients[client].has_valid_hold(&self.checkers, (incarnation, call), now);
+        let is_valid = self.clients[client].has_valid_hold(&self.checkers, incarnation, call, now);
         let words = [50, client as u64, call, hash_debug(write), u64::from(is_valid)];
         self.fabric.trace.record(now, &words, || format!("{write:?} valid hold: {is_valid}"));
         match self.checkers.resources.on_write(write, is_valid) {

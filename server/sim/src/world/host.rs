@@ -119,7 +119,9 @@ impl HostState {
         let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
         update_mirror(
             self.mirrors.entry(record.cell).or_default(),
-            (record.cell, head, record.payload),
+            record.cell,
+            head,
+            record.payload,
             checkers,
         );
         match head.kind {
@@ -337,7 +339,8 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     fn on_forwarded(
         &mut self,
         connection: ConnectionId,
-        (wire, stream): (WireId, StreamId),
+        wire: WireId,
+        stream: StreamId,
         origin: &Origin<'_>,
         caller: &Credentials,
     ) {
@@ -465,7 +468,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             RecordKind::Bootstrapped | RecordKind::Retired => {}
         }
-        update_mirror(mirror, (id, head, payload), checkers);
+        update_mirror(mirror, id, head, payload, checkers);
     }
 
     fn on_durable(&mut self, durable: Lsn) {
@@ -612,8 +615,7 @@ pub(super) fn decode_hard_state(head: RecordHead, payload: &[u8]) -> HardState {
 }
 
 /// Applies a record to a log mirror. Entries covered by a snapshot are filled in from the committed log.
-fn update_mirror(mirror: &mut Mirror, record: (CellId, RecordHead, &[u8]), checkers: &Checkers) {
-    let (cell, head, payload) = record;
+fn update_mirror(mirror: &mut Mirror, cell: CellId, head: RecordHead, payload: &[u8], checkers: &Checkers) {
     let mut cover = |through: LogIndex| {
         let covered = checkers.committed(cell, through);
         let from = mirror.len().min(covered.len());

@@ -460,7 +460,7 @@ impl World {
         let incarnation = old.incarnation + 1;
         let clock = old.clock.clone();
         let cell = old.cell;
-        let mut new = Client::new(&self.plan, (client, cell), self.plan.endpoints(), incarnation, clock, now);
+        let mut new = Client::new(&self.plan, client, cell, self.plan.endpoints(), incarnation, clock, now);
         new.driver.inherit_keys(&old.driver);
         self.clients[client] = new;
         if self.is_winding_down {

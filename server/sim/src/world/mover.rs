@@ -266,7 +266,7 @@ impl Mover {
         self.calls.insert((cell, id), call);
     }
 
-    fn on_finished(&mut self, (cell, id): (CellId, CallId), outcome: Outcome, now: Time) {
+    fn on_finished(&mut self, cell: CellId, id: CallId, outcome: Outcome, now: Time) {
         let hold_mean = self.rng.one_of(&[MS, 5 * MS, 5 * MS, 100 * MS]);
         match (self.calls.remove(&(cell, id)), outcome) {
             (Some(call), Outcome::Failed(Failure::Moved(route))) => {
@@ -310,7 +310,7 @@ impl Mover {
         }
         while let Some(event) = self.core(cell).poll_event() {
             match event {
-                Event::Finished { call, outcome } => self.on_finished((cell, call), outcome, now),
+                Event::Finished { call, outcome } => self.on_finished(cell, call, outcome, now),
                 Event::SessionChanged { session, condition: Condition::Ended(_) } => {
                     self.sessions.retain(|other, key| (*other, *key) != (cell, session));
                 }

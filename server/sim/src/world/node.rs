@@ -101,9 +101,12 @@ impl Node {
         let local = Time(self.clock.read(now));
         let mut process = Process::start(
             plan,
-            (self.index, self.incarnations, self.levels),
+            self.index,
+            self.incarnations,
+            self.levels,
             local,
-            (&mut self.machine, checkers),
+            &mut self.machine,
+            checkers,
         )?;
         process.host_state.lost_cells.clone_from(&self.lost_cells);
         process.host_state.is_outdated = self.is_outdated;

@@ -42,7 +42,7 @@ impl Checkers {
             Event::HoldEnded { session, acquire_id, token, reason, name } => {
                 let checkers = self.cell(cell);
                 let acquire = (*session, *acquire_id);
-                let origin = checkers.acknowledgements.on_hold_ended(acquire, name, (*token, *reason));
+                let origin = checkers.acknowledgements.on_hold_ended(acquire, name, *token, *reason);
                 let verdict = checkers.acknowledge(origin);
                 self.record(verdict);
             }
@@ -162,7 +162,7 @@ impl Checkers {
             ) => self.cell(cell).check_session_status(*session, rejection.status),
             (Pending::Mutation(pending), reply) => self.check_mutation(cell, pending, reply),
             (Pending::Lock { name, floor, token_floor }, Reply::Lock(view)) => {
-                self.check_lock(cell, name, (*floor, *token_floor), view)
+                self.check_lock(cell, name, *floor, *token_floor, view)
             }
             (
                 Pending::Token { name, token, session, floor, token_floor },
@@ -193,7 +193,8 @@ impl Checkers {
         &mut self,
         cell: CellId,
         name: &str,
-        (floor, token_floor): (LogIndex, FencingToken),
+        floor: LogIndex,
+        token_floor: FencingToken,
         view: &LockView<'_>,
     ) -> Verdict {
         let holders = view.holders.iter().map(|row| Holder {
@@ -207,8 +208,8 @@ impl Checkers {
         let waiters = view.waiters.iter().map(|row| (row.session, row.acquire_id, row.mode));
         let delays = view.delays.iter().map(|row| (row.session, row.acquire_id)).collect();
         let actual = Lock { holders: holders.collect(), waiters: waiters.collect(), delays };
-        let at = (index_of(view.revision), view.fence_floor);
-        self.cell(cell).reads.on_lock_read(name, at, &actual, floor)?;
+        let revision = index_of(view.revision);
+        self.cell(cell).reads.on_lock_read(name, revision, view.fence_floor, &actual, floor)?;
         self.check_floor(cell, name, view.fence_floor, token_floor)
     }
 

@@ -354,7 +354,7 @@ impl Process {
         let correlation = Correlation(changes.last_correlation);
         changes.waiting.insert(correlation, (cell, change.clone(), count));
         let request = Request::ChangeMembers(change.as_request());
-        self.request(cell, (MEMBERSHIP_CONNECTION, correlation), request, now, env);
+        self.request(cell, MEMBERSHIP_CONNECTION, correlation, request, now, env);
     }
 }
 

@@ -57,7 +57,7 @@ pub(super) fn new_client(plan: &Plan, cell: CellId, endpoints: Vec<String>, now:
     };
     let plan = Plan { workload, partitions: 0, ..plan.clone() };
     let probe = Probe::new(&plan, cell);
-    let mut client = Client::new(&plan, (index, cell), endpoints, 0, Clock::new(1_000_000_000, 0), now);
+    let mut client = Client::new(&plan, index, cell, endpoints, 0, Clock::new(1_000_000_000, 0), now);
     client.driver.probe = Some(probe);
     client
 }

@@ -110,9 +110,12 @@ impl Process {
     /// Fails if the disk or a WAL is unusable.
     pub(super) fn start(
         plan: &Plan,
-        (index, incarnation, levels): (usize, u64, Levels),
+        index: usize,
+        incarnation: u64,
+        levels: Levels,
         now: Time,
-        (machine, checkers): (&mut Machine, &Checkers),
+        machine: &mut Machine,
+        checkers: &Checkers,
     ) -> Result<Process, RecoveryError> {
         let salt = machine.identity.next_u64();
         let Machine { disk, contacts, directory_file, .. } = machine;
@@ -147,19 +150,19 @@ impl Process {
             let loaded =
                 guesses.filter_map(|guess| Some((guess.cell, load_candidate(disk, guess)?))).collect();
             let (mut log, recovered) = recovery
-                .read_log(disk, &superblock, (ShardId(number), salt), &mut |record| {
+                .read_log(disk, &superblock, ShardId(number), salt, &mut |record| {
                     process.host_state.on_recovered_record(record, checkers)
                 })
                 .map_err(unreadable)?;
-            let (restores, snapshot_errors) = recovery
-                .finish(disk, &superblock, (ShardId(number), &mut log), loaded)
-                .map_err(unreadable)?;
+            let (restores, snapshot_errors) =
+                recovery.finish(disk, &superblock, ShardId(number), &mut log, loaded).map_err(unreadable)?;
             process.recovered.push(recovered);
             process.snapshot_errors.extend(snapshot_errors);
             process.threads.push(ShardThread {
                 shard: Shard::new(
                     shard_config(plan, index, &superblock, number),
-                    (log, restores),
+                    log,
+                    restores,
                     configs,
                     &mut process.host_state.directory,
                     now,
@@ -325,7 +328,8 @@ impl Process {
     pub(super) fn request(
         &mut self,
         cell: CellId,
-        (connection, correlation): (ConnectionId, Correlation),
+        connection: ConnectionId,
+        correlation: Correlation,
         request: Request<'_>,
         now: Time,
         env: &mut NodeEnv<'_>,
@@ -340,7 +344,7 @@ impl Process {
         let led = self.cells().filter(|(_, cell)| cell.raft().is_leader());
         for cell in led.map(|(cell, _)| *cell).collect::<Vec<_>>() {
             let request = Request::Admin(AdminRequest::TransferLeader { to: to.unwrap_or_default() });
-            self.request(cell, (TRANSFER_CONNECTION, Correlation(1)), request, now, env);
+            self.request(cell, TRANSFER_CONNECTION, Correlation(1), request, now, env);
         }
         let transferring = self.cells().filter(|(_, cell)| cell.raft().is_transferring());
         let transferring: BTreeSet<CellId> = transferring.map(|(cell, _)| *cell).collect();

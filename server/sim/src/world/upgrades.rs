@@ -66,9 +66,15 @@ impl World {
         let last = last_index(process);
         checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
-        let call = (UPGRADE_CONNECTION, Correlation(1));
         let request = Request::Admin(AdminRequest::RaiseLevel(FeatureLevel::TEST));
-        process.request(cell, call, request, Time(state.clock.read(now)), &mut env);
+        process.request(
+            cell,
+            UPGRADE_CONNECTION,
+            Correlation(1),
+            request,
+            Time(state.clock.read(now)),
+            &mut env,
+        );
         let is_proposed = last_index(process) > last;
         state.schedule_iteration(now, &mut fabric.schedule);
         let percent = self.upgrade_rng.one_of(&[0, 40, 100]);

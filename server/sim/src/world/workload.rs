@@ -114,7 +114,7 @@ pub(super) struct Driver {
 pub(super) const NEVER: SimTime = SimTime::MAX;
 
 impl Driver {
-    pub(super) fn new(plan: &Plan, (index, cell): (usize, CellId), incarnation: u64, now: SimTime) -> Driver {
+    pub(super) fn new(plan: &Plan, index: usize, cell: CellId, incarnation: u64, now: SimTime) -> Driver {
         let number = (index as u64) << 32 | incarnation;
         let mut rng = RngStream::new(plan.seed, Purpose::Workload, number);
         let slot = |rng: &mut RngStream| SessionSlot {

@@ -104,7 +104,7 @@ impl<'a> Plan<'a> {
             if self.wanted.targets.iter().any(|target| target.is_voter) {
                 if phase == Phase::HandOver {
                     for target in lagging.by_ref() {
-                        until_caught_up(cluster, &cells, (target.node, Goal::Member), deadline).await?;
+                        until_caught_up(cluster, &cells, target.node, Goal::Member, deadline).await?;
                     }
                     deadline = deadline.max(Instant::now() + cluster.timeout);
                 }

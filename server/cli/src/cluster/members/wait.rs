@@ -62,7 +62,7 @@ pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instan
         Err(failure) => return Ok(failure.report()),
     };
     let cells: Vec<CellId> = cells.iter().collect();
-    if let Err(reason) = until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
+    if let Err(reason) = until_caught_up(&args.cluster, &cells, node, Goal::Voter, deadline).await {
         return Ok(Failure::Refused(reason).report());
     }
     let message = format!("{}: node {node} is a voter and has caught up", format_cells(&cells));
@@ -114,7 +114,8 @@ async fn until_listed(
 pub(crate) async fn until_caught_up(
     cluster: &Cluster,
     cells: &[CellId],
-    (node, goal): (NodeId, Goal),
+    node: NodeId,
+    goal: Goal,
     deadline: Instant,
 ) -> Result<(), String> {
     let mut pending = cells.to_vec();
@@ -142,7 +143,7 @@ pub(crate) async fn until_caught_up(
                 }
                 Some(CellView { members, .. }) => {
                     let target = targets.entry(cell).or_insert(members.last);
-                    (cell, progress(&members, (node, goal), target, applied))
+                    (cell, progress(&members, node, goal, target, applied))
                 }
                 None => (cell, Progress::Blocked("no response from a leader".to_owned())),
             });
@@ -183,7 +184,8 @@ async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<
 /// Computes a node's progress toward `target` from the leader's view and the node's applied index.
 fn progress(
     members: &MembersInfo,
-    (node, goal): (NodeId, Goal),
+    node: NodeId,
+    goal: Goal,
     target: &mut LogIndex,
     applied: Option<LogIndex>,
 ) -> Progress {
@@ -237,7 +239,7 @@ mod tests {
     /// Returns node 4's progress when the leader has 90 entries and reports `state`.
     fn progress_with(state: MemberDetailInfo, goal: Goal, target: u64) -> Progress {
         let members = MembersInfo { node_max: FOUR, members: vec![state], ..cell() };
-        progress(&members, (FOUR, goal), &mut LogIndex(target), Some(LogIndex(90)))
+        progress(&members, FOUR, goal, &mut LogIndex(target), Some(LogIndex(90)))
     }
 
     #[test]
@@ -255,7 +257,7 @@ mod tests {
     #[test]
     fn voter_must_apply_its_log() {
         let members = MembersInfo { node_max: FOUR, members: vec![member(4, true, true, 90)], ..cell() };
-        let progress_of = |goal, applied| progress(&members, (FOUR, goal), &mut LogIndex(90), applied);
+        let progress_of = |goal, applied| progress(&members, FOUR, goal, &mut LogIndex(90), applied);
         assert_eq!(progress_of(Goal::Voter, Some(LogIndex(88))), Progress::Behind(2));
         assert!(matches!(progress_of(Goal::Voter, None), Progress::Blocked(_)), "applied index is unknown");
         assert_eq!(progress_of(Goal::Member, None), Progress::CaughtUp, "only the match index counts");
@@ -270,18 +272,18 @@ mod tests {
         };
         assert!(reason.contains("`lockstep members promote 4`"), "{reason}");
         let members = MembersInfo { is_changing: true, members: vec![member(4, true, true, 90)], ..cell() };
-        let promoted = progress(&members, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
+        let promoted = progress(&members, FOUR, Goal::Voter, &mut LogIndex(90), Some(LogIndex(90)));
         assert!(matches!(promoted, Progress::Blocked(_)), "the promotion may be rolled back");
     }
 
     #[test]
     fn removed_node_fails_immediately() {
         let progress_of =
-            |node| progress(&cell(), (NodeId(node), Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
+            |node| progress(&cell(), NodeId(node), Goal::Voter, &mut LogIndex(90), Some(LogIndex(90)));
         assert!(matches!(progress_of(4), Progress::Blocked(_)), "the node may still be added");
         let removed = MembersInfo { node_max: FOUR, ..cell() };
         assert!(matches!(
-            progress(&removed, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90))),
+            progress(&removed, FOUR, Goal::Voter, &mut LogIndex(90), Some(LogIndex(90))),
             Progress::Impossible(_)
         ));
     }

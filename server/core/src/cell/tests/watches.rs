@@ -24,17 +24,18 @@ fn watch_prefix(path: &str) -> Request<'_> {
 }
 
 /// A client of the leader, with a session.
-fn client(harness: &mut Harness, number: u64) -> (ConnectionId, SessionId) {
-    let connection = harness.connect(harness.leader());
-    (connection, harness.open(connection, number, 60_000))
+#[derive(Clone, Copy)]
+struct Client {
+    connection: ConnectionId,
+    session: SessionId,
 }
 
-fn granted(
-    harness: &mut Harness,
-    (connection, session): (ConnectionId, SessionId),
-    id: u64,
-    name: &str,
-) -> u64 {
+fn client(harness: &mut Harness, number: u64) -> Client {
+    let connection = harness.connect(harness.leader());
+    Client { connection, session: harness.open(connection, number, 60_000) }
+}
+
+fn granted(harness: &mut Harness, Client { connection, session }: Client, id: u64, name: &str) -> u64 {
     token(harness.call(connection, acquire(session, id, name, 0)).last().expect("the acquire gets a reply"))
 }
 
@@ -51,7 +52,7 @@ fn limited(limits: Limits, watch_limits: WatchLimits) -> Harness {
 fn populate(harness: &mut Harness, path: &str, count: u64, value_bytes: usize) {
     let value = vec![7; value_bytes];
     for first in (0..count).step_by(50) {
-        let (connection, session) = client(harness, 1_000 + first);
+        let Client { connection, session } = client(harness, 1_000 + first);
         for number in first..count.min(first + 50) {
             let name = format!("{path}/{number}");
             let acquire = Acquire::exclusive(mutation(session, number - first + 1), &name);
@@ -83,7 +84,7 @@ fn follower_without_entries_goes_silent_until_it_catches_up() {
         harness.bulk_cut_to = Some(behind);
         let token = granted(&mut harness, one, 1, NAME);
         if needs_snapshot {
-            grow(&mut harness, one.0, 10..15);
+            grow(&mut harness, one.connection, 10..15);
             harness.take_snapshot(leader);
             harness.recycle(leader, harness.snapshots(leader)[0].index);
         }
@@ -158,7 +159,7 @@ fn watch_resumes_on_any_replica() {
     let mut harness = Harness::serving(3);
     let one = client(&mut harness, 1);
     let first = granted(&mut harness, one, 1, NAME);
-    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    harness.call(one.connection, release(one.session, 2, 1, NAME, first));
     let second = granted(&mut harness, one, 3, NAME);
     harness.advance(60);
     let since = Watch { since: Revision(first), ..watch(NAME) };
@@ -191,9 +192,9 @@ fn snapshot_install_ends_watches_with_compacted() {
     harness.call(watcher, Request::Watch(watch(NAME)));
     harness.isolate(behind);
     let first = granted(&mut harness, one, 1, NAME);
-    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    harness.call(one.connection, release(one.session, 2, 1, NAME, first));
     let second = granted(&mut harness, one, 3, NAME);
-    grow(&mut harness, one.0, 10..15);
+    grow(&mut harness, one.connection, 10..15);
     harness.take_snapshot(leader);
     let through = harness.snapshots(leader)[0].index;
     harness.recycle(leader, through);
@@ -217,11 +218,11 @@ fn resumed_watch_sees_holder_but_not_waiters() {
     let since = Revision(since.parse().expect("a revision"));
     harness.disconnect(watcher);
     let first = granted(&mut harness, one, 1, NAME);
-    harness.call(two.0, acquire(two.1, 1, NAME, 60_000));
+    harness.call(two.connection, acquire(two.session, 1, NAME, 60_000));
     let watcher = harness.connect(harness.leader());
     let replies = harness.call(watcher, Request::Watch(Watch { since, at_least: since, ..watch(NAME) }));
     assert!(replies.len() == 1 && replies[0].ends_with(&format!(": +{NAME} {first}")), "{replies:?}");
-    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    harness.call(one.connection, release(one.session, 2, 1, NAME, first));
     let replies = harness.take_replies(watcher);
     assert!(
         replies.len() == 1 && replies[0].contains(&format!("-{NAME} {first} released +{NAME} ")),
@@ -242,7 +243,7 @@ fn slow_watcher_is_paused_and_then_catches_up() {
     let mut replies = String::new();
     let mut received = 0;
     for (name, number) in names.iter().zip(0..) {
-        let (connection, session) = clients[number / 50];
+        let Client { connection, session } = clients[number / 50];
         let mutation = mutation(session, (number % 50) as u64 + 1);
         harness.call(
             connection,

@@ -50,14 +50,26 @@ pub(crate) struct Contention {
 
 impl Contention {
     /// Records a new wait, which made its queue `len` long.
-    pub(in crate::table) fn on_enqueued(&mut self, wait: (LogIndex, WaitSlot), lock: LockSlot, len: u32) {
-        self.waits.insert(wait);
+    pub(in crate::table) fn on_enqueued(
+        &mut self,
+        index: LogIndex,
+        wait: WaitSlot,
+        lock: LockSlot,
+        len: u32,
+    ) {
+        self.waits.insert((index, wait));
         self.resize_queue(lock, len - 1, len);
     }
 
     /// Records the removal of a wait, which left its queue `len` long.
-    pub(in crate::table) fn on_dequeued(&mut self, wait: (LogIndex, WaitSlot), lock: LockSlot, len: u32) {
-        self.waits.remove(&wait);
+    pub(in crate::table) fn on_dequeued(
+        &mut self,
+        index: LogIndex,
+        wait: WaitSlot,
+        lock: LockSlot,
+        len: u32,
+    ) {
+        self.waits.remove(&(index, wait));
         self.resize_queue(lock, len + 1, len);
     }
 

@@ -308,7 +308,7 @@ impl Table {
         let slot = self.waits.insert(wait);
         self.index_wait(slot);
         self.locks[lock].waits.push(&mut self.waits, slot);
-        self.contention.on_enqueued((enqueue_index, slot), lock, self.locks[lock].waits.len());
+        self.contention.on_enqueued(enqueue_index, slot, lock, self.locks[lock].waits.len());
         slot
     }
 
@@ -326,7 +326,7 @@ impl Table {
         self.unindex_wait(slot);
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
-        self.contention.on_dequeued((wait.enqueue_index, slot), lock, self.locks[lock].waits.len());
+        self.contention.on_dequeued(wait.enqueue_index, slot, lock, self.locks[lock].waits.len());
         if let Some(session) = wait.session {
             let session = &mut self.sessions[session];
             session.waiting -= 1;

@@ -104,7 +104,7 @@ impl Waiting {
             timing,
         };
         let mut output = Vec::new();
-        encode_reply(&nobody, Default::default(), first.header, (Status::NoQuorum, WAITING), &mut output);
+        encode_reply(&nobody, Default::default(), first.header, Status::NoQuorum, WAITING, &mut output);
         send(socket, &mut channel, output).await?;
         // An ordinary client may have sent its requests already.
         if port == Port::Peer || !rest.is_empty() {

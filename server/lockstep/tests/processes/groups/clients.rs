@@ -25,14 +25,15 @@ fn start_proxy(fleet: &Fleet, node: u8) -> (Process, SocketAddr) {
 }
 
 #[track_caller]
-fn json_of((code, response): (u16, String)) -> Value {
+fn json_of(code: u16, response: &str) -> Value {
     assert_eq!(code, 200, "{response}");
     serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 #[track_caller]
 fn call(proxy: SocketAddr, method: &str, body: &Value) -> Value {
-    json_of(http_post(proxy, &format!("/v1/{method}"), &body.to_string()))
+    let (code, response) = http_post(proxy, &format!("/v1/{method}"), &body.to_string());
+    json_of(code, &response)
 }
 
 /// Acquires or confirms a lease through a proxy, and returns its token.
@@ -51,7 +52,7 @@ fn await_overview(fleet: &Fleet, node: u8, cell: u16) -> Value {
         let response = Some(http_get(fleet.http(node), "/api/overview")).filter(|(code, _)| *code == 200);
         let is_shown =
             |it: &Value| it["principal"] == "anonymous" && it["cells"][usize::from(cell)]["error"].is_null();
-        response.map(json_of).filter(is_shown)
+        response.map(|(code, response)| json_of(code, &response)).filter(is_shown)
     })
 }
 

@@ -65,7 +65,8 @@ impl CellCheckers {
     pub(super) fn on_committed(
         &mut self,
         index: LogIndex,
-        (term, newest): (Term, Term),
+        term: Term,
+        newest: Term,
         payload: &[u8],
         now: SimTime,
     ) -> Result<Vec<Outcome>, Violation> {

@@ -52,10 +52,10 @@ fn start(harness: &mut Harness, request: Request<'_>) -> ConnectionId {
     watcher
 }
 
-fn acquire_as(harness: &mut Harness, client: (ConnectionId, SessionId), id: u64, name: &str, permits: u16) {
-    let acquire = Acquire::exclusive(mutation(client.1, id), name);
+fn acquire_as(harness: &mut Harness, client: Client, id: u64, name: &str, permits: u16) {
+    let acquire = Acquire::exclusive(mutation(client.session, id), name);
     let mode = Mode::from_permits(permits);
-    harness.submit(client.0, Request::Acquire(Acquire { mode, wait_ms: 60_000, ..acquire }));
+    harness.submit(client.connection, Request::Acquire(Acquire { mode, wait_ms: 60_000, ..acquire }));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn old_and_new_watchers_agree_during_reaping() {
     let one = client(&mut harness, 1);
     (1..=10).for_each(|id| acquire_as(&mut harness, one, id, &format!("/ls/a/{id}"), 1));
     // The session's end becomes durable, but the `Reap` after it does not.
-    harness.send(one.0, Request::CloseSession { session: one.1 });
+    harness.send(one.connection, Request::CloseSession { session: one.session });
     harness.hold_disk(1);
     let new = start(&mut harness, watch_prefix("/ls/a"));
     assert_eq!(last_state(&harness, new).len(), 8);
@@ -110,7 +110,7 @@ proptest! {
             for client in &clients {
                 acquire_as(&mut harness, *client, 1, NAMES[0], 0);
             }
-            harness.submit(blocker.0, cancel(blocker.1, 2, 1));
+            harness.submit(blocker.connection, cancel(blocker.session, 2, 1));
             let mut last_ids = [1; 8];
             for (step, &(index, action, pause_ms)) in steps.iter().enumerate() {
                 if step % 16 == 0 {
@@ -121,7 +121,7 @@ proptest! {
                 let id = last_ids[index];
                 match NAMES.get(action) {
                     Some(name) => acquire_as(&mut harness, client, id, name, 0),
-                    None => harness.submit(client.0, cancel(client.1, id, 1 + action as u64 % (id - 1))),
+                    None => harness.submit(client.connection, cancel(client.session, id, 1 + action as u64 % (id - 1))),
                 }
                 harness.advance(pause_ms);
             }
