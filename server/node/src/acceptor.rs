@@ -21,7 +21,7 @@ use crate::descriptors::Descriptors;
 use crate::report::{BackupStats, Reporter};
 use crate::requirements::raise_open_files;
 use crate::shard::handoff::{Handoff, Mailboxes};
-use crate::shard::stream::Stream;
+use crate::shard::tls_layer::SocketState;
 use crate::tls::Tls;
 
 /// How a connection left the acceptor.
@@ -231,8 +231,8 @@ impl Handshakes {
         ingress.count(port, Outcome::Completed);
         let Established { transport, channel, certificate, plaintext: bytes } = established;
         let mailbox = &ingress.mailboxes[usize::from(route(ingress.placement, ingress.cells, &bytes))];
-        let stream = Stream::inbound(port, channel, certificate.as_ref(), descriptor);
-        mailbox.push(Handoff::Accepted { fd, port, transport, bytes, stream, _slot: slot });
+        let state = SocketState::inbound(port, channel, certificate.as_ref(), descriptor);
+        mailbox.push(Handoff::Accepted { fd, port, transport, bytes, state, _slot: slot });
     }
 }
 

@@ -7,7 +7,7 @@
 pub(crate) mod handoff;
 mod host;
 mod recovery;
-pub(crate) mod stream;
+pub(crate) mod tls_layer;
 
 use std::io;
 use std::path::PathBuf;

@@ -12,7 +12,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::oracle::panic_message;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Target {
         .max(1)
     }
 
-    fn run(self, rng: &mut RngStream) -> Result<(), String> {
+    fn run(self, rng: &mut SimRng) -> Result<(), String> {
         match self {
             Target::Frames => wire::frames(rng),
             Target::Messages => wire::messages(rng),
@@ -102,7 +102,7 @@ impl fmt::Display for Failure {
 /// # Errors
 /// Fails if the target violates a checked property or panics.
 pub fn run(target: Target, case: u64) -> Result<(), Failure> {
-    let mut rng = RngStream::new(case, Purpose::Fuzz, target as u64);
+    let mut rng = SimRng::new(case, Purpose::Fuzz, target as u64);
     let result = catch_unwind(AssertUnwindSafe(|| target.run(&mut rng)));
     let outcome = result.unwrap_or_else(|panic| Err(format!("panicked: {}", panic_message(panic.as_ref()))));
     outcome.map_err(|message| Failure { target, case, message })

@@ -1,15 +1,15 @@
 //! Seeded, non-cryptographic random numbers.
 //!
-//! Each purpose has its own stream, so that an extra draw for the network does not change the behavior of the
+//! Each purpose has its own generator, so that an extra draw for the network does not change the behavior of the
 //! disk.
 
 use lockstep_wire::rng::Rng;
 
 /// An [`Rng`] for one [`Purpose`], with the distributions that the simulator needs.
 #[derive(Clone, Debug)]
-pub struct RngStream(Rng);
+pub struct SimRng(Rng);
 
-/// The purpose of a stream. The discriminant salts the seed, so reordering variants changes every run.
+/// The purpose of a generator. The discriminant salts the seed, so reordering variants changes every run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Sizes and rates of the whole run.
@@ -60,13 +60,13 @@ pub enum Purpose {
     WallClocks,
 }
 
-impl RngStream {
-    /// Creates a stream. `number` distinguishes streams with the same purpose, e.g. one per node.
-    pub fn new(seed: u64, purpose: Purpose, number: u64) -> RngStream {
+impl SimRng {
+    /// Creates a generator. `number` distinguishes generators with the same purpose, e.g. one per node.
+    pub fn new(seed: u64, purpose: Purpose, number: u64) -> SimRng {
         let salt = (purpose as u64 + 1).wrapping_mul(0xd1b5_4a32_d192_ed03);
         let mut rng = Rng::new(Rng::new(seed ^ salt).next_u64() ^ number.wrapping_mul(0x8cb9_2ba7_2f3d_8dd7));
         rng.next_u64();
-        RngStream(rng)
+        SimRng(rng)
     }
 
     /// Returns 64 random bits.
@@ -133,8 +133,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_differ_by_purpose_and_number() {
-        let first = |purpose, number| RngStream::new(7, purpose, number).next_u64();
+    fn generators_differ_by_purpose_and_number() {
+        let first = |purpose, number| SimRng::new(7, purpose, number).next_u64();
         assert_ne!(first(Purpose::Plan, 0), first(Purpose::Network, 0));
         assert_ne!(first(Purpose::Network, 0), first(Purpose::Network, 1));
         assert_eq!(first(Purpose::Network, 1), first(Purpose::Network, 1));
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn exponential_has_given_mean_and_is_bounded() {
-        let mut rng = RngStream::new(1, Purpose::Plan, 0);
+        let mut rng = SimRng::new(1, Purpose::Plan, 0);
         let draws: Vec<u64> = (0..100_000).map(|_| rng.exponential(1_000_000)).collect();
         let mean = draws.iter().sum::<u64>() / draws.len() as u64;
         assert!((900_000..1_100_000).contains(&mean), "{mean}");

@@ -60,7 +60,7 @@ use lockstep_wire::{CellId, CellSet, Epoch, LogIndex};
 use crate::mark::Marks;
 use crate::oracle::leadership::Serving;
 use crate::oracle::{NO_PANIC, Verdict, panic_message, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use adversary::Adversary;
 use backpressure::Flooder;
 use checker::Checkers;
@@ -126,7 +126,7 @@ pub struct World {
     nemesis: Nemesis,
     moves: Moves,
     groups: Groups,
-    upgrade_rng: RngStream,
+    upgrade_rng: SimRng,
     operator: Operator,
     faults_stopped: bool,
     /// Nodes that stay faulty during the liveness phase.
@@ -145,13 +145,13 @@ impl World {
     /// Creates a world and schedules the first start of its nodes.
     pub fn new(plan: Plan, trace: Trace) -> World {
         let network = Network::new(
-            RngStream::new(plan.seed, Purpose::Network, 0),
+            SimRng::new(plan.seed, Purpose::Network, 0),
             plan.latency_mean,
             plan.late_permille,
             plan.backpressure.send_buffer_bytes,
         );
         let mut fabric = Fabric { schedule: Schedule::default(), trace, network };
-        let mut drifts = RngStream::new(plan.seed, Purpose::Plan, 1);
+        let mut drifts = SimRng::new(plan.seed, Purpose::Plan, 1);
         let mut clock = || {
             let max = plan.drift_ppm_max;
             let drift = drifts.between(0, 2 * max).cast_signed() - max.cast_signed();
@@ -193,7 +193,7 @@ impl World {
             checkers: Checkers::new(&plan, Epoch(0)),
             moves: Moves::new(&plan),
             groups: Groups::new(&plan),
-            upgrade_rng: RngStream::new(plan.seed, Purpose::Upgrades, 0),
+            upgrade_rng: SimRng::new(plan.seed, Purpose::Upgrades, 0),
             epoch: Epoch(0),
             flooders: (0..plan.flooders).map(|number| Flooder::new(&plan, number, &mut fabric)).collect(),
             proxies: Proxies::new(&plan),

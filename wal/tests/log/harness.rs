@@ -122,9 +122,9 @@ impl Harness {
     }
 
     /// Writes a complete snapshot file without appending its record.
-    pub(crate) fn write_snapshot(&mut self, cell: CellId, id: SnapshotId, stream: &[u8]) {
+    pub(crate) fn write_snapshot(&mut self, cell: CellId, id: SnapshotId, contents: &[u8]) {
         self.log.begin_snapshot(cell, id);
-        let chunks: Vec<&[u8]> = chunks(stream);
+        let chunks: Vec<&[u8]> = chunks(contents);
         for (chunk, bytes) in (0..).zip(&chunks) {
             let is_last = chunk + 1 == chunks.len();
             let number = u32::try_from(chunk).unwrap();
@@ -252,9 +252,9 @@ impl Harness {
     }
 
     pub(crate) fn load(&mut self, cell: CellId, id: SnapshotId) -> Result<Vec<u8>, SnapshotFileError> {
-        let mut stream = Vec::new();
-        load_snapshot(&mut self.disk, cell, id, &mut |chunk| stream.extend_from_slice(chunk))?;
-        Ok(stream)
+        let mut contents = Vec::new();
+        load_snapshot(&mut self.disk, cell, id, &mut |chunk| contents.extend_from_slice(chunk))?;
+        Ok(contents)
     }
 
     /// The cell that most needs a snapshot.
@@ -291,8 +291,8 @@ pub(crate) fn snapshot_id(term: u64, index: u64) -> SnapshotId {
 }
 
 /// Splits a snapshot into chunks.
-pub(crate) fn chunks(stream: &[u8]) -> Vec<&[u8]> {
-    let chunks: Vec<&[u8]> = stream.chunks(SNAPSHOT_CHUNK_BYTES_MAX).collect();
+pub(crate) fn chunks(contents: &[u8]) -> Vec<&[u8]> {
+    let chunks: Vec<&[u8]> = contents.chunks(SNAPSHOT_CHUNK_BYTES_MAX).collect();
     if chunks.is_empty() { vec![&[]] } else { chunks }
 }
 

@@ -9,7 +9,7 @@ use lockstep_wire::rng::Rng;
 
 use crate::harness::{CELL, Harness, OTHER, OwnedRecord, SHARD, chunks, formatted, payload, snapshot_id};
 
-fn stream(id: SnapshotId) -> Vec<u8> {
+fn contents(id: SnapshotId) -> Vec<u8> {
     payload(id.term.0, id.index.0, SNAPSHOT_WRITE_BYTES_MAX + 77)
 }
 
@@ -18,8 +18,8 @@ fn restore(disk: &mut MemoryDisk, cell: CellId, id: SnapshotId) -> Result<(), St
     let superblock = lock_directory(disk).map_err(|error| error.to_string())?;
     let opened = Log::open(disk, &superblock, SHARD, 5, &mut |_, _| {});
     let (mut log, _) = opened.map_err(|error| error.to_string())?;
-    let stream = stream(id);
-    let mut left = chunks(&stream).into_iter();
+    let contents = contents(id);
+    let mut left = chunks(&contents).into_iter();
     let outcome = log.restore(disk, cell, id, &mut |out| {
         out.extend_from_slice(left.next().expect("no chunk is requested after the last"));
         left.len() == 0
@@ -56,7 +56,7 @@ fn restored_cell_continues_after_its_snapshot() {
     ];
     assert_eq!(kinds, expected);
     assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [id]);
-    assert_eq!(harness.load(CELL, id), Ok(stream(id)));
+    assert_eq!(harness.load(CELL, id), Ok(contents(id)));
     harness.entries(CELL, 7, 4_001..=4_003, 100);
     harness.reopen().unwrap();
     assert_eq!(harness.read(CELL, 4_001, 4_003, 10_000), Some(vec![(7, 4_001), (7, 4_002), (7, 4_003)]));
@@ -79,7 +79,7 @@ fn interrupted_restore_is_complete_or_retryable() {
             // The last write may be durable even if the restore did not report success.
             [_, _] => {
                 restored += 1;
-                assert_eq!(interrupted.load(CELL, first), Ok(stream(first)), "after {changes} changes");
+                assert_eq!(interrupted.load(CELL, first), Ok(contents(first)), "after {changes} changes");
             }
             [] => {
                 assert!(
@@ -90,7 +90,7 @@ fn interrupted_restore_is_complete_or_retryable() {
                 let mut disk = interrupted.disk;
                 restore(&mut disk, CELL, second).unwrap();
                 let (mut retried, _) = open_harness(disk);
-                assert_eq!(retried.load(CELL, second), Ok(stream(second)));
+                assert_eq!(retried.load(CELL, second), Ok(contents(second)));
                 // Recovery removes the files of the first attempt.
                 let file = FileName::Snapshot { cell: CELL, index: second.index };
                 assert_eq!(retried.snapshot_files(), [file], "after {changes} changes");
@@ -123,8 +123,8 @@ fn encoded_chunks_match_snapshot_file() {
     let mut disk = formatted();
     restore(&mut disk, CELL, id).unwrap();
     let written = open_harness(disk).0.content(FileName::Snapshot { cell: CELL, index: id.index });
-    let stream = stream(id);
-    let chunks = chunks(&stream);
+    let contents = contents(id);
+    let chunks = chunks(&contents);
     let mut encoded = Vec::new();
     for (chunk, bytes) in (0..).zip(&chunks) {
         let is_last = chunk as usize + 1 == chunks.len();

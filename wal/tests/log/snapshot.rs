@@ -15,7 +15,7 @@ fn file(cell: CellId, index: u64) -> FileName {
 }
 
 /// Snapshot contents for `id`, large enough to need three writes.
-fn stream(id: SnapshotId) -> Vec<u8> {
+fn contents(id: SnapshotId) -> Vec<u8> {
     payload(id.term.0, id.index.0, 2 * SNAPSHOT_WRITE_BYTES_MAX + 1_000)
 }
 
@@ -35,19 +35,19 @@ impl Replacement {
         let mut harness = Harness::new(seed);
         harness.entries(CELL, 1, 1..=9, 500);
         let old = snapshot_id(1, 4);
-        harness.write_snapshot(CELL, old, &stream(old));
+        harness.write_snapshot(CELL, old, &contents(old));
         harness.record(CELL, RecordKind::Snapshot, 1, 4, b"");
         harness.run_until_idle();
         let new = if is_installed { snapshot_id(2, 50) } else { snapshot_id(1, 7) };
         harness.log.begin_snapshot(CELL, new);
-        harness.log.write_snapshot(CELL, 0, false, chunks(&stream(new))[0]);
+        harness.log.write_snapshot(CELL, 0, false, chunks(&contents(new))[0]);
         Replacement { harness, old, new, is_installed, record_lsn: None }
     }
 
     /// Completes up to `operations` operations. Returns `false` once the log is idle.
     fn run(&mut self, operations: usize) -> bool {
-        let stream = stream(self.new);
-        let chunks = chunks(&stream);
+        let contents = contents(self.new);
+        let chunks = chunks(&contents);
         for _ in 0..operations {
             self.advance(&chunks);
             if !self.harness.step() {
@@ -90,7 +90,7 @@ impl Replacement {
             "a durable snapshot record was lost"
         );
         for id in &retained {
-            assert_eq!(self.harness.load(CELL, *id), Ok(stream(*id)));
+            assert_eq!(self.harness.load(CELL, *id), Ok(contents(*id)));
         }
         let expected: &[SnapshotId] = match (is_new, self.is_installed) {
             (false, _) => &[self.old],
@@ -224,8 +224,8 @@ fn full_disk_aborts_snapshot_without_failing_log() {
             harness.disk.schedule(Fault::NoSpace);
         }
         let id = snapshot_id(1, 3);
-        let stream = stream(id);
-        let chunks = &chunks(&stream)[..2 * CHUNKS_PER_WRITE];
+        let contents = contents(id);
+        let chunks = &chunks(&contents)[..2 * CHUNKS_PER_WRITE];
         harness.log.begin_snapshot(CELL, id);
         let mut outcomes = Vec::new();
         for (chunk, bytes) in (0..).zip(chunks) {
@@ -238,7 +238,7 @@ fn full_disk_aborts_snapshot_without_failing_log() {
         assert_eq!((harness.snapshot_files(), harness.disk.used_bytes()), (vec![], used));
         harness.entries(CELL, 1, 4..=4, 100);
         harness.disk.set_capacity(u64::MAX);
-        harness.write_snapshot(CELL, id, &stream);
+        harness.write_snapshot(CELL, id, &contents);
         assert_eq!(harness.snapshot_files(), [file(CELL, 3)]);
     }
 }
@@ -411,8 +411,8 @@ fn damaged_snapshot_can_be_rewritten() {
     harness.disk.corrupt(file(CELL, 3), 77, 1);
     let id = snapshot_id(1, 3);
     assert!(harness.load(CELL, id).is_err());
-    harness.write_snapshot(CELL, id, &stream(id));
-    assert_eq!(harness.load(CELL, id), Ok(stream(id)));
+    harness.write_snapshot(CELL, id, &contents(id));
+    assert_eq!(harness.load(CELL, id), Ok(contents(id)));
     harness.record(CELL, RecordKind::Snapshot, 1, 3, b"");
     harness.run_until_idle();
     assert_eq!(harness.log.snapshots(CELL).collect::<Vec<_>>(), [id]);

@@ -34,8 +34,8 @@ const LOCK: &str = "/ls/shop/job";
 
 type Client = LockServiceClient<Channel>;
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// A proxy's address, and the credentials to use with it.
 #[derive(Clone)]
@@ -81,7 +81,7 @@ impl ApiClient {
         ApiClient { address, tls: None, token: None }
     }
 
-    async fn connect(&self, protocol: &[u8]) -> std::io::Result<Box<dyn Stream>> {
+    async fn connect(&self, protocol: &[u8]) -> std::io::Result<Box<dyn Socket>> {
         let socket = TcpStream::connect(self.address).await?;
         socket.set_nodelay(true)?;
         let Some(mut config) = self.tls.clone() else { return Ok(Box::new(socket)) };
@@ -103,7 +103,7 @@ impl ApiClient {
     }
 
     /// Sends a request line, headers and a body. The response can be read from the returned stream.
-    async fn send(&self, head: &str, body: &str) -> std::io::Result<Box<dyn Stream>> {
+    async fn send(&self, head: &str, body: &str) -> std::io::Result<Box<dyn Socket>> {
         let token =
             self.token.as_ref().map(|it| format!("authorization: Bearer {it}\r\n")).unwrap_or_default();
         let request =

@@ -17,7 +17,7 @@ use lockstep_wire::transport::Transport;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::stream::Stream;
+use super::tls_layer::SocketState;
 
 /// Maximum number of messages that a shard handles per iteration.
 const BATCH_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(crate) enum Handoff {
         transport: Transport,
         /// The plaintext received so far.
         bytes: Vec<u8>,
-        stream: Stream,
+        state: SocketState,
         /// Bounds the queue.
         _slot: OwnedSemaphorePermit,
     },

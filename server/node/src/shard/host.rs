@@ -21,7 +21,7 @@ use lockstep_wal::disk::DiskOp;
 use lockstep_wire::CellId;
 
 use super::handoff::Handoff;
-use super::stream::Streams;
+use super::tls_layer::TlsLayer;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
 use crate::acceptor::{Acceptor, Ingress};
 use crate::locations::Locations;
@@ -71,7 +71,7 @@ pub(super) struct SystemHost<'d> {
     clients: GroupId,
     members: GroupId,
     acceptors: Vec<Acceptor>,
-    pub(super) streams: Streams,
+    pub(super) tls_layer: TlsLayer,
     disk: LogDisk,
     opens_retried_at: Instant,
     resolver: Resolver,
@@ -102,7 +102,7 @@ impl<'d> SystemHost<'d> {
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
             acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
-            streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
+            tls_layer: TlsLayer::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
             opens_retried_at: Instant::now(),
             resolver: plan.resolver.clone(),
@@ -209,14 +209,14 @@ impl Network for SystemHost<'_> {
             format!("cannot create a socket for {address}: {error}")
         })?;
         let socket = self.driver.adopt_socket(fd);
-        self.streams.on_dial(id, socket, target.node);
+        self.tls_layer.on_dial(id, socket, target.node);
         self.driver.connect(socket, address, token(id, SocketOp::Connect));
         self.connects.insert(id, Connect { name: target.address.to_owned(), address, checked_at: now });
         Ok((socket, address.to_string()))
     }
 
     fn read(&mut self, id: ConnectionId, socket: Socket, reading: ReadMode) {
-        self.streams.bind(id, socket);
+        self.tls_layer.bind(id, socket);
         let token = token(id, SocketOp::Receive);
         match reading {
             ReadMode::Once(bytes_max) => {
@@ -237,8 +237,8 @@ impl Network for SystemHost<'_> {
     }
 
     fn send(&mut self, id: ConnectionId, socket: Socket, mut bytes: Vec<u8>) {
-        self.streams.bind(id, socket);
-        self.streams.encrypt(id, &mut bytes);
+        self.tls_layer.bind(id, socket);
+        self.tls_layer.encrypt(id, &mut bytes);
         self.send_raw(id, socket, bytes);
     }
 
@@ -247,8 +247,8 @@ impl Network for SystemHost<'_> {
     }
 
     fn close(&mut self, id: ConnectionId, socket: Socket) {
-        self.streams.bind(id, socket);
-        self.streams.end(id);
+        self.tls_layer.bind(id, socket);
+        self.tls_layer.end(id);
         self.connects.remove(&id);
         self.driver.close(socket, token(id, SocketOp::Close));
     }

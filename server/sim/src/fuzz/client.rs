@@ -17,7 +17,7 @@ use lockstep_wire::{CellId, Correlation, FencingToken, Field, Nonce, SessionId};
 
 use super::mutate::mutate;
 use super::wire::examples;
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 /// The cell id used in the golden frames.
 const CELL: CellId = CellId(3);
@@ -43,12 +43,12 @@ struct Harness {
 }
 
 /// Runs one case of [`Target::Client`](super::Target::Client).
-pub(super) fn replies(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn replies(rng: &mut SimRng) -> Result<(), String> {
     run_case(rng).map(drop)
 }
 
 /// Returns the number of granted acquires.
-fn run_case(rng: &mut RngStream) -> Result<usize, String> {
+fn run_case(rng: &mut SimRng) -> Result<usize, String> {
     let config = ClientConfig::new(CELL, vec!["a:1".to_owned(), "b:1".to_owned()], "fuzz", rng.next_u64());
     let now = Time(1_000_000_000);
     let mut harness = Harness {
@@ -120,7 +120,7 @@ fn run_case(rng: &mut RngStream) -> Result<usize, String> {
     Ok(harness.granted)
 }
 
-fn lease_call(rng: &mut RngStream) -> LeaseCall {
+fn lease_call(rng: &mut SimRng) -> LeaseCall {
     let operation = match rng.below(4) {
         0 => LeaseOperation::Release,
         1 => LeaseOperation::Renew { ttl_ms: rng.one_of(&[0, 5_000]) },
@@ -138,7 +138,7 @@ fn lease_call(rng: &mut RngStream) -> LeaseCall {
 
 impl Harness {
     /// Ticks the core and executes its actions until it is idle.
-    fn drive(&mut self, rng: &mut RngStream) -> Result<(), String> {
+    fn drive(&mut self, rng: &mut SimRng) -> Result<(), String> {
         self.core.on_tick(self.now);
         for _ in 0..ACTIONS_MAX {
             match self.core.poll_action() {
@@ -192,7 +192,7 @@ impl Harness {
     }
 
     /// Replies to most pending requests, with occasional mutations and unsolicited frames.
-    fn reply(&mut self, rng: &mut RngStream) {
+    fn reply(&mut self, rng: &mut SimRng) {
         for head in std::mem::take(&mut self.requests) {
             if head.kind == request::kind::OPEN_STREAM {
                 self.stream = head.correlation;
@@ -231,7 +231,7 @@ impl Harness {
         correlation: Correlation,
         mut body: Vec<u8>,
         is_mutated: bool,
-        rng: &mut RngStream,
+        rng: &mut SimRng,
     ) {
         let Some(connection) = self.connection else { return };
         if is_mutated {
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn fuzzer_reaches_grants() {
         let grants = (0..300)
-            .map(|case| run_case(&mut RngStream::new(case, Purpose::Fuzz, 99)).expect("the case passes"));
+            .map(|case| run_case(&mut SimRng::new(case, Purpose::Fuzz, 99)).expect("the case passes"));
         let granted: usize = grants.sum();
         assert!(granted > 100, "{granted}");
     }

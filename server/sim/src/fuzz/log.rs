@@ -14,7 +14,7 @@ use lockstep_wal::{Log, RecordKind, Superblock, format, lock_directory};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 const SHARD: ShardId = ShardId(0);
 /// Maximum number of batches written before the corruption.
@@ -44,7 +44,7 @@ fn formatted() -> MemoryDisk {
 }
 
 /// Writes random batches and returns each entry with its batch number.
-fn write(disk: &mut MemoryDisk, rng: &mut RngStream) -> Vec<(u64, Appended)> {
+fn write(disk: &mut MemoryDisk, rng: &mut SimRng) -> Vec<(u64, Appended)> {
     let superblock = lock_directory(disk).expect("a formatted disk can be claimed");
     let (mut log, _) = Log::open(disk, &superblock, SHARD, 1, &mut |_, _| {}).expect("a new log opens");
     let mut disk_rng = Rng::new(rng.next_u64());
@@ -65,7 +65,7 @@ fn write(disk: &mut MemoryDisk, rng: &mut RngStream) -> Vec<(u64, Appended)> {
 }
 
 /// Corrupts one block of a segment and returns its location.
-fn corrupt(disk: &mut MemoryDisk, rng: &mut RngStream) -> (FileName, u64) {
+fn corrupt(disk: &mut MemoryDisk, rng: &mut SimRng) -> (FileName, u64) {
     let files = disk.list().expect("a healthy disk lists its files");
     let segments: Vec<(FileName, u64)> =
         files.into_iter().filter(|(file, _)| matches!(file, FileName::Segment { .. })).collect();
@@ -94,7 +94,7 @@ fn corrupt(disk: &mut MemoryDisk, rng: &mut RngStream) -> (FileName, u64) {
 }
 
 /// Runs one case of [`Target::Recovery`](super::Target::Recovery).
-pub(super) fn recovery(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn recovery(rng: &mut SimRng) -> Result<(), String> {
     let mut disk = formatted();
     let appended = write(&mut disk, rng);
     let mut corrupted: Vec<(FileName, u64)> =
@@ -132,7 +132,7 @@ pub(super) fn recovery(rng: &mut RngStream) -> Result<(), String> {
 }
 
 /// Corrupts the superblock file and reads it back.
-pub(super) fn superblock(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn superblock(rng: &mut SimRng) -> Result<(), String> {
     let mut disk = formatted();
     let files = disk.list().expect("a healthy disk lists its files");
     let (_, bytes) = files.into_iter().find(|(file, _)| *file == FileName::Superblock).expect("formatted");

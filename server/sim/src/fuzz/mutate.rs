@@ -1,6 +1,6 @@
 //! Format-agnostic byte mutations that tend to expose decoder bugs. Inputs grow by a bounded amount.
 
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 /// Boundary values for lengths, counts and signs.
 const BOUNDARY_VALUES: [u64; 12] =
@@ -11,7 +11,7 @@ const MUTATIONS_MAX: u64 = 4;
 const INSERTED_MAX: u64 = 24;
 
 /// Mutates `bytes` in place. `corpus` provides similar inputs to splice from.
-pub(super) fn mutate(bytes: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut RngStream) {
+pub(super) fn mutate(bytes: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SimRng) {
     for _ in 0..rng.between(1, MUTATIONS_MAX) {
         let at = rng.index(bytes.len() + 1);
         match rng.below(8) {
@@ -30,14 +30,14 @@ pub(super) fn mutate(bytes: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut RngStrea
 }
 
 /// Overwrites 1, 2, 4 or 8 bytes with a boundary value.
-fn overwrite(bytes: &mut [u8], at: usize, rng: &mut RngStream) {
+fn overwrite(bytes: &mut [u8], at: usize, rng: &mut SimRng) {
     let number = rng.one_of(&BOUNDARY_VALUES).to_le_bytes();
     let width = rng.one_of(&[1, 2, 4, 8]).min(bytes.len() - at);
     bytes[at..at + width].copy_from_slice(&number[..width]);
 }
 
 /// Replaces the tail with the tail of another input.
-fn crossover(bytes: &mut Vec<u8>, at: usize, corpus: &[Vec<u8>], rng: &mut RngStream) {
+fn crossover(bytes: &mut Vec<u8>, at: usize, corpus: &[Vec<u8>], rng: &mut SimRng) {
     if !corpus.is_empty() {
         let other = &corpus[rng.index(corpus.len())];
         let from = rng.index(other.len() + 1);

@@ -17,7 +17,7 @@ use lockstep_wire::stream::{StreamId, StreamMessage};
 use lockstep_wire::{CellId, Correlation};
 
 use super::mutate::mutate;
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 /// An example of every frame.
 const GOLDEN: &str = include_str!("../../../../wire/golden.txt");
@@ -41,7 +41,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Decodes a mutated stream whole and in random chunks, and compares the results.
-pub(super) fn frames(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn frames(rng: &mut SimRng) -> Result<(), String> {
     let examples = examples();
     let mut bytes = Vec::new();
     for _ in 0..rng.between(1, FRAMES_MAX) {
@@ -84,7 +84,7 @@ fn decode_chunked(bytes: &[u8], ends: &[usize], limit: usize) -> (Vec<(u16, Vec<
 }
 
 /// Round-trips a mutated message, sometimes under the wrong kind.
-pub(super) fn messages(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn messages(rng: &mut SimRng) -> Result<(), String> {
     let examples = examples();
     let example = &examples[rng.index(examples.len())];
     let kind_of = |bytes: &[u8]| u16::from_le_bytes([bytes[8], bytes[9]]);
@@ -144,7 +144,7 @@ fn round_trip(frame: &Frame<'_>) -> Option<Vec<u8>> {
 }
 
 /// Round-trips a mutated entry payload.
-pub(super) fn entries(rng: &mut RngStream) -> Result<(), String> {
+pub(super) fn entries(rng: &mut SimRng) -> Result<(), String> {
     let examples = payloads();
     let mut payload = examples[rng.index(examples.len())].clone();
     mutate(&mut payload, examples, rng);

@@ -1,6 +1,6 @@
 //! Plans tuned to expose mutants that random plans rarely trigger. Every plan passes without a mutant.
 
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use crate::world::plan::{FaultPlan, Plan};
 use crate::world::schedule::MS;
 
@@ -205,7 +205,7 @@ pub fn stepping_clocks(seed: u64) -> Plan {
 
 /// Clients move shared namespaces between two or three cells, with faults at the steps of the moves.
 pub fn moves(seed: u64) -> Plan {
-    let mut rng = RngStream::new(seed, Purpose::Moves, u64::MAX);
+    let mut rng = SimRng::new(seed, Purpose::Moves, u64::MAX);
     let [kills, power_losses, pauses, cuts, resets, slow_disks, lags, transfers, snapshots] =
         [(); 9].map(|()| rng.percent(60));
     let mut plan = Plan {

@@ -28,13 +28,13 @@ use crate::oracle::orphan::Orphans;
 use crate::oracle::queue::Queues;
 use crate::oracle::timer::{EntryTime, Timers};
 use crate::oracle::value::Values;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use owned::{OwnedAcquire, OwnedCommand};
 use proxied::Sessions;
 
 /// Generates commands, biased towards sessions, holds and tokens that exist.
 struct Generator {
-    rng: RngStream,
+    rng: SimRng,
     names: Vec<String>,
     sessions: Vec<SessionId>,
     /// The highest request id used, per session of `sessions`.
@@ -54,7 +54,7 @@ struct Generator {
 }
 
 /// Draws limits small enough to be hit.
-fn draw_limits(rng: &mut RngStream) -> Limits {
+fn draw_limits(rng: &mut SimRng) -> Limits {
     let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("value is in range");
     Limits {
         sessions_max: small(2, 8),
@@ -230,7 +230,7 @@ fn check_eq<T: PartialEq + std::fmt::Debug>(table: &T, model: &T, subject: &str)
 impl Generator {
     /// Returns a generator, and the epoch and limits for the table.
     fn new(seed: u64) -> (Generator, Epoch, Limits) {
-        let mut rng = RngStream::new(seed, Purpose::Command, 0);
+        let mut rng = SimRng::new(seed, Purpose::Command, 0);
         // Some runs use the default limits, so that request windows and wait queues can grow.
         let limits = if rng.percent(70) { draw_limits(&mut rng) } else { Limits::default() };
         let epoch = Epoch(u16::try_from(rng.below(3)).expect("value is in range"));

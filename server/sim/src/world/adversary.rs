@@ -19,7 +19,7 @@ use super::network::{End, Listener, Site, WireId};
 use super::plan::Plan;
 use super::schedule::{MS, SimTime};
 use crate::oracle::violated;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const REPLY_TIMEOUT: SimTime = 2_000 * MS;
 /// Written to the log, so changing it changes the runs of existing seeds.
@@ -71,7 +71,7 @@ pub(super) struct Adversary {
     pub(super) cell: CellId,
     cluster: ClusterId,
     nodes: usize,
-    rng: RngStream,
+    rng: SimRng,
     generator: RequestGenerator,
     nonce: Nonce,
     pub(super) session: Option<SessionId>,
@@ -95,7 +95,7 @@ pub(super) struct Adversary {
 impl Adversary {
     /// `index` is the client index on the network. Behavior depends only on `number`.
     pub(super) fn new(plan: &Plan, number: usize, index: usize) -> Adversary {
-        let mut rng = RngStream::new(plan.seed, Purpose::Adversary, number as u64);
+        let mut rng = SimRng::new(plan.seed, Purpose::Adversary, number as u64);
         let cell = plan.cell_of(number);
         Adversary {
             index,

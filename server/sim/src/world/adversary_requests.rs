@@ -14,7 +14,7 @@ use lockstep_wire::{CellId, FencingToken, RequestId, Rows, SessionId, Status};
 
 use super::adversary::Expected;
 use super::plan::{Names, Plan};
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 /// A mutation that can be sent any number of times.
 #[derive(Clone, Debug)]
@@ -128,18 +128,18 @@ impl RequestGenerator {
     }
 
     /// Picks a lock name.
-    pub(super) fn name(&self, rng: &mut RngStream) -> String {
+    pub(super) fn name(&self, rng: &mut SimRng) -> String {
         self.names.name(rng.index(self.names_count))
     }
 
     /// Picks a token, which may be stale.
-    pub(super) fn token(&self, rng: &mut RngStream) -> FencingToken {
+    pub(super) fn token(&self, rng: &mut SimRng) -> FencingToken {
         let held = self.granted.values().next().map(|(_, token)| *token);
         held.filter(|_| rng.percent(50)).unwrap_or(self.last_token)
     }
 
     /// Picks a previously sent request.
-    pub(super) fn earlier(&self, rng: &mut RngStream) -> Option<OwnedMutation> {
+    pub(super) fn earlier(&self, rng: &mut SimRng) -> Option<OwnedMutation> {
         if self.sent.is_empty() {
             return None;
         }
@@ -150,7 +150,7 @@ impl RequestGenerator {
     }
 
     /// Returns the next request and its expected reply.
-    pub(super) fn draw(&mut self, rng: &mut RngStream) -> (OwnedMutation, Expected) {
+    pub(super) fn draw(&mut self, rng: &mut SimRng) -> (OwnedMutation, Expected) {
         let body = match rng.below(16) {
             0..=4 => Body::Acquire(self.draw_acquire(rng)),
             5 | 6 => match self.granted.pop_first() {
@@ -195,14 +195,14 @@ impl RequestGenerator {
         (self.send(request_id, body, rng), Expected::Anything)
     }
 
-    fn send(&mut self, request_id: RequestId, body: Body, rng: &mut RngStream) -> OwnedMutation {
+    fn send(&mut self, request_id: RequestId, body: Body, rng: &mut SimRng) -> OwnedMutation {
         let mutation = OwnedMutation { request_id, seen: self.seen(request_id, rng), body };
         self.sent.push(mutation.clone());
         mutation
     }
 
     /// Builds a `seen` list: most completed ids, and sometimes an arbitrary one.
-    fn seen(&self, below: RequestId, rng: &mut RngStream) -> Vec<RequestId> {
+    fn seen(&self, below: RequestId, rng: &mut SimRng) -> Vec<RequestId> {
         // Withholding recent ids forces the cell to retain their outcomes.
         let withheld = if self.delays_seen { 24 } else { 0 };
         let completed = self.completed.range(..below).rev().skip(withheld);
@@ -216,7 +216,7 @@ impl RequestGenerator {
         seen
     }
 
-    fn draw_acquire(&self, rng: &mut RngStream) -> AcquireArgs {
+    fn draw_acquire(&self, rng: &mut SimRng) -> AcquireArgs {
         AcquireArgs {
             name: self.name(rng),
             mode: Mode::from_permits(rng.one_of(&[0, 0, 1, 2])),
@@ -227,7 +227,7 @@ impl RequestGenerator {
     }
 
     /// Sometimes skips ids: a few, or more than a session can track.
-    fn skip(&mut self, rng: &mut RngStream) {
+    fn skip(&mut self, rng: &mut SimRng) {
         if rng.percent(15) {
             let count = if rng.percent(5) { 70 } else { rng.between(1, 3) };
             self.skipped.extend((self.next_id..self.next_id + count).map(RequestId));
@@ -236,13 +236,13 @@ impl RequestGenerator {
     }
 
     /// A release with a random acquire id, name and token.
-    fn stale_release(&self, rng: &mut RngStream) -> Body {
+    fn stale_release(&self, rng: &mut SimRng) -> Body {
         let acquire_id = RequestId(rng.between(1, self.next_id));
         Body::Release { acquire_id, name: self.name(rng), token: self.token(rng) }
     }
 
     /// A request with a previously skipped id.
-    fn out_of_order(&mut self, rng: &mut RngStream) -> (OwnedMutation, Expected) {
+    fn out_of_order(&mut self, rng: &mut SimRng) -> (OwnedMutation, Expected) {
         let args = self.draw_acquire(rng);
         if self.skipped.is_empty() {
             return self.invalid(rng);
@@ -253,7 +253,7 @@ impl RequestGenerator {
     }
 
     /// A different request with the id of a completed one.
-    fn reused_id(&self, rng: &mut RngStream) -> Option<OwnedMutation> {
+    fn reused_id(&self, rng: &mut SimRng) -> Option<OwnedMutation> {
         let completed: Vec<RequestId> = self.completed.iter().copied().collect();
         if completed.is_empty() {
             return None;
@@ -264,7 +264,7 @@ impl RequestGenerator {
     }
 
     /// An invalid request. It does not consume its id, so the next request reuses it.
-    fn invalid(&self, rng: &mut RngStream) -> (OwnedMutation, Expected) {
+    fn invalid(&self, rng: &mut SimRng) -> (OwnedMutation, Expected) {
         let mut args = self.draw_acquire(rng);
         let mut request_id = RequestId(self.next_id);
         let mut body = None;

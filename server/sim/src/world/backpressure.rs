@@ -17,7 +17,7 @@ use super::fault::Fault;
 use super::network::{End, Fabric, Listener, Site, WireId};
 use super::plan::Plan;
 use super::schedule::{Event, MS, SimTime};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// The client id of a flooder's sessions.
 pub(super) const FLOODER_ID: &str = "flooder";
@@ -49,7 +49,7 @@ impl Backpressure {
 
 impl Plan {
     pub(super) fn draw_backpressure(&mut self) {
-        let mut rng = RngStream::new(self.seed, Purpose::Backpressure, u64::MAX);
+        let mut rng = SimRng::new(self.seed, Purpose::Backpressure, u64::MAX);
         if !rng.percent(20) {
             return;
         }
@@ -83,7 +83,7 @@ struct Connection {
 pub(super) struct Flooder {
     index: usize,
     cell: CellId,
-    rng: RngStream,
+    rng: SimRng,
     connection: Option<Connection>,
     wake_at: SimTime,
 }
@@ -93,7 +93,7 @@ impl Flooder {
         let mut flooder = Flooder {
             index: plan.flooder_index(number),
             cell: plan.cell_of(number),
-            rng: RngStream::new(plan.seed, Purpose::Backpressure, number as u64),
+            rng: SimRng::new(plan.seed, Purpose::Backpressure, number as u64),
             connection: None,
             wake_at: 0,
         };

@@ -19,7 +19,7 @@ use crate::oracle::exclusion::ClientHold;
 use crate::oracle::expiry::{self, Lease};
 use crate::oracle::once::RequestKey;
 use crate::oracle::partition::Owner;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// A network event for a client.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Client {
         now: SimTime,
     ) -> Client {
         let number = (index as u64) << 32 | incarnation | 1 << 62;
-        let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
+        let mut identity = SimRng::new(plan.seed, Purpose::Identity, number);
         let mut config = ClientConfig::new(cell, endpoints, &format!("client-{index}"), identity.next_u64());
         config.silence_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
         config.grace_ms = 15_000;

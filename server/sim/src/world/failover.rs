@@ -14,7 +14,7 @@ use super::plan::Plan;
 use super::schedule::{MS, SimTime};
 use super::trace::Trace;
 use crate::oracle::{Verdict, Violation, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// Checked by [`silent_leader`].
 const GAP: &str = "clients leave a silent leader soon after the minimum election timeout";
@@ -58,7 +58,7 @@ enum Sender {
 /// Returns the first violation of any rule.
 pub fn silent_leader(mut plan: Plan) -> Verdict {
     plan.preferring_clients = 1;
-    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 50);
+    let mut rng = SimRng::new(plan.seed, Purpose::Fault, 50);
     let mut world = quiet_world(busy_plan(plan, &mut rng));
     for round in 1..=ROUNDS {
         let node = world.await_leader(&mut rng)?;
@@ -91,7 +91,7 @@ pub fn silent_leader(mut plan: Plan) -> Verdict {
 /// # Errors
 /// Returns the first violation of any rule.
 pub fn slow_leader(plan: Plan) -> Verdict {
-    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 51);
+    let mut rng = SimRng::new(plan.seed, Purpose::Fault, 51);
     let mut world = quiet_world(busy_plan(plan, &mut rng));
     let (heartbeat_ms, election_ms_min, _) = world.plan.timing_ms;
     for _ in 0..ROUNDS {
@@ -132,7 +132,7 @@ pub fn slow_leader(plan: Plan) -> Verdict {
 pub fn one_fault(plan: Plan) -> Verdict {
     let seed = plan.seed;
     let ttl = SimTime::from(TTL_MS) * MS;
-    let mut rng = RngStream::new(seed, Purpose::Fault, 53);
+    let mut rng = SimRng::new(seed, Purpose::Fault, 53);
     let mut plan = busy_plan(plan, &mut rng);
     // The longest name makes appends and replies large.
     plan.workload.has_edge_case_names = true;
@@ -184,7 +184,7 @@ pub fn one_fault(plan: Plan) -> Verdict {
 }
 
 /// A healthy cluster whose clients and proxies write several times per election timeout.
-fn busy_plan(mut plan: Plan, rng: &mut RngStream) -> Plan {
+fn busy_plan(mut plan: Plan, rng: &mut SimRng) -> Plan {
     plan.nodes = rng.one_of(&[3, 5]);
     plan.latency_mean = rng.one_of(&[20_000, 100_000, 500_000]);
     plan.disk_latency_mean = rng.one_of(&[100_000, 300_000, 2 * MS]);
@@ -212,7 +212,7 @@ fn quiet_world(plan: Plan) -> World {
 
 impl World {
     /// Runs until a random point of the heartbeat interval, and returns the leader.
-    fn await_leader(&mut self, rng: &mut RngStream) -> Result<usize, Violation> {
+    fn await_leader(&mut self, rng: &mut SimRng) -> Result<usize, Violation> {
         self.run_for(SETTLE + rng.below(self.plan.timing_ms.0 * MS))?;
         self.leader(CELL).map_or_else(|| violated(GAP, "a healthy cell has no leader".to_owned()), Ok)
     }

@@ -8,7 +8,7 @@ use lockstep_wire::CellId;
 use super::network::Site;
 use super::plan::{FaultPlan, Plan};
 use super::schedule::{MS, SimTime};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// Length of the initial burst of faults that targets bootstrap.
 const BOOTSTRAP_PHASE: SimTime = 1_500 * MS;
@@ -86,9 +86,9 @@ pub enum Fault {
 /// Generates random faults.
 #[derive(Debug)]
 pub(super) struct Nemesis {
-    rng: RngStream,
+    rng: SimRng,
     /// A separate stream for secondary choices, so that they do not shift the fault sequence.
-    variety_rng: RngStream,
+    variety_rng: SimRng,
     plan: FaultPlan,
     nodes: usize,
     cells: u16,
@@ -127,8 +127,8 @@ enum Kind {
 impl Nemesis {
     pub(super) fn new(plan: &Plan) -> Nemesis {
         Nemesis {
-            rng: RngStream::new(plan.seed, Purpose::Fault, 0),
-            variety_rng: RngStream::new(plan.seed, Purpose::Fault, 2),
+            rng: SimRng::new(plan.seed, Purpose::Fault, 0),
+            variety_rng: SimRng::new(plan.seed, Purpose::Fault, 2),
             plan: plan.faults.clone(),
             nodes: plan.nodes_total(),
             cells: plan.cells,

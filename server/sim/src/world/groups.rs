@@ -23,7 +23,7 @@ use super::schedule::{Event, MS};
 use crate::mark::Mark;
 use crate::oracle::membership::Config;
 use crate::oracle::violated;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 pub(super) use faults::Notice;
 
 /// An assignment has room for this many contacts.
@@ -31,7 +31,7 @@ const CONTACTS_MAX: usize = 14;
 
 #[derive(Debug)]
 pub(super) struct Groups {
-    rng: RngStream,
+    rng: SimRng,
     /// The nodes that were provisioned together, starting with the initial members. Later nodes are empty.
     provisioned: Vec<Range<usize>>,
     current: Option<CellMove>,
@@ -52,7 +52,7 @@ struct CellMove {
 impl Groups {
     pub(super) fn new(plan: &Plan) -> Groups {
         Groups {
-            rng: RngStream::new(plan.seed, Purpose::Groups, 0),
+            rng: SimRng::new(plan.seed, Purpose::Groups, 0),
             provisioned: std::iter::once(0..plan.nodes).collect(),
             current: None,
             notices: Vec::new(),

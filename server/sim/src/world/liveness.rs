@@ -20,7 +20,7 @@ use super::timed::LONG_LEASE_SUFFIX;
 use crate::mark::Mark;
 use crate::oracle::orphan::Orphans;
 use crate::oracle::{Verdict, Violation};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// Time limit for each step of the liveness phase.
 const SETTLE_TIMEOUT: SimTime = 120_000 * MS;
@@ -148,7 +148,7 @@ impl World {
     /// Picks the nodes that stay faulty and gives each a random fault. Together with damaged nodes they form
     /// at most a minority.
     fn choose_unhealed(&mut self) {
-        let mut rng = RngStream::new(self.plan.seed, Purpose::Fault, 1);
+        let mut rng = SimRng::new(self.plan.seed, Purpose::Fault, 1);
         let count = self.plan.unhealed_max.min(self.tolerable_failures());
         while self.unhealed.len() < count {
             let mut healthy = self.undamaged_voters();
@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Returns cuts that isolate a node from its peers in one or both directions, and possibly from clients.
-    fn isolate(&self, node: usize, rng: &mut RngStream) -> Cuts {
+    fn isolate(&self, node: usize, rng: &mut SimRng) -> Cuts {
         let mut cuts = Cuts::new();
         let shape = rng.below(3);
         for other in (0..self.nodes.len()).filter(|other| *other != node) {

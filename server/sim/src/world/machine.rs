@@ -15,7 +15,7 @@ use lockstep_wire::{CellId, CellSet, Incarnation};
 
 use super::plan::Plan;
 use super::schedule::SimTime;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// Permanent damage to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) struct Contacts {
 /// The file `directory`, which is replaced atomically in the background.
 #[derive(Debug)]
 pub(super) struct DirectoryFile {
-    rng: RngStream,
+    rng: SimRng,
     stored: Vec<u8>,
     /// The last write, which a crash may lose.
     pending: Option<Vec<u8>>,
@@ -73,11 +73,11 @@ pub(super) struct Machine {
     pub(super) disk: MemoryDisk,
     /// Decides crash outcomes and disk faults.
     pub(super) fault_rng: Rng,
-    pub(super) identity: RngStream,
+    pub(super) identity: SimRng,
     /// Decides the shard count of each disk, and which shard is corrupted.
-    sharding: RngStream,
+    sharding: SimRng,
     shards: u16,
-    latencies: RngStream,
+    latencies: SimRng,
     latency_mean: u64,
     slow_until: SimTime,
     extra_delay_mean: u64,
@@ -91,13 +91,13 @@ impl Machine {
     /// Creates a machine with a formatted disk.
     pub(super) fn new(plan: &Plan, index: usize) -> Machine {
         let number = index as u64;
-        let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
+        let mut identity = SimRng::new(plan.seed, Purpose::Identity, number);
         let incarnation = Incarnation(identity.bytes_16());
-        let mut sharding = RngStream::new(plan.seed, Purpose::Shards, number);
+        let mut sharding = SimRng::new(plan.seed, Purpose::Shards, number);
         let hosted = CellSet::all(plan.cells);
         let (disk, superblock) = formatted(plan, index, hosted, incarnation, &mut sharding);
-        let rng = RngStream::new(plan.seed, Purpose::Groups, 1 + number);
-        let mut crash = RngStream::new(plan.seed, Purpose::Crash, number);
+        let rng = SimRng::new(plan.seed, Purpose::Groups, 1 + number);
+        let mut crash = SimRng::new(plan.seed, Purpose::Crash, number);
         let mut machine = Machine {
             hosted,
             contacts: None,
@@ -107,7 +107,7 @@ impl Machine {
             identity,
             sharding,
             shards: superblock.shards,
-            latencies: RngStream::new(plan.seed, Purpose::Disk, number),
+            latencies: SimRng::new(plan.seed, Purpose::Disk, number),
             latency_mean: plan.disk_latency_mean,
             slow_until: 0,
             extra_delay_mean: 0,
@@ -305,7 +305,7 @@ impl Machine {
     }
 }
 
-fn draw_below(bound: u16, rng: &mut RngStream) -> u16 {
+fn draw_below(bound: u16, rng: &mut SimRng) -> u16 {
     u16::try_from(rng.below(bound.into())).expect("the result is below the bound")
 }
 
@@ -314,7 +314,7 @@ fn formatted(
     index: usize,
     hosted: CellSet,
     incarnation: Incarnation,
-    sharding: &mut RngStream,
+    sharding: &mut SimRng,
 ) -> (MemoryDisk, Superblock) {
     let mut disk = MemoryDisk::new();
     let superblock = Superblock {

@@ -18,7 +18,7 @@ use super::client::{ClientArrival, ClientEnv};
 use super::network::{End, Listener, Site, WireId};
 use super::plan::Plan;
 use super::schedule::{MS, SimTime};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 pub(super) const NAMESPACES: [&str; 3] = ["roam", "roam-b", "visit"];
 const STEP_INTERVAL_MEAN: SimTime = 30 * MS;
@@ -62,7 +62,7 @@ struct Consumer {
 pub(super) struct Mover {
     pub(super) index: usize,
     cells: u16,
-    rng: RngStream,
+    rng: SimRng,
     routes: Routes,
     cores: BTreeMap<CellId, ClientCore>,
     sessions: BTreeMap<CellId, SessionKey>,
@@ -80,7 +80,7 @@ pub(super) struct Mover {
 
 impl Mover {
     pub(super) fn new(plan: &Plan, number: usize) -> Mover {
-        let mut rng = RngStream::new(plan.seed, Purpose::Moves, 1 + number as u64);
+        let mut rng = SimRng::new(plan.seed, Purpose::Moves, 1 + number as u64);
         let new_core = |cell| {
             let endpoints = plan.endpoints();
             let mut config = ClientConfig::new(CellId(cell), endpoints, "mover", rng.next_u64());

@@ -12,11 +12,11 @@ use super::mover::Mover;
 use super::plan::Plan;
 use super::process::NodeEnv;
 use super::schedule::{Event, MS};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 #[derive(Debug)]
 pub(super) struct Moves {
-    pub(super) rng: RngStream,
+    pub(super) rng: SimRng,
     /// Their client indexes follow that of the proxies.
     pub(super) movers: Vec<Mover>,
 }
@@ -24,7 +24,7 @@ pub(super) struct Moves {
 impl Moves {
     pub(super) fn new(plan: &Plan) -> Moves {
         let movers = (0..plan.movers).map(|number| Mover::new(plan, number)).collect();
-        Moves { rng: RngStream::new(plan.seed, Purpose::Moves, 0), movers }
+        Moves { rng: SimRng::new(plan.seed, Purpose::Moves, 0), movers }
     }
 }
 

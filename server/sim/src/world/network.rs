@@ -15,7 +15,7 @@ use lockstep_wire::transport::Transport;
 
 use super::schedule::{Event, MS, Schedule, SimTime};
 use super::trace::{Trace, hash_bytes};
-use crate::random::RngStream;
+use crate::random::SimRng;
 
 /// How long data sent to a peer may stay unacknowledged before the sender drops the connection.
 const UNACKNOWLEDGED_MAX: u64 = 3_000 * MS;
@@ -138,7 +138,7 @@ impl Wire {
 /// The state of all connections and links.
 #[derive(Debug)]
 pub struct Network {
-    rng: RngStream,
+    rng: SimRng,
     wires: BTreeMap<WireId, Wire>,
     dialed: u64,
     /// Blocked links as `(from, to)`.
@@ -167,7 +167,7 @@ pub struct Fabric {
 
 impl Network {
     /// Creates a network without connections.
-    pub fn new(rng: RngStream, latency_mean: u64, late_permille: u64, send_buffer_bytes: usize) -> Network {
+    pub fn new(rng: SimRng, latency_mean: u64, late_permille: u64, send_buffer_bytes: usize) -> Network {
         Network {
             rng,
             wires: BTreeMap::new(),

@@ -21,7 +21,7 @@ use super::process::{NodeEnv, Process};
 use super::schedule::{Event, SimTime};
 use super::trace::hash_debug;
 use crate::mark::Mark;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// A reserved connection id for membership requests.
 pub(super) const MEMBERSHIP_CONNECTION: ConnectionId = ConnectionId(u64::MAX - 1);
@@ -88,9 +88,9 @@ pub(super) struct PendingChanges {
 
 #[derive(Debug)]
 pub(super) struct Operator {
-    rng: RngStream,
+    rng: SimRng,
     /// Decides which node ids to skip.
-    skip_rng: RngStream,
+    skip_rng: SimRng,
     cells: u16,
     /// Mean time between actions, or `None` without spares.
     gap_mean: Option<SimTime>,
@@ -103,8 +103,8 @@ pub(super) struct Operator {
 impl Operator {
     pub(super) fn new(plan: &Plan) -> Operator {
         Operator {
-            rng: RngStream::new(plan.seed, Purpose::Fault, 3),
-            skip_rng: RngStream::new(plan.seed, Purpose::Fault, 4),
+            rng: SimRng::new(plan.seed, Purpose::Fault, 3),
+            skip_rng: SimRng::new(plan.seed, Purpose::Fault, 4),
             cells: plan.cells,
             gap_mean: (plan.spares > 0).then_some(plan.operator_gap_mean),
             moves: 0,

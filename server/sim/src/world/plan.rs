@@ -18,7 +18,7 @@ use super::defect::Defect;
 use super::mover;
 use super::schedule::{MS, SimTime};
 use super::timed::{LEASE_TTL_MS_MAX, OPTION_MS_MAX};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// Timing of a differently configured node. Two of its heartbeat intervals exceed the others' minimum
 /// election timeout.
@@ -125,7 +125,7 @@ pub struct Workload {
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed of all RNG streams.
+    /// The seed of all RNGs.
     pub seed: u64,
     /// Number of initial members. Each has a replica of every cell.
     pub nodes: usize,
@@ -208,7 +208,7 @@ pub struct Plan {
 impl Plan {
     /// Generates a random plan.
     pub fn from_seed(seed: u64) -> Plan {
-        let mut rng = RngStream::new(seed, Purpose::Plan, 0);
+        let mut rng = SimRng::new(seed, Purpose::Plan, 0);
         let nodes = rng.one_of(&[1, 3, 3, 3, 5, 5, 5, 5]);
         let cells = if rng.percent(30) { 2 } else { 1 };
         let mut plan = Plan::fault_free(seed);
@@ -227,30 +227,30 @@ impl Plan {
         plan.faults = FaultPlan::random(&mut rng);
         plan.fault_duration = rng.between(40, 80) * 1_000 * MS;
         plan.cache_bytes_max = rng.one_of(&[CACHE_BYTES_MAX, 0, 0]);
-        plan.draw_rare_features(&mut RngStream::new(seed, Purpose::Plan, 2));
-        let mut variety_rng = RngStream::new(seed, Purpose::Variety, 0);
+        plan.draw_rare_features(&mut SimRng::new(seed, Purpose::Plan, 2));
+        let mut variety_rng = SimRng::new(seed, Purpose::Variety, 0);
         plan.workload.vary(&mut variety_rng);
         plan.adversaries = variety_rng.one_of(&[0, 0, 1, 2]);
         plan.faults.transfers = plan.faults.gap_mean.is_some() && plan.nodes > 1 && variety_rng.percent(30);
-        plan.draw_spares(&mut RngStream::new(seed, Purpose::Plan, 5));
+        plan.draw_spares(&mut SimRng::new(seed, Purpose::Plan, 5));
         plan.apply_per_iteration =
-            RngStream::new(seed, Purpose::Plan, 6).one_of(&[APPLY_PER_ITERATION, APPLY_PER_ITERATION, 32, 2]);
+            SimRng::new(seed, Purpose::Plan, 6).one_of(&[APPLY_PER_ITERATION, APPLY_PER_ITERATION, 32, 2]);
         plan.snapshot_slice_bytes =
-            RngStream::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
-        plan.preferring_clients = RngStream::new(seed, Purpose::Plan, 63).one_of(&[0, 0, 1, 2]);
-        plan.watchers = RngStream::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
-        let mut watching = RngStream::new(seed, Purpose::Watching, u64::MAX);
+            SimRng::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
+        plan.preferring_clients = SimRng::new(seed, Purpose::Plan, 63).one_of(&[0, 0, 1, 2]);
+        plan.watchers = SimRng::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
+        let mut watching = SimRng::new(seed, Purpose::Watching, u64::MAX);
         let limits = plan.watch_limits;
         plan.watch_limits = WatchLimits {
             node_bytes_max: watching.one_of(&[limits.node_bytes_max, limits.node_bytes_max, 4_096]),
             history_bytes_max: watching.one_of(&[limits.history_bytes_max, limits.history_bytes_max, 2_048]),
             work_per_iteration: watching.one_of(&[limits.work_per_iteration, 16, 1, 1]),
         };
-        let mut timing = RngStream::new(seed, Purpose::Plan, 9);
+        let mut timing = SimRng::new(seed, Purpose::Plan, 9);
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
-        plan.callers = RngStream::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
+        plan.callers = SimRng::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
         if seed >= FIRST_SEED_WITH_MOVES
             && seed % 4 == 3
             && plan.cells > 1
@@ -259,21 +259,21 @@ impl Plan {
             plan.movers = 2;
         }
         plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
-        plan.handshake_cost = RngStream::new(seed, Purpose::Plan, 12).one_of(&[0, 0, MS, 20 * MS]);
-        plan.shards_max = RngStream::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
+        plan.handshake_cost = SimRng::new(seed, Purpose::Plan, 12).one_of(&[0, 0, MS, 20 * MS]);
+        plan.shards_max = SimRng::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
         if seed >= FIRST_SEED_WITH_GROUPS && seed % 8 == 2 {
-            plan.draw_groups(&mut RngStream::new(seed, Purpose::Groups, u64::MAX));
+            plan.draw_groups(&mut SimRng::new(seed, Purpose::Groups, u64::MAX));
         }
         if seed >= FIRST_SEED_WITH_PARTITIONS && seed.is_multiple_of(5) {
-            plan.partitions = RngStream::new(seed, Purpose::Partitions, 0).one_of(&[1, 3, 7, 12, 40]);
+            plan.partitions = SimRng::new(seed, Purpose::Partitions, 0).one_of(&[1, 3, 7, 12, 40]);
         }
-        plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
+        plan.draw_timers(&mut SimRng::new(seed, Purpose::Timed, u64::MAX));
         plan.draw_backpressure();
         plan
     }
 
     /// Groups are slow to simulate, so these runs are shorter.
-    fn draw_groups(&mut self, rng: &mut RngStream) {
+    fn draw_groups(&mut self, rng: &mut SimRng) {
         self.faults.cell_moves = true;
         self.faults.gap_mean.get_or_insert(1_000 * MS);
         self.faults.restores = rng.percent(35);
@@ -292,7 +292,7 @@ impl Plan {
 
     /// `safe_ms` is the shortest safe period. In most plans, some namespaces or the default get a longer one.
     pub(crate) fn draw_grace(&mut self, safe_ms: u32) {
-        let mut rng = RngStream::new(self.seed, Purpose::Plan, 13);
+        let mut rng = SimRng::new(self.seed, Purpose::Plan, 13);
         let extras_ms: &[u32] = if rng.percent(60) { &[0, 0, 2_000, 8_000] } else { &[0] };
         self.grace = Durations::uniform(safe_ms + rng.one_of(extras_ms));
         let own: Vec<String> = (0..self.cells).map(|cell| self.names(CellId(cell)).namespace).collect();
@@ -301,7 +301,7 @@ impl Plan {
         }
     }
 
-    fn draw_timers(&mut self, rng: &mut RngStream) {
+    fn draw_timers(&mut self, rng: &mut SimRng) {
         self.draw_grace(self.workload.ttl_ms.1.max(LEASE_TTL_MS_MAX) + OPTION_MS_MAX);
         if rng.percent(60) {
             return;
@@ -314,7 +314,7 @@ impl Plan {
         }
     }
 
-    fn draw_rare_features(&mut self, rng: &mut RngStream) {
+    fn draw_rare_features(&mut self, rng: &mut SimRng) {
         if rng.percent(50) {
             self.unhealed_max = rng.index(self.nodes / 2 + 1);
         }
@@ -332,10 +332,9 @@ impl Plan {
         self.faults.corruption = rng.percent(25);
         self.faults.wipes = rng.percent(20);
         self.faults.clock_rates = self.drift_ppm_max > 0 && rng.percent(50);
-        self.faults.wall_clocks = RngStream::new(self.seed, Purpose::WallClocks, u64::MAX).percent(30);
-        self.faults.restores = RngStream::new(self.seed, Purpose::Plan, 4).percent(8);
-        self.faults.snapshots =
-            self.faults.restores || RngStream::new(self.seed, Purpose::Plan, 3).percent(50);
+        self.faults.wall_clocks = SimRng::new(self.seed, Purpose::WallClocks, u64::MAX).percent(30);
+        self.faults.restores = SimRng::new(self.seed, Purpose::Plan, 4).percent(8);
+        self.faults.snapshots = self.faults.restores || SimRng::new(self.seed, Purpose::Plan, 3).percent(50);
         if rng.percent(25) {
             self.faults.bootstrap_faults = true;
             self.faults.wipes |= rng.percent(50);
@@ -345,10 +344,10 @@ impl Plan {
     }
 
     /// Only a few runs change membership, because larger clusters are slower to simulate.
-    fn draw_spares(&mut self, rng: &mut RngStream) {
+    fn draw_spares(&mut self, rng: &mut SimRng) {
         if rng.percent(12) && !self.faults.restores {
             self.spares = rng.index(if self.nodes == 5 { 2 } else { 4 }) + 1;
-            let mut early = RngStream::new(self.seed, Purpose::Plan, 8);
+            let mut early = SimRng::new(self.seed, Purpose::Plan, 8);
             self.early_spares = if early.percent(40) { early.index(self.spares) + 1 } else { 0 };
             self.operator_gap_mean = rng.one_of(&[500 * MS, 1_500 * MS, 4_000 * MS]);
         }
@@ -486,7 +485,7 @@ impl Plan {
     }
 
     pub(super) fn cluster(&self) -> ClusterId {
-        ClusterId(RngStream::new(self.seed, Purpose::Identity, u64::MAX).bytes_16())
+        ClusterId(SimRng::new(self.seed, Purpose::Identity, u64::MAX).bytes_16())
     }
 
     pub(super) fn timing(&self, index: usize) -> Timing {
@@ -502,9 +501,9 @@ impl Plan {
 
     /// In a third of the runs, all priorities are equal. In the others, each start of a node draws a new one.
     fn leader_priority(&self, index: usize, process_incarnation: u64) -> u8 {
-        let stream = |number| RngStream::new(self.seed, Purpose::Priorities, number);
-        let choices: &[u8] = stream(u64::MAX).one_of(&[&[1][..], &[1, 2], &[0, 1, 2, u8::MAX]]);
-        stream((index as u64) << 40 | process_incarnation).one_of(choices)
+        let rng = |number| SimRng::new(self.seed, Purpose::Priorities, number);
+        let choices: &[u8] = rng(u64::MAX).one_of(&[&[1][..], &[1, 2], &[0, 1, 2, u8::MAX]]);
+        rng((index as u64) << 40 | process_incarnation).one_of(choices)
     }
 
     pub(super) fn cell_configs(
@@ -522,7 +521,7 @@ impl Plan {
             .iter()
             .map(|cell| {
                 let number = (index as u64) << 40 | process_incarnation << 16 | u64::from(cell.0) | 1 << 63;
-                let mut rng = RngStream::new(self.seed, Purpose::Identity, number);
+                let mut rng = SimRng::new(self.seed, Purpose::Identity, number);
                 CellConfig {
                     cell,
                     cells: self.cells,
@@ -580,7 +579,7 @@ impl Workload {
         }
     }
 
-    fn random(rng: &mut RngStream) -> Workload {
+    fn random(rng: &mut SimRng) -> Workload {
         let ttl_ms_min = rng.one_of(&[1_000, 1_000, 2_000, 5_000]);
         Workload {
             clients: rng.index(10) + 1,
@@ -605,7 +604,7 @@ impl Workload {
         }
     }
 
-    fn vary(&mut self, rng: &mut RngStream) {
+    fn vary(&mut self, rng: &mut SimRng) {
         self.drop_percent = rng.one_of(&[0, 20, 50]);
         self.edge_case_percent = rng.one_of(&[0, 10, 30]);
         self.has_edge_case_names = rng.percent(50);
@@ -613,7 +612,7 @@ impl Workload {
     }
 
     /// Uses many clients, mostly idle to keep the run fast.
-    fn use_many_clients(&mut self, rng: &mut RngStream) {
+    fn use_many_clients(&mut self, rng: &mut SimRng) {
         self.clients = rng.index(31) + 20;
         self.tasks = self.tasks.min(2);
         self.sessions = 1;
@@ -671,7 +670,7 @@ impl Names {
 }
 
 impl FaultPlan {
-    fn random(rng: &mut RngStream) -> FaultPlan {
+    fn random(rng: &mut SimRng) -> FaultPlan {
         if rng.percent(5) {
             return FaultPlan::default();
         }
@@ -693,7 +692,7 @@ impl FaultPlan {
 }
 
 /// Limits low enough for the workload to reach.
-fn tight_limits(rng: &mut RngStream) -> Limits {
+fn tight_limits(rng: &mut SimRng) -> Limits {
     let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("value is in range");
     Limits {
         holders_per_lock_max: small(2, 6),

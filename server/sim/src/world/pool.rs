@@ -24,7 +24,7 @@ use super::plan::Plan;
 use super::schedule::MS;
 use crate::mark::Mark;
 use crate::oracle::partition::Owner;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const DISTURBANCE_GAP_MEAN: u64 = 5_000 * MS;
 const MARK_RETRY_MS: u64 = 1_000;
@@ -32,7 +32,7 @@ const MARK_RETRY_MS: u64 = 1_000;
 #[derive(Debug)]
 pub(super) struct Worker {
     cell: CellId,
-    rng: RngStream,
+    rng: SimRng,
     ttl_ms: u32,
     planned_count: u16,
     /// The count of the current or next membership.
@@ -82,7 +82,7 @@ struct Work {
 
 impl Worker {
     pub(super) fn new(plan: &Plan, cell: CellId, number: u64, now: Time) -> Worker {
-        let mut rng = RngStream::new(plan.seed, Purpose::Partitions, number);
+        let mut rng = SimRng::new(plan.seed, Purpose::Partitions, number);
         Worker {
             cell,
             ttl_ms: plan.workload.ttl_ms.1,

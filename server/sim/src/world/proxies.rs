@@ -24,7 +24,7 @@ use super::schedule::{Event, MS, SimTime};
 use crate::mark::Mark;
 use crate::oracle::exclusion::ClientHold;
 use crate::oracle::violated;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const PROXIES: usize = 3;
 const FAULT_GAP_MEAN: SimTime = 1_000 * MS;
@@ -63,7 +63,7 @@ struct Watch {
 pub(super) struct Proxies {
     site: Site,
     nodes: usize,
-    rng: RngStream,
+    rng: SimRng,
     config: RelayConfig,
     proxies: Vec<Proxy>,
     applications: Vec<Application>,
@@ -98,7 +98,7 @@ impl World {
 
 impl Proxies {
     pub(super) fn new(plan: &Plan) -> Proxies {
-        let mut rng = RngStream::new(plan.seed, Purpose::Proxies, 0);
+        let mut rng = SimRng::new(plan.seed, Purpose::Proxies, 0);
         let config = RelayConfig {
             silence_timeout_ms: u64::from(plan.workload.ttl_ms.0) / 4,
             keep_alive_interval_ms: rng.one_of(&[0, 20, 100]),
@@ -325,7 +325,7 @@ impl Proxies {
 }
 
 impl Proxy {
-    fn new(config: &RelayConfig, rng: &mut RngStream) -> Proxy {
+    fn new(config: &RelayConfig, rng: &mut SimRng) -> Proxy {
         Proxy {
             core: Relay::new(RelayConfig { seed: rng.next_u64(), ..config.clone() }),
             wires: BTreeMap::new(),

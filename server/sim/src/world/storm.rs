@@ -9,7 +9,7 @@ use super::plan::Plan;
 use super::schedule::{MS, SimTime};
 use super::trace::Trace;
 use crate::oracle::{Verdict, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const DRAINS: &str = "a backlog of handshakes drains at the members' handshake rate";
 const NO_AMPLIFICATION: &str = "waiting for a handshake causes few further connections";
@@ -78,7 +78,7 @@ pub fn reconnect_storm(mut plan: Plan) -> Verdict {
         4 => Trigger::LeaderStopped,
         _ => Trigger::Transfer,
     };
-    let mut rng = RngStream::new(plan.seed, Purpose::Fault, 52);
+    let mut rng = SimRng::new(plan.seed, Purpose::Fault, 52);
     plan.nodes = rng.one_of(&[3, 5]);
     plan.latency_mean = rng.one_of(&[20_000, 100_000, 500_000]);
     plan.timing_ms = (50, 250, 1_000);

@@ -30,7 +30,7 @@ use super::tap::operations_of;
 use super::trace::Trace;
 use crate::oracle::access::{NAMESPACE, Observation, Rights, Rules, TENANTS};
 use crate::oracle::{Verdict, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const CELL: CellId = CellId(0);
 /// The operator's connection. The tenants' connections follow it.
@@ -40,7 +40,7 @@ const STEPS_PER_ROUND: u64 = 200;
 
 struct Tenants {
     world: World,
-    rng: RngStream,
+    rng: SimRng,
     /// Source of correlation ids and request ids.
     serial: u64,
     /// The model of each policy version that was sent.
@@ -56,7 +56,7 @@ struct Tenants {
 pub(crate) fn policy_changes(mut plan: Plan) -> Verdict {
     plan.latency_mean = MS;
     plan.disk_latency_mean = 4 * MS;
-    let rng = RngStream::new(plan.seed, Purpose::Fault, 40);
+    let rng = SimRng::new(plan.seed, Purpose::Fault, 40);
     let (serial, rules, connections, sessions, observations) = Default::default();
     let mut tenants = Tenants {
         world: World::new(plan, Trace::silent()),

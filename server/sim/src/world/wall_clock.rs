@@ -2,7 +2,7 @@
 
 use super::plan::Plan;
 use super::schedule::{MS, SimTime};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use crate::reference::{EXTREME_CLOCKS_MS, FLOOR_FROM_MS};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -21,7 +21,7 @@ pub(super) struct WallClock {
 
 impl WallClock {
     pub(super) fn new(plan: &Plan, node: usize) -> WallClock {
-        let mut rng = RngStream::new(plan.seed, Purpose::WallClocks, node as u64);
+        let mut rng = SimRng::new(plan.seed, Purpose::WallClocks, node as u64);
         let step_interval = rng.one_of(&[None, Some(2_000 * MS), Some(10_000 * MS), Some(SimTime::MAX)]);
         WallClock { seed: rng.next_u64(), step_interval: step_interval.filter(|_| plan.faults.wall_clocks) }
     }
@@ -31,7 +31,7 @@ impl WallClock {
         let correct_ms = START_MS + now / MS + self.seed % SKEW_MS_MAX;
         let Some(interval) = self.step_interval else { return correct_ms };
         let steps = now / interval;
-        let mut rng = RngStream::new(self.seed, Purpose::WallClocks, steps);
+        let mut rng = SimRng::new(self.seed, Purpose::WallClocks, steps);
         match rng.below(10) {
             0..2 => rng.one_of(&EXTREME_CLOCKS_MS),
             2..4 => correct_ms - rng.below(HOUR_MS),

@@ -11,7 +11,7 @@ use super::network::{End, Listener, Site, WireId};
 use super::plan::{Names, Plan};
 use super::schedule::{MS, SimTime};
 use crate::mark::Mark;
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 const WATCHES: usize = 3;
 const STEP_INTERVAL_MEAN: SimTime = 400 * MS;
@@ -31,7 +31,7 @@ pub(super) struct Watcher {
     index: usize,
     cell: CellId,
     names: Names,
-    rng: RngStream,
+    rng: SimRng,
     core: ClientCore,
     consumers: Vec<Consumer>,
     watches_started: u64,
@@ -47,7 +47,7 @@ impl Watcher {
     /// `index` is the client index on the network.
     pub(super) fn new(plan: &Plan, number: usize, index: usize) -> Watcher {
         let cell = plan.cell_of(number);
-        let mut rng = RngStream::new(plan.seed, Purpose::Watching, number as u64);
+        let mut rng = SimRng::new(plan.seed, Purpose::Watching, number as u64);
         let endpoints = plan.endpoints();
         let mut config = ClientConfig::new(cell, endpoints, "watcher", rng.next_u64());
         config.watch_buffer_bytes = rng.one_of(&[0, 4_096, config.watch_buffer_bytes]);

@@ -18,7 +18,7 @@ use super::schedule::{Event as Scheduled, MS, SimTime};
 use super::timed::LeaseTask;
 use crate::oracle::exclusion::Write;
 use crate::oracle::promise::{Ending, Granted};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 
 /// A hold owned by a task.
 #[derive(Clone, Debug)]
@@ -87,12 +87,12 @@ pub(super) struct SessionSlot {
 pub(super) struct Driver {
     pub(super) workload: Workload,
     pub(super) names: Names,
-    pub(super) rng: RngStream,
-    pub(super) variety_rng: RngStream,
+    pub(super) rng: SimRng,
+    pub(super) variety_rng: SimRng,
     /// Decides lists and revocations.
-    pub(super) admin_rng: RngStream,
+    pub(super) admin_rng: SimRng,
     /// Decides leases and hold options.
-    pub(super) timed_rng: RngStream,
+    pub(super) timed_rng: SimRng,
     /// Requests to send again as delayed duplicates.
     pub(super) finished_leases: Vec<LeaseCall>,
     /// The acquires for which a release request has arrived.
@@ -116,15 +116,15 @@ pub(super) const NEVER: SimTime = SimTime::MAX;
 impl Driver {
     pub(super) fn new(plan: &Plan, index: usize, cell: CellId, incarnation: u64, now: SimTime) -> Driver {
         let number = (index as u64) << 32 | incarnation;
-        let mut rng = RngStream::new(plan.seed, Purpose::Workload, number);
-        let slot = |rng: &mut RngStream| SessionSlot {
+        let mut rng = SimRng::new(plan.seed, Purpose::Workload, number);
+        let slot = |rng: &mut SimRng| SessionSlot {
             session: None,
             opening: None,
             is_in_jeopardy: false,
             reopen_at: now + rng.exponential(100 * MS),
         };
         let slots: Vec<SessionSlot> = (0..plan.workload.sessions).map(|_| slot(&mut rng)).collect();
-        let task = |number: usize, rng: &mut RngStream| Task {
+        let task = |number: usize, rng: &mut SimRng| Task {
             slot: number % plan.workload.sessions,
             state: State::Idle,
             due: now + rng.exponential(plan.workload.think_mean),
@@ -134,9 +134,9 @@ impl Driver {
             workload: plan.workload.clone(),
             names: plan.names(cell),
             rng,
-            variety_rng: RngStream::new(plan.seed, Purpose::Variety, number + 1),
-            admin_rng: RngStream::new(plan.seed, Purpose::Admin, number),
-            timed_rng: RngStream::new(plan.seed, Purpose::Timed, number),
+            variety_rng: SimRng::new(plan.seed, Purpose::Variety, number + 1),
+            admin_rng: SimRng::new(plan.seed, Purpose::Admin, number),
+            timed_rng: SimRng::new(plan.seed, Purpose::Timed, number),
             finished_leases: Vec::new(),
             asked_to_release: BTreeSet::new(),
             slots,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use lockstep_client::session::{Condition, Hold, Session};
 use lockstep_client::{Client, Error, LossReason, clock};
 use lockstep_sim::oracle::history::{Event, Tag};
-use lockstep_sim::random::{Purpose, RngStream};
+use lockstep_sim::random::{Purpose, SimRng};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, SessionId};
 
@@ -91,12 +91,12 @@ pub(super) struct Actor {
     pub(super) number: usize,
     pub(super) client: Client,
     pub(super) history: Arc<History>,
-    pub(super) rng: RngStream,
+    pub(super) rng: SimRng,
 }
 
 impl Actor {
     pub(super) fn new(number: usize, client: Client, history: Arc<History>, seed: u64) -> Actor {
-        Actor { number, client, history, rng: RngStream::new(seed, Purpose::Workload, number as u64) }
+        Actor { number, client, history, rng: SimRng::new(seed, Purpose::Workload, number as u64) }
     }
 
     /// Opens a session. Returns `None` if the cell is unreachable.

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep_sim::random::{Purpose, RngStream};
+use lockstep_sim::random::{Purpose, SimRng};
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
@@ -48,7 +48,7 @@ pub(super) struct Nemesis<'a> {
     network: Option<&'a Network>,
     /// Number of client sites. They are numbered after the node sites.
     client_sites: usize,
-    rng: RngStream,
+    rng: SimRng,
     faults: Vec<Fault>,
     pub(super) counts: FaultCounts,
 }
@@ -67,7 +67,7 @@ impl Nemesis<'_> {
         };
         let cluster =
             Cluster::format_at(directory(), &addresses, SINGLE_CELL, SEGMENT_MIB, "insecure = true");
-        let rng = RngStream::new(seed, Purpose::Fault, 0);
+        let rng = SimRng::new(seed, Purpose::Fault, 0);
         let faults = Vec::new();
         let mut nemesis =
             Nemesis { cluster, network, client_sites, rng, faults, counts: FaultCounts::default() };

@@ -11,7 +11,7 @@ use super::{State, Worker};
 use crate::mark::Mark;
 use crate::oracle::partition::{BALANCED, MINIMAL, check_shares};
 use crate::oracle::{Verdict, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use crate::world::World;
 use crate::world::client::Client;
 
@@ -28,7 +28,7 @@ impl World {
             if has_room && !clients.is_empty() {
                 self.settle_pool(cell)?;
                 if clients.len() > 1 && !self.cannot_bootstrap(cell) {
-                    let client = RngStream::new(self.plan.seed, Purpose::Partitions, 1).one_of(&clients);
+                    let client = SimRng::new(self.plan.seed, Purpose::Partitions, 1).one_of(&clients);
                     self.check_change(cell, client, false)?;
                     self.check_change(cell, client, true)?;
                 }

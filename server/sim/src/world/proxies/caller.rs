@@ -12,7 +12,7 @@ use crate::mark::Mark;
 use crate::oracle::exclusion::ClientHold;
 use crate::oracle::expiry::{self, Lease};
 use crate::oracle::{Verdict, violated};
-use crate::random::{Purpose, RngStream};
+use crate::random::{Purpose, SimRng};
 use crate::world::checker::Checkers;
 use crate::world::client::ClientEnv;
 use crate::world::plan::{Names, Plan, Workload};
@@ -62,7 +62,7 @@ pub(super) struct Application {
     pub(super) cell: CellId,
     names: Names,
     workload: Workload,
-    rng: RngStream,
+    rng: SimRng,
     session: Option<Session>,
     hold: Option<Hold>,
     task: Option<Operation>,
@@ -82,7 +82,7 @@ impl Application {
             cell: plan.cell_of(number),
             names: plan.names(plan.cell_of(number)),
             workload: plan.workload.clone(),
-            rng: RngStream::new(plan.seed, Purpose::Proxies, number as u64 + 1),
+            rng: SimRng::new(plan.seed, Purpose::Proxies, number as u64 + 1),
             session: None,
             hold: None,
             task: None,

@@ -33,7 +33,7 @@ enum Phase {
 
 /// The host's state for one connection.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct SocketState {
     phase: Phase,
     /// `None` for plaintext, and while the TLS thread runs a [`DialStep`].
     channel: Option<Channel>,
@@ -45,14 +45,14 @@ pub(crate) struct Stream {
     _descriptor: Option<OwnedSemaphorePermit>,
 }
 
-impl Stream {
+impl SocketState {
     pub(crate) fn inbound(
         port: Port,
         channel: Option<Channel>,
         certificate: Option<&Certificate>,
         descriptor: OwnedSemaphorePermit,
-    ) -> Stream {
-        Stream {
+    ) -> SocketState {
+        SocketState {
             phase: Phase::Open,
             channel,
             peer: None,
@@ -67,35 +67,35 @@ impl Stream {
     }
 }
 
-/// The streams of one shard.
+/// The TLS state of all sockets of one shard.
 #[derive(Debug)]
-pub(super) struct Streams {
+pub(super) struct TlsLayer {
     shard: u16,
     tls: Option<Tls>,
-    by_id: HashMap<ConnectionId, (Socket, Stream)>,
+    by_id: HashMap<ConnectionId, (Socket, SocketState)>,
     /// Adopted sockets, until the shard's first operation on them reveals their connection id.
-    unbound: HashMap<Socket, Stream>,
+    unbound: HashMap<Socket, SocketState>,
     /// Reusable buffer for decrypted input.
     plaintext: Vec<u8>,
     check_due: Time,
-    /// The deny-list that all open streams were checked against.
+    /// The deny-list that all open sockets were checked against.
     denied: DenyList,
-    /// A lower bound of [`Stream::not_after`].
+    /// A lower bound of [`SocketState::not_after`].
     earliest_expiry: u64,
     /// The warning that the cells report.
     warning: String,
 }
 
-impl Streams {
-    pub(super) fn new(shard: u16, tls: Option<Tls>) -> Streams {
+impl TlsLayer {
+    pub(super) fn new(shard: u16, tls: Option<Tls>) -> TlsLayer {
         let (by_id, unbound, plaintext, denied, warning) = Default::default();
         let check_due = Time(0);
         let earliest_expiry = u64::MAX;
-        Streams { shard, tls, by_id, unbound, plaintext, check_due, denied, earliest_expiry, warning }
+        TlsLayer { shard, tls, by_id, unbound, plaintext, check_due, denied, earliest_expiry, warning }
     }
 
     pub(super) fn on_dial(&mut self, id: ConnectionId, socket: Socket, peer: NodeId) {
-        let stream = Stream {
+        let state = SocketState {
             phase: if self.tls.is_some() { Phase::Dialing } else { Phase::Open },
             channel: None,
             peer: Some(peer),
@@ -103,7 +103,7 @@ impl Streams {
             not_after: u64::MAX,
             _descriptor: None,
         };
-        self.by_id.insert(id, (socket, stream));
+        self.by_id.insert(id, (socket, state));
     }
 
     /// Records the connection id of an adopted socket. Call this before any operation on it.
@@ -124,8 +124,8 @@ impl Streams {
         self.get(id).phase = Phase::Ended;
     }
 
-    fn get(&mut self, id: ConnectionId) -> &mut Stream {
-        &mut self.by_id.get_mut(&id).expect("every connection has a stream").1
+    fn get(&mut self, id: ConnectionId) -> &mut SocketState {
+        &mut self.by_id.get_mut(&id).expect("every connection has a socket state").1
     }
 }
 
@@ -137,20 +137,20 @@ impl SystemHost<'_> {
         event: Event<'_, Socket>,
         shard: &mut Shard<Socket>,
     ) -> Result<(), ShardExit> {
-        let Streams { by_id, tls, shard: number, .. } = &mut self.streams;
+        let TlsLayer { by_id, tls, shard: number, .. } = &mut self.tls_layer;
         if matches!(event, Event::Closed { .. }) {
             by_id.remove(&id);
             return shard.on_event(event, self);
         }
         let Some(tls) = tls else { return shard.on_event(event, self) };
-        let &mut (socket, ref mut stream) = by_id.get_mut(&id).expect("every connection has a stream");
+        let &mut (socket, ref mut state) = by_id.get_mut(&id).expect("every connection has a socket state");
         let step = |channel, input| tls.submit(DialStep { shard: *number, id, channel, input });
-        match (stream.phase, event) {
+        match (state.phase, event) {
             (Phase::Open, Event::Received { bytes, is_still_reading, .. }) => {
                 return self.on_ciphertext(id, bytes, is_still_reading, shard);
             }
             (Phase::Dialing, Event::Connected { .. }) => step(None, Vec::new()),
-            (Phase::Dialing, Event::Received { bytes, .. }) => step(stream.channel.take(), bytes.to_vec()),
+            (Phase::Dialing, Event::Received { bytes, .. }) => step(state.channel.take(), bytes.to_vec()),
             // If the send failed, the read fails too.
             (Phase::Dialing, Event::Sent { .. }) => self.read(id, socket, HANDSHAKE_READ),
             (Phase::Ended, Event::Connected { .. } | Event::Received { .. }) => {}
@@ -166,19 +166,19 @@ impl SystemHost<'_> {
         is_armed: bool,
         shard: &mut Shard<Socket>,
     ) -> Result<(), ShardExit> {
-        let mut plaintext = std::mem::take(&mut self.streams.plaintext);
+        let mut plaintext = std::mem::take(&mut self.tls_layer.plaintext);
         plaintext.clear();
-        let channel = self.streams.get(id).channel.as_mut().expect("an open TLS stream has a channel");
+        let channel = self.tls_layer.get(id).channel.as_mut().expect("an open TLS socket has a channel");
         let result = channel.decrypt(input, &mut plaintext);
         // After an error, the shard must not start another read.
         let is_still_reading = is_armed || result.is_err();
         shard.on_event(Event::Received { id, bytes: &plaintext, is_still_reading }, self)?;
-        self.streams.plaintext = plaintext;
+        self.tls_layer.plaintext = plaintext;
         match result {
             Ok(()) => Ok(()),
             Err(ChannelError::Failed(reason)) => self.fail(id, &reason, shard),
             Err(ChannelError::Closed) => {
-                self.streams.end(id);
+                self.tls_layer.end(id);
                 shard.on_event(Event::Disconnected { id }, self)
             }
         }
@@ -186,11 +186,11 @@ impl SystemHost<'_> {
 
     /// Logs a TLS failure and makes the shard close the connection.
     fn fail(&mut self, id: ConnectionId, reason: &str, shard: &mut Shard<Socket>) -> Result<(), ShardExit> {
-        let (socket, Stream { phase, peer, .. }) = self.streams.by_id[&id];
+        let (socket, SocketState { phase, peer, .. }) = self.tls_layer.by_id[&id];
         if phase == Phase::Ended {
             return Ok(());
         }
-        self.streams.end(id);
+        self.tls_layer.end(id);
         let Some(node) = peer else {
             self.reporter.tls_closed(self.driver, socket, reason);
             return shard.on_event(Event::Disconnected { id }, self);
@@ -208,11 +208,11 @@ impl SystemHost<'_> {
     ) -> Result<(), ShardExit> {
         match handoff {
             // The deny-list changed during the handshake.
-            Handoff::Accepted { stream, .. } if stream.is_denied(&self.streams.denied) => Ok(()),
-            Handoff::Accepted { fd, port, transport, bytes, stream, .. } => {
+            Handoff::Accepted { state, .. } if state.is_denied(&self.tls_layer.denied) => Ok(()),
+            Handoff::Accepted { fd, port, transport, bytes, state, .. } => {
                 let socket = self.driver.adopt_socket(fd);
-                self.streams.earliest_expiry = self.streams.earliest_expiry.min(stream.not_after);
-                self.streams.unbound.insert(socket, stream);
+                self.tls_layer.earliest_expiry = self.tls_layer.earliest_expiry.min(state.not_after);
+                self.tls_layer.unbound.insert(socket, state);
                 shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
             }
             Handoff::Step { cell, step } => shard.step(cell, lockstep_core::Input::Relayed(&step), self),
@@ -237,7 +237,7 @@ impl SystemHost<'_> {
         shard: &mut Shard<Socket>,
     ) -> Result<(), ShardExit> {
         // The attempt may have timed out.
-        let Some(&(socket, Stream { phase: Phase::Dialing, .. })) = self.streams.by_id.get(&id) else {
+        let Some(&(socket, SocketState { phase: Phase::Dialing, .. })) = self.tls_layer.by_id.get(&id) else {
             return Ok(());
         };
         if !output.is_empty() {
@@ -245,20 +245,20 @@ impl SystemHost<'_> {
         } else if result.as_ref().is_ok_and(Channel::is_handshaking) {
             self.read(id, socket, HANDSHAKE_READ);
         }
-        let denied = DenyList::clone(&self.streams.denied);
-        let stream = self.streams.get(id);
+        let denied = DenyList::clone(&self.tls_layer.denied);
+        let state = self.tls_layer.get(id);
         let channel = match result {
-            Ok(channel) => stream.channel.insert(channel),
+            Ok(channel) => state.channel.insert(channel),
             Err(reason) => return self.fail(id, &reason, shard),
         };
         if channel.is_handshaking() {
             return Ok(());
         }
-        stream.fingerprint = channel.remote_certificate().map(|certificate| certificate.fingerprint);
-        if stream.is_denied(&denied) {
+        state.fingerprint = channel.remote_certificate().map(|certificate| certificate.fingerprint);
+        if state.is_denied(&denied) {
             return self.fail(id, DENIED, shard);
         }
-        stream.phase = Phase::Open;
+        state.phase = Phase::Open;
         shard.on_event(Event::Connected { id }, self)
     }
 
@@ -268,35 +268,35 @@ impl SystemHost<'_> {
         now: Time,
         shard: &mut Shard<Socket>,
     ) -> Result<(), ShardExit> {
-        let Some(tls) = self.streams.tls.as_ref().filter(|_| now >= self.streams.check_due) else {
+        let Some(tls) = self.tls_layer.tls.as_ref().filter(|_| now >= self.tls_layer.check_due) else {
             return Ok(());
         };
         let state = tls.state();
         let unix_time = self.wall_clock_ms() / 1_000;
-        self.streams.check_due = now + CHECK_INTERVAL;
-        if state.warning != self.streams.warning && !shard.is_stopping() {
-            self.streams.warning.clone_from(&state.warning);
+        self.tls_layer.check_due = now + CHECK_INTERVAL;
+        if state.warning != self.tls_layer.warning && !shard.is_stopping() {
+            self.tls_layer.warning.clone_from(&state.warning);
             shard.step_all(|_| Input::TlsWarning(&state.warning), self)?;
             shard.step_all(|_| Input::CertificateExpired(state.is_expired), self)?;
         }
-        if !DenyList::ptr_eq(&self.streams.denied, &state.denied) && !shard.is_stopping() {
+        if !DenyList::ptr_eq(&self.tls_layer.denied, &state.denied) && !shard.is_stopping() {
             let keys: Vec<_> = state.denied.iter().map(Fingerprint::prefix).collect();
             shard.set_deny_list(&keys, self)?;
         }
-        let Streams { by_id, denied, earliest_expiry, .. } = &mut self.streams;
+        let TlsLayer { by_id, denied, earliest_expiry, .. } = &mut self.tls_layer;
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {
             return Ok(());
         }
         *denied = DenyList::clone(&state.denied);
         *earliest_expiry = u64::MAX;
         let mut revoked = Vec::new();
-        for (id, (_, stream)) in by_id {
-            if stream.is_denied(denied) {
+        for (id, (_, socket)) in by_id {
+            if socket.is_denied(denied) {
                 revoked.push((*id, DENIED));
-            } else if stream.not_after < unix_time {
+            } else if socket.not_after < unix_time {
                 revoked.push((*id, "TLS: the remote certificate has expired"));
             } else {
-                *earliest_expiry = stream.not_after.min(*earliest_expiry);
+                *earliest_expiry = socket.not_after.min(*earliest_expiry);
             }
         }
         revoked.into_iter().try_for_each(|(id, reason)| self.fail(id, reason, shard))
