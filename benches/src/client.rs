@@ -108,7 +108,7 @@ enum Phase {
     Opening,
     Running,
     /// In-flight pairs finish, and no new ones start.
-    Draining,
+    Finishing,
     Closing,
 }
 
@@ -171,10 +171,10 @@ impl<'r> Driver<'r> {
             let before = self.phase;
             match self.phase {
                 Phase::Opening if self.pending == 0 => self.begin(now),
-                Phase::Running if now >= self.measure_until => self.phase = Phase::Draining,
-                Phase::Draining if self.pending == 0 => self.close_sessions(),
+                Phase::Running if now >= self.measure_until => self.phase = Phase::Finishing,
+                Phase::Finishing if self.pending == 0 => self.close_sessions(),
                 Phase::Closing if self.pending == 0 => return Ok(self.measurement),
-                Phase::Opening | Phase::Running | Phase::Draining | Phase::Closing => {}
+                Phase::Opening | Phase::Running | Phase::Finishing | Phase::Closing => {}
             }
             if self.phase != before {
                 phase_started = now;

@@ -58,8 +58,8 @@ mutants! {
     ReadWithoutReadIndex = "read-without-read-index",
     /// A new leader serves requests before its no-op entry is applied (guarantee 4).
     ServeBeforeNoop = "serve-before-noop",
-    /// A session expires without first draining pending input (guarantee 2).
-    ExpireWithoutDrain = "expire-without-drain",
+    /// A session expires without a barrier for pending input (guarantee 2).
+    ExpireWithoutBarrier = "expire-without-barrier",
     /// A cell grants locks that another cell owns (guarantee 1).
     GrantsForeignNames = "grants-foreign-names",
     /// An entry that ends several sessions promotes after each, so two holders get the same token (guarantee
@@ -218,8 +218,8 @@ mutants! {
     ManifestBeforeBootstrap = "manifest-before-bootstrap",
     /// A shard reports appends as durable before they are written (guarantee 8).
     ReportBeforeWritten = "report-before-written",
-    /// A shard completes a drain before processing pending input (guarantee 2).
-    DrainWithoutInput = "drain-without-input",
+    /// A shard completes a barrier before processing pending input (guarantee 2).
+    BarrierWithoutInput = "barrier-without-input",
     /// Recovery restores the entries but not the term and vote (guarantee 8).
     HardStateForgotten = "hard-state-forgotten",
     /// A proxy acknowledges a keep-alive from a batch that was sent before it arrived (guarantee 2).
@@ -336,9 +336,9 @@ mutants! {
     ReleaseSentAsCancel = "release-sent-as-cancel",
     /// A client reports a hold as valid after its max-hold (`docs/guide/leases.md`).
     DeadlineIgnoresMaxHold = "deadline-ignores-max-hold",
-    /// A drain uses the socket of a forwarded client's trunk, which may be closed (`docs/design/streams.md`).
+    /// A barrier uses the socket of a forwarded client's trunk, which may be closed (`docs/design/streams.md`).
     StreamKeepsTrunkSocket = "stream-keeps-trunk-socket",
-    /// A drain does not report a socket whose unread input it skipped (guarantee 2).
+    /// A barrier does not report a socket whose unread input it skipped (guarantee 2).
     SkippedSocketUnreported = "skipped-socket-unreported",
 }
 

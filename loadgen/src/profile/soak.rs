@@ -28,7 +28,7 @@ use crate::workload::soak::Soak;
 /// Stays below the server's limit of 1,024 locks per session.
 const LONG_LIVED_PER_CLIENT_MAX: u32 = 1_000;
 /// Extra time for releasing the long-lived locks after the time limit.
-const DRAIN_TIMEOUT_S: u32 = 60;
+const WIND_DOWN_TIMEOUT_S: u32 = 60;
 
 /// Options of the `soak` profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -106,17 +106,17 @@ fn run_with(
     let mix = Mix { soak: Some(Arc::clone(&soak)), ..Mix::default() };
     let mut fleet = Fleet::new(&options.fleet)?;
     let group = fleet.add(Load::Pairs(mix), NAMESPACE, options.fleet.placements(fleet.cells));
-    // Both phases can end early: the writes at their target, and the drain once no lock is held.
-    let run = Run::start(fleet, &[Phase::unpaced(seconds), Phase::unpaced(DRAIN_TIMEOUT_S)])?;
+    // Both phases can end early: the writes at their target, and the wind-down once no lock is held.
+    let run = Run::start(fleet, &[Phase::unpaced(seconds), Phase::unpaced(WIND_DOWN_TIMEOUT_S)])?;
     let monitor = Arc::clone(&run.monitor);
     let mut printed_s = 0;
     let mut printed_writes = 0;
     run.watch_with(|second| {
         let is_over = monitor.failures.load(Ordering::Relaxed) > 0
             || group.checker.has_violation()
-            || soak.is_drained(clients);
+            || soak.has_wound_down(clients);
         if second >= seconds.into() {
-            soak.is_draining.store(true, Ordering::Relaxed);
+            soak.is_winding_down.store(true, Ordering::Relaxed);
         }
         let writes = soak.writes.load(Ordering::Relaxed);
         let held = soak.held.load(Ordering::Relaxed);
@@ -152,7 +152,7 @@ fn assess(
 ) {
     let writes = soak.writes.load(Ordering::Relaxed);
     let per_second = rate(writes, report.seconds);
-    let is_complete = report.seconds >= 1.0 && soak.is_drained(report.clients);
+    let is_complete = report.seconds >= 1.0 && soak.has_wound_down(report.clients);
     let names_new = soak.fresh.load(Ordering::Relaxed) + checker.names_granted();
     let names_reused = report.safety.grants - checker.names_granted();
     report.results = json!({

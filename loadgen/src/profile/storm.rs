@@ -200,7 +200,7 @@ fn observe(
         }
     };
     wait_until(&|| monitor.recovery().admissions.len() >= affected.connections);
-    let drained = caps::Sample::take()?;
+    let cleared = caps::Sample::take()?;
     wait_until(&|| monitor.recovery().returns.len() >= affected.clients);
     let returned_at = clock::now();
     wait_until(&|| clock::now() >= returned_at.plus_ms(linger_ms / 2));
@@ -216,11 +216,11 @@ fn observe(
         until: clock::now(),
         affected,
         recovery,
-        caps: drained.since(&before, run.executors()),
+        caps: cleared.since(&before, run.executors()),
         established_share: settled
             .and_then(|caps| caps.servers.values().map(|it| it.quota_used).reduce(f64::max)),
         settled_handshakes: monitor.handshakes().saturating_sub(handshakes),
-        was_generator_busy: drained.was_generator_busy(&before, run.executors()),
+        was_generator_busy: cleared.was_generator_busy(&before, run.executors()),
     })
 }
 
@@ -231,7 +231,7 @@ impl Observed {
         let by_server = self.admissions_by_server();
         let servers = by_server.values().filter_map(|times| Some((times.len(), *times.iter().max()?)));
         let Some((count, last)) = servers.max() else { return 0.0 };
-        let end = if self.is_drained() { last } else { self.until };
+        let end = if self.is_backlog_cleared() { last } else { self.until };
         count as f64 * 1e3 / end.ms_since(self.from).max(1) as f64
     }
 
@@ -243,7 +243,7 @@ impl Observed {
         by_server
     }
 
-    fn is_drained(&self) -> bool {
+    fn is_backlog_cleared(&self) -> bool {
         self.recovery.admissions.len() >= self.affected.connections
     }
 }

@@ -130,7 +130,8 @@ impl Pairs {
     /// Issues the next request of a client that holds no short-lived lock.
     fn advance(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
         let session = self.clients[at].session.expect("only a client with a session advances");
-        if let Some(soak) = self.mix.soak.as_ref().filter(|soak| soak.is_draining.load(Ordering::Relaxed)) {
+        if let Some(soak) = self.mix.soak.as_ref().filter(|soak| soak.is_winding_down.load(Ordering::Relaxed))
+        {
             if let Some(acquire) = self.clients[at].long_lived.pop() {
                 return self.release(at, acquire, Usage::LongLived, core, now);
             }

@@ -27,7 +27,7 @@ pub(crate) struct Soak {
     /// Clients that have released all their locks.
     pub(crate) clients_done: AtomicU64,
     /// Set when it is time to release the long-lived locks.
-    pub(crate) is_draining: AtomicBool,
+    pub(crate) is_winding_down: AtomicBool,
 }
 
 impl Soak {
@@ -52,7 +52,7 @@ impl Soak {
     }
 
     /// Returns whether all clients have released their long-lived locks.
-    pub(crate) fn is_drained(&self, clients: u32) -> bool {
+    pub(crate) fn has_wound_down(&self, clients: u32) -> bool {
         self.clients_done.load(Ordering::Relaxed) == u64::from(clients)
     }
 
@@ -74,7 +74,7 @@ impl Soak {
 
     fn on_write(&self) {
         if self.writes.fetch_add(1, Ordering::Relaxed) + 1 >= self.writes_target {
-            self.is_draining.store(true, Ordering::Relaxed);
+            self.is_winding_down.store(true, Ordering::Relaxed);
         }
     }
 }

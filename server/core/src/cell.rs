@@ -194,7 +194,7 @@ impl Cell {
                 self.raft.detect_stalls(now, fx);
                 self.activity.get_mut().on_time(&self.table, now);
             }
-            Input::Drained { drain, skipped } => self.on_drained(drain, skipped, now, fx),
+            Input::BarrierReached { barrier, skipped } => self.on_barrier_reached(barrier, skipped, now, fx),
             Input::CaughtUp { connection } => self.timers.on_caught_up(connection),
             Input::Durable(append) => self.raft.on_durable(append, now, fx),
             Input::LogRead(read) => self.raft.on_log_read(&read, now, fx),

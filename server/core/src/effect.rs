@@ -20,9 +20,9 @@ use crate::time::{Span, Time};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AppendId(pub u64);
 
-/// Identifies an [`Effect::Drain`] request.
+/// Identifies an [`Effect::Barrier`] request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DrainId(pub u64);
+pub struct BarrierId(pub u64);
 
 /// Selects one of the two links to a peer, so that votes never queue behind entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,11 +150,11 @@ pub enum Effect {
         /// The chunk number.
         chunk: u32,
     },
-    /// Deliver all data that has reached the sockets so far, then [`crate::Input::Drained`].
-    Drain(DrainId),
-    /// In response to [`crate::Input::Drained`], deliver the data that it skipped on one connection. Completes
+    /// Deliver all data that has reached the sockets so far, then [`crate::Input::BarrierReached`].
+    Barrier(BarrierId),
+    /// In response to [`crate::Input::BarrierReached`], deliver the data that it skipped on one connection. Completes
     /// with [`crate::Input::CaughtUp`] or [`crate::Input::Disconnected`].
-    DrainSkipped {
+    AwaitSkipped {
         /// The connection.
         connection: ConnectionId,
     },

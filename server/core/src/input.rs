@@ -10,7 +10,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::transport::KeyPrefix;
 use lockstep_wire::{Correlation, DecodeError, LogIndex, NodeId, SnapshotId, Term};
 
-use crate::effect::{AppendId, ConnectionId, DrainId};
+use crate::effect::{AppendId, BarrierId, ConnectionId};
 use crate::time::Span;
 
 /// An event delivered to a cell.
@@ -23,15 +23,15 @@ pub enum Input<'a> {
     SliceDue,
     /// All inputs of this event-loop iteration were delivered. Flushes batched peer messages.
     EndOfIteration,
-    /// Completes [`crate::Effect::Drain`]: all data that reached a socket before that effect has been
+    /// Completes [`crate::Effect::Barrier`]: all data that reached a socket before that effect has been
     /// delivered, except that of the skipped connections.
-    Drained {
-        /// The completed drain.
-        drain: DrainId,
+    BarrierReached {
+        /// The completed barrier.
+        barrier: BarrierId,
         /// The overloaded connections that still have such data, in ascending order.
         skipped: &'a [ConnectionId],
     },
-    /// Completes the latest [`crate::Effect::DrainSkipped`] for a connection.
+    /// Completes the latest [`crate::Effect::AwaitSkipped`] for a connection.
     CaughtUp {
         /// The connection.
         connection: ConnectionId,

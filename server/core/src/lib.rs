@@ -28,7 +28,7 @@ pub use cell::{
 };
 pub use directory::{Directory, Location};
 pub use effect::{
-    AppendId, AuditEvent, AuditOutcome, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead,
+    AppendId, AuditEvent, AuditOutcome, BarrierId, ConnectionId, Effect, Effects, Halt, Lane, RecordHead,
     Report, RequestTime,
 };
 pub use input::{Input, LogRead, SnapshotRead};

@@ -76,7 +76,7 @@ pub(crate) const VIEW_WINDOW_BYTES: usize = 256 * KIB;
 pub(crate) const WATCH_WINDOW_BYTES: usize = VIEW_WINDOW_BYTES / 16;
 /// The most deferred input of a connection that is not throttled. It fits any single lock request.
 pub const SPARSE_BYTES_MAX: usize = 2 * KIB;
-/// A flow with more backlogged connections than this is *crowded*: a drain treats them as throttled.
+/// A flow with more backlogged connections than this is *crowded*: a barrier treats them as throttled.
 pub const CROWDED_CONNECTIONS: usize = 64;
 
 const _: () = {

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use crate::budget::{Account, Permit};
 use crate::concurrency::{Concurrency, Observed};
 use crate::limits::{
-    BUFFER_BYTES_MAX, CLOSE_TIMEOUT, CROWDED_CLOSE_TIMEOUT, DRAIN_LINGER, PING_INTERVAL, STREAMS_MAX,
+    BUFFER_BYTES_MAX, CLOSE_TIMEOUT, CROWDED_CLOSE_TIMEOUT, PING_INTERVAL, SHUTDOWN_LINGER, STREAMS_MAX,
     WATCHDOG_INTERVAL, WINDOW_BYTES,
 };
 use crate::metrics::Closure;
@@ -112,13 +112,13 @@ pub(crate) async fn serve(
     accepted: lockstep_net::Connection,
     account: Arc<Account>,
     shared: Arc<Shared>,
-    draining: watch::Receiver<bool>,
+    shutting_down: watch::Receiver<bool>,
 ) -> Result<(), Failure> {
     // Fails only if the connection is already closed.
     let _ = accepted.stream.set_nodelay(true);
     let mut peer = Peer::new(accepted.remote.ip(), shared.tls.is_some());
     let Some(tls) = &shared.tls else {
-        Box::pin(serve_established(accepted, peer, account, &shared, draining)).await;
+        Box::pin(serve_established(accepted, peer, account, &shared, shutting_down)).await;
         return Ok(());
     };
     let state = Arc::clone(&tls.borrow());
@@ -129,14 +129,14 @@ pub(crate) async fn serve(
     let session = accepted.stream.get_mut().1;
     session.set_buffer_limit(Some(BUFFER_BYTES_MAX as usize));
     let Some((certificate, CertificateIdentity { role, name, key })) = state.identify(session) else {
-        Box::pin(serve_established(accepted, peer, account, &shared, draining)).await;
+        Box::pin(serve_established(accepted, peer, account, &shared, shutting_down)).await;
         return Ok(());
     };
     peer.key = key;
     peer.identity = (role == CertificateRole::Client).then(|| Credentials::Certificate(name.into(), key));
     tokio::select! {
         biased;
-        () = Box::pin(serve_established(accepted, peer, account, &shared, draining)) => {}
+        () = Box::pin(serve_established(accepted, peer, account, &shared, shutting_down)) => {}
         () = invalidated(&certificate, tls.clone()) => shared.metrics.closed(Closure::Certificate),
     }
     Ok(())
@@ -147,7 +147,7 @@ async fn serve_established(
     peer: Peer,
     account: Arc<Account>,
     shared: &Arc<Shared>,
-    draining: watch::Receiver<bool>,
+    shutting_down: watch::Receiver<bool>,
 ) {
     let lockstep_net::Connection { stream, remote, entry, permits: _permits } = accepted;
     let connection = Arc::new(Connection {
@@ -162,7 +162,7 @@ async fn serve_established(
     });
     let result = tokio::select! {
         biased;
-        result = serve_http(stream, &connection, draining) => result,
+        result = serve_http(stream, &connection, shutting_down) => result,
         () = connection.out_of_memory.notified() => Err(Closure::Memory),
     };
     result.unwrap_or_else(|closure| shared.metrics.closed(closure));
@@ -184,7 +184,7 @@ async fn invalidated(certificate: &Certificate, mut tls: crate::TlsState) {
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     connection: &Arc<Connection>,
-    mut draining: watch::Receiver<bool>,
+    mut shutting_down: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
     let Connection { account, concurrency, meter, .. } = &**connection;
     let mut builder = Builder::new(TokioExecutor::new());
@@ -226,7 +226,7 @@ async fn serve_http(
         never = concurrency.turns(meter) => match never {},
         () = &mut reading => return Ok(()),
         _ = http_in_turns => return Ok(()),
-        () = drained(&mut draining, &is_http2) => Ok(()),
+        () = shutdown_due(&mut shutting_down, &is_http2) => Ok(()),
         closure = watchdog(account) => Err(closure),
         () = concurrency.crowded() => Err(Closure::Memory),
     };
@@ -243,12 +243,12 @@ async fn serve_http(
     result
 }
 
-/// Completes when a drain should close the connection. HTTP/1 can announce that only in a response, so a caller gets
+/// Completes when a shutdown should close the connection. HTTP/1 can announce that only in a response, so a caller gets
 /// time for one more request. Closing at once could cross that request, and leave its outcome unknown.
-async fn drained(draining: &mut watch::Receiver<bool>, is_http2: &AtomicBool) {
-    drop(draining.wait_for(|is_draining| *is_draining).await);
+async fn shutdown_due(shutting_down: &mut watch::Receiver<bool>, is_http2: &AtomicBool) {
+    drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await);
     if !is_http2.load(Relaxed) {
-        sleep(DRAIN_LINGER).await;
+        sleep(SHUTDOWN_LINGER).await;
     }
 }
 

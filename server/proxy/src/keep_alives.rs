@@ -24,7 +24,7 @@ pub(crate) struct KeepAlives {
     /// Becomes the stream's final status once no more requests are read.
     input: Result<Streaming<KeepAliveStreamRequest>, Option<tonic::Status>>,
     renewals: FuturesUnordered<Renewal>,
-    draining: BoxFuture<'static, ()>,
+    shutting_down: BoxFuture<'static, ()>,
     idle_timer: Pin<Box<Sleep>>,
     is_idle: bool,
 }
@@ -46,14 +46,16 @@ impl Future for Renewal {
 
 impl KeepAlives {
     pub(crate) fn new(api: Api, input: Streaming<KeepAliveStreamRequest>) -> KeepAlives {
-        let mut draining = api.connection.shared.draining.subscribe();
+        let mut shutting_down = api.connection.shared.shutting_down.subscribe();
         let interval =
             if api.permit.is_verified() { STREAM_IDLE_INTERVAL } else { UNVERIFIED_STREAM_INTERVAL };
         KeepAlives {
             api,
             input: Ok(input),
             renewals: FuturesUnordered::new(),
-            draining: Box::pin(async move { drop(draining.wait_for(|is_draining| *is_draining).await) }),
+            shutting_down: Box::pin(async move {
+                drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await)
+            }),
             idle_timer: Box::pin(sleep(interval)),
             is_idle: true,
         }
@@ -87,7 +89,7 @@ impl KeepAlives {
 
     /// Completes with the reason to stop reading requests.
     fn poll_interruption(&mut self, context: &mut Context<'_>) -> Poll<&'static str> {
-        if self.draining.poll_unpin(context).is_ready() {
+        if self.shutting_down.poll_unpin(context).is_ready() {
             return Poll::Ready("the proxy is shutting down; open a new stream");
         }
         loop {

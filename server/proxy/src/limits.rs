@@ -162,10 +162,10 @@ pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same for a connection that is closed to free memory.
 pub(crate) const CROWDED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a drain waits for the requests in progress. Callers can repeat any that remain.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a drain waits for the last request of an HTTP/1 connection.
-pub(crate) const DRAIN_LINGER: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for the requests in progress. Callers can repeat any that remain.
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shutdown waits for the last request of an HTTP/1 connection.
+pub(crate) const SHUTDOWN_LINGER: Duration = Duration::from_secs(1);
 
 // Requests.
 

@@ -299,7 +299,7 @@ fn finish(
         guard::protect(response.headers_mut());
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
-    if connection.account.is_http1() && *connection.shared.draining.borrow() {
+    if connection.account.is_http1() && *connection.shared.shutting_down.borrow() {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     let charges = Arc::new(Charges { account: Arc::clone(&connection.account), permit, _slot: slot });

@@ -1,4 +1,4 @@
-//! Starts the proxy, accepts its connections, and drains it.
+//! Starts the proxy, accepts its connections, and shuts it down.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -22,7 +22,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::budget::Budget;
 use crate::connection;
-use crate::limits::{DRAIN_TIMEOUT, MEMORY_SETTING, Memory};
+use crate::limits::{MEMORY_SETTING, Memory, SHUTDOWN_TIMEOUT};
 use crate::metrics::{Closure, Metrics, State};
 use crate::router::Router;
 use crate::scheduler::Scheduler;
@@ -57,7 +57,7 @@ pub struct Config {
     pub registry: Registry,
 }
 
-/// A running proxy. Dropping it starts a drain.
+/// A running proxy. Dropping it starts a shutdown.
 #[derive(Debug)]
 pub struct Proxy {
     url: String,
@@ -79,8 +79,8 @@ pub(crate) struct Shared {
     pub(crate) scrapes: Turns,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
-    /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
-    pub(crate) draining: watch::Sender<bool>,
+    /// Becomes `true` when the shutdown starts. The shutdown ends when no receiver is left.
+    pub(crate) shutting_down: watch::Sender<bool>,
     handshake_warning: Throttle,
     eviction_warning: Throttle,
     victim_warning: Throttle,
@@ -129,7 +129,7 @@ impl Proxy {
             scheduler: Scheduler::new(threads, caught_up),
             scrapes: Turns::default(),
             metrics,
-            draining: watch::Sender::new(false),
+            shutting_down: watch::Sender::new(false),
             handshake_warning: Throttle::default(),
             eviction_warning: Throttle::default(),
             victim_warning: Throttle::default(),
@@ -153,7 +153,7 @@ impl Proxy {
                     () = lockstep_net::accept(&listener, &shared.admission, Arc::clone(&shared)) => {}
                 }
                 drop(listener);
-                drain(health, &shared).await;
+                shut_down(health, &shared).await;
             });
             drop(workers);
             runtime.shutdown_background();
@@ -167,7 +167,7 @@ impl Proxy {
         &self.url
     }
 
-    /// Starts a graceful drain.
+    /// Starts a graceful shutdown.
     pub fn stop(&self) {
         self.stop.send_replace(true);
     }
@@ -215,10 +215,10 @@ impl Service for Shared {
         self: Arc<Shared>,
         accepted: lockstep_net::Connection,
     ) -> impl Future<Output = Result<(), Failure>> + Send + 'static {
-        // Subscribes before the task starts, so that a drain cannot miss it.
-        let draining = self.draining.subscribe();
+        // Subscribes before the task starts, so that a shutdown cannot miss it.
+        let shutting_down = self.shutting_down.subscribe();
         let account = self.budget.open(accepted.remote.ip());
-        connection::serve(accepted, account, self, draining)
+        connection::serve(accepted, account, self, shutting_down)
     }
 
     fn on_event(&self, event: Event<'_>) {
@@ -301,15 +301,15 @@ async fn report_health(health: &HealthReporter, shared: &Shared) {
     }
 }
 
-async fn drain(mut health: HealthReporter, shared: &Shared) {
+async fn shut_down(mut health: HealthReporter, shared: &Shared) {
     set_health(&health, false).await;
     // This ends the health watches, which would keep their connections open.
     for service in ["", SERVICE_NAME] {
         health.clear_service_status(service).await;
     }
-    shared.draining.send_replace(true);
-    shared.upstream.drain();
-    if timeout(DRAIN_TIMEOUT, shared.draining.closed()).await.is_err() {
-        tracing::warn!("closing the proxy's remaining connections after {DRAIN_TIMEOUT:?}");
+    shared.shutting_down.send_replace(true);
+    shared.upstream.shut_down();
+    if timeout(SHUTDOWN_TIMEOUT, shared.shutting_down.closed()).await.is_err() {
+        tracing::warn!("closing the proxy's remaining connections after {SHUTDOWN_TIMEOUT:?}");
     }
 }

@@ -117,8 +117,8 @@ impl Upstream {
     }
 
     /// Makes all long polls return at once and ends all watches with `SHUTTING_DOWN`, now and in future.
-    pub fn drain(&self) {
-        let _ = self.commands.send(Command::Drain);
+    pub fn shut_down(&self) {
+        let _ = self.commands.send(Command::ShutDown);
     }
 
     /// Opens a session for locks in `namespace`. The cell clamps the TTL to between 1 s and 60 s.

@@ -1,6 +1,6 @@
 //! The sans-io core of a proxy, which relays calls to all cells of a cluster (`docs/design/proxy.md`).
 //!
-//! After every batch of inputs, call [`Relay::flush`] and drain the `poll_*` methods.
+//! After every batch of inputs, call [`Relay::flush`] and exhaust the `poll_*` methods.
 //!
 //! Invariants:
 //! - It keeps no state beyond a route cache and the pending calls, and each of those is safe to repeat on any proxy.
@@ -148,7 +148,7 @@ pub struct Relay {
     timers: LazyTimers<CallId>,
     results: VecDeque<(CallId, Result<Response, Error>)>,
     stats: Stats,
-    is_draining: bool,
+    is_shutting_down: bool,
 }
 
 impl Relay {
@@ -176,7 +176,7 @@ impl Relay {
             timers: LazyTimers::default(),
             results: VecDeque::new(),
             stats: Stats::default(),
-            is_draining: false,
+            is_shutting_down: false,
         }
     }
 
@@ -230,8 +230,8 @@ impl Relay {
     }
 
     /// Ends all watches and long polls, now and in future, so that their callers move to another proxy.
-    pub fn drain(&mut self) {
-        self.is_draining = true;
+    pub fn shut_down(&mut self) {
+        self.is_shutting_down = true;
         self.config.poll_timeout_ms = 0;
         for id in self.calls.sorted_keys() {
             match self.calls.get(&id).map(|call| &call.operation) {
@@ -371,7 +371,7 @@ impl Relay {
         }
         operation.validate()?;
         match operation {
-            Operation::Watch { .. } if self.is_draining => Err(Error::stopping()),
+            Operation::Watch { .. } if self.is_shutting_down => Err(Error::stopping()),
             Operation::Watch { .. } if self.stats.watches >= self.config.watches_max => {
                 Err(Error::overloaded("the proxy has too many watches"))
             }

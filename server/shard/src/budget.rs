@@ -83,7 +83,7 @@ pub(crate) struct DeferredInput {
 #[derive(Debug, Default)]
 struct Backlog {
     bytes: VecDeque<u8>,
-    /// Leading bytes that the current drains wait for.
+    /// Leading bytes that the current barriers wait for.
     barrier_bytes: usize,
     /// The host has stopped reading, and resumes when the backlog is empty.
     is_paused: bool,

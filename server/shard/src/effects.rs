@@ -7,8 +7,8 @@ use lockstep_core::limits::CLIENT_UNSENT_BYTES_MAX;
 use lockstep_core::{Cell, Effect, Effects, Halt, RecordKind, Report, Time};
 use lockstep_wire::CellId;
 
+use crate::barrier::Barriers;
 use crate::connections::{Connections, PEER_BACKLOG_BYTES_MAX};
-use crate::drain::Drains;
 use crate::exchange::Exchanges;
 use crate::host::{Host, LogEvent, ShardExit};
 use crate::lifecycle::Lifecycle;
@@ -23,7 +23,7 @@ pub(crate) struct Executor<'a, S> {
     pub(crate) replica: &'a Cell,
     pub(crate) log: &'a mut ShardLog,
     pub(crate) connections: &'a mut Connections<S>,
-    pub(crate) drains: &'a mut Drains,
+    pub(crate) barriers: &'a mut Barriers,
     pub(crate) peers: &'a mut Peers,
     pub(crate) exchanges: &'a mut Exchanges,
     pub(crate) lifecycle: &'a mut Lifecycle,
@@ -110,8 +110,8 @@ impl<S: Copy> Executor<'_, S> {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.log.read(ReadRequest::Chunk { cell, snapshot: *snapshot, chunk: *chunk });
             }
-            Effect::Drain(drain) => self.drains.request(cell, *drain),
-            Effect::DrainSkipped { connection } => self.drains.await_skipped(cell, *connection),
+            Effect::Barrier(barrier) => self.barriers.request(cell, *barrier),
+            Effect::AwaitSkipped { connection } => self.barriers.await_skipped(cell, *connection),
             Effect::PeersChanged => self.peers.mark_stale(),
             Effect::Removed => self.lifecycle.on_removed(cell),
             Effect::Report(report) => {

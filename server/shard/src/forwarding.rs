@@ -326,7 +326,7 @@ impl<S: Copy> Forwarder<'_, S> {
 
     fn end_stream(&mut self, id: ConnectionId, state: State, host: &mut impl Host<Socket = S>) {
         self.trunks.unbind(id, Some(StreamMessage::Reset), self.connections);
-        self.connections.on_stream_drained(id, host);
+        self.connections.on_stream_output_taken(id, host);
         self.set_state(id, state);
     }
 

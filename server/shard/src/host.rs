@@ -124,7 +124,7 @@ pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
 
     /// Records that this shard is ready to exit, and returns whether all of the node's shards are. A host that returns
     /// `false` must keep running iterations.
-    fn poll_node_drained(&mut self) -> bool {
+    fn poll_node_ready_to_exit(&mut self) -> bool {
         true
     }
 

@@ -3,13 +3,13 @@
 //! The shard consumes events and performs I/O through a [`Host`], which is io_uring or epoll in the server and a
 //! simulated machine in the simulator. The simulator therefore tests the production code.
 
+mod barrier;
 mod budget;
 mod caches;
 mod cells;
 mod config;
 mod connections;
 mod disk_latency;
-mod drain;
 mod effects;
 mod exchange;
 mod forwarding;

@@ -21,8 +21,8 @@ pub(crate) enum Phase {
     Transferring { until: Time },
     /// The clients move to other members. The shard still votes and forwards.
     Dismissing { since: Time, until: Time },
-    /// It keeps doing so until the node's other shards are drained too, because they share its ports and probes.
-    Drained,
+    /// It keeps doing so until the node's other shards get here too, because they share its ports and probes.
+    Dismissed,
     /// Final replies are flushed.
     Lingering { until: Time },
 }
@@ -83,8 +83,8 @@ impl Lifecycle {
         }
     }
 
-    pub(crate) fn on_drained(&mut self) {
-        self.phase = Phase::Drained;
+    pub(crate) fn on_dismissed(&mut self) {
+        self.phase = Phase::Dismissed;
     }
 
     pub(crate) fn begin_linger(&mut self, now: Time) {

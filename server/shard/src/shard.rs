@@ -21,11 +21,11 @@ use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, CellSet, NodeId, Term, mutant};
 
+use crate::barrier::Barriers;
 use crate::budget::DeferredInput;
 use crate::cells::{Cells, Step};
 use crate::config::ShardConfig;
 use crate::connections::Connections;
-use crate::drain::Drains;
 use crate::effects::Executor;
 use crate::exchange::Exchanges;
 use crate::forwarding::Forwarding;
@@ -49,7 +49,7 @@ pub struct Shard<S> {
     trunks: Trunks,
     tenants: Tenants,
     pub(crate) deferred: DeferredInput,
-    drains: Drains,
+    barriers: Barriers,
     pub(crate) peers: Peers,
     exchanges: Exchanges,
     lifecycle: Lifecycle,
@@ -89,7 +89,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             trunks: Trunks::default(),
             tenants: Tenants::new(),
             deferred: DeferredInput::new(),
-            drains: Drains::default(),
+            barriers: Barriers::default(),
             peers: Peers::new(now),
             exchanges: Exchanges::new(directory.epoch(), contacts),
             lifecycle: Lifecycle::default(),
@@ -158,7 +158,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             return end;
         }
         if !self.deferred.is_empty()
-            || self.drains.is_ready()
+            || self.barriers.is_ready()
             || self.forwarding.has_due()
             || self.connections.has_work()
         {
@@ -219,7 +219,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         }
         self.decode_deferred(host)?;
         self.deliver_durable(host)?;
-        self.deliver_drained(host)?;
+        self.advance_barriers(host)?;
         self.deliver_writable(host)?;
         self.run_timers(host)?;
         self.deliver_snapshots(host)?;
@@ -238,10 +238,10 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
         if matches!(self.lifecycle.phase(), Phase::Dismissing { .. }) && self.now >= self.phase_deadline() {
-            self.lifecycle.on_drained();
+            self.lifecycle.on_dismissed();
         }
-        if self.lifecycle.phase() == Phase::Drained
-            && (host.poll_node_drained() || self.lifecycle.is_hurried())
+        if self.lifecycle.phase() == Phase::Dismissed
+            && (host.poll_node_ready_to_exit() || self.lifecycle.is_hurried())
         {
             self.lifecycle.begin_linger(self.now);
             host.stop_accepting(Port::Peer);
@@ -289,7 +289,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             replica,
             log: &mut self.log,
             connections: &mut self.connections,
-            drains: &mut self.drains,
+            barriers: &mut self.barriers,
             peers: &mut self.peers,
             exchanges: &mut self.exchanges,
             lifecycle: &mut self.lifecycle,
@@ -297,9 +297,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             now: self.now,
         };
         executor.execute(fx, host)?;
-        mutant!(DrainWithoutInput, {
-            for (cell, drain) in self.drains.take_requested() {
-                self.step(cell, Input::Drained { drain, skipped: &[] }, host)?;
+        mutant!(BarrierWithoutInput, {
+            for (cell, barrier) in self.barriers.take_requested() {
+                self.step(cell, Input::BarrierReached { barrier, skipped: &[] }, host)?;
             }
         });
         if let Some(replica) = self.cells.finish_step(id, &mut self.metrics, self.now) {
@@ -324,7 +324,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// When the current phase of a shutdown ends.
     fn phase_deadline(&self) -> Time {
         match self.lifecycle.phase() {
-            Phase::Running | Phase::Drained => Time::NEVER,
+            Phase::Running | Phase::Dismissed => Time::NEVER,
             Phase::Transferring { until } | Phase::Lingering { until } => until,
             Phase::Dismissing { .. } if self.lifecycle.is_hurried() => self.now,
             Phase::Dismissing { until, .. } => {
@@ -401,16 +401,16 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(())
     }
 
-    /// Advances all drains. Call after decoding deferred input, before the host delivers more.
-    fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        if self.drains.advance_barrier(&mut self.deferred, &mut self.connections, self.config.budget, host) {
-            let skipped = self.drains.skipped();
-            for (cell, drain) in self.drains.take_current() {
-                self.step(cell, Input::Drained { drain, skipped: &skipped }, host)?;
+    /// Advances all barriers. Call after decoding deferred input, before the host delivers more.
+    fn advance_barriers(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        if self.barriers.advance(&mut self.deferred, &mut self.connections, self.config.budget, host) {
+            let skipped = self.barriers.skipped();
+            for (cell, barrier) in self.barriers.take_current() {
+                self.step(cell, Input::BarrierReached { barrier, skipped: &skipped }, host)?;
             }
-            self.drains.clear_skipped();
+            self.barriers.clear_skipped();
         }
-        for (cell, connection) in self.drains.take_caught_up(&self.deferred, &mut self.connections, host) {
+        for (cell, connection) in self.barriers.take_caught_up(&self.deferred, &mut self.connections, host) {
             self.step(cell, Input::CaughtUp { connection }, host)?;
         }
         Ok(())
@@ -435,7 +435,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.step_all(|_| Input::WallClock { ms }, host)?;
             self.reset_silent_members(host)?;
             for id in self.tenants.poll_locked_out(self.cells.replicas(), now) {
-                // Without flushing: a client that reads nothing could keep its socket, and hold back every drain.
+                // Without flushing: a client that reads nothing could keep its socket, and hold back every barrier.
                 self.close_connection(id, false, host)?;
             }
         }

@@ -155,8 +155,8 @@ marks! {
     ReadStopped => "a shard stopped reading a socket",
     /// Backpressure: a slow client was evicted.
     ClientEvicted => "a slow client was evicted",
-    /// Backpressure: a drain skipped unread input.
-    SocketSkipped => "a drain skipped unread input",
+    /// Backpressure: a barrier skipped unread input.
+    SocketSkipped => "a barrier skipped unread input",
     /// Backpressure: an expiry waited for a skipped stream.
     StreamAwaited => "an expiry waited for a skipped stream",
     /// Hold options: an application gave up a lost hold with a lock-delay.

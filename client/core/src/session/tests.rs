@@ -58,7 +58,7 @@ impl Harness {
         }
     }
 
-    fn drain_outputs(&mut self) {
+    fn take_outputs(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 // Further attempts get no answer here. `link::tests` covers them.
@@ -97,13 +97,13 @@ impl Harness {
         if let Some(connection) = self.connection {
             self.drop_link();
             self.core.on_disconnected(connection, "connection reset", self.now);
-            self.drain_outputs();
+            self.take_outputs();
         }
     }
 
     /// Delivers one network event. Returns `false` if there is none.
     fn step(&mut self) -> bool {
-        self.drain_outputs();
+        self.take_outputs();
         if let Some((connection, _)) = self.connecting.pop_front() {
             if self.is_refusing {
                 self.core.on_connect_failed(connection, "connection refused", self.now);
@@ -124,7 +124,7 @@ impl Harness {
         } else {
             return false;
         }
-        self.drain_outputs();
+        self.take_outputs();
         true
     }
 
@@ -305,7 +305,7 @@ fn value_updates_stay_ordered_across_reconnects() {
     };
     let first = set(&mut harness, "one");
     let second = set(&mut harness, "two");
-    harness.drain_outputs();
+    harness.take_outputs();
     harness.disconnect();
     harness.settle();
     assert_eq!(

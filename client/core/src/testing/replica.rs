@@ -277,7 +277,9 @@ impl Replica {
     fn execute<'a>(&self, effect: &Effect, bytes: &[u8]) -> Option<Input<'a>> {
         match effect {
             Effect::Append { append, .. } => return Some(Input::Durable(*append)),
-            Effect::Drain(drain) => return Some(Input::Drained { drain: *drain, skipped: &[] }),
+            Effect::Barrier(barrier) => {
+                return Some(Input::BarrierReached { barrier: *barrier, skipped: &[] });
+            }
             Effect::Reply { connection, frame, .. } => {
                 self.send(*connection, Output::Frame(bytes[frame.clone()].to_vec()));
             }
@@ -286,7 +288,7 @@ impl Replica {
             Effect::PeersChanged | Effect::Report(_) | Effect::Relay { .. } => {}
             Effect::Send { .. }
             | Effect::Heartbeat { .. }
-            | Effect::DrainSkipped { .. }
+            | Effect::AwaitSkipped { .. }
             | Effect::ReadLog { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot

@@ -122,7 +122,7 @@ struct Nemesis {
 impl Nemesis {
     fn on_second(&mut self, options: &Options, soak: &Soak) -> anyhow::Result<()> {
         local::ensure_running(&mut self.cluster)?;
-        if soak.is_draining.load(Ordering::Relaxed) {
+        if soak.is_winding_down.load(Ordering::Relaxed) {
             return Ok(());
         }
         let Some(leader) = self.cluster.leader_among(&[0, 1, 2], CELL) else { return Ok(()) };

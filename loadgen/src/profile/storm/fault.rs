@@ -14,7 +14,7 @@ use crate::engine::Run;
 
 /// Handshakes per connection of a node that goes away. This allows for retries, and for an uneven spread.
 const HANDSHAKES_PER_MOVE_MAX: f64 = 2.5;
-/// A node's time to exit, or to become healthy. Draining its clients takes up to about 20 s.
+/// A node's time to exit, or to become healthy. Dismissing its clients takes up to about 20 s.
 const WAIT_S_MAX: u64 = 60;
 /// A status query costs the node a handshake.
 const POLL_INTERVAL_MS: u64 = 250;

@@ -21,7 +21,7 @@ const CONNECTIONS_MIN: u32 = 64;
 /// More could overflow the listen backlog, and then the clients would wait for TCP's retransmissions.
 const CONNECTIONS_MAX: u32 = 4_000;
 /// The storm grows until it takes at least half of this time to drain.
-const DRAIN_S: f64 = 5.0;
+const BACKLOG_S: f64 = 5.0;
 const SECONDS_MAX: u32 = 30;
 
 /// The admission rate of one otherwise idle node, or of the proxies.
@@ -50,14 +50,14 @@ impl HandshakeRate {
             ensure!(!is_interrupted(), "interrupted");
             ensure!(!report.has_violation(), "safety violation: {}", report.safety.violations.join("; "));
             ensure!(
-                observed.is_drained(),
+                observed.is_backlog_cleared(),
                 "failed to measure the handshake rate: only {} of {connections} clients reconnected in {SECONDS_MAX} s",
                 observed.recovery.admissions.len()
             );
             let per_second = observed.admission_rate();
             progress(&format!("{connections} connections: {} handshakes/s", format_count(per_second)));
             let servers = observed.admissions_by_server().len() as f64;
-            let wanted = rounded(servers * per_second * DRAIN_S * time_scale.min(1.0)).min(CONNECTIONS_MAX);
+            let wanted = rounded(servers * per_second * BACKLOG_S * time_scale.min(1.0)).min(CONNECTIONS_MAX);
             if wanted < 2 * clients {
                 let is_lower_bound = observed.was_generator_busy;
                 return Ok(HandshakeRate { per_second, is_lower_bound, connections, caps: observed.caps });

@@ -15,7 +15,7 @@ use lockstep_wire::{LogIndex, Rows, SessionId, Status, mutant};
 
 use super::Cell;
 use super::calls::Call;
-use crate::effect::{ConnectionId, DrainId, Effect, Effects};
+use crate::effect::{BarrierId, ConnectionId, Effect, Effects};
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
 
@@ -30,27 +30,27 @@ pub(crate) struct Opened {
 }
 
 impl Cell {
-    /// Requests a drain if sessions are overdue.
+    /// Requests a barrier if sessions are overdue.
     pub(crate) fn check_timers(&mut self, now: Time, fx: &mut Effects) {
-        if let Some(drain) = self.timers.poll_round() {
-            mutant!(ExpireWithoutDrain, { return self.on_drained(drain, &[], now, fx) });
-            fx.push(Effect::Drain(drain));
+        if let Some(barrier) = self.timers.poll_round() {
+            mutant!(ExpireWithoutBarrier, { return self.on_barrier_reached(barrier, &[], now, fx) });
+            fx.push(Effect::Barrier(barrier));
         }
     }
 
     /// Expires sessions and logs silence, now that every keep-alive that had already arrived has been
     /// processed, except on the `skipped` connections.
-    pub(crate) fn on_drained(
+    pub(crate) fn on_barrier_reached(
         &mut self,
-        drain: DrainId,
+        barrier: BarrierId,
         skipped: &[ConnectionId],
         now: Time,
         fx: &mut Effects,
     ) {
-        if !self.timers.on_drained(drain) {
+        if !self.timers.on_barrier_reached(barrier) {
             return;
         }
-        self.timers.park_undrained(skipped, &self.table, &self.attachments, fx);
+        self.timers.park_skipped(skipped, &self.table, &self.attachments, fx);
         for _ in 0..EXPIRY_ENTRIES_MAX {
             let Some(batch) = self.timers.poll_expired_batch(&self.table) else { break };
             let command = Command::Session(SessionCommand::EndSessions {

@@ -364,7 +364,7 @@ fn receive_barrier_is_exact(backend: Backend) {
     });
     // A closed socket does not hold back the barrier.
     client.write_all(&[3; 100]).expect("writes");
-    assert!(drain_and_set_barrier(&*driver));
+    assert!(poll_and_set_barrier(&*driver));
     driver.close(socket, CLOSE);
     assert!(driver.receive_barrier_reached());
 }
@@ -414,7 +414,7 @@ fn stopping_a_busy_receive_loses_no_data(backend: Backend) {
     assert!(received == pattern(BYTES, 0));
 }
 
-fn drain_and_set_barrier(driver: &dyn Driver) -> bool {
+fn poll_and_set_barrier(driver: &dyn Driver) -> bool {
     driver.completions().for_each(drop);
     driver.set_receive_barrier()
 }
@@ -602,7 +602,7 @@ fn urgent_data_cannot_hold_back_the_barrier(backend: Backend) {
         socket2::SockRef::from(&client).send_out_of_band(b"before!").expect("sends");
         client.write_all(b"after").expect("writes");
         for _ in 0..2 {
-            assert!(drain_and_set_barrier(&*driver));
+            assert!(poll_and_set_barrier(&*driver));
             if !driver.receive_barrier_reached() {
                 run_until(&*driver, |driver, _| driver.receive_barrier_reached().then_some(()));
             }

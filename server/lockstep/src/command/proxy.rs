@@ -74,7 +74,7 @@ fn parse_listen(text: &str) -> Result<String, &'static str> {
     has_port.then(|| text.to_owned()).ok_or("expected host:port, such as 127.0.0.1:7410")
 }
 
-/// Runs the proxy until it has drained.
+/// Runs the proxy until it has shut down.
 pub(crate) fn run(arguments: &ProxyArgs) -> u8 {
     run_logged(arguments.log_format, || serve(arguments))
 }

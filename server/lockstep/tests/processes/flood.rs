@@ -235,7 +235,7 @@ fn leave_replies_unread(entry: Entry) {
     assert_eq!((after.role.as_str(), after.term), ("leader", before.term));
 }
 
-/// The flood is several times what the receive buffers hold, and what a drain would wait for.
+/// The flood is several times what the receive buffers hold, and what a barrier would wait for.
 fn lock_passes_on_during_a_flood(backend: &str, entry: Entry) {
     let nodes = if entry == Entry::Leader { 1 } else { 3 };
     let mut cluster = Cluster::format(nodes, SINGLE_CELL, &format!("io = \"{backend}\"\n{SLOW_ELECTIONS}"));

@@ -250,7 +250,7 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
 }
 
 #[test]
-fn stopping_node_stays_live_until_its_last_shard_has_drained() {
+fn stopping_node_stays_live_until_its_last_shard_is_ready_to_exit() {
     let (mut cluster, http) = start(layout(2, 2));
     let node = cluster.leader(CellId(1));
     let open = |_| Connection::open(cluster.nodes[node].client, CellId(1)).unwrap().open_stream().unwrap();

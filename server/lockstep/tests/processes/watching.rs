@@ -84,14 +84,14 @@ fn elect_again_retries_only_after_loss() {
     let cli = Cli::of(&cluster);
     expect_exit(elect_again(&cli, "exit 76"), 76, "");
 
-    let draining =
-        elect_again(&cli, "trap 'echo draining' TERM; echo $LOCKSTEP_TOKEN; while :; do sleep 0.05; done");
-    revoke(&cli, &line(&draining, 0));
-    let second_term = line(&draining, 1);
-    draining.signal(Signal::TERM);
-    assert_eq!(line(&draining, 2), "draining");
+    let stopping =
+        elect_again(&cli, "trap 'echo stopping' TERM; echo $LOCKSTEP_TOKEN; while :; do sleep 0.05; done");
+    revoke(&cli, &line(&stopping, 0));
+    let second_term = line(&stopping, 1);
+    stopping.signal(Signal::TERM);
+    assert_eq!(line(&stopping, 2), "stopping");
     revoke(&cli, &second_term);
-    expect_exit(draining, 76, "");
+    expect_exit(stopping, 76, "");
 
     let between = elect_again(&cli, PRINT_TOKEN);
     revoke(&cli, &line(&between, 0));

@@ -83,7 +83,7 @@ pub(crate) struct Mailbox {
     /// The shard's connection count after its last iteration.
     pub(crate) connections: AtomicUsize,
     /// Whether the shard is stopping, and no longer waits for its clients.
-    pub(crate) is_drained: AtomicBool,
+    pub(crate) is_ready_to_exit: AtomicBool,
 }
 
 /// A shard's status and its thread's CPU time.

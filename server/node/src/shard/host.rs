@@ -321,10 +321,10 @@ impl Host for SystemHost<'_> {
         others.map(|(_, mailbox)| mailbox.connections.load(Ordering::Relaxed)).sum()
     }
 
-    fn poll_node_drained(&mut self) -> bool {
+    fn poll_node_ready_to_exit(&mut self) -> bool {
         let mailboxes = &self.ingress.mailboxes;
-        mailboxes[usize::from(self.shard)].is_drained.store(true, Ordering::Relaxed);
-        mailboxes.iter().all(|mailbox| mailbox.is_drained.load(Ordering::Relaxed))
+        mailboxes[usize::from(self.shard)].is_ready_to_exit.store(true, Ordering::Relaxed);
+        mailboxes.iter().all(|mailbox| mailbox.is_ready_to_exit.load(Ordering::Relaxed))
     }
 
     fn relay(&mut self, cell: CellId, step: &[u8]) {

@@ -24,7 +24,7 @@ pub(super) enum Command {
     Abandon(CallId),
     Consumed(CallId, usize),
     Ping,
-    Drain,
+    ShutDown,
 }
 
 /// Where a call's results go.
@@ -230,7 +230,7 @@ impl Driver {
             }
             Command::Consumed(id, bytes) => self.core.on_consumed(id, bytes),
             Command::Ping => self.core.ping(now),
-            Command::Drain => self.core.drain(),
+            Command::ShutDown => self.core.shut_down(),
         }
     }
 

@@ -75,7 +75,7 @@ async fn long_poll_keeps_its_position_and_deadline_across_proxies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn superseded_and_drained_polls_return_queued() {
+async fn polls_return_queued_when_superseded_or_at_shutdown() {
     let (cell, [a, b], session) = start(60_000).await;
     let _occupied = cell.occupy(NAME);
     let since = Instant::now();
@@ -84,7 +84,7 @@ async fn superseded_and_drained_polls_return_queued() {
     let second = b.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000));
     let mut watch = b.watch(ME, NAME, false, None);
     assert_eq!(first.await, Ok(Acquired::Queued { position: 1 }));
-    b.drain();
+    b.shut_down();
     assert_eq!(second.await, Ok(Acquired::Queued { position: 1 }));
     assert_eq!((status(watch.next().await.unwrap()), watch.next().await), (Status::ShuttingDown, None));
     assert_eq!(since.elapsed().as_secs(), 0);

@@ -125,9 +125,9 @@ def test_keep_alive_stream_has_no_size_limit(deployment, addresses, program):
             outgoing.put(None)
 
 
-def test_probes_take_a_draining_proxy_out_of_rotation(deployment, addresses):
+def test_probes_take_a_stopping_proxy_out_of_rotation(deployment, addresses):
     def is_avoided(address):
-        # A draining proxy fails only its probes, so their status shows which proxy replied.
+        # A stopping proxy fails only its probes, so their status shows which proxy replied.
         with requests.Session() as http:
             http.trust_env, http.verify = False, str(deployment.ca)
             return all(http.get(f"https://{address}/readyz", timeout=30).ok for _ in range(2 * len(IDS)))

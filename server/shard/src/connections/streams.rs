@@ -96,7 +96,7 @@ impl<S: Copy> Connections<S> {
     }
 
     /// Resumes what waited for a client's stream, after that has sent frames or has ended.
-    pub(crate) fn on_stream_drained(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
+    pub(crate) fn on_stream_output_taken(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         let Some(connection) = self.get(id) else { return };
         if let Some(end) = &mut connection.stream {
             if end.is_full() {

@@ -149,7 +149,7 @@ impl<S: Copy + Debug> Shard<S> {
             // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
             let work = work.max(INPUT_QUANTUM.min(self.input_budget()));
             budget = budget.saturating_sub(work);
-            self.drains.on_deferred_work(work);
+            self.barriers.on_deferred_work(work);
             let decoded = turn.input().len() - rest.len();
             let should_close = self.deferred.end_turn(turn, decoded, work, &mut self.connections, host);
             if should_close {

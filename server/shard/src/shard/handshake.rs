@@ -174,7 +174,7 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<Credentials, HelloRejection> {
         let Incoming { id, socket, ref transport, .. } = *incoming;
-        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. } | Phase::Drained) {
+        if matches!(self.lifecycle.phase(), Phase::Dismissing { .. } | Phase::Dismissed) {
             let detail = "this node is shutting down; try another member".to_owned();
             return Err(HelloRejection { status: Status::ShuttingDown, detail });
         }

@@ -167,7 +167,7 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
-    /// Returns a forwarded client's credit once its backlog is empty, so that a drain that waits for it ends.
+    /// Returns a forwarded client's credit once its backlog is empty, so that a barrier that waits for it ends.
     pub(super) fn on_input_decoded(&mut self, id: ConnectionId) {
         if self.connections.forwarded(id).is_some() && !self.deferred.has_bytes(id) {
             trunks::return_credit(id, 0, &mut self.connections);
@@ -249,7 +249,7 @@ impl<S: Copy + Debug> Shard<S> {
         let mut served = Vec::new();
         self.trunks.fill(&mut self.connections, &mut served);
         for id in served {
-            self.connections.on_stream_drained(id, host);
+            self.connections.on_stream_output_taken(id, host);
         }
     }
 

@@ -161,7 +161,7 @@ fn arbitrary_messages_leave_no_stream_behind() {
 }
 
 #[test]
-fn drain_waits_for_a_stream_that_outlives_its_trunk() {
+fn barrier_waits_for_a_stream_that_outlives_its_trunk() {
     let mut harness = after_silence_check();
     let trunk = harness.trunk("10.0.0.2:1");
     harness.start_stream(trunk, 1, "10.1.0.1:1", b"");

@@ -65,7 +65,7 @@ impl KeepAliveOracle {
         self.acknowledged.insert((session, leader), Acknowledged { clock_ns, ttl_ms, connection });
     }
 
-    /// Checks an expiry entry against all unread input, whether or not the leader requested a drain.
+    /// Checks an expiry entry against all unread input, whether or not the leader requested a barrier.
     ///
     /// # Errors
     ///
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_timely_keep_alive_without_drain() {
+    fn detects_timely_keep_alive_without_barrier() {
         let mut keep_alives = KeepAliveOracle::default();
         keep_alives.on_acknowledged(LEADER, SESSION, 1_000, 1, 5);
         let keep_alive = |connection, clock_ns| Unread {

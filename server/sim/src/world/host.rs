@@ -389,10 +389,10 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             Effect::StageSnapshot { snapshot, chunk: 0, .. } if cell.applied() > snapshot.index => {
                 self.env.checkers.hit(Mark::AppliedDuringSnapshot);
             }
-            Effect::Drain(_) => {
-                self.io.arrived_at_drain.insert(id, self.io.arrived());
+            Effect::Barrier(_) => {
+                self.io.arrived_at_barrier.insert(id, self.io.arrived());
             }
-            Effect::DrainSkipped { connection } if self.io.forwarded.contains_key(connection) => {
+            Effect::AwaitSkipped { connection } if self.io.forwarded.contains_key(connection) => {
                 self.env.checkers.hit(Mark::StreamAwaited);
             }
             Effect::Halt(halt) => {
@@ -406,7 +406,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             | Effect::Send { .. }
             | Effect::Relay { .. }
             | Effect::AwaitWritable { .. }
-            | Effect::DrainSkipped { .. }
+            | Effect::AwaitSkipped { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot
             | Effect::ReadSnapshot { .. }

@@ -78,8 +78,8 @@ impl SimulatedHost<'_, '_> {
         let ended: Vec<SessionId> = sessions.iter().collect();
         let io = &*self.io;
         let checkers = &mut *self.env.checkers;
-        let undrained = io.unread(id).flat_map(|arrival| io.client_input(arrival, id));
-        let unread: Vec<SessionId> = undrained.flat_map(|(_, bytes)| keep_alives_in(&bytes)).collect();
+        let pending = io.unread(id).flat_map(|arrival| io.client_input(arrival, id));
+        let unread: Vec<SessionId> = pending.flat_map(|(_, bytes)| keep_alives_in(&bytes)).collect();
         let mut all = Vec::new();
         for (arrival, clock) in &io.inbox {
             for (connection, bytes) in io.client_input(arrival, id) {

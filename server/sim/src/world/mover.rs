@@ -157,7 +157,7 @@ impl Mover {
         }
         for cell in (0..self.cells).map(CellId) {
             self.core(cell).on_tick(now);
-            self.drain_core(cell, env);
+            self.poll_core(cell, env);
         }
     }
 
@@ -180,7 +180,7 @@ impl Mover {
                 self.core(cell).on_disconnected(connection, "closed by the member", now);
             }
         }
-        self.drain_core(cell, env);
+        self.poll_core(cell, env);
     }
 
     fn core(&mut self, cell: CellId) -> &mut ClientCore {
@@ -285,7 +285,7 @@ impl Mover {
         }
     }
 
-    fn drain_core(&mut self, cell: CellId, env: &mut ClientEnv<'_>) {
+    fn poll_core(&mut self, cell: CellId, env: &mut ClientEnv<'_>) {
         let now = Time(env.fabric.now());
         while let Some(action) = self.core(cell).poll_action() {
             match action {

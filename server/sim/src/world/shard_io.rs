@@ -55,10 +55,10 @@ pub(super) struct ShardIo {
     pub(super) delivered: u64,
     /// Send and close completions for the next iteration.
     pub(super) completions: Vec<Event<'static, WireId>>,
-    /// The value that `delivered` must reach before drains complete.
+    /// The value that `delivered` must reach before barriers complete.
     pub(super) receive_barrier: Option<u64>,
-    /// The arrival count when each cell last requested a drain.
-    pub(super) arrived_at_drain: BTreeMap<CellId, u64>,
+    /// The arrival count when each cell last requested a barrier.
+    pub(super) arrived_at_barrier: BTreeMap<CellId, u64>,
     pub(super) sockets: Sockets,
     pub(super) wires: BTreeMap<ConnectionId, WireId>,
     pub(super) connections: BTreeMap<WireId, ConnectionId>,
@@ -95,11 +95,11 @@ impl ShardIo {
         self.receive_barrier.is_some() || !self.inbox.is_empty() || self.sockets.next_ready().is_some()
     }
 
-    /// Undelivered input that arrived before the cell's last drain request.
+    /// Undelivered input that arrived before the cell's last barrier request.
     pub(super) fn unread(&self, cell: CellId) -> impl Iterator<Item = &Arrival> {
-        let arrived_at_drain = self.arrived_at_drain.get(&cell).copied().unwrap_or_default();
+        let arrived_at_barrier = self.arrived_at_barrier.get(&cell).copied().unwrap_or_default();
         let count =
-            usize::try_from(arrived_at_drain.saturating_sub(self.delivered)).expect("count fits in usize");
+            usize::try_from(arrived_at_barrier.saturating_sub(self.delivered)).expect("count fits in usize");
         self.inbox.iter().take(count).map(|(arrival, _)| arrival)
     }
 

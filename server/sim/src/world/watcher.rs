@@ -87,7 +87,7 @@ impl Watcher {
             self.step(env);
         }
         self.core.on_tick(Time(now));
-        self.drain_core(None, env);
+        self.poll_core(None, env);
     }
 
     pub(super) fn on_arrival(&mut self, arrival: ClientArrival, env: &mut ClientEnv<'_>) {
@@ -103,7 +103,7 @@ impl Watcher {
                 self.core.on_disconnected(connection, "closed by the member", now);
             }
         }
-        self.drain_core(Some(wire), env);
+        self.poll_core(Some(wire), env);
     }
 
     fn step(&mut self, env: &mut ClientEnv<'_>) {
@@ -140,7 +140,7 @@ impl Watcher {
     }
 
     /// `source` is the connection whose input the core has just handled.
-    fn drain_core(&mut self, source: Option<WireId>, env: &mut ClientEnv<'_>) {
+    fn poll_core(&mut self, source: Option<WireId>, env: &mut ClientEnv<'_>) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {

@@ -27,7 +27,7 @@ fn cancel_after(steps: usize, is_contended: bool, disconnect_after: Option<usize
     }
     let was_delivered = harness.outcome(call).is_some();
     harness.core.cancel(call, harness.now);
-    harness.drain_outputs();
+    harness.take_outputs();
     assert!(!harness.is_held(call));
     if let Some(disconnect_after) = disconnect_after {
         for _ in 0..disconnect_after {

@@ -109,7 +109,7 @@ fn late_acknowledgement_does_not_restore_the_lease() {
         let deadline = harness.core.deadline().unwrap();
         harness.now = deadline;
         harness.core.on_tick(deadline);
-        harness.drain_outputs();
+        harness.take_outputs();
     }
     harness.now = harness.now.plus_ms(10_000);
     while harness.cell.sent.is_empty() {

@@ -169,7 +169,7 @@ fn malformed_frames_close_the_connection() {
         let call = harness.hold(key, NAME);
         let connection = harness.connection.unwrap();
         harness.core.on_bytes(connection, bytes, harness.now);
-        harness.drain_outputs();
+        harness.take_outputs();
         assert_ne!(harness.connection, Some(connection));
         harness.settle();
         assert!(harness.is_held(call));
@@ -193,10 +193,10 @@ fn session_reattaches_with_a_keep_alive_in_flight() {
     while harness.to_cell.is_empty() {
         harness.now = harness.core.deadline().unwrap();
         harness.core.on_tick(harness.now);
-        harness.drain_outputs();
+        harness.take_outputs();
     }
     let call = harness.acquire(key, NAME, 0);
-    harness.drain_outputs();
+    harness.take_outputs();
     // The leader stepped down and was re-elected. The rejection overtakes the keep-alive reply, which needs a
     // ReadIndex round.
     harness.cell.disconnect(harness.connection.unwrap().0);

@@ -134,7 +134,7 @@ fn admin_request_without_a_reply_has_an_unknown_outcome() {
         let mut harness = Harness::new();
         harness.open(60_000);
         let call = harness.core.query(query, harness.now);
-        harness.drain_outputs();
+        harness.take_outputs();
         harness.is_refusing = true;
         harness.disconnect();
         assert_eq!(harness.outcome(call).is_none(), is_retried);

@@ -12,7 +12,7 @@ fn rejected_call_is_resent_at_the_reset_on_the_same_connection() {
         let mut harness = Harness::new();
         let key = harness.open(10_000);
         let call = harness.acquire(key, NAME, 0);
-        harness.drain_outputs();
+        harness.take_outputs();
         harness.to_cell.clear();
         let correlation = harness.core.calls.get(&call).unwrap().in_flight.unwrap();
         let rejection = Rejection::new(status, "");

@@ -1,19 +1,19 @@
 //! Decides which sessions to expire or to log as silent, and when (`docs/design/sessions.md`).
 //!
-//! A round collects the elapsed timers, drains pending input, and proposes entries for the sessions that are still
+//! A round collects the elapsed timers, waits for a barrier, and proposes entries for the sessions that are still
 //! overdue. The next round starts once those entries are applied.
 //!
 //! Invariants:
 //! - No timer is armed before the leader's no-op entry is applied.
 //! - A new leader arms timers incrementally, never in one full scan.
-//! - No session is expired or logged as silent before pending input has been drained.
+//! - No session is expired or logged as silent before a barrier has delivered the pending input.
 
 use lockstep_wire::entry::Silence;
 use lockstep_wire::limit::SESSIONS_PER_BATCH_MAX;
 use lockstep_wire::{LogIndex, SessionId};
 
 use super::timers::{CHECKS_PER_ITERATION, SessionTimers};
-use crate::effect::DrainId;
+use crate::effect::BarrierId;
 use crate::stats::Histogram;
 use crate::table::{SessionSlot, Table};
 use crate::time::{Span, Time};
@@ -33,8 +33,8 @@ pub(super) const SILENCE_ENTRIES_MAX: usize =
 pub(super) struct Expiry {
     /// Next session slot to arm, or `None` when done.
     next_to_arm: Option<u32>,
-    /// The drain that must complete before sessions can expire.
-    draining: Option<DrainId>,
+    /// The barrier that must complete before sessions can expire.
+    barrier: Option<BarrierId>,
     /// The round's last `EndSessions` or `SessionsSilent` entry, until it is applied.
     in_flight: Option<LogIndex>,
 }
@@ -45,7 +45,7 @@ impl Expiry {
     }
 
     fn is_in_round(&self) -> bool {
-        self.draining.is_some() || self.in_flight.is_some()
+        self.barrier.is_some() || self.in_flight.is_some()
     }
 }
 
@@ -82,19 +82,19 @@ impl SessionTimers {
         }
     }
 
-    /// Starts a round if timers have elapsed. Returns the drain to request.
-    pub(super) fn poll_round(&mut self) -> Option<DrainId> {
+    /// Starts a round if timers have elapsed. Returns the barrier to request.
+    pub(super) fn poll_round(&mut self) -> Option<BarrierId> {
         if self.expiry.is_in_round() || !self.collect_candidates() {
             return None;
         }
-        self.drains += 1;
-        self.expiry.draining = Some(DrainId(self.drains));
-        self.expiry.draining
+        self.barriers += 1;
+        self.expiry.barrier = Some(BarrierId(self.barriers));
+        self.expiry.barrier
     }
 
-    /// Returns whether the current round was waiting for this drain.
-    pub(super) fn on_drained(&mut self, drain: DrainId) -> bool {
-        self.expiry.draining.take_if(|awaited| *awaited == drain).is_some()
+    /// Returns whether the current round was waiting for this barrier.
+    pub(super) fn on_barrier_reached(&mut self, barrier: BarrierId) -> bool {
+        self.expiry.barrier.take_if(|awaited| *awaited == barrier).is_some()
     }
 
     pub(crate) fn on_applied(&mut self, index: LogIndex) {

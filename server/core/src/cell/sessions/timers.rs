@@ -32,7 +32,7 @@ const RECHECK_DELAY: Span = Span::from_ms(100);
 const BUCKET: Span = Span::from_ms(16);
 /// Maximum number of slots checked per iteration. After a failover, all sessions may share one bucket.
 ///
-/// Each batch waits for a drain and a commit, which take 100 ms under a flood. It must be large enough to expire
+/// Each batch waits for a barrier and a commit, which take 100 ms under a flood. It must be large enough to expire
 /// sessions as fast as clients can open them.
 pub(crate) const CHECKS_PER_ITERATION: u32 = 16_384;
 /// Number of long-overdue timers at which expiry counts as behind.
@@ -105,7 +105,7 @@ pub(crate) struct SessionTimers {
     wheel: GroupedQueue<PrincipalId, u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
-    /// When the candidates were last collected. The following drain covers the input up to this instant.
+    /// When the candidates were last collected. The following barrier covers the input up to this instant.
     collected_at: TimerInstant,
     /// Number of slots between [`SessionTimers::park_candidates`] and [`SessionTimers::unpark`].
     parked_len: usize,
@@ -114,8 +114,8 @@ pub(crate) struct SessionTimers {
     serving_since: TimerInstant,
     pub(super) expiry: Expiry,
     pub(super) laggards: BTreeMap<ConnectionId, Laggard>,
-    /// Number of drains requested, in any term.
-    pub(super) drains: u64,
+    /// Number of barriers requested, in any term.
+    pub(super) barriers: u64,
 }
 
 impl SessionTimers {
@@ -331,7 +331,7 @@ impl SessionTimers {
     /// Moves a bounded number of elapsed timers to the `due` and `silent` queues, if both are empty. The
     /// principals with elapsed timers get equal shares.
     ///
-    /// Returns whether there are candidates. The caller must drain pending input before acting on them.
+    /// Returns whether there are candidates. The caller must wait for a barrier before acting on them.
     pub(super) fn collect_candidates(&mut self) -> bool {
         let now = self.now();
         self.collected_at = now;
@@ -380,7 +380,7 @@ impl SessionTimers {
         }
     }
 
-    /// Returns the next expired session. Call only after draining input. A session with a keep-alive or
+    /// Returns the next expired session. Call only after a barrier. A session with a keep-alive or
     /// attach since it was collected is rescheduled instead.
     pub(super) fn poll_due(&mut self) -> Option<SessionSlot> {
         let now = self.now();
@@ -402,7 +402,7 @@ impl SessionTimers {
     }
 
     /// Returns the next session whose silence should be logged, and the unlogged milliseconds. Call only
-    /// after draining input. A session with a keep-alive or attach since it was collected is rescheduled
+    /// after a barrier. A session with a keep-alive or attach since it was collected is rescheduled
     /// instead.
     pub(super) fn poll_silent(&mut self) -> Option<(SessionSlot, u32)> {
         let now = self.now();
@@ -451,7 +451,7 @@ impl SessionTimers {
         self.due.push_back(slot);
     }
 
-    /// The instant up to which the latest drain covers the input.
+    /// The instant up to which the latest barrier covers the input.
     pub(super) fn collected_at(&self) -> TimerInstant {
         self.collected_at
     }
@@ -482,7 +482,7 @@ impl SessionTimers {
         self.enter(self.slots[first.index()].principal, PARKED, slots);
     }
 
-    /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a drain.
+    /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a barrier.
     pub(crate) fn is_behind(&self) -> bool {
         let end = self.now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0;
         let principals = self.wheel.heads().take_while(|(bucket, _)| *bucket < end);

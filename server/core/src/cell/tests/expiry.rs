@@ -44,16 +44,16 @@ fn ttl_counts_from_the_last_acknowledgement() {
 }
 
 #[test]
-fn expiry_waits_for_drain() {
+fn expiry_waits_for_barrier() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, 1_000);
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     harness.advance(1_100);
-    assert_eq!((harness.drains_held(), harness.count(harness.leader(), "end")), (1, 0));
-    // The keep-alive was already in the socket buffer, so it is delivered before the drain completes.
+    assert_eq!((harness.barriers_held(), harness.count(harness.leader(), "end")), (1, 0));
+    // The keep-alive was already in the socket buffer, so it is delivered before the barrier completes.
     harness.send_keep_alive(a, session);
-    harness.release_drains();
+    harness.release_barriers();
     harness.advance(20);
     assert_eq!(
         harness.take_replies(a),
@@ -72,11 +72,11 @@ fn buffered_attach_or_open_prevents_expiry() {
     let first = harness.open(a, 1, 1_000);
     let second = harness.open(a, 2, 1_000);
     let b = harness.connect(harness.leader());
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     harness.advance(1_100);
     harness.send_attach(b, first, 1);
     harness.send(b, open(2, 1_000));
-    harness.release_drains();
+    harness.release_barriers();
     harness.advance(50);
     let replies = harness.take_replies(b);
     assert!(replies.contains(&format!("attached: {first} OK ttl 1000 next 1")), "{replies:?}");
@@ -117,10 +117,10 @@ fn close_with_pending_keep_alive_leaves_no_timer() {
     harness.send_keep_alive(a, session);
     harness.settle();
     harness.advance(1_100);
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     let ticks = harness.ticks;
     harness.advance(5_000);
-    assert_eq!(harness.drains_held(), 0);
+    assert_eq!(harness.barriers_held(), 0);
     assert!(harness.ticks - ticks <= 110, "{} ticks in 5 s", harness.ticks - ticks);
 }
 
@@ -170,7 +170,7 @@ fn mass_expiry_is_batched_and_spares_live_sessions() {
     let replies = harness.take_replies(b);
     assert_eq!(replies.len(), 8 * live.len(), "{replies:?}");
     assert!(replies.iter().all(|line| line.starts_with("alive: ") && line.ends_with(" OK")), "{replies:?}");
-    assert!(harness.drains() < 40, "{} drains", harness.drains());
+    assert!(harness.barriers() < 40, "{} barriers", harness.barriers());
     let log = harness.log(leader);
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("end")).collect();
     assert!(
@@ -236,12 +236,12 @@ fn open_flood_is_shed_while_expiry_is_behind() {
     let flooder = harness.connect(1);
     let other = harness.connect(1);
     open_many(&mut harness, flooder, 3_000, 1_000);
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     harness.advance(1_200);
     (0..1_000).for_each(|client| harness.send(flooder, open(10_000 + client, 1_000)));
     harness.open(other, 1, 1_000);
     assert!(harness.cell(1).table().sessions_len() < 3_300);
-    harness.release_drains();
+    harness.release_barriers();
     harness.advance(1_300);
     harness.take_replies(flooder);
     open_many(&mut harness, flooder, 1_000, 1_000);
@@ -257,9 +257,9 @@ fn skipped_connection_must_catch_up_with_the_deadline() {
     harness.skipped = vec![slow];
     harness.advance(1_200);
     assert_eq!(live(&harness), [true, false]);
-    let drains = harness.drains();
+    let barriers = harness.barriers();
     harness.advance(1_000);
-    assert_eq!(harness.drains(), drains, "a parked session is not polled");
+    assert_eq!(harness.barriers(), barriers, "a parked session is not polled");
     // This request dates from the session's silence. A keep-alive may have arrived after it.
     harness.catch_up(slow);
     assert_eq!(live(&harness), [true, false]);
@@ -268,17 +268,17 @@ fn skipped_connection_must_catch_up_with_the_deadline() {
 }
 
 #[test]
-fn drain_does_not_cover_a_deadline_after_its_start() {
+fn barrier_does_not_cover_a_deadline_after_its_start() {
     let mut harness = Harness::serving(1);
     let a = harness.connect(1);
     let session = harness.open(a, 1, 1_000);
     harness.advance(900);
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     harness.advance(200);
     harness.keep_alive(a, session);
     harness.advance(1_200);
-    let drains = harness.drains();
-    harness.release_drains();
+    let barriers = harness.barriers();
+    harness.release_barriers();
     harness.advance(20);
-    assert!(harness.drains() > drains && harness.cell(1).table().session(session).is_err());
+    assert!(harness.barriers() > barriers && harness.cell(1).table().session(session).is_err());
 }

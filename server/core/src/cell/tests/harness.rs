@@ -22,7 +22,7 @@ use self::snapshots::SnapshotDisk;
 use super::text;
 use crate::table::Limits;
 use crate::{
-    AppendId, Cell, CellConfig, ConnectionId, DrainId, Effect, Effects, Halt, Input, Lane, LoadedSnapshot,
+    AppendId, BarrierId, Cell, CellConfig, ConnectionId, Effect, Effects, Halt, Input, Lane, LoadedSnapshot,
     Member, RecordHead, RecordKind, Report, Restore, Span, Time, WriteBacklog,
 };
 
@@ -37,7 +37,7 @@ enum Delivery {
     Frame { from: NodeId, to: NodeId, bytes: Vec<u8> },
     Heartbeat { from: NodeId, to: NodeId, heartbeat: Heartbeat },
     Durable { node: NodeId, append: AppendId, records: usize },
-    Drained { node: NodeId, drain: DrainId },
+    BarrierReached { node: NodeId, barrier: BarrierId },
     LogRead { node: NodeId, first: LogIndex, bytes_max: usize },
     Staged { node: NodeId, snapshot: SnapshotId, chunk: u32, is_last: bool },
     SnapshotRead { node: NodeId, snapshot: SnapshotId, chunk: u32 },
@@ -82,19 +82,19 @@ pub(super) struct Harness {
     pub(super) is_bulk_cut: bool,
     /// Like `is_bulk_cut`, for one recipient.
     pub(super) bulk_cut_to: Option<u16>,
-    pub(super) are_drains_held: bool,
+    pub(super) are_barriers_held: bool,
     /// Connections blocked until the test sends `Input::Writable`.
     pub(super) awaiting_writable: Vec<ConnectionId>,
     /// All replies to watches, still encoded.
     pub(super) watch_frames: BTreeMap<ConnectionId, Vec<u8>>,
     nodes: Vec<Node>,
     queue: VecDeque<Delivery>,
-    drains_held: Vec<(NodeId, DrainId)>,
-    /// The connections that every drain skips, in ascending order.
+    barriers_held: Vec<(NodeId, BarrierId)>,
+    /// The connections that every barrier skips, in ascending order.
     pub(super) skipped: Vec<ConnectionId>,
     /// The skipped connections whose input a cell has requested.
     pub(super) awaited: Vec<ConnectionId>,
-    drains: usize,
+    barriers: usize,
     chunks_sent: usize,
     cut: BTreeSet<(NodeId, NodeId)>,
     connections: BTreeMap<ConnectionId, NodeId>,
@@ -160,15 +160,15 @@ impl Harness {
             ticks: 0,
             is_bulk_cut: false,
             bulk_cut_to: None,
-            are_drains_held: false,
+            are_barriers_held: false,
             awaiting_writable: Vec::new(),
             watch_frames: BTreeMap::new(),
             nodes: (0..count).map(|_| node()).collect(),
             queue: VecDeque::new(),
-            drains_held: Vec::new(),
+            barriers_held: Vec::new(),
             skipped: Vec::new(),
             awaited: Vec::new(),
-            drains: 0,
+            barriers: 0,
             chunks_sent: 0,
             cut: BTreeSet::new(),
             connections: BTreeMap::new(),
@@ -386,10 +386,10 @@ impl Harness {
         self.settle();
     }
 
-    pub(super) fn release_drains(&mut self) {
-        self.are_drains_held = false;
-        for (node, drain) in std::mem::take(&mut self.drains_held) {
-            self.queue.push_back(Delivery::Drained { node, drain });
+    pub(super) fn release_barriers(&mut self) {
+        self.are_barriers_held = false;
+        for (node, barrier) in std::mem::take(&mut self.barriers_held) {
+            self.queue.push_back(Delivery::BarrierReached { node, barrier });
         }
         self.settle();
     }
@@ -401,13 +401,13 @@ impl Harness {
         self.advance(20);
     }
 
-    /// Number of drains requested.
-    pub(super) fn drains(&self) -> usize {
-        self.drains
+    /// Number of barriers requested.
+    pub(super) fn barriers(&self) -> usize {
+        self.barriers
     }
 
-    pub(super) fn drains_held(&self) -> usize {
-        self.drains_held.len()
+    pub(super) fn barriers_held(&self) -> usize {
+        self.barriers_held.len()
     }
 
     /// The formatted commands in a member's log.
@@ -567,8 +567,8 @@ impl Harness {
                 this.records_durable = this.records_durable.max(records);
                 self.step(node.0, Input::Durable(append));
             }
-            Delivery::Drained { node, drain } => {
-                self.step(node.0, Input::Drained { drain, skipped: &self.skipped.clone() })
+            Delivery::BarrierReached { node, barrier } => {
+                self.step(node.0, Input::BarrierReached { barrier, skipped: &self.skipped.clone() })
             }
             Delivery::LogRead { node, first, bytes_max } => self.read_log(node, first, bytes_max),
             Delivery::Staged { node, snapshot, chunk, is_last } => {
@@ -622,13 +622,13 @@ impl Harness {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.queue.push_back(Delivery::SnapshotRead { node, snapshot: *snapshot, chunk: *chunk });
             }
-            Effect::DrainSkipped { connection } => self.awaited.push(*connection),
-            Effect::Drain(drain) => {
-                self.drains += 1;
-                if self.are_drains_held {
-                    self.drains_held.push((node, *drain));
+            Effect::AwaitSkipped { connection } => self.awaited.push(*connection),
+            Effect::Barrier(barrier) => {
+                self.barriers += 1;
+                if self.are_barriers_held {
+                    self.barriers_held.push((node, *barrier));
                 } else {
-                    self.queue.push_back(Delivery::Drained { node, drain: *drain });
+                    self.queue.push_back(Delivery::BarrierReached { node, barrier: *barrier });
                 }
             }
             Effect::Report(report) => self.node(node).reports.push(report.clone()),

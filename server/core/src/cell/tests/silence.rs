@@ -194,7 +194,7 @@ fn attach_waits_for_in_flight_return() {
 }
 
 #[test]
-fn pending_attach_does_not_cause_busy_draining() {
+fn pending_attach_does_not_cause_a_barrier_loop() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, 4_000);
@@ -204,9 +204,9 @@ fn pending_attach_does_not_cause_busy_draining() {
     harness.send(b, acquire(session, 1, NAME, 0));
     harness.send_attach(b, session, 1);
     harness.settle();
-    let before = harness.drains();
+    let before = harness.barriers();
     harness.advance(1_000);
-    assert!(harness.drains() - before <= 12, "{} drains in a second", harness.drains() - before);
+    assert!(harness.barriers() - before <= 12, "{} barriers in a second", harness.barriers() - before);
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn buffered_keep_alive_prevents_silence_entry() {
     let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, 4_000);
     harness.take_replies(a);
-    harness.are_drains_held = true;
+    harness.are_barriers_held = true;
     harness.advance(2_100);
-    assert_eq!((harness.drains_held(), harness.count(harness.leader(), "silent")), (1, 0));
+    assert_eq!((harness.barriers_held(), harness.count(harness.leader(), "silent")), (1, 0));
     harness.send_keep_alive(a, session);
-    harness.release_drains();
+    harness.release_barriers();
     harness.advance(10);
     assert_eq!(
         (harness.take_replies(a), harness.count(harness.leader(), "silent")),

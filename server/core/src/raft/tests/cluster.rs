@@ -584,8 +584,8 @@ impl Cluster {
             Effect::PeersChanged | Effect::Removed => panic!("only the cell emits this effect"),
             Effect::Reply { .. }
             | Effect::AwaitWritable { .. }
-            | Effect::Drain(_)
-            | Effect::DrainSkipped { .. } => {
+            | Effect::Barrier(_)
+            | Effect::AwaitSkipped { .. } => {
                 panic!("Raft emits no client effects")
             }
         }

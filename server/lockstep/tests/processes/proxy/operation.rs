@@ -1,4 +1,4 @@
-//! Probes, metrics, limits and the drain.
+//! Probes, metrics, limits and the shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ fn head_response_has_no_body_over_http2() {
 }
 
 #[test]
-fn drain_announces_the_close_to_a_busy_http1_connection() {
+fn shutdown_announces_the_close_to_a_busy_http1_connection() {
     let dev = dev();
     let (process, caller) = start_proxy(&dev.endpoint, "--drain-delay 100ms");
     run(async {
@@ -51,11 +51,11 @@ fn drain_announces_the_close_to_a_busy_http1_connection() {
 }
 
 #[test]
-fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
+fn shutdown_ends_streams_and_keeps_locks_and_queue_positions() {
     let mut dev = dev();
-    let (mut process, draining) = start_proxy(&dev.endpoint, "--drain-delay 500ms");
+    let (mut process, shutting_down) = start_proxy(&dev.endpoint, "--drain-delay 500ms");
     run(async {
-        let mut old = draining.client().await;
+        let mut old = shutting_down.client().await;
         let mut new = dev.caller.client().await;
         let holder = open(&mut old, 60_000).await;
         let first = open(&mut old, 60_000).await;
@@ -71,11 +71,12 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
         let requests = stream::pending::<KeepAliveStreamRequest>();
         let mut keep_alives = old.keep_alive_stream(requests).await.unwrap().into_inner();
         let mut watch = old.watch(WatchRequest { name: LOCK.into(), ..Default::default() }).await.unwrap();
-        let health = HealthClient::new(draining.channel().await).watch(HealthCheckRequest::default()).await;
+        let health =
+            HealthClient::new(shutting_down.channel().await).watch(HealthCheckRequest::default()).await;
         let mut health = health.unwrap().into_inner();
         while health.message().await.unwrap().unwrap().status() != ServingStatus::Serving {}
-        assert_eq!(draining.get("/readyz").await.0, 200);
-        let metrics = draining.get("/metrics").await.1;
+        assert_eq!(shutting_down.get("/readyz").await.0, 200);
+        let metrics = shutting_down.get("/metrics").await.1;
         for line in [
             "lockstep_proxy_pool_limit_bytes{pool=\"request\"} 109051904",
             "lockstep_proxy_request_duration_seconds_count{method=\"OpenSession\"} 3",

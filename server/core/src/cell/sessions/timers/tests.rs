@@ -14,13 +14,13 @@ fn is_due_at(timers: &mut SessionTimers, ms: u64) -> bool {
     while timers.last_step < Time(ms * 1_000_000) {
         let next = (timers.last_step + Span::from_ms(50)).min(Time(ms * 1_000_000));
         timers.on_step(next);
-        drain(timers);
+        collect_all(timers);
     }
-    drain(timers)
+    collect_all(timers)
 }
 
 /// Logs all pending silence and returns whether any session is due.
-fn drain(timers: &mut SessionTimers) -> bool {
+fn collect_all(timers: &mut SessionTimers) -> bool {
     while timers.collect_candidates() && !timers.silent.is_empty() {
         while let Some((slot, ms)) = timers.poll_silent() {
             timers.on_silence_proposed(slot, ms, TTL, LogIndex(1));
@@ -145,7 +145,7 @@ fn simultaneous_deadlines_are_checked_in_slices() {
     let mut expired = 0;
     let mut iterations = 0;
     assert!(is_due_at(&mut timers, 1_100));
-    while drain(&mut timers) {
+    while collect_all(&mut timers) {
         iterations += 1;
         let before = expired;
         while timers.poll_due().is_some() {
@@ -195,12 +195,12 @@ fn inherited_session_keeps_its_logged_silence() {
 }
 
 #[test]
-fn fully_silent_session_expires_only_after_drain() {
+fn fully_silent_session_expires_only_after_barrier() {
     let mut timers = leading();
     timers.arm(slot(), PrincipalId::ANONYMOUS, TTL, Span::from_ms(60_000));
     assert!(is_due_at(&mut timers, 50));
     timers.on_attach(slot());
-    assert_eq!(timers.poll_due(), None, "an attach during the drain prevents expiry");
+    assert_eq!(timers.poll_due(), None, "an attach during the barrier prevents expiry");
 }
 
 #[test]

@@ -1,58 +1,58 @@
 //! Reads pending input before a cell expires sessions (`docs/design/shard.md`).
 //!
-//! A drain waits first for the host's receive barrier, and then for the input that was deferred by then. Under
+//! A barrier waits first for the host's receive barrier, and then for the input that was deferred by then. Under
 //! overload, it skips throttled and crowded connections. A cell then waits for each of those separately, and
 //! only on behalf of that connection's sessions.
 //!
-//! Invariant: a drain reports every open connection whose input it skipped, unless that input is for another node.
+//! Invariant: a barrier reports every open connection whose input it skipped, unless that input is for another node.
 
 use std::collections::BTreeMap;
 use std::mem;
 
-use lockstep_core::{ConnectionId, DrainId};
+use lockstep_core::{BarrierId, ConnectionId};
 use lockstep_wire::{CellId, mutant};
 
 use crate::budget::{ClientBudget, DeferredInput};
 use crate::connections::Connections;
 use crate::host::{Host, Remote};
 
-/// Iterations' worth of deferred work for which a drain waits for every connection, since any of them may
+/// Iterations' worth of deferred work for which a barrier waits for every connection, since any of them may
 /// attach a session.
 const ITERATIONS_FOR_ALL: usize = 2;
 
 #[derive(Debug, Default)]
-pub(crate) struct Drains {
-    /// Drains that wait for the next barrier.
-    requested: Vec<(CellId, DrainId)>,
-    /// Drains covered by the current barrier.
-    current: Vec<(CellId, DrainId)>,
-    /// The host has not yet reached that barrier.
+pub(crate) struct Barriers {
+    /// Barriers that have not started yet.
+    requested: Vec<(CellId, BarrierId)>,
+    /// Barriers in progress, which share one receive barrier of the host.
+    current: Vec<(CellId, BarrierId)>,
+    /// The host has not yet reached its receive barrier.
     is_receiving: bool,
     /// Work done on deferred input since it was set.
     work: usize,
-    /// The connections that the current drains skip, with the barrier's position in each stream. It is 0 if
+    /// The connections that the current barriers skip, with the barrier's position in each socket's input. It is 0 if
     /// the host has already delivered the input.
     skipped: BTreeMap<ConnectionId, u64>,
     /// The skipped connections that a cell waits for, with the same positions.
     awaited: BTreeMap<ConnectionId, (CellId, u64)>,
 }
 
-impl Drains {
-    /// Whether a drain can advance without an event from the host.
+impl Barriers {
+    /// Whether a barrier can advance without an event from the host.
     pub(crate) fn is_ready(&self) -> bool {
         !self.is_receiving && self.requested.len() + self.current.len() > 0
     }
 
-    /// Starts an [`lockstep_core::Effect::DrainSkipped`].
+    /// Starts an [`lockstep_core::Effect::AwaitSkipped`].
     pub(crate) fn await_skipped(&mut self, cell: CellId, id: ConnectionId) {
         self.awaited.insert(id, (cell, self.skipped[&id]));
     }
 
-    pub(crate) fn request(&mut self, cell: CellId, drain: DrainId) {
-        self.requested.push((cell, drain));
+    pub(crate) fn request(&mut self, cell: CellId, barrier: BarrierId) {
+        self.requested.push((cell, barrier));
     }
 
-    pub(crate) fn take_requested(&mut self) -> Vec<(CellId, DrainId)> {
+    pub(crate) fn take_requested(&mut self) -> Vec<(CellId, BarrierId)> {
         mem::take(&mut self.requested)
     }
 
@@ -60,12 +60,12 @@ impl Drains {
         self.work += work;
     }
 
-    /// The connections that the current drains skip.
+    /// The connections that the current barriers skip.
     pub(crate) fn skipped(&self) -> Vec<ConnectionId> {
         self.skipped.keys().copied().collect()
     }
 
-    pub(crate) fn take_current(&mut self) -> Vec<(CellId, DrainId)> {
+    pub(crate) fn take_current(&mut self) -> Vec<(CellId, BarrierId)> {
         mem::take(&mut self.current)
     }
 
@@ -74,8 +74,8 @@ impl Drains {
         self.skipped.clear();
     }
 
-    /// Sets a barrier for new drains. Returns whether the current ones are complete.
-    pub(crate) fn advance_barrier<S: Copy>(
+    /// Starts the requested barriers, unless others are in progress. Returns whether the current ones are complete.
+    pub(crate) fn advance<S: Copy>(
         &mut self,
         deferred: &mut DeferredInput,
         connections: &mut Connections<S>,
@@ -106,7 +106,7 @@ impl Drains {
         deferred.is_barrier_reached()
     }
 
-    /// Stops waiting for the throttled and crowded connections once they have delayed the drains long enough.
+    /// Stops waiting for the throttled and crowded connections once they have delayed the barriers long enough.
     fn skip_throttled<S: Copy>(
         &mut self,
         deferred: &mut DeferredInput,
