@@ -322,7 +322,7 @@ mutants! {
     StepEpochIgnored = "step-epoch-ignored",
     /// A worker does not wait for a leaving worker with another count (`docs/design/partitions.md`).
     LeavingWorkerForgotten = "leaving-worker-forgotten",
-    /// The quotas of a group add up to less than its count (`docs/design/partitions.md`).
+    /// The quotas of a pool add up to less than its count (`docs/design/partitions.md`).
     RemainderUnassigned = "remainder-unassigned",
     /// The newest workers get the larger quotas, which moves too many partitions (`docs/design/partitions.md`).
     RemainderToNewest = "remainder-to-newest",

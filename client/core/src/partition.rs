@@ -1,17 +1,17 @@
-//! Dividing partitions among the workers of a group (see `docs/design/partitions.md`).
+//! Dividing partitions among the workers of a pool (see `docs/design/partitions.md`).
 //!
-//! A [`Group`] derives each worker's quota from a watch, and a [`Balancer`] moves one worker towards its quota.
-//! Only the group's semaphore excludes, so a stale quota never gives a partition two owners.
+//! A [`Pool`] derives each worker's quota from a watch, and a [`Balancer`] moves one worker towards its quota.
+//! Only the pool's semaphore excludes, so a stale quota never gives a partition two owners.
 
 mod balancer;
-mod group;
+mod pool;
 #[cfg(test)]
 mod tests;
 
 pub use self::balancer::{Backoff, Balancer, ClaimId, Departure, Step};
-pub use self::group::{Assignment, Group, MemberValue, WorkerInfo, WorkerState};
+pub use self::pool::{Assignment, MemberValue, Pool, WorkerInfo, WorkerState};
 
-/// The most partitions in a group. One session must be able to hold them all.
+/// The most partitions in a pool. One session must be able to hold them all.
 pub const PARTITIONS_MAX: u32 = 1_000;
 
 /// The longest id of a worker.

@@ -31,7 +31,7 @@ use crate::report::Report;
 
 const NAME: &str = "/ls/load/pool";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a group may take to become balanced, beyond one TTL.
+/// How long a pool may take to become balanced, beyond one TTL.
 const BALANCE_TIMEOUT_MS: u64 = 30_000;
 const BALANCED_MS_MAX: u64 = 1_000;
 const UNOWNED_MS_MAX: u64 = 100;

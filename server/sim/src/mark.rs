@@ -266,9 +266,9 @@ marks! {
     /// Partitions: a worker lost its membership.
     WorkerLost => "a worker lost its membership",
     /// Partitions: a worker left because it could not watch or acquire.
-    StalledWorkerLeft => "a stalled worker left its group",
-    /// Partitions: one join or departure was checked in a settled group.
-    PartitionMovesCounted => "a settled group gained or lost one worker",
+    StalledWorkerLeft => "a stalled worker left its pool",
+    /// Partitions: one join or departure was checked in a settled pool.
+    PartitionMovesCounted => "a settled pool gained or lost one worker",
     /// Operators: a revocation promoted a waiter.
     HoldRevoked => "a revocation promoted a waiter",
     /// Operators: a session was ended by an operator.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_wire::{SessionName, mutant};
 
-use super::group::WorkerInfo;
+use super::pool::WorkerInfo;
 use crate::time::Time;
 use crate::watch::SILENCE_MS_MAX;
 
@@ -38,7 +38,7 @@ pub enum Step {
     Close,
 }
 
-/// Why a worker leaves its group. A later variant overrides an earlier one.
+/// Why a worker leaves its pool. A later variant overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Departure {
     /// The application or an operator asked for it.
@@ -115,7 +115,7 @@ impl Balancer {
         }
     }
 
-    /// Handles a complete view of the group's workers.
+    /// Handles a complete view of the pool's workers.
     pub fn on_view(&mut self, workers: &[WorkerInfo]) {
         match workers.iter().find(|worker| worker.hold.session == self.session) {
             Some(own) => self.quota = Some(own.quota as usize),
@@ -174,7 +174,7 @@ impl Balancer {
         }
     }
 
-    /// Starts leaving the group.
+    /// Starts leaving the pool.
     pub fn leave(&mut self, departure: Departure) {
         if self.is_closed {
             return;

@@ -30,25 +30,25 @@ fn held(lock: &str, id: u64, slot: u16, value: &str) -> Change {
 }
 
 /// The members' sessions are numbered from 1.
-fn group(values: &[&str]) -> Group {
+fn pool(values: &[&str]) -> Pool {
     let changes = (1..).zip(values).map(|(id, value)| held("members", id, 0, value)).collect();
-    let mut group = Group::new("/ls/a/b");
-    group.apply(Batch { revision: Revision(1), is_initial_state: true, changes });
-    group
+    let mut pool = Pool::new("/ls/a/b");
+    pool.apply(Batch { revision: Revision(1), is_initial_state: true, changes });
+    pool
 }
 
 fn quotas(values: &[&str]) -> Vec<u32> {
-    group(values).workers().iter().map(|worker| worker.quota).collect()
+    pool(values).workers().iter().map(|worker| worker.quota).collect()
 }
 
 fn steps(balancer: &mut Balancer, now: Time) -> Vec<Step> {
     std::iter::from_fn(|| balancer.poll_step(now)).take(100).collect()
 }
 
-/// The only worker of its group, whose first `granted` acquires have succeeded.
+/// The only worker of its pool, whose first `granted` acquires have succeeded.
 fn sole_worker(value: &str, granted: u64) -> Balancer {
     let mut balancer = Balancer::new(session(1), TTL_MS, START);
-    balancer.on_view(&group(&[value]).workers());
+    balancer.on_view(&pool(&[value]).workers());
     steps(&mut balancer, START);
     assert!((1..=granted).all(|claim| balancer.on_granted(ClaimId(claim))));
     balancer
@@ -94,20 +94,20 @@ fn other_holders_are_not_workers() {
 
 #[test]
 fn only_workers_with_the_current_count_are_owners() {
-    let mut group = group(&["count=4", "count=8"]);
+    let mut pool = pool(&["count=4", "count=8"]);
     let slots = [(1, 0), (2, 1), (3, 2), (1, 9)].map(|(id, slot)| held("partitions", id, slot, ""));
     let changes = slots.into_iter().chain([held("other", 1, 3, "")]).collect();
-    group.apply(Batch { revision: Revision(2), is_initial_state: false, changes });
-    let assignment = group.assignment();
+    pool.apply(Batch { revision: Revision(2), is_initial_state: false, changes });
+    let assignment = pool.assignment();
     assert_eq!(Vec::from_iter((0..10).filter(|index| assignment.owner(*index).is_some())), [0]);
 }
 
 #[test]
 fn worker_waits_for_a_view_with_itself_and_bounds_its_waits() {
     let mut balancer = Balancer::new(session(2), TTL_MS, START);
-    balancer.on_view(&group(&["count=1000"]).workers());
+    balancer.on_view(&pool(&["count=1000"]).workers());
     assert_eq!(steps(&mut balancer, START), []);
-    balancer.on_view(&group(&["count=1000"; 2]).workers());
+    balancer.on_view(&pool(&["count=1000"; 2]).workers());
     assert_eq!(steps(&mut balancer, START).len(), 32);
     balancer.on_granted(ClaimId(1));
     assert_eq!(steps(&mut balancer, START), [Acquire(ClaimId(33))]);
@@ -116,10 +116,10 @@ fn worker_waits_for_a_view_with_itself_and_bounds_its_waits() {
 #[test]
 fn surplus_cancels_waits_first_and_releases_after_the_work() {
     let mut balancer = sole_worker("count=4", 3);
-    balancer.on_view(&group(&["count=4"; 2]).workers());
+    balancer.on_view(&pool(&["count=4"; 2]).workers());
     assert_eq!(steps(&mut balancer, START), [Cancel(ClaimId(4)), Stop(ClaimId(3))]);
     assert!(!balancer.on_granted(ClaimId(4)));
-    balancer.on_view(&group(&["count=4"]).workers());
+    balancer.on_view(&pool(&["count=4"]).workers());
     assert_eq!(steps(&mut balancer, START), [Acquire(ClaimId(5))]);
     balancer.on_ended(ClaimId(3));
     assert_eq!(steps(&mut balancer, START), [Release(ClaimId(3)), Acquire(ClaimId(6))]);

@@ -14,7 +14,7 @@ use std::pin::pin;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use lockstep_client_core::partition::{Group, ID_BYTES_MAX, PARTITIONS_MAX, index_of};
+use lockstep_client_core::partition::{ID_BYTES_MAX, PARTITIONS_MAX, Pool, index_of};
 use lockstep_wire::limit::VALUE_BYTES_MAX;
 
 pub use self::guard::{Partition, PartitionGuard};
@@ -142,7 +142,7 @@ impl Partitions {
     pub fn join(self) -> Result<Worker, Error> {
         let operation = format!("joining {}", self.name);
         let name = parse_name(&self.name)?;
-        parse_name(Group::new(&self.name).partitions_lock())?;
+        parse_name(Pool::new(&self.name).partitions_lock())?;
         validate_count(self.count, &operation)?;
         if self.address.len() > VALUE_BYTES_MAX {
             let detail =

@@ -40,20 +40,15 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     config.ttl = ttl;
     config.credentials = credentials();
     let client = Client::connect_lazy(config)?;
-    let group = client.partitions(NAME, options.partitions);
-    group
-        .run_until(terminate.recv(), async |partition| {
-            let index = partition.index() as usize;
-            report(Change::Started {
-                index,
-                fence: partition.fence()?.0,
-                session: partition.session()?.id.0,
-            });
-            let _work = Work { index };
-            partition.stop_requested().await;
-            Ok(())
-        })
-        .await
+    let pool = client.partitions(NAME, options.partitions);
+    pool.run_until(terminate.recv(), async |partition| {
+        let index = partition.index() as usize;
+        report(Change::Started { index, fence: partition.fence()?.0, session: partition.session()?.id.0 });
+        let _work = Work { index };
+        partition.stop_requested().await;
+        Ok(())
+    })
+    .await
 }
 
 fn report(change: Change) {

@@ -1,4 +1,4 @@
-//! `lockstep partitions`: the workers of a group, and what they own.
+//! `lockstep partitions`: the workers of a pool, and what they own.
 
 use clap::Args;
 use lockstep_client::{Assignment, Client, Error, HoldInfo, HolderInfo, WorkerInfo, WorkerState};
@@ -34,28 +34,28 @@ pub struct PartitionsArgs {
 
 pub(crate) async fn run(args: PartitionsArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    let group = match read(&client, &args.name, &args.cluster).await {
-        Ok(group) => group,
+    let pool = match read(&client, &args.name, &args.cluster).await {
+        Ok(pool) => pool,
         Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
     };
     let mut silent = Vec::new();
-    if let Some(first) = group.workers().first() {
+    if let Some(first) = pool.workers().first() {
         silent = workers::read(&client, first.hold.session.cell, &first.hold.name, usize::MAX).await?.list;
         silent.retain(|worker| worker.condition == Condition::Silent);
     }
     print(&if args.json {
-        as_json(&args.name, &group, &silent).to_string()
+        as_json(&args.name, &pool, &silent).to_string()
     } else {
-        describe(&args.name, &group, &silent)
+        describe(&args.name, &pool, &silent)
     });
-    let is_stuck = group.workers().iter().any(|worker| !worker.stuck.is_empty());
-    Ok(if is_stuck || !silent.is_empty() || group.workers().is_empty() { exit::NEEDS_ATTENTION } else { 0 })
+    let is_stuck = pool.workers().iter().any(|worker| !worker.stuck.is_empty());
+    Ok(if is_stuck || !silent.is_empty() || pool.workers().is_empty() { exit::NEEDS_ATTENTION } else { 0 })
 }
 
 /// Unlike a list, a watch returns the holders of both locks at one revision.
 async fn read(client: &Client, name: &str, cluster: &ClusterArgs) -> Result<Assignment, Error> {
     match tokio::time::timeout(cluster.timeout, client.observe_partitions(name).next()).await {
-        Ok(group) => group,
+        Ok(pool) => pool,
         Err(_) => Err(Error::Unavailable {
             operation: format!("reading {name}"),
             last_error: client.last_error(name).await?,
@@ -71,9 +71,9 @@ pub(super) async fn explain_revoke(
     cluster: &ClusterArgs,
 ) -> Option<String> {
     let name = lock.strip_suffix("/partitions")?;
-    let group = read(client, name, cluster).await.ok()?;
+    let pool = read(client, name, cluster).await.ok()?;
     let session = holds.first()?.session;
-    let worker = group.workers().iter().find(|worker| worker.hold.session == session)?;
+    let worker = pool.workers().iter().find(|worker| worker.hold.session == session)?;
     let mut indexes: Vec<u32> = holds.iter().map(|hold| hold.slot.into()).collect();
     indexes.sort_unstable();
     let mut lines = vec![format!("revoked partitions: {}", format_ranges(&indexes))];
@@ -89,13 +89,13 @@ pub(super) async fn explain_revoke(
     Some(lines.join("\n"))
 }
 
-fn slots_of<'a>(worker: &WorkerInfo, group: &'a Assignment) -> Vec<&'a HoldInfo> {
-    let owners = (0..worker.count).filter_map(|index| group.owner(index));
+fn slots_of<'a>(worker: &WorkerInfo, pool: &'a Assignment) -> Vec<&'a HoldInfo> {
+    let owners = (0..worker.count).filter_map(|index| pool.owner(index));
     owners.filter(|owner| owner.session == worker.hold.session).collect()
 }
 
-fn unowned(group: &Assignment) -> Vec<u32> {
-    (0..group.count().unwrap_or(0)).filter(|index| group.owner(*index).is_none()).collect()
+fn unowned(pool: &Assignment) -> Vec<u32> {
+    (0..pool.count().unwrap_or(0)).filter(|index| pool.owner(*index).is_none()).collect()
 }
 
 fn state_name(worker: &WorkerInfo, silent: &[Worker]) -> &'static str {
@@ -108,11 +108,11 @@ fn state_name(worker: &WorkerInfo, silent: &[Worker]) -> &'static str {
     }
 }
 
-fn describe(name: &str, group: &Assignment, silent: &[Worker]) -> String {
+fn describe(name: &str, pool: &Assignment, silent: &[Worker]) -> String {
     let name = escape(name);
-    let Some(count) = group.count() else { return format!("{name} has no workers") };
-    let workers = group.workers();
-    let unowned = unowned(group);
+    let Some(count) = pool.count() else { return format!("{name} has no workers") };
+    let workers = pool.workers();
+    let unowned = unowned(pool);
     let mut lines = vec![format!(
         "{name}: {}, {}, {} unowned\n",
         pluralize(count, "partition"),
@@ -120,12 +120,12 @@ fn describe(name: &str, group: &Assignment, silent: &[Worker]) -> String {
         unowned.len()
     )];
     let heading = ["WORKER", "ID", "SESSION", "ADDRESS", "STATE", "COUNT", "QUOTA", "OWNS", "PARTITIONS"];
-    let rows = workers.iter().map(|worker| columns(worker, group, silent));
+    let rows = workers.iter().map(|worker| columns(worker, pool, silent));
     lines.extend(table::align([heading.map(str::to_owned)].into_iter().chain(rows), &[]));
     if !unowned.is_empty() {
         lines.push(format!("\nunowned: {}", format_ranges(&unowned)));
     }
-    lines.extend(workers.iter().filter_map(|worker| describe_stuck(worker, group)));
+    lines.extend(workers.iter().filter_map(|worker| describe_stuck(worker, pool)));
     lines.extend(silent.iter().filter_map(Worker::describe_problem).map(|text| format!("\n{text}")));
     if workers.iter().any(|worker| worker.state == WorkerState::Duplicate) {
         lines.push("\na duplicate starts when the earlier worker with its id has left or expired; if both should keep running, give them different ids".to_owned());
@@ -146,13 +146,13 @@ fn describe(name: &str, group: &Assignment, silent: &[Worker]) -> String {
     lines.join("\n")
 }
 
-fn describe_stuck(worker: &WorkerInfo, group: &Assignment) -> Option<String> {
+fn describe_stuck(worker: &WorkerInfo, pool: &Assignment) -> Option<String> {
     if worker.stuck.is_empty() {
         return None;
     }
     let stuck = format_ranges(&Vec::from_iter(worker.stuck.iter().copied()));
     let label = format_label(&worker.hold.client_id);
-    let is_blocking = slots_of(worker, group).iter().any(|slot| worker.stuck.contains(&slot.slot.into()));
+    let is_blocking = slots_of(worker, pool).iter().any(|slot| worker.stuck.contains(&slot.slot.into()));
     let effect = if is_blocking {
         "no new work can start there; if this lasts, restart that process with SIGKILL, because a graceful shutdown waits for the work"
     } else {
@@ -161,8 +161,8 @@ fn describe_stuck(worker: &WorkerInfo, group: &Assignment) -> Option<String> {
     Some(format!("\nstuck: {stuck} on {label}, whose work was asked to stop and has not returned\n{effect}"))
 }
 
-fn columns(worker: &WorkerInfo, group: &Assignment, silent: &[Worker]) -> [String; 9] {
-    let slots = slots_of(worker, group);
+fn columns(worker: &WorkerInfo, pool: &Assignment, silent: &[Worker]) -> [String; 9] {
+    let slots = slots_of(worker, pool);
     let address = slots.first().map(|slot| escape(&String::from_utf8_lossy(&slot.value)));
     let indexes: Vec<u32> = slots.iter().map(|slot| slot.slot.into()).collect();
     [
@@ -179,7 +179,7 @@ fn columns(worker: &WorkerInfo, group: &Assignment, silent: &[Worker]) -> [Strin
     .map(|text| if text.is_empty() { "-".to_owned() } else { text })
 }
 
-fn as_json(name: &str, group: &Assignment, silent: &[Worker]) -> Value {
+fn as_json(name: &str, pool: &Assignment, silent: &[Worker]) -> Value {
     let partition = |slot: &HoldInfo| {
         json!({
             "index": slot.slot,
@@ -197,13 +197,13 @@ fn as_json(name: &str, group: &Assignment, silent: &[Worker]) -> Value {
             "count": worker.count,
             "quota": worker.quota,
             "stuck": worker.stuck,
-            "partitions": slots_of(worker, group).into_iter().map(partition).collect::<Value>(),
+            "partitions": slots_of(worker, pool).into_iter().map(partition).collect::<Value>(),
         })
     };
     json!({
         "name": name,
-        "count": group.count(),
-        "workers": group.workers().iter().map(worker).collect::<Value>(),
-        "unowned": unowned(group),
+        "count": pool.count(),
+        "workers": pool.workers().iter().map(worker).collect::<Value>(),
+        "unowned": unowned(pool),
     })
 }

@@ -34,11 +34,11 @@ async fn command_shows_owners_gaps_and_count_changes() {
     guards.retain(|guard| guard.index() == 1);
     let output = cli.eventually(&show, 1, "unowned: 0,2-5");
     assert!(output.contains("old:80") && output.contains("stuck: 1 on"));
-    let group = cli.run(&format!("{show} --json")).json();
-    assert_eq!(group["workers"][0]["state"], "stuck");
-    assert_eq!(group["unowned"], json!([0, 2, 3, 4, 5]));
-    assert_eq!(number(&group["workers"][0]["partitions"][0]["fence"]), fence.0);
-    assert_eq!(group["workers"][1]["state"], "waiting");
+    let pool = cli.run(&format!("{show} --json")).json();
+    assert_eq!(pool["workers"][0]["state"], "stuck");
+    assert_eq!(pool["unowned"], json!([0, 2, 3, 4, 5]));
+    assert_eq!(number(&pool["workers"][0]["partitions"][0]["fence"]), fence.0);
+    assert_eq!(pool["workers"][1]["state"], "waiting");
     drop(guards);
     cli.eventually(&show, 0, "8 partitions, 1 worker, 0 unowned");
 

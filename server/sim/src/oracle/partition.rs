@@ -1,4 +1,4 @@
-//! Checks the owners of a group's partitions (`docs/design/partitions.md`). Each cell has one group.
+//! Checks the owners of a pool's partitions (`docs/design/partitions.md`). Each cell has one pool.
 //!
 //! Work counts as an owner until it returns, its session's lease ends, or an operator revokes its slot by force.
 

@@ -7,7 +7,7 @@ mod liveness;
 use std::collections::BTreeMap;
 
 use lockstep_client_core::partition::{
-    Backoff, Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState,
+    Backoff, Balancer, ClaimId, Departure, MemberValue, Pool, Step, WorkerState,
 };
 use lockstep_client_core::{
     AcquireOptions, CallId, ClientCore, Condition, Event, Outcome, Query, SessionKey, Time, WatchEvent,
@@ -38,7 +38,7 @@ pub(super) struct Worker {
     /// The count of the current or next membership.
     count: u16,
     id: Option<String>,
-    group: Group,
+    pool: Pool,
     /// Counts the attempts to join, each of which has its own watch.
     watch: WatchId,
     state: State,
@@ -89,7 +89,7 @@ impl Worker {
             planned_count: plan.partitions,
             count: plan.partitions,
             id: number.is_multiple_of(2).then(|| number.to_string()),
-            group: Group::new(&format!("/ls/{}/pool", plan.names(cell).namespace)),
+            pool: Pool::new(&format!("/ls/{}/pool", plan.names(cell).namespace)),
             watch: WatchId(0),
             state: State::Out { until: now },
             backoff: Backoff::default(),
@@ -132,7 +132,7 @@ impl Worker {
                 };
                 let session = SessionName { cell: self.cell, id };
                 let mut balancer = Balancer::new(session, self.ttl_ms.into(), now);
-                balancer.on_view(&self.group.workers());
+                balancer.on_view(&self.pool.workers());
                 self.state = State::Member(Box::new(Membership {
                     key,
                     session,
@@ -165,7 +165,7 @@ impl Worker {
                 let changes_count = self.is_disturbed() && self.rng.percent(15);
                 self.count = self.planned_count + if changes_count { 3 } else { 0 };
                 self.watch.0 += 1;
-                core.watch(self.watch, self.group.members_lock(), false, now);
+                core.watch(self.watch, self.pool.members_lock(), false, now);
                 self.state = State::Watching;
             }
             State::Watching | State::Joining { .. } if !self.should_join => self.end_attempt(core, now),
@@ -188,7 +188,7 @@ impl Worker {
         match event {
             WatchEvent::Batch(id, batch) if id == self.watch => {
                 core.on_consumed(id, batch.size_bytes(), now);
-                self.group.apply(batch);
+                self.pool.apply(batch);
                 if matches!(self.state, State::Watching) {
                     self.take_members(core, now);
                 }
@@ -198,7 +198,7 @@ impl Worker {
             WatchEvent::Batch(..) | WatchEvent::Progress(_) | WatchEvent::Stalled(_) => return,
         }
         if let State::Member(member) = &mut self.state {
-            let workers = self.group.workers();
+            let workers = self.pool.workers();
             if workers.iter().any(|worker| worker.state == WorkerState::Waiting) {
                 checkers.hit(Mark::WorkerAwaitedCount);
             }
@@ -210,7 +210,7 @@ impl Worker {
     fn take_members(&mut self, core: &mut ClientCore, now: Time) {
         let (key, _) = core.open_session(self.ttl_ms, Nonce(self.rng.bytes_16()), now);
         let options = AcquireOptions {
-            name: self.group.members_lock().to_owned(),
+            name: self.pool.members_lock().to_owned(),
             mode: Mode::Shared,
             wait_ms: WAIT_MS_MAX,
             value: MemberValue::new(self.count.into(), self.id.clone()).encode(),
@@ -222,8 +222,8 @@ impl Worker {
     fn disturb(&mut self, core: &mut ClientCore, now: Time) {
         let State::Member(member) = &mut self.state else { return };
         let (name, call) = match member.claims.values().next() {
-            Some(call) if self.rng.percent(60) => (self.group.partitions_lock().to_owned(), *call),
-            Some(_) | None => (self.group.members_lock().to_owned(), member.call),
+            Some(call) if self.rng.percent(60) => (self.pool.partitions_lock().to_owned(), *call),
+            Some(_) | None => (self.pool.members_lock().to_owned(), member.call),
         };
         let session = member.session.id;
         let query = match (self.rng.below(4), core.acquire_id(call)) {
@@ -250,7 +250,7 @@ impl Worker {
             match step {
                 Step::Acquire(claim) => {
                     let options = AcquireOptions {
-                        name: self.group.partitions_lock().to_owned(),
+                        name: self.pool.partitions_lock().to_owned(),
                         mode: Mode::from_permits(self.count),
                         wait_ms: self.ttl_ms,
                         value: Vec::new(),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_client_core::partition::{Balancer, ClaimId, Departure, Group, MemberValue, Step, WorkerState};
+use lockstep_client_core::partition::{Balancer, ClaimId, Departure, MemberValue, Pool, Step, WorkerState};
 use lockstep_client_core::{AcquireOptions, Batch, Time};
 use lockstep_wire::Status;
 use lockstep_wire::request::Mode;
@@ -42,7 +42,7 @@ pub(super) struct Membership<'a> {
     options: &'a Partitions,
     leave: &'a Shutdown,
     work: &'a mut WorkSet,
-    group: Group,
+    group: Pool,
     watch: Watch,
     /// The hold on `NAME/members`. It has no guard, which would release it at its deadline while a slot may recover.
     member: Arc<Hold>,
@@ -75,7 +75,7 @@ impl<'a> Membership<'a> {
         work: &'a mut WorkSet,
     ) -> Result<Option<Membership<'a>>, Error> {
         let client = &options.client;
-        let mut group = Group::new(&options.name);
+        let mut group = Pool::new(&options.name);
         let prepare = async {
             let mut watch = client.watch(group.members_lock());
             group.apply(watch.next().await?);

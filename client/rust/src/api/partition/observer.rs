@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
-use lockstep_client_core::partition::{Assignment, Group};
+use lockstep_client_core::partition::{Assignment, Pool};
 
 use crate::api::client::Client;
 use crate::api::name::parse_name;
@@ -15,7 +15,7 @@ use crate::error::Error;
 impl Client {
     /// Follows the owners of a group's [partitions](Client::partitions), without joining it.
     pub fn observe_partitions(&self, name: &str) -> PartitionObserver {
-        let group = Group::new(name);
+        let group = Pool::new(name);
         let parsed = parse_name(name).and_then(|_| parse_name(group.partitions_lock()));
         PartitionObserver { watch: Watch::start(self, parsed, name, true), group }
     }
@@ -25,7 +25,7 @@ impl Client {
 #[derive(Debug)]
 pub struct PartitionObserver {
     watch: Watch,
-    group: Group,
+    group: Pool,
 }
 
 impl PartitionObserver {

@@ -1,4 +1,4 @@
-//! The workers' part of the liveness phase: each group settles, loses and gains one worker, and then dissolves.
+//! The workers' part of the liveness phase: each pool settles, loses and gains one worker, and then dissolves.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ impl World {
         for client in 0..self.clients.len() {
             self.update_worker(client, |worker| worker.next_disturbance = Time::NEVER);
         }
-        // Under tight limits, a cell may never admit the whole group.
+        // Under tight limits, a cell may never admit the whole pool.
         let has_room = self.plan.limits.holders_per_lock_max == Limits::default().holders_per_lock_max
             && self.plan.watch_limits.node_bytes_max == WatchLimits::default().node_bytes_max;
         for cell in (0..self.plan.cells).map(CellId) {
@@ -40,7 +40,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets one worker join or leave a settled group.
+    /// Lets one worker join or leave a settled pool.
     fn check_change(&mut self, cell: CellId, client: usize, joins: bool) -> Verdict {
         let starts = |world: &World| world.workers(cell).map(|(_, it)| it.works_started).sum::<usize>();
         let attempts = |world: &World| world.workers(cell).map(|(_, it)| it.watch.0).sum::<u64>();
@@ -80,7 +80,7 @@ impl World {
                 member.balancer.departure().is_none()
                     && member.works.values().all(|work| work.returns_at == Time::NEVER)
             });
-            let view: BTreeSet<_> = worker.group.workers().iter().map(|it| it.hold.session.id).collect();
+            let view: BTreeSet<_> = worker.pool.workers().iter().map(|it| it.hold.session.id).collect();
             if !is_idle || worker.has_input || view != sessions || client.core.outstanding_total() > 0 {
                 return violated(BALANCED, format!("client {} has not settled: {worker:?}", client.index));
             }

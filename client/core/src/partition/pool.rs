@@ -1,4 +1,4 @@
-//! The workers of a group, their quotas and their partitions, as a watch reports them.
+//! The workers of a pool, their quotas and their partitions, as a watch reports them.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +62,7 @@ impl MemberValue {
     }
 }
 
-/// A worker's role in its group.
+/// A worker's role in its pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WorkerState {
@@ -106,18 +106,18 @@ pub struct WorkerInfo {
     pub stuck: BTreeSet<u32>,
 }
 
-/// The holders of a group's two locks.
+/// The holders of a pool's two locks.
 #[derive(Debug)]
-pub struct Group {
+pub struct Pool {
     members_lock: String,
     partitions_lock: String,
     holds: HoldSet,
 }
 
-impl Group {
-    /// Creates an empty view of the group called `name`.
-    pub fn new(name: &str) -> Group {
-        Group {
+impl Pool {
+    /// Creates an empty view of the pool called `name`.
+    pub fn new(name: &str) -> Pool {
+        Pool {
             members_lock: format!("{name}/members"),
             partitions_lock: format!("{name}/partitions"),
             holds: HoldSet::default(),
@@ -134,7 +134,7 @@ impl Group {
         &self.partitions_lock
     }
 
-    /// Applies a batch from a watch on the members, or on the group's prefix. Other locks are ignored.
+    /// Applies a batch from a watch on the members, or on the pool's prefix. Other locks are ignored.
     pub fn apply(&mut self, batch: Batch) {
         if batch.is_initial_state {
             self.holds = HoldSet::default();
@@ -182,7 +182,7 @@ impl Group {
         workers
     }
 
-    /// Returns the owner of each partition. This needs a watch on the group's prefix.
+    /// Returns the owner of each partition. This needs a watch on the pool's prefix.
     pub fn assignment(&self) -> Assignment {
         let workers = self.workers();
         let count = workers.first().map_or(0, |first| first.count);
@@ -201,7 +201,7 @@ impl Group {
     }
 }
 
-/// The owners of a group's partitions at one revision.
+/// The owners of a pool's partitions at one revision.
 ///
 /// It is a hint for routing: a partition can move at any time, so its worker must still check the fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -211,7 +211,7 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// Returns the partition count in effect, or `None` if the group has no workers.
+    /// Returns the partition count in effect, or `None` if the pool has no workers.
     pub fn count(&self) -> Option<u32> {
         self.workers.first().map(|first| first.count)
     }
