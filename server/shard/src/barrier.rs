@@ -1,10 +1,18 @@
-//! Reads pending input before a cell expires sessions (`docs/design/shard.md`).
+//! The expiry barrier: handles the input that has already arrived before a cell expires sessions, so that a keep-alive in a buffer still counts.
 //!
-//! A barrier waits first for the host's receive barrier, and then for the input that was deferred by then. Under
-//! overload, it skips throttled and crowded connections. A cell then waits for each of those separately, and
-//! only on behalf of that connection's sessions.
+//! A barrier has two stages. First the host delivers the bytes that were in the sockets when the barrier started. Then the shard decodes the input that it had deferred by then. Under overload, a barrier skips throttled and crowded connections. A cell can await each of those separately, which delays only that connection's sessions.
 //!
-//! Invariant: a barrier reports every open connection whose input it skipped, unless that input is for another node.
+//! The shard passes a cell's `Effect::Barrier` to [`Barriers::request`], and reports its decoding with [`Barriers::on_deferred_work`]. In every iteration:
+//!
+//! 1. Call [`Barriers::advance`]. If it returns `false`, go to step 4.
+//! 2. Send `Input::BarrierReached`, with [`Barriers::skipped`], to the cells of [`Barriers::take_current`]. Pass their `Effect::AwaitSkipped` to [`Barriers::await_skipped`].
+//! 3. Call [`Barriers::clear_skipped`].
+//! 4. Send `Input::CaughtUp` for each connection of [`Barriers::take_caught_up`].
+//!
+//! Invariants:
+//! - A request never joins a barrier in progress, which may not cover the latest input.
+//! - A barrier completes only after the host has reached its receive barrier.
+//! - A barrier reports every open connection whose input it skipped, unless that input is for another node.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -66,11 +74,13 @@ impl Barriers {
     }
 
     pub(crate) fn take_current(&mut self) -> Vec<(CellId, BarrierId)> {
+        assert!(!self.is_receiving, "a barrier completes only after the host has reached it");
         mem::take(&mut self.current)
     }
 
     /// Forgets the skipped connections. Call after notifying the cells, which may choose to await some of them.
     pub(crate) fn clear_skipped(&mut self) {
+        assert!(self.current.is_empty(), "skipped connections are reported before they are forgotten");
         self.skipped.clear();
     }
 
@@ -83,6 +93,7 @@ impl Barriers {
         host: &mut impl Host<Socket = S>,
     ) -> bool {
         if self.current.is_empty() {
+            assert!(!self.is_receiving, "a receive barrier belongs to a barrier in progress");
             if self.requested.is_empty() || !host.set_receive_barrier() {
                 return false;
             }

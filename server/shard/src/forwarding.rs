@@ -1,9 +1,18 @@
-//! Connects the clients on this node's sockets to their cell's leader (`docs/design/streams.md`).
+//! Connects the clients on this node's sockets to their cell's leader, so that they keep their connections when the leader changes.
+//!
+//! A client sends `OpenStream` to get a *stream* to the current leader. If this node leads, the local replica answers its requests. Otherwise they are copied to a trunk (see [`crate::trunks`]), and the replies are copied back. Without a leader, `OpenStream` waits briefly for the election, and is then refused.
+//!
+//! [`Forwarding`] holds the state, and a [`Forwarder`] borrows it together with the connections. The shard calls:
+//!
+//! - [`Forwarding::on_connected`] after a client's Hello, and [`Forwarding::on_closed`] at its end.
+//! - [`Forwarder::on_frame`] with each frame of a client. The [`Dispatch`] says what remains to be done.
+//! - [`Forwarder::on_replies`], [`Forwarder::reset`] or [`Forwarder::refuse`] with the leader's messages.
+//! - [`Forwarding::update_path`] when a cell's leader or link may have changed, and then [`Forwarder::advance`] for the clients of [`Forwarding::poll_due`].
 //!
 //! Invariants:
 //! - A member never acknowledges, retries or reorders a request.
-//! - A stream has one [`Path`]. When that changes, the client is reset, and its requests are discarded until it opens
-//!   another stream.
+//! - Requests are forwarded only on a stream that a remote leader has answered.
+//! - A stream has one [`Path`]. When that changes, the client is reset, and its requests are discarded until it opens another stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -112,7 +121,8 @@ impl Forwarding {
             state: State::Streamless,
             needs_dismissal: false,
         };
-        self.clients.insert(id, client);
+        let previous = self.clients.insert(id, client);
+        assert!(previous.is_none(), "a connection is admitted once");
     }
 
     pub(crate) fn on_closed(&mut self, id: ConnectionId) {
@@ -219,7 +229,8 @@ impl<S: Copy> Forwarder<'_, S> {
         }
         match client.state {
             State::Streamless | State::Open(Path::Local(_)) => return Ok(Dispatch::Local),
-            State::Open(_) => {
+            State::Open(path) => {
+                assert!(matches!(path, Path::Remote { .. }), "an open stream leads to a leader");
                 self.connections.forward(id, |out| frame::encode(out, head, |out| out.extend(frame.body)));
             }
             State::Waiting | State::Opening(_) | State::Refused(_) | State::Reset => {}

@@ -1,8 +1,17 @@
-//! The connections that carry streams between two shards, and the order in which streams use them
-//! (`docs/design/streams.md`).
+//! Shares the connection between two shards, a *trunk*, among the streams of forwarded clients.
 //!
-//! Invariant: a trunk buffers only a bounded amount of frames. The rest wait in their streams, where they count
-//! against the clients' budget, and [`Flow`]s take turns.
+//! Both ends use this module. At the member, a stream ends in the client's own connection. At the leader, it ends in a connection without a socket. Each end sends only as many bytes as the other has granted as *credit*, so a slow client does not block the trunk.
+//!
+//! The shard calls:
+//!
+//! - [`Trunks::insert`] after a trunk's handshake, and [`Trunks::remove`] when it has closed.
+//! - [`Trunks::bind`] and [`Trunks::unbind`] when a stream starts and ends. In between, [`Trunks::client`] finds the connection that an incoming message is for.
+//! - [`Trunks::fill`] in every iteration, to move the streams' frames to their trunks. Flows take turns.
+//! - [`return_credit`] after consuming frames, and [`send`] for control messages, which need no turn.
+//!
+//! Invariants:
+//! - A client has at most one stream, and a stream has one client.
+//! - A trunk buffers only a bounded amount of frames. The rest wait in their streams, where they count against the clients' budget.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +93,9 @@ impl Trunks {
         connections: &mut Connections<S>,
     ) {
         if let (Some(state), Some(connection)) = (self.trunks.get_mut(&trunk), connections.get(client)) {
-            state.streams.insert(stream, client);
+            assert!(connection.stream.is_none(), "a client has at most one stream");
+            let previous = state.streams.insert(stream, client);
+            assert!(previous.is_none(), "a stream has one client");
             connection.stream = Some(Box::new(StreamEnd::new(trunk, stream)));
         }
     }

@@ -1,7 +1,18 @@
-//! Finds a connection for a link, and a better one when its member fails it (`docs/design/client.md`).
+//! Finds a connection for a link, and a better one when its member fails it.
 //!
-//! Slow is not dead. Silence only adds attempts, at growing intervals, and the first that can serve the link wins. This
-//! file decides when and where to dial. [`replies`] takes an attempt from its Hello to its adoption.
+//! An *attempt* is a connection that cannot carry requests yet. The first attempt that completes its handshake becomes the link's [`Member`]. A silent node may only be overloaded, so its attempt stays open while others are added at growing intervals. The *home* is the address that served the link last. A [`Budget`] limits the additional attempts, except in the *reserve*, shortly before a lease would end.
+//!
+//! This file decides when and where to dial. [`replies`] takes an attempt from its Hello to its adoption. Neither does I/O. The link:
+//!
+//! - Calls [`Dialer::on_tick`] at [`Dialer::deadline`], and when it needs a connection.
+//! - Reports socket events with [`Dialer::on_connected`] and [`Dialer::on_disconnected`], and passes the input of attempts to [`Dialer::read`]. It reads the member's connection itself.
+//! - Reports on the member with [`Dialer::doubt`], [`Dialer::trust`], [`Dialer::on_reset`], [`Dialer::on_shutting_down`] and [`Dialer::fail_over`].
+//! - Then handles [`Dialer::events`], and passes on the actions of [`Dialer::poll_action`].
+//!
+//! Invariants:
+//! - There is no member in the states `Idle` and `Searching`, and no attempt in `Idle` and `Settled`.
+//! - A connection is the member's or an attempt's, never both.
+//! - With [`Target::Leader`], the member has an open stream.
 
 mod replies;
 
@@ -161,6 +172,7 @@ impl Dialer {
     /// Starts the attempts that are due. If no connection is needed, the open attempts only run to their end, so that a
     /// call that has timed out can be repeated without queueing again.
     pub(super) fn on_tick(&mut self, is_needed: bool, now: Time) {
+        self.assert_invariants();
         while let Some(attempt) = self.attempts.list.iter().find(|it| time_limit(it) <= now) {
             self.on_attempt_failed(attempt.connection, "handshake timed out", now);
         }
@@ -367,6 +379,23 @@ impl Dialer {
             self.events.push_back(DialerEvent::Failed(failure));
         }
         self.on_disconnected(connection, reason, now);
+    }
+
+    fn assert_invariants(&self) {
+        if matches!(self.state, State::Idle { .. } | State::Settled) {
+            assert!(self.attempts.list.is_empty(), "an attempt is open in {:?}", self.state);
+        }
+        let Some(member) = &self.member else { return };
+        assert!(
+            !matches!(self.state, State::Idle { .. } | State::Searching),
+            "a member is connected in {:?}",
+            self.state
+        );
+        assert!(
+            self.attempts.list.iter().all(|attempt| attempt.connection != member.connection),
+            "the member's connection is also an attempt"
+        );
+        assert!(self.target != Target::Leader || member.stream.is_some(), "the member has no stream");
     }
 
     /// Whether the link dials even while it is idle, so that its next call finds a good connection.
