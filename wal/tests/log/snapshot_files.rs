@@ -39,7 +39,7 @@ fn snapshot_encoding_is_stable() {
     let mut harness = with_snapshot(SNAPSHOT_CHUNK_BYTES_MAX + 5);
     let content = harness.content(FILE);
     assert_eq!(content.len(), SNAPSHOT_STRIDE_BYTES + BLOCK_BYTES);
-    let contents = payload(1, 3, SNAPSHOT_CHUNK_BYTES_MAX + 5);
+    let state = payload(1, 3, SNAPSHOT_CHUNK_BYTES_MAX + 5);
     let header = |chunk: usize| &content[chunk * SNAPSHOT_STRIDE_BYTES..][..SNAPSHOT_HEADER_BYTES];
     let expected = |bytes: u32, is_last: u8, chunk: u8| {
         let mut header = b"LKSTPSNP----".to_vec();
@@ -53,9 +53,9 @@ fn snapshot_encoding_is_stable() {
     for (chunk, expected) in [(0, expected(full, 0, 0)), (1, expected(5, 1, 1))] {
         assert_eq!((&header(chunk)[..8], &header(chunk)[12..]), (&expected[..8], &expected[12..]));
     }
-    assert!(content[SNAPSHOT_HEADER_BYTES..SNAPSHOT_STRIDE_BYTES] == contents[..SNAPSHOT_CHUNK_BYTES_MAX]);
+    assert!(content[SNAPSHOT_HEADER_BYTES..SNAPSHOT_STRIDE_BYTES] == state[..SNAPSHOT_CHUNK_BYTES_MAX]);
     let last = &content[SNAPSHOT_STRIDE_BYTES + SNAPSHOT_HEADER_BYTES..];
-    assert_eq!(last[..5], contents[SNAPSHOT_CHUNK_BYTES_MAX..]);
+    assert_eq!(last[..5], state[SNAPSHOT_CHUNK_BYTES_MAX..]);
     assert!(last[5..].iter().all(|byte| *byte == 0), "padding is zeroed");
 }
 
@@ -130,9 +130,9 @@ fn missing_truncated_and_foreign_files_are_distinguished() {
 }
 
 fn inspect(harness: &mut Harness, index: u64) -> (Result<SnapshotInspection, SnapshotFileError>, Vec<u8>) {
-    let mut contents = Vec::new();
-    let visit = &mut |chunk: &[u8]| contents.extend_from_slice(chunk);
-    (inspect_snapshot(&mut harness.disk, CELL, LogIndex(index), visit), contents)
+    let mut state = Vec::new();
+    let visit = &mut |chunk: &[u8]| state.extend_from_slice(chunk);
+    (inspect_snapshot(&mut harness.disk, CELL, LogIndex(index), visit), state)
 }
 
 #[test]
@@ -189,18 +189,18 @@ fn read(harness: &mut Harness, cell: CellId, id: SnapshotId, chunk: u32) -> Read
 fn retained_snapshot_is_readable_by_chunk() {
     let mut harness = with_snapshot(300_000);
     for _ in 0..2 {
-        let mut contents = Vec::new();
+        let mut state = Vec::new();
         for chunk in 0.. {
             let ReadOutcome::Chunk { payload, is_last } = read(&mut harness, CELL, id(), chunk) else {
                 panic!("chunk {chunk}")
             };
-            contents.extend_from_slice(&payload);
+            state.extend_from_slice(&payload);
             if is_last {
                 assert_eq!(chunk, 2);
                 break;
             }
         }
-        assert!(contents == payload(1, 3, 300_000));
+        assert!(state == payload(1, 3, 300_000));
         let bytes = (2 * SNAPSHOT_STRIDE_BYTES + 40_960) as u64;
         let past_end = SnapshotFileError::Truncated { file: FILE, bytes };
         assert_eq!(read(&mut harness, CELL, id(), 3), ReadOutcome::BadChunk(past_end));

@@ -14,13 +14,13 @@ fn is_due_at(timers: &mut SessionTimers, ms: u64) -> bool {
     while timers.last_step < Time(ms * 1_000_000) {
         let next = (timers.last_step + Span::from_ms(50)).min(Time(ms * 1_000_000));
         timers.on_step(next);
-        collect_all(timers);
+        log_silence(timers);
     }
-    collect_all(timers)
+    log_silence(timers)
 }
 
 /// Logs all pending silence and returns whether any session is due.
-fn collect_all(timers: &mut SessionTimers) -> bool {
+fn log_silence(timers: &mut SessionTimers) -> bool {
     while timers.collect_candidates() && !timers.silent.is_empty() {
         while let Some((slot, ms)) = timers.poll_silent() {
             timers.on_silence_proposed(slot, ms, TTL, LogIndex(1));
@@ -145,7 +145,7 @@ fn simultaneous_deadlines_are_checked_in_slices() {
     let mut expired = 0;
     let mut iterations = 0;
     assert!(is_due_at(&mut timers, 1_100));
-    while collect_all(&mut timers) {
+    while log_silence(&mut timers) {
         iterations += 1;
         let before = expired;
         while timers.poll_due().is_some() {
