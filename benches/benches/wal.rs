@@ -1,7 +1,7 @@
 //! Measures group commit and recovery of the WAL, by the number of entries per batch.
 //!
-//! Both use real files in the target directory, with the node's disk driver. Recovery reads and verifies the entries,
-//! but does not apply them.
+//! Both use real files in the target directory, with the node's disk driver. Recovery reads and verifies the
+//! entries, but does not apply them.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,8 @@ fn create() -> anyhow::Result<(TempDir, LogWriter)> {
     Ok((data, writer))
 }
 
-/// Opens the log as a starting node does, and counts its entries. `start` must differ from that of earlier calls.
+/// Opens the log as a starting node does, and counts its entries. `start` must differ from that of earlier
+/// calls.
 fn recover(data: &TempDir, start: u64) -> anyhow::Result<(Log, usize)> {
     let mut directory = DataDirectory::open(data.path())?;
     let superblock = lock_directory(&mut directory)?;

@@ -53,7 +53,8 @@ impl LogWriter {
         self.log.snapshots_due(uncovered_max).next().is_some()
     }
 
-    /// Writes a snapshot at the last entry, and its record. `fill` supplies a chunk, and returns whether it is the last.
+    /// Writes a snapshot at the last entry, and its record. `fill` supplies a chunk, and returns whether it
+    /// is the last.
     ///
     /// # Errors
     ///

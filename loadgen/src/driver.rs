@@ -15,8 +15,8 @@ const CLOSE_MS_MAX: u64 = 3_000;
 const CLIENT_ID: &str = "loadgen";
 const FIRST_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 0);
 
-/// Gives each connection to a loopback address its own source address. Servers are fair among hosts, so they would
-/// otherwise treat the whole fleet as one client machine.
+/// Gives each connection to a loopback address its own source address. Servers are fair among hosts, so they
+/// would otherwise treat the whole fleet as one client machine.
 fn source_address(number: usize, server: SocketAddr) -> Option<IpAddr> {
     let source = Ipv4Addr::from_bits(FIRST_SOURCE.to_bits() + u32::try_from(number).ok()?);
     (server.is_ipv4() && server.ip().is_loopback()).then_some(source.into())

@@ -69,7 +69,8 @@ impl Run {
             let last_error = run.join()?.last_error;
             let cause = if last_error.is_empty() { last_error } else { format!(" ({last_error})") };
             bail!(
-                "nothing was measured: only {sessions} of {clients} sessions opened, with no progress for {} s{cause}",
+                "nothing was measured: only {sessions} of {clients} sessions opened, \
+                 with no progress for {} s{cause}",
                 STALL_MS_MAX / 1_000
             );
         }
@@ -155,8 +156,8 @@ impl Run {
         self.fleet.writers().expect("a write rate needs paced clients").schedule(phase, from)
     }
 
-    /// Starts a paced phase within an unpaced one. This lets a search choose each phase from the earlier results.
-    /// The caller must [`Run::complete`] it before starting another, and report its results.
+    /// Starts a paced phase within an unpaced one. This lets a search choose each phase from the earlier
+    /// results. The caller must [`Run::complete`] it before starting another, and report its results.
     pub(crate) fn start_phase(&self, phase: Phase) -> Arc<ScheduledPhase> {
         self.schedule(phase, clock::now().plus_ms(START_DELAY_MS))
     }

@@ -1,7 +1,7 @@
 //! Load profiles, one per subcommand.
 //!
-//! A profile chooses a fleet and a list of phases, and hands them to the engine. It then adds its own results and
-//! checks to the engine's report.
+//! A profile chooses a fleet and a list of phases, and hands them to the engine. It then adds its own results
+//! and checks to the engine's report.
 
 pub(crate) mod capacity;
 pub(crate) mod contend;

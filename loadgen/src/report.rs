@@ -96,7 +96,8 @@ pub(crate) struct Report {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Handshakes {
     pub(crate) dials: u64,
-    /// Omits the dials that failed before they reached a server, as to a killed node. Includes abandoned ones.
+    /// Omits the dials that failed before they reached a server, as to a killed node. Includes abandoned
+    /// ones.
     pub(crate) started: u64,
     /// `started`, divided by the connections of the run, or by those that its faults affected.
     pub(crate) per_connection: f64,

@@ -78,8 +78,9 @@ pub(crate) trait Workload<C = ClientCore> {
     /// Called when the outage ends. After a simulated restart, `core` is new and has no sessions.
     fn on_outage_end(&mut self, _core: &mut C, _now: Time) {}
 
-    /// Called when the namespace has left the core's cell, where no hold remains. Closes all sessions and forgets
-    /// all calls, without counting errors. The next tick gets a new core, and repeats the unfinished work.
+    /// Called when the namespace has left the core's cell, where no hold remains. Closes all sessions and
+    /// forgets all calls, without counting errors. The next tick gets a new core, and repeats the unfinished
+    /// work.
     fn on_moved(&mut self, core: &mut C, now: Time);
 
     /// Stops issuing requests and closes all sessions.

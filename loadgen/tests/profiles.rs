@@ -1,5 +1,5 @@
-//! Runs every profile at a small size, against `lockstep` processes. These tests take minutes and need io_uring,
-//! so `.ci/run` runs them instead of `cargo test`.
+//! Runs every profile at a small size, against `lockstep` processes. These tests take minutes and need
+//! io_uring, so `.ci/run` runs them instead of `cargo test`.
 //!
 //! With `--disk .`, the generator starts its own cluster in the test's directory.
 
@@ -402,7 +402,8 @@ fn lease_pairs_are_compared_with_session_pairs() {
 #[test]
 fn partitions_move_only_when_workers_change() {
     let run = Loadgen::run(
-        "partitions --partitions 60 --workers 3 --ttl-ms 4000 --tls --cells 1 --group-size 3 --disk . --svg chart.svg",
+        "partitions --partitions 60 --workers 3 --ttl-ms 4000 --tls --cells 1 --group-size 3 --disk . \
+         --svg chart.svg",
     );
     assert_eq!(run.report["flaws"], json!([]));
     assert_eq!([run.number("/safety/violations_total"), run.number("/sessions_lost")], [0.0, 0.0]);

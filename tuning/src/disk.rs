@@ -16,8 +16,8 @@ pub(crate) fn observe(directory: &Path) -> Vec<Check> {
 
 fn filesystem(directory: &Path) -> Check {
     let subject = "file system";
-    let rationale = "acknowledged writes must survive power loss; on ext4 and xfs, overwriting in place needs no \
-     metadata update";
+    let rationale = "acknowledged writes must survive power loss; on ext4 and xfs, \
+        overwriting in place needs no metadata update";
     match probe::filesystem(directory) {
         Ok(name) if name == "tmpfs" || name == "ramfs" => {
             let advice = "use it only for experiments: a reboot loses all data";
@@ -45,8 +45,8 @@ fn queue(directory: &Path) -> Option<PathBuf> {
 }
 
 fn scheduler(directory: &Path) -> Check {
-    let rationale = "the log has one small durable write in flight at a time, so an I/O scheduler only adds latency \
-     unless the disk is shared";
+    let rationale = "the log has one small durable write in flight at a time, \
+        so an I/O scheduler only adds latency unless the disk is shared";
     let schedulers = queue(directory).and_then(|queue| fs::read_to_string(queue.join("scheduler")).ok());
     let Some(schedulers) = schedulers else {
         return Check::new(
@@ -67,8 +67,8 @@ fn scheduler(directory: &Path) -> Check {
 }
 
 fn write_cache(directory: &Path) -> Check {
-    let rationale = "with a volatile cache (`write back`), every durable write needs a flush; a disk that reports \
-     `write through` must really persist each write";
+    let rationale = "with a volatile cache (`write back`), every durable write needs a flush; \
+        a disk that reports `write through` must really persist each write";
     let cache = queue(directory).and_then(|queue| fs::read_to_string(queue.join("write_cache")).ok());
     match cache {
         Some(cache) => Check::new("disk write cache", CheckStatus::Ok, cache.trim(), rationale, None),
@@ -85,8 +85,8 @@ fn write_cache(directory: &Path) -> Check {
 /// Summarizes the measured latency of durable writes.
 pub(crate) fn latency(figures: &io::Result<Measurements>) -> Check {
     let subject = "durable write latency";
-    let rationale = "an uncontended grant takes at least one durable write, in parallel on a majority of replicas, \
-     plus a network round trip";
+    let rationale = "an uncontended grant takes at least one durable write, \
+        in parallel on a majority of replicas, plus a network round trip";
     let writes = match figures {
         Ok(figures) => &figures.durable_writes,
         Err(error) => {
@@ -99,7 +99,7 @@ pub(crate) fn latency(figures: &io::Result<Measurements>) -> Check {
     };
     let ends = [writes.first(), writes.last()].into_iter().flatten().map(describe).collect::<Vec<_>>();
     let observed = format!("4 KiB writes to zero-filled space, {}", ends.join("; "));
-    let advice = "if this is implausibly fast for the disk, it may acknowledge writes before persisting them; check \
-     with the vendor or provider";
+    let advice = "if this is implausibly fast for the disk, it may acknowledge writes before persisting \
+        them; check with the vendor or provider";
     Check::new(subject, CheckStatus::Ok, observed, rationale, Some(advice))
 }

@@ -36,8 +36,8 @@ fn governor() -> Check {
 }
 
 fn clocksource() -> Check {
-    let rationale = "every event-loop iteration reads the clock; some sources are read in user space, others need \
-         a system call";
+    let rationale = "every event-loop iteration reads the clock; some sources are read in user space, \
+        others need a system call";
     match setting("/sys/devices/system/clocksource/clocksource0/current_clocksource") {
         None => Check::new("clock source", CheckStatus::Unknown, "not visible", rationale, None),
         Some(source)
@@ -60,7 +60,8 @@ fn hugepages() -> Check {
     match setting("/sys/kernel/mm/transparent_hugepage/enabled") {
         None => Check::new("transparent hugepages", CheckStatus::Unknown, "not visible", rationale, None),
         Some(observed) if observed.contains("[always]") => {
-            let advice = "if pauses show at p99.9, compare with: echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
+            let advice = "if pauses show at p99.9, compare with: echo madvise > \
+                /sys/kernel/mm/transparent_hugepage/enabled";
             Check::new("transparent hugepages", CheckStatus::Warning, observed, rationale, Some(advice))
         }
         Some(observed) => Check::new("transparent hugepages", CheckStatus::Ok, observed, rationale, None),

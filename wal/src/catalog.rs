@@ -6,8 +6,8 @@
 //!
 //! 1. [`Catalog::admit`] validates and applies the record when it gets its LSN.
 //! 2. [`Catalog::place`] stores its disk position once that is known.
-//! 3. [`Catalog::apply_durable`] releases the data that a truncation, snapshot or retirement supersedes, once the
-//!    record is durable.
+//! 3. [`Catalog::apply_durable`] releases the data that a truncation, snapshot or retirement supersedes, once
+//!    the record is durable.
 //!
 //! An entry record is *current* if no later truncation covers its index. A cell's truncations form a stack
 //! ordered by both index and LSN, since a newer truncation at the same or a lower index supersedes an older
@@ -85,8 +85,8 @@ pub(crate) struct Catalog {
     has_full_history: bool,
     /// The snapshot interval in segments (`S` in `layout`), or 0 while the disk is low on space.
     snapshot_segments: u64,
-    /// Cached, because every poll needs it and computing it scans all cells. Cleared when the sealed segments,
-    /// the retained snapshots or the snapshot interval change.
+    /// Cached, because every poll needs it and computing it scans all cells. Cleared when the sealed
+    /// segments, the retained snapshots or the snapshot interval change.
     retired_count: OnceCell<usize>,
 }
 
@@ -159,7 +159,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Applies pending changes up to and including `durable`. Returns whether snapshots may have become obsolete.
+    /// Applies pending changes up to and including `durable`. Returns whether snapshots may have become
+    /// obsolete.
     pub(crate) fn apply_durable(&mut self, durable: Lsn) -> bool {
         let mut supersedes_snapshots = false;
         while let Some(&(lsn, cell_id, pending)) = self.pending.front().filter(|(lsn, ..)| *lsn <= durable) {

@@ -212,8 +212,9 @@ impl Log {
         Ok(lsn)
     }
 
-    /// Appends the record that retires the cell's replica, and returns its LSN. Once it is durable, the log removes
-    /// the cell's snapshots and stops retaining its other records. Append nothing for the cell afterwards.
+    /// Appends the record that retires the cell's replica, and returns its LSN. Once it is durable, the log
+    /// removes the cell's snapshots and stops retaining its other records. Append nothing for the cell
+    /// afterwards.
     ///
     /// # Errors
     ///

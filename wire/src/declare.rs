@@ -19,7 +19,10 @@ macro_rules! newtypes {
                 <_ as $crate::field::Field<'a $(, $format)?>>::put(&self.0, out);
             }
             #[inline]
-            fn read(reader: &mut $crate::cursor::Reader<'a>, field: &'static str) -> $crate::DecodeResult<Self> {
+            fn read(
+                reader: &mut $crate::cursor::Reader<'a>,
+                field: &'static str,
+            ) -> $crate::DecodeResult<Self> {
                 <_ as $crate::field::Field<'a $(, $format)?>>::read(reader, field).map($name)
             }
             fn arbitrary(rng: &mut $crate::rng::Rng) -> Self {
@@ -73,7 +76,8 @@ macro_rules! structs {
     )*};
 }
 
-/// Declares an enum without fields that is encoded as one byte. The text after `as` names that byte in errors.
+/// Declares an enum without fields that is encoded as one byte. The text after `as` names that byte in
+/// errors.
 macro_rules! byte_enum {
     (
         $(#[$meta:meta])*
@@ -114,7 +118,7 @@ macro_rules! byte_enum {
 /// Declares an enum whose variants have codes, and implements `Variants` for it.
 ///
 /// ```text
-/// pub enum Shape<'a>: u16 as "kind" in kind {    // The codes' type, name in errors, and module of constants.
+/// pub enum Shape<'a>: u16 as "kind" in kind {    // The codes' type, name in errors, and module.
 ///     Dot = 1 DOT,                               // A code, and its constant if there is such a module.
 ///     Circle { radius: u32, } = 2 CIRCLE,
 ///     Label(text: &'a str) = 3 LABEL,            // A tuple field has a name, for errors.
@@ -144,7 +148,11 @@ macro_rules! variants {
 
         constants!($(in $module)?: $($($constant = $code,)?)*);
 
-        #[allow(unused_parens, unused_variables, reason = "a code can be a path, and a variant can lack fields")]
+        #[allow(
+            unused_parens,
+            unused_variables,
+            reason = "a code can be a path, and a variant can lack fields"
+        )]
         impl<'a $(, $param: $crate::field::Field<'a>)?> $crate::field::Variants<'a>
             for $name $(<$lifetime>)? $(<$param>)?
         {
@@ -164,7 +172,8 @@ macro_rules! variants {
             fn name_of(code: $repr) -> Option<&'static str> {
                 match code {
                     $($code => Some([$(stringify!($constant),)? stringify!($variant)][0]),)*
-                    _ => None $($(.or_else(|| <$nested_type as $crate::field::Variants<'a>>::name_of(code)))*)?,
+                    _ => None
+                        $($(.or_else(|| <$nested_type as $crate::field::Variants<'a>>::name_of(code)))*)?,
                 }
             }
 
@@ -181,7 +190,10 @@ macro_rules! variants {
 
             #[inline]
             #[allow(unreachable_patterns, reason = "every code can be in use")]
-            fn read_fields(code: $repr, reader: &mut $crate::cursor::Reader<'a>) -> $crate::DecodeResult<Self> {
+            fn read_fields(
+                code: $repr,
+                reader: &mut $crate::cursor::Reader<'a>,
+            ) -> $crate::DecodeResult<Self> {
                 match code {
                     $($code => Ok(Self::$variant
                         $({ $($field: field!(read reader, $field $(as $format)? $(= $label)?),)* })?
@@ -261,7 +273,8 @@ macro_rules! requests {
                         let replies = &[$($crate::reply::Layout::$reply),*];
                         Some($crate::request::Kind::new($code, $relay, replies))
                     })*
-                    _ => None $($(.or_else(|| <$nested_type as $crate::request::Rules<'a>>::kind_of(code)))*)?,
+                    _ => None
+                        $($(.or_else(|| <$nested_type as $crate::request::Rules<'a>>::kind_of(code)))*)?,
                 }
             }
 

@@ -37,7 +37,8 @@ variants! {
             /// A path such as `/ls/shop`.
             path: S,
         } = 8,
-        /// The shared holds of sessions that have a value, oldest first. Members of a group register with one.
+        /// The shared holds of sessions that have a value, oldest first. Members of a group register with
+        /// one.
         Registrations {
             /// A path such as `/ls/shop`.
             path: S,
@@ -206,7 +207,8 @@ structs! {
         pub count: u64,
     }
 
-    /// A cell's load and contention. The counters are local to the leader, so compare them only within a term.
+    /// A cell's load and contention. The counters are local to the leader, so compare them only within a
+    /// term.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct Overview<'a> {
         /// The leader's term.

@@ -1,7 +1,8 @@
 //! The messages that nodes of different groups exchange (`docs/design/groups.md`).
 //!
-//! They travel on a short-lived connection to the peer port, whose Hello has [`Role::PeerExchange`]. The dialer
-//! sends any move steps and then its directory. The other side replies with its own directory, and closes.
+//! They travel on a short-lived connection to the peer port, whose Hello has [`Role::PeerExchange`]. The
+//! dialer sends any move steps and then its directory. The other side replies with its own directory, and
+//! closes.
 //!
 //! [`Role::PeerExchange`]: crate::hello::Role::PeerExchange
 

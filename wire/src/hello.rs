@@ -81,8 +81,8 @@ pub struct Hello<'a> {
     pub cluster: ClusterId,
     /// The sender's role.
     pub role: Role,
-    /// Selects the cell instead of the frame header, for a client that does not know the cell count yet. The reply's
-    /// header names that cell. Encoded only for [`Role::Client`].
+    /// Selects the cell instead of the frame header, for a client that does not know the cell count yet. The
+    /// reply's header names that cell. Encoded only for [`Role::Client`].
     pub namespace: Option<NamespaceHash>,
     /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,

@@ -171,7 +171,8 @@ impl ClusterId {
     /// Starts the id of every drill. Any node or tool can therefore recognize one, with no other state.
     const DRILL_PREFIX: [u8; 8] = [0xd1, 0x11, 0, 0, 0, 0, 0, 0];
 
-    /// Returns the id of a restore drill of this cluster. All nodes derive the same one, and it differs from `self`.
+    /// Returns the id of a restore drill of this cluster. All nodes derive the same one, and it differs from
+    /// `self`.
     pub fn for_drill(self) -> ClusterId {
         let mut id = self.0.map(|byte| !byte);
         id[..Self::DRILL_PREFIX.len()].copy_from_slice(&Self::DRILL_PREFIX);

@@ -3,8 +3,8 @@
 //! Decoders borrow from their input, never panic, never allocate based on an unchecked length, and reject
 //! trailing bytes. The crate performs no I/O and reads no clock.
 //!
-//! Each message is declared once, with the macros in `declare.rs`. Its codec, name and test values derive from
-//! that declaration.
+//! Each message is declared once, with the macros in `declare.rs`. Its codec, name and test values derive
+//! from that declaration.
 
 #[macro_use]
 mod declare;

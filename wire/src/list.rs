@@ -91,8 +91,8 @@ structs! {
         pub session: SessionId,
         /// The session's TTL.
         pub ttl_ms: u32,
-        /// Time without keep-alives, as known to the current leader. The session expires when this reaches its
-        /// TTL.
+        /// Time without keep-alives, as known to the current leader. The session expires when this reaches
+        /// its TTL.
         pub silence_ms: u32,
         /// Number of holds.
         pub holds: u32,

@@ -324,19 +324,22 @@ mutants! {
     LeavingWorkerForgotten = "leaving-worker-forgotten",
     /// The quotas of a pool add up to less than its count (`docs/design/partitions.md`).
     RemainderUnassigned = "remainder-unassigned",
-    /// The newest workers get the larger quotas, which moves too many partitions (`docs/design/partitions.md`).
+    /// The newest workers get the larger quotas, which moves too many partitions
+    /// (`docs/design/partitions.md`).
     RemainderToNewest = "remainder-to-newest",
     /// A partition is released while its work is still running (`docs/design/partitions.md`).
     SlotReleasedBeforeReturn = "slot-released-before-return",
     /// A lost connection sends a deferred release at once (`docs/guide/leases.md`).
     ReconnectEndsLockDelay = "reconnect-ends-lock-delay",
-    /// A client releases or closes after the local deadline, which cancels a lock-delay (`docs/guide/leases.md`).
+    /// A client releases or closes after the local deadline, which cancels a lock-delay
+    /// (`docs/guide/leases.md`).
     LateReleaseEndsLockDelay = "late-release-ends-lock-delay",
     /// A client sends a release as a cancel, which skips the min-hold (`docs/guide/leases.md`).
     ReleaseSentAsCancel = "release-sent-as-cancel",
     /// A client reports a hold as valid after its max-hold (`docs/guide/leases.md`).
     DeadlineIgnoresMaxHold = "deadline-ignores-max-hold",
-    /// A barrier uses the socket of a forwarded client's trunk, which may be closed (`docs/design/streams.md`).
+    /// A barrier uses the socket of a forwarded client's trunk, which may be closed
+    /// (`docs/design/streams.md`).
     StreamKeepsTrunkSocket = "stream-keeps-trunk-socket",
     /// A barrier does not report a socket whose unread input it skipped (guarantee 2).
     SkippedSocketUnreported = "skipped-socket-unreported",

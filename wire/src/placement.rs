@@ -101,8 +101,8 @@ impl FromStr for CellSet {
 }
 
 structs! {
-    /// The cells and shards that a data directory was formatted with. The cell at position `n` of the set runs
-    /// on shard `n % shards`.
+    /// The cells and shards that a data directory was formatted with. The cell at position `n` of the set
+    /// runs on shard `n % shards`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Placement {
         /// The node's cells.

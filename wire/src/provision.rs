@@ -14,7 +14,8 @@ use crate::{CellSet, ClusterId, NodeId, Status};
 pub const KIND: u16 = 0x0002;
 
 /// The detail of an empty node's Hello reply, whose status is `NO_QUORUM`.
-pub const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a cluster; if the cluster has lost its data, restore a backup instead";
+pub const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a \
+    cluster; if the cluster has lost its data, restore a backup instead";
 
 structs! {
     /// A member that a joining node can contact.

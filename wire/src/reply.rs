@@ -413,7 +413,8 @@ variants! {
             /// Why the session ended.
             reason: EndReason,
         } = 2,
-        /// The connected member is stopping. It keeps forwarding for a while, and the client should move to another.
+        /// The connected member is stopping. It keeps forwarding for a while, and the client should move to
+        /// another.
         ShuttingDown = 3,
         /// The cell's members or their addresses changed.
         MembersChanged {
@@ -422,8 +423,8 @@ variants! {
         } = 4,
         /// An operator asks the holder to release.
         ReleaseRequested(hold: HoldId<'a>) = 5,
-        /// A stream has ended, and its unanswered requests may have executed. The member discards further ones until
-        /// the client opens another stream.
+        /// A stream has ended, and its unanswered requests may have executed. The member discards further
+        /// ones until the client opens another stream.
         Reset {
             /// The correlation id of the stream's `OpenStream`.
             stream: Correlation,

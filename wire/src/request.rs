@@ -144,8 +144,8 @@ requests! {
     /// A client request.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub enum Request<'a> in codes {
-        /// Starts a stream to the leader, which answers it. The correlation id is the stream's number. Repeated with
-        /// the same number, it tests the stream.
+        /// Starts a stream to the leader, which answers it. The correlation id is the stream's number.
+        /// Repeated with the same number, it tests the stream.
         OpenStream
             = 0x0100 OPEN_STREAM, Class::Release, Need::Nothing, Relay::Never, [StreamOpened];
 

@@ -1,7 +1,8 @@
 //! The messages with which a member carries its clients' frames to a leader (`docs/design/streams.md`).
 //!
-//! They travel in both directions on a connection whose Hello has [`Role::PeerStreams`]. A frame's correlation id
-//! names its stream, and is never reused on that connection. A message for an unknown stream is ignored.
+//! They travel in both directions on a connection whose Hello has [`Role::PeerStreams`]. A frame's
+//! correlation id names its stream, and is never reused on that connection. A message for an unknown stream
+//! is ignored.
 //!
 //! [`Role::PeerStreams`]: crate::hello::Role::PeerStreams
 
@@ -90,15 +91,16 @@ impl<'a> Origin<'a> {
         })
     }
 
-    /// The client's address, as seen by a leader that receives the stream over `link`. A client on a remote member's
-    /// own host gets that member's IP address, because loopback is trusted with secrets.
+    /// The client's address, as seen by a leader that receives the stream over `link`. A client on a remote
+    /// member's own host gets that member's IP address, because loopback is trusted with secrets.
     pub fn address(&self, link: &Transport) -> SocketAddr {
         let ip = Ipv6Addr::from(self.ip).to_canonical();
         let member = link.remote.filter(|_| ip.is_loopback() && link.is_remote());
         SocketAddr::new(member.map_or(ip, |member| member.ip()), self.port)
     }
 
-    /// What holds for the whole path from the client over `link`. The link's own certificate is never part of it.
+    /// What holds for the whole path from the client over `link`. The link's own certificate is never part of
+    /// it.
     pub fn transport(&self, link: &Transport) -> Transport {
         let is_encrypted = self.is_encrypted && link.is_encrypted;
         let certificate = self.certificate.filter(|_| is_encrypted);
@@ -140,7 +142,8 @@ variants! {
         Reset = 0x0274,
         /// Ends the stream after its earlier frames, because the client's connection has ended or must end.
         Close = 0x0275,
-        /// Tests the connection, and belongs to no stream. The side that accepted the connection sends it back.
+        /// Tests the connection, and belongs to no stream. The side that accepted the connection sends it
+        /// back.
         Probe(padding: &'a [u8] as Max<PROBE_BYTES_MAX>) = 0x0276,
     }
 }
@@ -164,8 +167,8 @@ impl<'a> StreamMessage<'a> {
 /// Explains to an operator that the first [`StreamMessage::Probe`] of a link had no answer.
 pub fn describe_lost_probe(one: NodeId, other: NodeId) -> String {
     format!(
-        "small frames pass between node {one} and node {other}, but a large one does not arrive in time; check the MTU \
-         of that path, and then its bandwidth and packet loss"
+        "small frames pass between node {one} and node {other}, but a large one does not arrive in time; \
+         check the MTU of that path, and then its bandwidth and packet loss"
     )
 }
 

@@ -1,7 +1,7 @@
 //! Tests that cover all messages: golden encodings, round trips and rejection of malformed input.
 //!
-//! Every message kind needs a sample in `golden/`. Allocation tests are in `tests/allocation.rs`, because they
-//! need their own global allocator.
+//! Every message kind needs a sample in `golden/`. Allocation tests are in `tests/allocation.rs`, because
+//! they need their own global allocator.
 
 mod document;
 mod golden;

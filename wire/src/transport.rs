@@ -15,7 +15,8 @@ byte_enum! {
     }
 }
 
-/// The first 8 bytes of a certificate's fingerprint, as a little-endian integer. Cells match it against the deny-list.
+/// The first 8 bytes of a certificate's fingerprint, as a little-endian integer. Cells match it against the
+/// deny-list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyPrefix(pub u64);
 

@@ -7,8 +7,8 @@
 //! Building requires `protoc` (Debian: protobuf-compiler). Running requires `etcd` and `redis-server`
 //! (Debian: etcd-server, redis-server). `docs/contributing/testing.md` explains the results.
 //!
-//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`], all clients use the same
-//! runtime configuration in this process.
+//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`], all clients use
+//! the same runtime configuration in this process.
 
 mod cpu;
 mod failover;
@@ -88,7 +88,8 @@ struct Arguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum Scenario {
-    /// Compare Lockstep with etcd in a reconnect storm, on nodes with capped CPU (needs Go, and root or --cgroup)
+    /// Compare Lockstep with etcd in a reconnect storm, on nodes with capped CPU (needs Go, and root or
+    /// --cgroup)
     Storm(storm::Options),
 }
 

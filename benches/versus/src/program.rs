@@ -93,7 +93,8 @@ pub(crate) fn build_etcd_storm() -> anyhow::Result<PathBuf> {
     let status = Process::spawn_with_stderr(Stdio::inherit(), command).wait(BUILD_TIMEOUT);
     ensure!(
         status.is_some_and(|status| status.success()),
-        "failed to build {source}; \"The reconnect storm\" in docs/contributing/testing.md lists its dependencies"
+        "failed to build {source}; \"The reconnect storm\" in docs/contributing/testing.md lists its \
+         dependencies"
     );
     Ok(path)
 }
@@ -135,7 +136,8 @@ mod tests {
     #[test]
     fn parses_executable_path_from_cargo_output() {
         let stdout = "{\"reason\":\"compiler-artifact\",\"executable\":null}\n\
-                    {\"reason\":\"compiler-artifact\",\"executable\":\"/a/lockstep\"}\n{\"reason\":\"build-finished\"}\n";
+            {\"reason\":\"compiler-artifact\",\"executable\":\"/a/lockstep\"}\n\
+            {\"reason\":\"build-finished\"}\n";
         assert_eq!(built_executable(stdout), Some(PathBuf::from("/a/lockstep")));
     }
 }

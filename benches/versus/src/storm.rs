@@ -1,7 +1,8 @@
 //! `versus storm`: every client of a cluster reconnects at once, with TLS.
 //!
-//! This is a model. One machine cannot play a large fleet, so the nodes' CPU is capped instead. The load generator's
-//! `storm` profile measures Lockstep, and the Go program in `etcd-storm` does the same with etcd's official client.
+//! This is a model. One machine cannot play a large fleet, so the nodes' CPU is capped instead. The load
+//! generator's `storm` profile measures Lockstep, and the Go program in `etcd-storm` does the same with
+//! etcd's official client.
 
 mod etcd;
 mod lockstep;
@@ -26,10 +27,20 @@ const DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args, Serialize)]
 pub(crate) struct Options {
     /// Comma-separated numbers of clients
-    #[arg(long, value_delimiter = ',', default_value = "400,1000", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "400,1000",
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     clients: Vec<u32>,
     /// Cap each node at this percentage of one core, once the clients have their locks
-    #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     cpu_percent: u32,
     /// The cgroup in which to create the caps [default: the root of the CPU hierarchy]
     #[arg(long, value_name = "DIR")]

@@ -66,9 +66,9 @@ impl System {
                  node or its disk loses the locks"
             }
             System::Lockstep => {
-                "five nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks are \
-                 in one cell, so one leader serves them, as in etcd. Each client has a session and default \
-                 settings. The connections go to the members in turn, starting with a follower"
+                "five nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks \
+                 are in one cell, so one leader serves them, as in etcd. Each client has a session and \
+                 default settings. The connections go to the members in turn, starting with a follower"
             }
             System::Direct => {
                 "the same nodes, and clients with `prefer_leader`, which connect to the leader as etcd's do"

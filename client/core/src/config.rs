@@ -16,8 +16,8 @@ pub struct ClientConfig {
     pub cluster: ClusterId,
     /// At least one member address as `host:port`. The rest are discovered.
     pub endpoints: Vec<String>,
-    /// The discovered addresses. The cores of one client should share it, so that an idle one can find a cell that
-    /// has moved.
+    /// The discovered addresses. The cores of one client should share it, so that an idle one can find a cell
+    /// that has moved.
     pub book: AddressBook,
     /// Human-readable client name.
     pub client_id: String,

@@ -1,7 +1,8 @@
 //! The link layer: one connection to a cell, without sessions.
 //!
-//! A [`Link`] batches outgoing frames, matches replies to requests and measures its member's silence. Its dialer finds
-//! the member. A link never resends a request, because only its owner knows whether that is safe.
+//! A [`Link`] batches outgoing frames, matches replies to requests and measures its member's silence. Its
+//! dialer finds the member. A link never resends a request, because only its owner knows whether that is
+//! safe.
 //!
 //! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
 //! connection and never causes a panic.
@@ -198,7 +199,8 @@ impl<T> Link<T> {
         }))
     }
 
-    /// Reacts to a silent member. Call no later than [`Link::deadline`], after passing on the input that has arrived.
+    /// Reacts to a silent member. Call no later than [`Link::deadline`], after passing on the input that has
+    /// arrived.
     pub fn on_tick(&mut self, now: Time) {
         if !self.is_ready() {
             return;
@@ -244,7 +246,8 @@ impl<T> Link<T> {
         correlation
     }
 
-    /// Starts measuring silence if a request has no reply yet. Call after every input, once requests are sent.
+    /// Starts measuring silence if a request has no reply yet. Call after every input, once requests are
+    /// sent.
     pub fn expect_replies(&mut self, now: Time) {
         if self.unanswered > 0 {
             self.expect_input(now, now);
@@ -320,7 +323,8 @@ impl<T> Link<T> {
         self.dialer.record_error(reason);
     }
 
-    /// Describes each endpoint's latest failure since the last progress, starting with the one that served last.
+    /// Describes each endpoint's latest failure since the last progress, starting with the one that served
+    /// last.
     pub fn last_error(&self) -> String {
         self.dialer.last_error()
     }
@@ -350,8 +354,8 @@ impl<T> Link<T> {
         self.dialer.member.is_some()
     }
 
-    /// Returns whether the link is ready, and its member has not missed a ping. A link keeps a silent connection until
-    /// it has a better one.
+    /// Returns whether the link is ready, and its member has not missed a ping. A link keeps a silent
+    /// connection until it has a better one.
     pub fn is_responsive(&self) -> bool {
         self.is_ready() && !self.silence.as_ref().is_some_and(|silence| silence.is_overdue)
     }

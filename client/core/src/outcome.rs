@@ -150,7 +150,8 @@ pub enum Outcome {
     Leased(LeaseGrant),
     /// The lock was not granted within the wait time, which may be zero.
     TimedOut,
-    /// The lock was granted, but the hold ended before the client learned of it. For a lease, the key has ended.
+    /// The lock was granted, but the hold ended before the client learned of it. For a lease, the key has
+    /// ended.
     Lost {
         /// Token of the ended hold, or 0 for a lease that was never granted.
         token: FencingToken,

@@ -1,7 +1,7 @@
 //! Dividing partitions among the workers of a pool (see `docs/design/partitions.md`).
 //!
-//! A [`Pool`] derives each worker's quota from a watch, and a [`Balancer`] moves one worker towards its quota.
-//! Only the pool's semaphore excludes, so a stale quota never gives a partition two owners.
+//! A [`Pool`] derives each worker's quota from a watch, and a [`Balancer`] moves one worker towards its
+//! quota. Only the pool's semaphore excludes, so a stale quota never gives a partition two owners.
 
 mod balancer;
 mod pool;

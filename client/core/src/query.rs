@@ -135,7 +135,8 @@ impl Query {
 
     pub(super) fn effect(&self) -> Effect {
         match self {
-            // A repeated transfer could move leadership twice, and a repeated address change could undo a later one.
+            // A repeated transfer could move leadership twice, and a repeated address change could undo a
+            // later one.
             Query::ChangeMembers(_) | Query::TransferLeader { .. } => Effect::WriteOnce,
             Query::Revoke { .. }
             | Query::RequestRelease { .. }

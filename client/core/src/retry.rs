@@ -1,7 +1,8 @@
 //! The retry policy of sessions, leases and the relay (see "Failures" in `docs/design/client.md`).
 //!
-//! Each call owns an [`Attempts`], which decides whether and when to resend it. Only this module concludes that a
-//! call was not executed: it does so if no attempt can have executed, or if the cell's reply covers them all.
+//! Each call owns an [`Attempts`], which decides whether and when to resend it. Only this module concludes
+//! that a call was not executed: it does so if no attempt can have executed, or if the cell's reply covers
+//! them all.
 
 #[cfg(test)]
 mod tests;
@@ -18,12 +19,13 @@ const DELAY_MS_MIN: u64 = 20;
 /// Upper bound on a retry delay that the cell requests.
 const DELAY_MS_MAX: u64 = 5_000;
 const DELAY_DOUBLINGS_MAX: u32 = 5;
-/// How long a client retries `NO_SPACE`. Recycling a segment takes about 1 s; a longer shortage needs an operator.
+/// How long a client retries `NO_SPACE`. Recycling a segment takes about 1 s; a longer shortage needs an
+/// operator.
 const NO_SPACE_MS_MAX: u64 = 3_000;
 /// How long a client retries `MOVING`. This covers a move with short holds.
 const MOVING_MS_MAX: u64 = 1_000;
-/// How long a client retries `QUOTA_EXCEEDED`, except for an open or acquire. This absorbs a burst, but reports
-/// sustained overuse.
+/// How long a client retries `QUOTA_EXCEEDED`, except for an open or acquire. This absorbs a burst, but
+/// reports sustained overuse.
 const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// How often the relay retries `OVERLOADED`, which is brief after an election or a policy change.
 const RELAY_OVERLOADED_RETRIES_MAX: u32 = 3;
@@ -214,7 +216,8 @@ impl Attempts {
         // A quota must not stop a call on which a hold may depend.
         let must_finish = self.is_in_doubt
             || matches!((self.sender, self.effect), (_, Effect::Release) | (Sender::Lease, Effect::Write));
-        // The caller retries these while its wait lasts. Here they would occupy a session that other locks need.
+        // The caller retries these while its wait lasts. Here they would occupy a session that other locks
+        // need.
         if status == Status::QuotaExceeded
             && matches!(self.effect, Effect::Open | Effect::Acquire)
             && !must_finish

@@ -34,8 +34,8 @@ impl Routes {
 
     /// Records a redirect for a lock name or path, unless a newer route is known.
     ///
-    /// A cell that has yet to adopt a namespace redirects with an older route. If [`Routes::cell`] still names
-    /// the cell that redirected, ask it again after a short delay.
+    /// A cell that has yet to adopt a namespace redirects with an older route. If [`Routes::cell`] still
+    /// names the cell that redirected, ask it again after a short delay.
     pub fn learn(&mut self, path: &str, route: Route) {
         let namespace = namespace_of(path);
         if route.cell.0 < self.cells && self.learned.get(namespace).is_none_or(|known| *known < route) {

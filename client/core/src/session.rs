@@ -155,7 +155,8 @@ impl ClientCore {
         self.flush();
     }
 
-    /// Fires expired timers. Call no later than [`ClientCore::deadline`], after passing on the input that has arrived.
+    /// Fires expired timers. Call no later than [`ClientCore::deadline`], after passing on the input that has
+    /// arrived.
     pub fn on_tick(&mut self, now: Time) {
         self.advance_time(now);
         while let Some(call) = self.timers.take_due(self.now) {
@@ -238,7 +239,8 @@ impl ClientCore {
         std::mem::take(&mut self.was_denied)
     }
 
-    /// Returns whether the driver should log that reconnecting keeps failing. This gets rarer during an outage.
+    /// Returns whether the driver should log that reconnecting keeps failing. This gets rarer during an
+    /// outage.
     pub fn poll_retry(&mut self) -> bool {
         std::mem::take(&mut self.has_retry_to_log)
     }

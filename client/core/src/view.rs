@@ -93,7 +93,8 @@ pub struct LockInfo {
     pub mode: Mode,
     /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
     pub fence_floor: FencingToken,
-    /// After a restore, the approximate milliseconds until locks in this namespace are granted again. Otherwise 0.
+    /// After a restore, the approximate milliseconds until locks in this namespace are granted again.
+    /// Otherwise 0.
     pub grace_left_ms: u32,
     /// Total number of holders. `holders` may be truncated.
     pub holders_total: u32,

@@ -153,8 +153,8 @@ impl Watches {
         }
     }
 
-    /// Adds a watch on behalf of a proxy's caller. `at_least` is the leader's revision, and `since` is 0 to start
-    /// with the initial state.
+    /// Adds a watch on behalf of a proxy's caller. `at_least` is the leader's revision, and `since` is 0 to
+    /// start with the initial state.
     pub fn add_relayed(
         &mut self,
         id: WatchId,

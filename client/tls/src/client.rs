@@ -55,7 +55,8 @@ fn ignore_empty_variable(arg: clap::Arg) -> clap::Arg {
 }
 
 impl ClientOptions {
-    /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`. Empty ones are ignored.
+    /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`. Empty ones are
+    /// ignored.
     pub fn from_env() -> ClientOptions {
         let path = |name: &str| {
             std::env::var_os(format!("LOCKSTEP_TLS_{name}"))

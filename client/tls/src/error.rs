@@ -78,7 +78,8 @@ pub(crate) fn describe_certificate(error: &CertificateError) -> String {
                 .to_owned()
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => format!(
-            "or an intermediate is signed with {}, which is not supported; reissue it using {SUPPORTED_SIGNATURES}",
+            "or an intermediate is signed with {}, which is not supported; \
+             reissue it using {SUPPORTED_SIGNATURES}",
             algorithm_name(signature_algorithm_id)
         ),
         CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
@@ -116,11 +117,13 @@ fn describe_alert(alert: AlertDescription) -> String {
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
         AlertDescription::UnknownCA => "it is not signed by a trusted CA",
         AlertDescription::DecryptError => {
-            "it is not signed by a trusted CA, or its chain uses an unsupported algorithm, such as ECDSA with SHA-512"
+            "it is not signed by a trusted CA, or its chain uses an unsupported algorithm, \
+             such as ECDSA with SHA-512"
         }
         AlertDescription::CertificateRevoked => "it is on the deny-list",
         AlertDescription::CertificateUnknown => {
-            "it has the wrong role or cluster, the remote end has credentials for another cluster, or the port is wrong"
+            "it has the wrong role or cluster, the remote end has credentials for another cluster, \
+             or the port is wrong"
         }
         AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
         AlertDescription::BadCertificate => "it is malformed or does not cover the host name",

@@ -1,7 +1,8 @@
 //! TLS configuration and certificate roles, shared by Lockstep nodes and clients. See `docs/ops/tls.md`.
 //!
-//! [`ClientTls`] builds a rustls configuration from PEM files, and reloads it. The `server` feature adds `ServerTls`,
-//! `Channel`, which encrypts one connection, and `Inbound`, which takes an accepted one up to its first frame.
+//! [`ClientTls`] builds a rustls configuration from PEM files, and reloads it. The `server` feature adds
+//! `ServerTls`, `Channel`, which encrypts one connection, and `Inbound`, which takes an accepted one up to
+//! its first frame.
 //!
 //! This crate reads files, but has no sockets, threads or async runtime.
 

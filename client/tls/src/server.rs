@@ -268,7 +268,8 @@ impl ServerTls {
         Ok(has_changed)
     }
 
-    /// Returns whether the certificate is valid for the host of `host:port`. If so, its replacements must be too.
+    /// Returns whether the certificate is valid for the host of `host:port`. If so, its replacements must be
+    /// too.
     pub fn require_host(&mut self, endpoint: &str) -> bool {
         self.host = parse_host(host_of(endpoint)).ok().filter(|host| self.material.covers(host));
         self.host.is_some()

@@ -117,7 +117,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts an additional node that waits to join, as after an interrupted `members add`. Returns its index.
+    /// Starts an additional node that waits to join, as after an interrupted `members add`. Returns its
+    /// index.
     pub fn add_node(&mut self, extra_config: &str) -> usize {
         self.add_node_at(free_port(), free_port(), extra_config)
     }
@@ -198,8 +199,8 @@ impl Cluster {
         Connection::open_with(self.nodes[index].client, cell, self.tls.as_ref()).ok()?.status().ok()
     }
 
-    /// Returns the indexes of a cell's members, running or not, as the member at `index` knows them. Empty if that
-    /// node is unreachable or does not host the cell.
+    /// Returns the indexes of a cell's members, running or not, as the member at `index` knows them. Empty if
+    /// that node is unreachable or does not host the cell.
     pub fn members(&self, index: usize, cell: CellId) -> Vec<usize> {
         let connection = Connection::open_with(self.nodes[index].client, cell, self.tls.as_ref());
         let members = connection.map(|connection| connection.members).unwrap_or_default();

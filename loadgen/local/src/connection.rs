@@ -344,8 +344,8 @@ pub fn read_frame(stream: &mut impl Read) -> io::Result<Response> {
     }
 }
 
-/// Waits for a leader that serves a linearizable read, and returns the connection to it. The endpoints need not
-/// host the cell.
+/// Waits for a leader that serves a linearizable read, and returns the connection to it. The endpoints need
+/// not host the cell.
 #[track_caller]
 pub fn leader(endpoints: &[SocketAddr], cell: CellId, timeout: Duration) -> Connection {
     wait_until("a leader serves the cell", timeout, || {

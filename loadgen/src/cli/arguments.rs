@@ -16,9 +16,9 @@ use crate::profile::{
 #[derive(Debug, Parser)]
 #[command(version, about = "Load-test a Lockstep cluster with simulated clients")]
 #[command(
-    after_help = "Exit codes: 0 if the run passed or met --slo; 1 if it failed or could not run; 2 for invalid \
-     arguments; 3 for a safety violation, such as two holders of one lock; 4 if inconclusive, as when a \
-     lagging generator missed --slo; 130 after Ctrl-C, which prints a partial summary."
+    after_help = "Exit codes: 0 if the run passed or met --slo; 1 if it failed or could not run; 2 for \
+        invalid arguments; 3 for a safety violation, such as two holders of one lock; 4 if inconclusive, \
+        as when a lagging generator missed --slo; 130 after Ctrl-C, which prints a partial summary."
 )]
 pub(super) struct Arguments {
     #[command(subcommand)]
@@ -93,7 +93,8 @@ pub(super) enum Profile {
         mut_arg("clients", |arg| arg.default_value("2000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("1")),
         mut_arg("ttl_ms", |arg| arg.default_value("12000")),
-        mut_arg("seconds", |arg| arg.default_value("120").help("Maximum duration. The run ends one TTL after the last client has returned")),
+        mut_arg("seconds", |arg| arg.default_value("120").help("Maximum duration. The run ends one TTL after \
+            the last client has returned")),
     )]
     Storm(storm::Options),
     /// Kill, freeze, stop and transfer leaders under load (local cluster only).
@@ -121,7 +122,8 @@ pub(super) enum Profile {
     Soak(soak::Options),
     /// Run a series of short benchmarks and print a summary table.
     #[command(
-        mut_arg("clients", |arg| arg.default_value("200000").help("Number of sessions to keep alive; the storm uses a tenth")),
+        mut_arg("clients", |arg| arg.default_value("200000").help("Number of sessions to keep alive; the \
+            storm uses a tenth")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
         mut_arg("ttl_ms", |arg| arg.default_value("12000")),
     )]
@@ -210,7 +212,8 @@ impl Arguments {
             profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
                 || *local == local::Options::default(),
             "--cells, --shards, --groups, --group-size, --disk, --tls, --heartbeat-ms, --election-ms-min and \
-             --cpu-percent configure the local cluster and cannot be used with --endpoints or LOCKSTEP_ENDPOINTS"
+             --cpu-percent configure the local cluster and cannot be used with --endpoints or \
+             LOCKSTEP_ENDPOINTS"
         );
         ensure!(
             local.cgroup.is_none() || local.cpu_percent.is_some() || matches!(profile, Profile::Scale(_)),
@@ -286,8 +289,8 @@ mod tests {
 
     #[test]
     fn boundary_values_are_accepted() {
-        let line = "--endpoints a:1 --clients 1000000 --sessions-per-connection 4096 --seconds 86400 --names 1000000 \
-                    --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1";
+        let line = "--endpoints a:1 --clients 1000000 --sessions-per-connection 4096 --seconds 86400 --names \
+            1000000 --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1";
         let options = parse(line).expect("valid arguments");
         assert_eq!(options.fleet.connections(), 245);
     }

@@ -1,7 +1,7 @@
 //! CPU caps on the local nodes and proxy, which let one generator model a much larger fleet.
 //!
-//! The engine applies the caps once a run's sessions are open, and lifts them before the sessions close. Until
-//! [`Caps::create`] is called, the functions of this module do nothing.
+//! The engine applies the caps once a run's sessions are open, and lifts them before the sessions close.
+//! Until [`Caps::create`] is called, the functions of this module do nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -67,9 +67,14 @@ pub struct Options {
     /// The nodes' `timing.election_ms_min` [default: the server's]
     #[arg(long, global = true, value_name = "MS")]
     pub election_ms_min: Option<u32>,
-    /// Cap each node and the proxy at this percentage of one core, once the sessions are open [default: no cap, or 4
-    /// for `scale`]
-    #[arg(long, global = true, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    /// Cap each node and the proxy at this percentage of one core, once the sessions are open [default: no
+    /// cap, or 4 for `scale`]
+    #[arg(
+        long,
+        global = true,
+        value_name = "PERCENT",
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     pub cpu_percent: Option<u32>,
     /// The cgroup in which to create the caps [default: the root of the CPU hierarchy]
     #[arg(long, global = true, value_name = "DIR")]
@@ -105,13 +110,14 @@ impl Options {
         ensure!(usize::from(cells) <= CELLS_MAX, "a cluster has at most {CELLS_MAX} cells, not {cells}");
         ensure!(
             shards <= cells / groups,
-            "every shard of every group needs a cell, so {groups} groups x {shards} shards do not fit {cells} cells; \
-             raise --cells"
+            "every shard of every group needs a cell, so {groups} groups x {shards} shards do not fit \
+             {cells} cells; raise --cells"
         );
         Ok(())
     }
 
-    /// Returns the cells of a group. They are consecutive, so that they spread evenly over its shards and leaders.
+    /// Returns the cells of a group. They are consecutive, so that they spread evenly over its shards and
+    /// leaders.
     fn cells_of(&self, group: u16) -> CellSet {
         (0..self.cells()).filter(|cell| cell * self.groups() / self.cells() == group).map(CellId).collect()
     }

@@ -167,7 +167,8 @@ mod tests {
     fn percentile_covers_only_the_samples_between_two_scrapes() {
         let scrape = |fast: u32, all: u32| {
             Metrics::parse(&format!(
-                "w_count{{s=\"0\"}} {all}\nw_bucket{{le=\"0.1\",s=\"0\"}} {fast}\nw_bucket{{le=\"2.0\",s=\"0\"}} {all}"
+                "w_count{{s=\"0\"}} {all}\nw_bucket{{le=\"0.1\",s=\"0\"}} {fast}\n\
+                 w_bucket{{le=\"2.0\",s=\"0\"}} {all}"
             ))
         };
         assert_eq!(scrape(1_000, 1_005).p99("w"), 0.1);

@@ -99,8 +99,8 @@ pub(crate) fn policy_warning(endpoints: &[String]) -> Option<String> {
         || !(reply.is_node_admin || principal.may(Permission::Lock, "load0"));
     is_limited.then(|| {
         format!(
-            "warning: the policy limits {} in the generator's namespaces (load, load0, load1, ...), so this run may stall \
-             or measure a quota; see `lockstep whoami`",
+            "warning: the policy limits {} in the generator's namespaces (load, load0, load1, ...), \
+             so this run may stall or measure a quota; see `lockstep whoami`",
             principal.name
         )
     })

@@ -1,7 +1,7 @@
 //! Runs workloads through `lockstep proxy`, over gRPC.
 //!
-//! A `GrpcClient` replaces the client core, so the workloads, safety checks and reports are the same as for the
-//! native protocol.
+//! A `GrpcClient` replaces the client core, so the workloads, safety checks and reports are the same as for
+//! the native protocol.
 
 mod calls;
 mod channel;

@@ -166,7 +166,8 @@ impl Driver {
         self.core.deadline().filter(|_| !matches!(self.outage, OutageState::Active(_)))
     }
 
-    /// Fires the core's timers after reading, so that a late executor does not time out a reply that has arrived.
+    /// Fires the core's timers after reading, so that a late executor does not time out a reply that has
+    /// arrived.
     fn tick_core(&mut self, now: Time) {
         let postponed_until = self.postponed_until.take().unwrap_or(now.plus_ms(READ_FIRST_MS_MAX));
         if self.core_deadline().is_none_or(|at| now < at) {

@@ -44,7 +44,8 @@ enum Link {
 pub(crate) struct Sockets(Vec<Socket>);
 
 impl Sockets {
-    /// Starts connecting from the source address of `number`. The attempt makes no progress until it is polled.
+    /// Starts connecting from the source address of `number`. The attempt makes no progress until it is
+    /// polled.
     pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String, number: usize) {
         self.0.retain(|socket| socket.connection().is_some());
         self.0.push(Socket::connect(connection, endpoint, number));
@@ -70,8 +71,8 @@ impl Sockets {
         polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
-    /// Returns whether input has arrived. This asks the kernel, because [`Sockets::poll_event`] only knows what the
-    /// executor has seen.
+    /// Returns whether input has arrived. This asks the kernel, because [`Sockets::poll_event`] only knows
+    /// what the executor has seen.
     pub(crate) fn has_input(&self) -> bool {
         self.0.iter().any(|socket| match &socket.link {
             Link::Open(_, stream) => {

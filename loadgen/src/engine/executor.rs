@@ -1,8 +1,8 @@
 //! Starts the glommio executors that drive a run.
 //!
-//! If the preemption timer of glommio 0.9 fires before the executor has picked a task, the executor goes to sleep
-//! although tasks are runnable. That happens whenever a busy host deschedules the thread at that point. A watchdog
-//! thread therefore wakes each executor, and preemption starts only once the watchdog runs.
+//! If the preemption timer of glommio 0.9 fires before the executor has picked a task, the executor goes to
+//! sleep although tasks are runnable. That happens whenever a busy host deschedules the thread at that point.
+//! A watchdog thread therefore wakes each executor, and preemption starts only once the watchdog runs.
 
 use std::future::poll_fn;
 use std::sync::mpsc::{self, RecvTimeoutError};

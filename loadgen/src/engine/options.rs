@@ -24,7 +24,11 @@ pub(crate) struct FleetOptions {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) clients: u32,
     /// Number of clients that share a connection.
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=i64::from(SESSIONS_PER_CONNECTION_MAX)))]
+    #[arg(
+        long,
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(SESSIONS_PER_CONNECTION_MAX))
+    )]
     pub(crate) sessions_per_connection: u32,
     /// Measurement duration in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
@@ -33,7 +37,11 @@ pub(crate) struct FleetOptions {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) cores: u32,
     /// Session TTL in milliseconds.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(TTL_MS_MIN)..=i64::from(TTL_MS_MAX)))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(i64::from(TTL_MS_MIN)..=i64::from(TTL_MS_MAX))
+    )]
     pub(crate) ttl_ms: u32,
     /// Move each connection to its cell's leader, as proxies do. By default, it stays with a random member.
     #[arg(long)]
@@ -52,8 +60,8 @@ impl FleetOptions {
         let connections = self.connections();
         ensure!(
             cores <= connections,
-            "{clients} clients at {sessions_per_connection} per connection use {connections} connections, too few for \
-             {cores} cores; lower --cores or --sessions-per-connection"
+            "{clients} clients at {sessions_per_connection} per connection use {connections} connections, \
+             too few for {cores} cores; lower --cores or --sessions-per-connection"
         );
         Ok(())
     }
@@ -63,8 +71,8 @@ impl FleetOptions {
         self.fit_to(getrlimit(Resource::Nofile).maximum?)
     }
 
-    /// Raises `sessions_per_connection` if the connections would fill most of a default proxy's limit, and returns
-    /// a warning if so.
+    /// Raises `sessions_per_connection` if the connections would fill most of a default proxy's limit, and
+    /// returns a warning if so.
     pub(crate) fn fit_to_local_proxy(&mut self) -> Option<String> {
         let limit = Memory::from_mib(Memory::DEFAULT_MIB).connections();
         let requested = self.connections();
@@ -106,7 +114,8 @@ impl FleetOptions {
         let min: usize = share(cells - 1);
         (max > 1 && 4 * max > 5 * min).then(|| {
             format!(
-                "the cells have {min} to {max} clients each; for an even load make --clients a multiple of {}",
+                "the cells have {min} to {max} clients each; for an even load make --clients a \
+                 multiple of {}",
                 u32::from(cells) * self.sessions_per_connection
             )
         })

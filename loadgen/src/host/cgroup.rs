@@ -15,11 +15,13 @@ const V2_ROOT: &str = "/sys/fs/cgroup";
 const PERIOD_US_MIN: u32 = 20_000;
 /// The kernel accepts no smaller quota.
 const QUOTA_US_MIN: u32 = 1_000;
-/// A cap was the limit if its process used this much of the quota, and was throttled in this many of the periods.
+/// A cap was the limit if its process used this much of the quota, and was throttled in this many of the
+/// periods.
 const QUOTA_USED_MIN: f64 = 0.9;
 const THROTTLED_MIN: f64 = 0.5;
 
-/// A cgroup with a CPU quota. Dropping it removes the cgroup, which succeeds only if its processes have exited.
+/// A cgroup with a CPU quota. Dropping it removes the cgroup, which succeeds only if its processes have
+/// exited.
 #[derive(Debug)]
 pub struct CpuCap {
     directory: PathBuf,
@@ -54,8 +56,8 @@ impl CapUsage {
 }
 
 impl CpuCap {
-    /// Creates a cgroup for a cap of `percent` of one core, under `parent` or the root of the hierarchy. `number`
-    /// must be unique within this process.
+    /// Creates a cgroup for a cap of `percent` of one core, under `parent` or the root of the hierarchy.
+    /// `number` must be unique within this process.
     ///
     /// # Errors
     /// Fails without permission, or without the CPU controller.
@@ -72,7 +74,8 @@ impl CpuCap {
         if !is_v2 {
             ensure!(
                 cap.directory.join("cpu.cfs_quota_us").exists(),
-                "the cgroups in {} have no CPU controller; with cgroup v2, write `+cpu` to its cgroup.subtree_control",
+                "the cgroups in {} have no CPU controller; with cgroup v2, \
+                 write `+cpu` to its cgroup.subtree_control",
                 parent.display()
             );
             cap.write("cpu.cfs_period_us", &period_us.to_string())?;

@@ -1,4 +1,5 @@
-//! Checks the order of grants: a client that was queued before another sent its request must be granted first.
+//! Checks the order of grants: a client that was queued before another sent its request must be granted
+//! first.
 
 use std::sync::{Mutex, PoisonError};
 

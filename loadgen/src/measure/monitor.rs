@@ -32,7 +32,8 @@ pub(crate) struct Monitor {
     pub(crate) locks: AtomicU64,
     /// Includes failures outside the window.
     pub(crate) opens_failed: AtomicU64,
-    /// Within the window: connections that were replaced unexpectedly, and second connections that were opened.
+    /// Within the window: connections that were replaced unexpectedly, and second connections that were
+    /// opened.
     pub(crate) reconnects: AtomicU64,
     pub(crate) probes: AtomicU64,
     /// Within the window: all connection attempts, and those in which TCP reported an error.

@@ -1,7 +1,7 @@
 //! The phases of a profile, and the accounting of those that offer a write rate.
 //!
-//! A request belongs to the phase that scheduled it, and is timed from its intended send time. Unsent, refused
-//! and unanswered requests count as infinitely slow, so generator lag can only make a result worse.
+//! A request belongs to the phase that scheduled it, and is timed from its intended send time. Unsent,
+//! refused and unanswered requests count as infinitely slow, so generator lag can only make a result worse.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};

@@ -166,8 +166,8 @@ impl Recorder {
         self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records a lock that a starting client acquired. The count stops at `total`, so that endless retries do not
-    /// look like progress.
+    /// Records a lock that a starting client acquired. The count stops at `total`, so that endless retries do
+    /// not look like progress.
     pub(crate) fn on_lock_held(&self, total: u32) {
         let count = |locks: u64| (locks < total.into()).then_some(locks + 1);
         let _ = self.monitor.locks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);

@@ -32,7 +32,8 @@ pub(crate) enum Operation {
     Open,
     /// Closing the session of an old process in a rollout.
     Close,
-    /// The time from the scheduled start of a new process until it has the old one's locks, counted once per lock.
+    /// The time from the scheduled start of a new process until it has the old one's locks, counted once per
+    /// lock.
     Takeover,
 }
 

@@ -60,7 +60,11 @@ pub(crate) struct Options {
     #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
     pub(crate) p99: Duration,
     /// Never offer more than this many writes per second after loading the state.
-    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    #[arg(
+        long,
+        default_value_t = 10_000_000,
+        value_parser = clap::value_parser!(u32).range(100..=10_000_000)
+    )]
     pub(crate) max_writes: u32,
     /// The most shards per node to suggest, before adding groups [default: as many as were measured]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -190,8 +194,8 @@ impl Bench<'_> {
         Ok(Some(rate))
     }
 
-    /// If the cluster was faster with a node down, outside load may have ended the first search. One pass between
-    /// the two results decides whether to repeat it.
+    /// If the cluster was faster with a node down, outside load may have ended the first search. One pass
+    /// between the two results decides whether to repeat it.
     fn retest_healthy(&mut self) -> anyhow::Result<()> {
         let Some(contradiction) = self.results.contradiction_of(&self.results.scenarios[HEALTHY]) else {
             return Ok(());

@@ -1,7 +1,7 @@
 //! The `deploy` profile: a rolling deploy of a fleet that holds locks, beside steady writes.
 //!
-//! In the middle of the run, new sessions replace all old ones and take their locks over. The shared connections model
-//! a fleet behind proxies, and stay open. `storm` measures clients that connect directly.
+//! In the middle of the run, new sessions replace all old ones and take their locks over. The shared
+//! connections model a fleet behind proxies, and stay open. `storm` measures clients that connect directly.
 
 use std::ops::Range;
 
@@ -40,7 +40,8 @@ pub(crate) struct Options {
     /// Writes per second of the writers, which continue during the rollout.
     #[arg(long, default_value_t = 6_700, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     pub(crate) rate: u32,
-    /// Total writes per second during the rollout, including its opens, acquires and closes. Sets its duration.
+    /// Total writes per second during the rollout, including its opens, acquires and closes. Sets its
+    /// duration.
     #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     pub(crate) surge: u32,
 }
@@ -171,7 +172,8 @@ fn keep_alives_by_phase(report: &mut Report, bounds: &[usize]) -> Vec<Throughput
     all
 }
 
-/// Returns the time from the end of the rollout to the end of the first interval with a normal median latency.
+/// Returns the time from the end of the rollout to the end of the first interval with a normal median
+/// latency.
 fn latency_recovered_ms(report: &Report, intervals: Range<usize>) -> Option<u64> {
     let steady = &report.phases[STEADY];
     if !steady.is_recovered(report.phases.get(RECOVERY)?.final_p50_us) {

@@ -105,7 +105,8 @@ fn assess(report: &mut Report, rounds: &[Round], quota: u32) {
     report.results = json!({ "quota": quota, "p99_ratio": ratio, "rounds": rounds });
     for (number, round) in (1..).zip(rounds) {
         report.notes.push(format!(
-            "round {number}    {:.2}x; noisy tenant: {:.0} attempts/s, {:.0} grants/s (quota {quota}/s, plus a 1 s burst)",
+            "round {number}    {:.2}x; noisy tenant: {:.0} attempts/s, {:.0} grants/s (quota {quota}/s, \
+             plus a 1 s burst)",
             round.p99_ratio, round.noisy_attempts_per_second, round.noisy_grants_per_second
         ));
     }

@@ -1,6 +1,7 @@
 //! The `partitions` profile: worker processes join, leave, restart and crash, and then their leader fails.
 //!
-//! Each worker runs the Rust library, and prints when its work starts and stops. All results come from those times.
+//! Each worker runs the Rust library, and prints when its work starts and stops. All results come from those
+//! times.
 
 mod ledger;
 pub(crate) mod worker;
@@ -41,13 +42,21 @@ const UNOWNED_MS_MAX: u64 = 100;
 #[group(skip)]
 pub(crate) struct Options {
     /// Number of partitions.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(3..=i64::from(PARTITIONS_MAX)))]
+    #[arg(
+        long,
+        default_value_t = 1_000,
+        value_parser = clap::value_parser!(u32).range(3..=i64::from(PARTITIONS_MAX))
+    )]
     pub(crate) partitions: u32,
     /// Number of worker processes; fewer than the partitions.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(2..=400))]
     pub(crate) workers: u32,
     /// Session TTL in milliseconds.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(u64::from(TTL_MS_MIN)..=u64::from(TTL_MS_MAX)))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u64).range(u64::from(TTL_MS_MIN)..=u64::from(TTL_MS_MAX))
+    )]
     ttl_ms: u64,
 }
 

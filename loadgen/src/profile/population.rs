@@ -17,7 +17,10 @@ const LOCKS_PER_SESSION_MAX: u32 = 1_000;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 #[command(
-    mut_arg("clients", |arg| arg.default_value("200000").visible_alias("sessions").help("Number of sessions to keep alive")),
+    mut_arg(
+        "clients",
+        |arg| arg.default_value("200000").visible_alias("sessions").help("Number of sessions to keep alive")
+    ),
     mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
     mut_arg("ttl_ms", |arg| arg.default_value("12000")),
 )]
@@ -43,7 +46,8 @@ impl Options {
         let locks = self.locks();
         ensure!(
             locks.div_ceil(sessions) <= LOCKS_PER_SESSION_MAX,
-            "{locks} locks over {sessions} sessions exceeds {LOCKS_PER_SESSION_MAX} per session; lower --locks"
+            "{locks} locks over {sessions} sessions exceeds {LOCKS_PER_SESSION_MAX} per session; \
+             lower --locks"
         );
         // Every executor gets connections to every cell, so that all of them can load a hot cell.
         let per_cell = self.writers.div_ceil(WRITES_MAX).next_multiple_of(self.fleet.cores);

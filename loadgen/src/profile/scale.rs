@@ -1,8 +1,8 @@
 //! The `scale` profile: compares local clusters with different numbers of node groups, as a model of separate
 //! machines. See `docs/reference/performance.md`.
 //!
-//! Every group has the same cells, leaders and clients at every size. With a fixed cell count, a larger cluster
-//! would run fewer cells per node, and gain from that as well as from its nodes.
+//! Every group has the same cells, leaders and clients at every size. With a fixed cell count, a larger
+//! cluster would run fewer cells per node, and gain from that as well as from its nodes.
 
 mod results;
 
@@ -32,8 +32,8 @@ const SEGMENT_MIB: u64 = 4;
 /// A throttled node is silent for several periods, which must not cause an election.
 const HEARTBEAT_MS: u32 = 200;
 const ELECTION_MS_MIN: u32 = 2_000;
-/// The steady writes arrive in bursts this far apart, which fixes the size of the nodes' batches. Otherwise batches
-/// would grow as the host gets busier, and a larger cluster would seem cheaper per node.
+/// The steady writes arrive in bursts this far apart, which fixes the size of the nodes' batches. Otherwise
+/// batches would grow as the host gets busier, and a larger cluster would seem cheaper per node.
 const BURST_INTERVAL_MS: u64 = 50;
 const TTL_MS: u32 = 30_000;
 const CPU_PERCENT: u32 = 4;

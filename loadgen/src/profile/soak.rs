@@ -1,4 +1,5 @@
-//! The `soak` profile: long-lived locks plus millions of uncontended writes. The first failed call ends the run.
+//! The `soak` profile: long-lived locks plus millions of uncontended writes. The first failed call ends the
+//! run.
 //!
 //! Only [`check`] injects faults.
 
@@ -63,8 +64,8 @@ pub(crate) struct Options {
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct CheckOptions {
-    /// Run three local nodes with one cell, and kill the leader for the middle third of the writes. Fail unless
-    /// it catches up and disk, memory and snapshot sizes stay bounded.
+    /// Run three local nodes with one cell, and kill the leader for the middle third of the writes. Fail
+    /// unless it catches up and disk, memory and snapshot sizes stay bounded.
     #[arg(long = "check", conflicts_with = "endpoints")]
     pub(crate) is_enabled: bool,
     /// With --check: WAL segment size in MiB.

@@ -1,4 +1,5 @@
-//! The checks that load alone causes no election and no reconnect storm, for `overload`, `deploy` and `scale`.
+//! The checks that load alone causes no election and no reconnect storm, for `overload`, `deploy` and
+//! `scale`.
 
 use lockstep_local::cleanup::is_interrupted;
 

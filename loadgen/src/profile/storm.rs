@@ -49,11 +49,13 @@ pub(crate) struct Options {
     /// Simulate client restarts: reconnect without the old sessions.
     #[arg(long)]
     pub(crate) restart: bool,
-    /// Inject a fault instead of dropping the connections (local cluster only). Roles are those in the first cell.
+    /// Inject a fault instead of dropping the connections (local cluster only). Roles are those in the first
+    /// cell.
     #[arg(long, conflicts_with_all = ["endpoints", "window_ms", "restart"])]
     pub(crate) fault: Option<Fault>,
-    /// Expect more clients than can return in time. Late ones may lose their locks, but the storm must end by itself.
-    /// Without a fault, clients must also be admitted at 80% of the handshake rate that established connections leave.
+    /// Expect more clients than can return in time. Late ones may lose their locks, but the storm must end by
+    /// itself. Without a fault, clients must also be admitted at 80% of the handshake rate that established
+    /// connections leave.
     #[arg(long, conflicts_with = "restart")]
     pub(crate) overload: bool,
 }
@@ -136,7 +138,8 @@ fn start(fleet: Fleet) -> anyhow::Result<Run> {
     Ok(run)
 }
 
-/// The clients that must be served again. These are all of them, because a client may be connected to any member.
+/// The clients that must be served again. These are all of them, because a client may be connected to any
+/// member.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 struct Affected {
     clients: usize,
@@ -163,13 +166,14 @@ struct Observed {
     /// These two cover the time until the last admission.
     caps: Option<Throttling>,
     was_generator_busy: bool,
-    /// These two cover the second half of the time after the last return. The share is that of the busiest server's quota.
+    /// These two cover the second half of the time after the last return. The share is that of the busiest
+    /// server's quota.
     established_share: Option<f64>,
     settled_handshakes: u64,
 }
 
-/// Calls `trigger`, and follows the storm until `linger_ms` after the last client has returned, or until the run's
-/// time is up.
+/// Calls `trigger`, and follows the storm until `linger_ms` after the last client has returned, or until the
+/// run's time is up.
 fn observe(
     run: &Run,
     affected: Affected,
@@ -225,8 +229,8 @@ fn observe(
 }
 
 impl Observed {
-    /// Returns the connections per second that the node with the most admissions accepted, or all proxies together.
-    /// If nodes tie, the slowest counts.
+    /// Returns the connections per second that the node with the most admissions accepted, or all proxies
+    /// together. If nodes tie, the slowest counts.
     fn admission_rate(&self) -> f64 {
         let by_server = self.admissions_by_server();
         let servers = by_server.values().filter_map(|times| Some((times.len(), *times.iter().max()?)));

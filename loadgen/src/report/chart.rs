@@ -49,9 +49,9 @@ pub fn document(width: f64, charts: &[Chart]) -> String {
     let height = HEIGHT * charts.len() as f64;
     let label = escape(&charts.iter().map(|chart| &*chart.title).collect::<Vec<_>>().join("; "));
     let mut svg = format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' width='{width}' height='{height}' \
-         role='img' aria-label='{label}' font-family='-apple-system,Segoe UI,Helvetica,Arial,sans-serif' \
-         font-size='12' fill='{GRAY}'>\n"
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' width='{width}' \
+         height='{height}' role='img' aria-label='{label}' font-family='-apple-system,Segoe \
+         UI,Helvetica,Arial,sans-serif' font-size='12' fill='{GRAY}'>\n"
     );
     for (row, chart) in charts.iter().enumerate() {
         svg += &format!("<g transform='translate(0 {})'>", row as f64 * HEIGHT);

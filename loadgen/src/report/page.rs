@@ -18,9 +18,10 @@ pub(crate) fn draw(report: &Report, summary: &str, verdict: Verdict) -> String {
     let started_at = iso_time(timeline.started_at);
     let verdict = verdict.name();
     let mut html = format!(
-        "<!doctype html>\n<html lang='en'><head><meta charset='utf-8'><meta name='viewport' content='width=device-width'>\
-             <title>{profile} \u{b7} Lockstep load</title><style>{STYLE}</style></head><body><header><h1>{profile}</h1>\
-             <p>{started_at} \u{b7} <strong class='{verdict}'>{verdict}</strong></p></header><div class='highlights'>",
+        "<!doctype html>\n<html lang='en'><head><meta charset='utf-8'><meta name='viewport' \
+         content='width=device-width'><title>{profile} \u{b7} Lockstep \
+         load</title><style>{STYLE}</style></head><body><header><h1>{profile}</h1><p>{started_at} \u{b7} \
+         <strong class='{verdict}'>{verdict}</strong></p></header><div class='highlights'>",
     );
     let lost = Highlight { value: report.sessions_lost.to_string(), label: "sessions lost".to_owned() };
     for Highlight { value, label } in report.highlights.iter().chain([&lost]) {

@@ -29,8 +29,9 @@ enum Target {
     Errors(u64),
 }
 
-const SYNTAX: &str = "expected `p50`, `p90`, `p99`, `p99.9` or `max` with a duration (p99=5ms), `rate` with operations per \
- second, or `lost` or `errors` with a count; a prefix selects one operation (acquire.p99=5ms)";
+const SYNTAX: &str = "expected `p50`, `p90`, `p99`, `p99.9` or `max` with a duration (p99=5ms), `rate` with \
+    operations per second, or `lost` or `errors` with a count; \
+    a prefix selects one operation (acquire.p99=5ms)";
 
 impl FromStr for Slo {
     type Err = String;

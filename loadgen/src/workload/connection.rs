@@ -1,7 +1,7 @@
 //! The clients of one connection, and the life cycle of their sessions, which is the same in every workload.
 //!
-//! A client is *starting* from its open until the workload calls [`Connection::on_ready`]. Only the session of a
-//! ready client counts as open, or as lost. A client whose session is gone opens another.
+//! A client is *starting* from its open until the workload calls [`Connection::on_ready`]. Only the session
+//! of a ready client counts as open, or as lost. A client whose session is gone opens another.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -24,8 +24,8 @@ const ARRIVALS_PER_TICK_MAX: usize = 1_024;
 pub(crate) struct Pacing {
     /// Reads per second.
     pub(crate) reads: u32,
-    /// Arrivals are scheduled for the next multiple of this, so that they share wakeups and packets. Those cost more
-    /// CPU time than the writes themselves.
+    /// Arrivals are scheduled for the next multiple of this, so that they share wakeups and packets. Those
+    /// cost more CPU time than the writes themselves.
     pub(crate) step_ms: u64,
     /// A pair counts as unsent if no client becomes free within this time.
     pub(crate) backlog_timeout_ms: u64,

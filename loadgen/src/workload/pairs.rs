@@ -109,7 +109,8 @@ impl Pairs {
         (client - self.connection.clients.start) as usize
     }
 
-    /// Chooses the next lock. In the checker, the clients' own locks come first, then the contended ones by cell.
+    /// Chooses the next lock. In the checker, the clients' own locks come first, then the contended ones by
+    /// cell.
     fn choose(&mut self, at: usize) -> Lock {
         let connection = &mut self.connection;
         let client = &self.clients[at];

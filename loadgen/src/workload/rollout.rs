@@ -1,8 +1,8 @@
 //! A rolling deploy of idle clients that hold locks.
 //!
-//! Each client is replaced once, on a fixed schedule. Its new process opens a session and queues for the client's first
-//! lock. The old process then closes its session, which hands that lock over and frees any others. The connection
-//! stays open, as a proxy's would.
+//! Each client is replaced once, on a fixed schedule. Its new process opens a session and queues for the
+//! client's first lock. The old process then closes its session, which hands that lock over and frees any
+//! others. The connection stays open, as a proxy's would.
 
 use std::collections::HashMap;
 
@@ -83,7 +83,8 @@ impl RollingClients {
         (client..self.rollout.locks).step_by(self.connection.group.clients as usize).map(NameIndex)
     }
 
-    /// Returns the scheduled time of the next replacement, unless it must wait. Waiting counts towards its latency.
+    /// Returns the scheduled time of the next replacement, unless it must wait. Waiting counts towards its
+    /// latency.
     fn next_due(&self) -> Option<Time> {
         let Connection { clients, group, recorder, is_closing, .. } = &self.connection;
         let is_running = self.connection.client_of(self.processes.get(&self.next)?.session).is_some();
@@ -98,7 +99,8 @@ impl RollingClients {
 
     fn replace_next(&mut self, due: Time, core: &ClientCore, now: Time) {
         let old = self.processes.remove(&self.next).expect("only a running client is due");
-        // The checker must know that these holds are still valid, to detect an early grant to the new process.
+        // The checker must know that these holds are still valid, to detect an early grant to the new
+        // process.
         for Hold { name, acquire, lease } in &old.holds {
             let until = core.safe_until(*acquire).unwrap_or(now);
             self.connection.group.checker.on_renewed(*name, Lease { until, ..*lease });

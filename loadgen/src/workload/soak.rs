@@ -1,9 +1,9 @@
 //! The choice of locks in a soak, and the counters that its clients share. No two clients use the same name.
 //!
 //! Each client first acquires its share of the long-lived locks. It then acquires and releases short-lived
-//! locks, alternating between a reused name and a fresh one. A reused name's token must increase, even though the
-//! server dropped the lock's record in between. At the write or time limit the client releases the long-lived
-//! locks, all of which it must still hold.
+//! locks, alternating between a reused name and a fresh one. A reused name's token must increase, even though
+//! the server dropped the lock's record in between. At the write or time limit the client releases the
+//! long-lived locks, all of which it must still hold.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -325,7 +325,8 @@ impl Activity {
             namespace.idle_for = Span(if is_used { 0 } else { namespace.idle_for.0 + elapsed.0 });
         }
         self.tracked.retain(|_, namespace| namespace.idle_for < IDLE_MAX);
-        // Followers do this too. Their series then start at zero, and `increase()` sees all events after a failover.
+        // Followers do this too. Their series then start at zero, and `increase()` sees all events after a
+        // failover.
         for namespace in table.namespaces_in_use().take(self.tracked_max) {
             self.track(namespace);
         }
@@ -341,7 +342,8 @@ impl Activity {
         }
     }
 
-    /// Makes room if the untracked namespaces are busier. The next to write take it, which favours the busiest.
+    /// Makes room if the untracked namespaces are busier. The next to write take it, which favours the
+    /// busiest.
     fn evict_quietest(&mut self, table: &Table, now: Time) {
         let is_quieter = |namespace: &Namespace| namespace.recent_requests() < self.untracked.recent().writes;
         let mut candidates: Vec<_> = self.tracked.iter().filter(|(_, it)| is_quieter(it)).collect();

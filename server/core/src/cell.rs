@@ -176,8 +176,8 @@ impl Cell {
 
     /// Processes one input and appends the resulting effects to `fx`. Does nothing after a halt.
     ///
-    /// `now` must be monotonic and no earlier than the input's arrival. Every step must get the same `backlog`,
-    /// which the cells of a shard share.
+    /// `now` must be monotonic and no earlier than the input's arrival. Every step must get the same
+    /// `backlog`, which the cells of a shard share.
     pub fn step(&mut self, backlog: &mut WriteBacklog, now: Time, input: Input<'_>, fx: &mut Effects) {
         if self.is_halted {
             return;
@@ -257,8 +257,9 @@ impl Cell {
         self.transfers.check(&self.raft, now, fx);
     }
 
-    /// The cell's equal share of the shard's apply budget, plus a share as large as its part of the write backlog.
-    /// One cell may have the whole backlog, and its reads and keep-alives wait until that is applied.
+    /// The cell's equal share of the shard's apply budget, plus a share as large as its part of the write
+    /// backlog. One cell may have the whole backlog, and its reads and keep-alives wait until that is
+    /// applied.
     fn apply_budget(&self) -> usize {
         let cells = usize::from(self.config.shard.cells.count());
         let shares = 1 + cells * self.admission.len() / limits::WRITE_BACKLOG;

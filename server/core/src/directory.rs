@@ -1,7 +1,8 @@
 //! A node's last known members of every cell (`docs/design/groups.md`).
 //!
-//! The directory is soft state. It locates cells, and never decides a vote or ownership. Locations are ordered by
-//! epoch and then by the log index of their membership, so directories converge in any order of exchanges.
+//! The directory is soft state. It locates cells, and never decides a vote or ownership. Locations are
+//! ordered by epoch and then by the log index of their membership, so directories converge in any order of
+//! exchanges.
 
 use std::collections::BTreeMap;
 

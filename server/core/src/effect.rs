@@ -152,8 +152,8 @@ pub enum Effect {
     },
     /// Deliver all data that has reached the sockets so far, then [`crate::Input::BarrierReached`].
     Barrier(BarrierId),
-    /// In response to [`crate::Input::BarrierReached`], deliver the data that it skipped on one connection. Completes
-    /// with [`crate::Input::CaughtUp`] or [`crate::Input::Disconnected`].
+    /// In response to [`crate::Input::BarrierReached`], deliver the data that it skipped on one connection.
+    /// Completes with [`crate::Input::CaughtUp`] or [`crate::Input::Disconnected`].
     AwaitSkipped {
         /// The connection.
         connection: ConnectionId,

@@ -82,8 +82,8 @@ pub enum Accepted {
     Exchange,
 }
 
-/// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell of
-/// its Hello, in a cluster of `cells`. Shard 0 gets all others.
+/// Returns the shard for an accepted connection whose input starts with `bytes`: the one that runs the cell
+/// of its Hello, in a cluster of `cells`. Shard 0 gets all others.
 pub fn route(placement: Placement, cells: u16, mut bytes: &[u8]) -> u16 {
     let mut assembler = Assembler::default();
     let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok().flatten();
@@ -169,7 +169,8 @@ pub fn timing_difference(local: &Identity, node: NodeId, remote: &Timing) -> Opt
     let describe = |timing: &Timing| {
         let Timing { heartbeat_ms, election_ms_min, election_ms_max } = timing;
         format!(
-            "heartbeat_ms {heartbeat_ms}, election_ms_min {election_ms_min}, election_ms_max {election_ms_max}"
+            "heartbeat_ms {heartbeat_ms}, election_ms_min {election_ms_min}, \
+             election_ms_max {election_ms_max}"
         )
     };
     (local.timing != *remote).then(|| {
@@ -183,7 +184,8 @@ pub fn timing_difference(local: &Identity, node: NodeId, remote: &Timing) -> Opt
     })
 }
 
-/// Validates the Hello reply on an outgoing link to `node`. A peer that does not host the link's cell may host others.
+/// Validates the Hello reply on an outgoing link to `node`. A peer that does not host the link's cell may
+/// host others.
 ///
 /// # Errors
 ///
@@ -210,8 +212,8 @@ pub fn validate_reply<'c>(
 ///
 /// # Errors
 ///
-/// Fails if the protocol, cluster, port, cell, node, cell count or incarnation does not match. A client must also
-/// pass [`Cell::authenticate`].
+/// Fails if the protocol, cluster, port, cell, node, cell count or incarnation does not match. A client must
+/// also pass [`Cell::authenticate`].
 pub fn accept<'c>(
     local: &Identity,
     cells: impl IntoIterator<Item = &'c Cell>,

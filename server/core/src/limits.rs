@@ -1,7 +1,7 @@
 //! The limits of a node's traffic control, for its shards and their cells (`docs/design/overload.md`).
 //!
-//! A replica can change these without coordination. The limits that affect how an entry is applied are part of
-//! the format, and are in [`crate::table::Limits`].
+//! A replica can change these without coordination. The limits that affect how an entry is applied are part
+//! of the format, and are in [`crate::table::Limits`].
 
 use lockstep_flow::{Class, Ledger};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX};
@@ -27,8 +27,8 @@ pub const NODE_BUFFER_BYTES: usize = 256 * MIB;
 
 /// Client input that a shard decodes on arrival, in work units. Deferred input has a budget of the same size.
 pub const INPUT_PER_ITERATION: usize = INPUT_MS * WORK_PER_MS;
-/// Entries that the cells of a shard apply, counting also the sessions that they list and their outcomes. That is
-/// a small part of a request's work, and takes about 10 ms. Views have two budgets of the same size.
+/// Entries that the cells of a shard apply, counting also the sessions that they list and their outcomes.
+/// That is a small part of a request's work, and takes about 10 ms. Views have two budgets of the same size.
 pub const APPLY_PER_ITERATION: usize = 16 * INPUT_PER_ITERATION;
 /// Confirmed rows that each of a cell's query queues releases. This exceeds what a shard decodes, so a flood
 /// cannot build a standing queue.
@@ -36,8 +36,8 @@ pub(crate) const QUERY_ROWS_PER_ITERATION: usize = 3 * APPLY_PER_ITERATION;
 
 // Fair queues.
 
-/// A flow's turn at deferred input, in work units. It is also the least that serving a connection costs, because
-/// its system calls take longer than a small request.
+/// A flow's turn at deferred input, in work units. It is also the least that serving a connection costs,
+/// because its system calls take longer than a small request.
 pub const INPUT_QUANTUM: usize = 16;
 /// A flow's turn at deferred views, in the units of [`APPLY_PER_ITERATION`].
 pub(crate) const VIEW_QUANTUM: usize = 4 * INPUT_QUANTUM;
@@ -52,10 +52,11 @@ pub(crate) const WRITE_BACKLOG: usize = BACKLOG_MS * WRITES_PER_MS / 2;
 pub(crate) const WRITE_BYTES_PER_UNIT: usize = 256;
 /// The most that an entry costs for the records that it visits.
 pub(crate) const WRITE_COST_MAX: usize = WRITE_BACKLOG / 32;
-/// The cost of opening a session while expiry is behind. A flow could otherwise open sessions faster than they
-/// can expire.
+/// The cost of opening a session while expiry is behind. A flow could otherwise open sessions faster than
+/// they can expire.
 pub(crate) const OPEN_COST_WHILE_BEHIND: usize = 32;
-/// The capacity of a cell's two read ledgers, in requests: one before the ReadIndex round, one for deferred views.
+/// The capacity of a cell's two read ledgers, in requests: one before the ReadIndex round, one for deferred
+/// views.
 pub(crate) const PENDING_READS: usize = 2 * APPLY_PER_ITERATION;
 /// The capacity of a cell's ledger for attaches and for keep-alives that renew nothing, in session rows.
 pub(crate) const PENDING_SESSION_ROWS: usize = 8 * QUERY_ROWS_PER_ITERATION;
@@ -80,7 +81,8 @@ pub const SPARSE_BYTES_MAX: usize = 2 * KIB;
 pub const CROWDED_CONNECTIONS: usize = 64;
 
 const _: () = {
-    // A flow that has filled a ledger, including its reserve, leaves a ninth. Another flow's request fits in that.
+    // A flow that has filled a ledger, including its reserve, leaves a ninth. Another flow's request fits in
+    // that.
     assert!(WRITE_COST_MAX <= Ledger::share(WRITE_BACKLOG / 9, Class::Open));
     assert!(
         SESSIONS_PER_BATCH_MAX + ROWS_PER_REQUEST <= Ledger::share(PENDING_SESSION_ROWS / 9, Class::Release)

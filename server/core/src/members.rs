@@ -214,7 +214,8 @@ impl fmt::Display for MembershipError {
             ),
             MembershipError::UnsupportedLevel { node, levels, level } => write!(
                 f,
-                "the cell is at feature level {level}, but node {node} supports only {levels}; upgrade it first"
+                "the cell is at feature level {level}, but node {node} supports only {levels}; \
+                 upgrade it first"
             ),
             MembershipError::IsLeader(node) => {
                 write!(f, "node {node} is the leader; move leadership with transfer-leader first")

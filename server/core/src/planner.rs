@@ -2,8 +2,8 @@
 //!
 //! A step depends only on the cells' current state, so planning again after any step continues the same plan.
 //!
-//! Invariant: a node joins the [home cell](home_cell) of its id before any other. That cell accepts the id once, so no
-//! two members of a cluster have the same id, however commands interleave.
+//! Invariant: a node joins the [home cell](home_cell) of its id before any other. That cell accepts the id
+//! once, so no two members of a cluster have the same id, however commands interleave.
 
 use lockstep_wire::{CellId, CellSet, MemberChange, NodeId};
 
@@ -73,7 +73,8 @@ pub fn next_id(highest: NodeId, cells: CellSet, cell_count: u16) -> Option<NodeI
 }
 
 impl Wanted {
-    /// Returns the next step for `cells`, or `None` if they have the wanted members. The cluster has `cell_count` cells.
+    /// Returns the next step for `cells`, or `None` if they have the wanted members. The cluster has
+    /// `cell_count` cells.
     pub fn next_step(&self, cells: &[CellState], cell_count: u16) -> Option<Step<'_>> {
         cells.iter().filter_map(|state| self.next_in_cell(state)).min_by_key(|step| {
             let is_claim =
@@ -86,7 +87,8 @@ impl Wanted {
     ///
     /// # Errors
     ///
-    /// Fails if one of them is invalid, or if a plan that promotes nodes would at some point lack a healthy quorum.
+    /// Fails if one of them is invalid, or if a plan that promotes nodes would at some point lack a healthy
+    /// quorum.
     pub fn simulate(&self, state: &CellState) -> Result<Vec<MemberChange<'_>>, MembershipError> {
         let mut state = state.clone();
         let mut changes = Vec::new();
@@ -117,7 +119,8 @@ impl Wanted {
         step(Phase::HandOver, self.hand_over(state)?)
     }
 
-    /// A leaving learner is usually the dead target of an earlier run. A member whose address a target has is dead too.
+    /// A leaving learner is usually the dead target of an earlier run. A member whose address a target has is
+    /// dead too.
     fn is_in_the_way(&self, member: &MemberInfo) -> bool {
         let mut taken = self.targets.iter().flat_map(|target| [&target.peer_address, &target.client_address]);
         let is_displaced =

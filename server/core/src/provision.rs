@@ -4,7 +4,8 @@
 //!
 //! - Only an administrator's request gives it those ids.
 //! - It gets an initial member's id only if no initial member has bootstrapped or been restored, and, unless
-//!   the administrator overrides this, only if its backup prefix is known to be empty and no other cluster has dialed it.
+//!   the administrator overrides this, only if its backup prefix is known to be empty and no other cluster
+//!   has dialed it.
 //! - A new cluster id goes to the first member alone, and the others copy it from a running node. Concurrent
 //!   runs of `lockstep init` therefore agree.
 
@@ -60,10 +61,12 @@ pub enum Backups {
     Possible(String),
 }
 
-/// How long an empty node listens for the peers of an earlier cluster, each of which dials one node per second.
+/// How long an empty node listens for the peers of an earlier cluster, each of which dials one node per
+/// second.
 pub const LISTEN_MS: u64 = 5_000;
 
-/// The clusters whose nodes have dialed an empty node. One of them may have lost this node's group, and still grant locks.
+/// The clusters whose nodes have dialed an empty node. One of them may have lost this node's group, and still
+/// grant locks.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     /// Each cluster with its explanation. Two are enough, because one of them differs from any assigned id.
@@ -75,9 +78,9 @@ impl Peers {
     pub fn on_hello(&mut self, cluster: ClusterId, peer_address: &str) {
         if self.clusters.len() < 2 && self.clusters.iter().all(|(known, _)| *known != cluster) {
             let text = format!(
-                "the peer {peer_address:?} of cluster {cluster} has dialed this node, and may still grant locks. Run \
-                 `lockstep health` against that cluster, and follow its advice. Only to create an unrelated \
-                 cluster here, run `lockstep init --ignore-peers`"
+                "the peer {peer_address:?} of cluster {cluster} has dialed this node, and may still grant \
+                 locks. Run `lockstep health` against that cluster, and follow its advice. \
+                 Only to create an unrelated cluster here, run `lockstep init --ignore-peers`"
             );
             self.clusters.push((cluster, text));
         }
@@ -92,7 +95,8 @@ impl Peers {
     ///
     /// # Errors
     ///
-    /// Fails for an initial member that another cluster has dialed, or that has listened for less than [`LISTEN_MS`].
+    /// Fails for an initial member that another cluster has dialed, or that has listened for less than
+    /// [`LISTEN_MS`].
     pub fn validate(&self, assignment: &Assignment<'_>, listened_ms: u64) -> Result<(), Rejection<'_>> {
         if assignment.contacts.iter().next().is_some() || assignment.ignores_peers {
             return Ok(());
@@ -111,8 +115,8 @@ impl Peers {
 ///
 /// # Errors
 ///
-/// Fails if the assignment was meant for an earlier process, its ids are invalid, or it would create a cluster
-/// where one may have to be restored.
+/// Fails if the assignment was meant for an earlier process, its ids are invalid, or it would create a
+/// cluster where one may have to be restored.
 pub fn validate<'a>(
     node: &EmptyNode<'_>,
     backups: &'a Backups,

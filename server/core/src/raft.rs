@@ -309,9 +309,9 @@ impl Raft {
         let alone_without_state =
             missing_snapshot.filter(|_| is_alone && !config.is_joining).map(|missing| {
                 format!(
-                    "cell {}: snapshot {missing} cannot be loaded, and this node knows no other member to fetch \
-                 it from. If the cell has other members, list them in `cluster.members` and restart; \
-                 otherwise restore the cell from a backup",
+                    "cell {}: snapshot {missing} cannot be loaded, and this node knows no other member to \
+                     fetch it from. If the cell has other members, \
+                     list them in `cluster.members` and restart; otherwise restore the cell from a backup",
                     config.cell
                 )
             });
@@ -528,7 +528,8 @@ impl Raft {
             PeerMessage::CheckMatch { term, index, entry_term } if is_accepted && *term == self.term => {
                 self.check_match(*index, *entry_term, now, fx);
             }
-            // The sender has not completed the cell handshake, the check is stale, or this replica may not vote.
+            // The sender has not completed the cell handshake, the check is stale, or this replica may not
+            // vote.
             PeerMessage::Vote { .. }
             | PeerMessage::Quarantined { .. }
             | PeerMessage::CheckMatch { .. }

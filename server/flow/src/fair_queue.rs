@@ -1,6 +1,7 @@
 //! Deficit round-robin over flows (Shreedhar and Varghese, 1995).
 //!
-//! Invariant: a flow with a queued item is served within `DEBT_ROUNDS_MAX + 2` rounds, whatever it was charged.
+//! Invariant: a flow with a queued item is served within `DEBT_ROUNDS_MAX + 2` rounds, whatever it was
+//! charged.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,8 +13,8 @@ const DEBT_ROUNDS_MAX: isize = 8;
 /// A queue in which flows take turns of equal work. The items of one flow stay in FIFO order.
 ///
 /// The cost of an item is often known only after it was served, so [`FairQueue::charge`] follows
-/// [`FairQueue::pop`]. Costs are counted work units and never measured time, which would bill a flow for a pause
-/// of the whole process.
+/// [`FairQueue::pop`]. Costs are counted work units and never measured time, which would bill a flow for a
+/// pause of the whole process.
 #[derive(Debug)]
 pub struct FairQueue<T> {
     quantum: isize,
@@ -83,7 +84,8 @@ impl<T> FairQueue<T> {
         None
     }
 
-    /// Charges a flow for the item that [`FairQueue::pop`] last returned. `cost` includes the unit charged there.
+    /// Charges a flow for the item that [`FairQueue::pop`] last returned. `cost` includes the unit charged
+    /// there.
     pub fn charge(&mut self, flow: Flow, cost: usize) {
         if let Some(backlog) = self.backlogs.get_mut(&flow) {
             let credit = backlog.credit.saturating_sub_unsigned(cost.saturating_sub(1));

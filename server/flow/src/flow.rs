@@ -11,7 +11,8 @@ use lockstep_wire::transport::host_of;
 pub enum Flow {
     /// A principal whose credentials were verified.
     Principal(PrincipalId),
-    /// A digest of credentials that a cell has accepted. A proxy has no policy, so it cannot name their principal.
+    /// A digest of credentials that a cell has accepted. A proxy has no policy, so it cannot name their
+    /// principal.
     Credential(u64),
     /// The callers without verified credentials on one host. Create it with [`Flow::host`].
     Host(IpAddr),

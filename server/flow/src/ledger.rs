@@ -1,7 +1,8 @@
 //! Admission by dynamic thresholds (Choudhury and Hahne, 1998).
 //!
 //! A flow may use a multiple of what is still free: `used[flow] + cost <= alpha[class] * free`. The threshold
-//! falls as the resource fills, so one flow can use most of an idle resource, but always leaves room for another.
+//! falls as the resource fills, so one flow can use most of an idle resource, but always leaves room for
+//! another.
 //!
 //! Invariant: admission never takes the total beyond the capacity.
 
@@ -133,9 +134,9 @@ impl Ledger {
 
     /// Admits a request of one of a flow's connections, or returns `None`.
     ///
-    /// A flow may be a whole service, in which one busy connection must not lock out the others. Each connection
-    /// may therefore have one request beyond the threshold, until the flow uses 8/9 of the capacity that other
-    /// flows leave free.
+    /// A flow may be a whole service, in which one busy connection must not lock out the others. Each
+    /// connection may therefore have one request beyond the threshold, until the flow uses 8/9 of the
+    /// capacity that other flows leave free.
     pub fn admit(
         &mut self,
         flow: Flow,

@@ -14,7 +14,8 @@ use self::incidents::Incident;
 use crate::table;
 use crate::workers::{self, Worker, Workers};
 
-/// A namespace with this much of its cell sorts before the busy ones, because a leak is idle once it is refused.
+/// A namespace with this much of its cell sorts before the busy ones, because a leak is idle once it is
+/// refused.
 const LARGE: Fullness = Fullness { permille: 200 };
 
 /// The replies of one cell's leader.
@@ -27,7 +28,8 @@ pub struct CellActivity {
 }
 
 impl CellActivity {
-    /// Reads the namespace of `path`, or all readable ones if it is empty. See [`workers::read`] for `pages_max`.
+    /// Reads the namespace of `path`, or all readable ones if it is empty. See [`workers::read`] for
+    /// `pages_max`.
     ///
     /// # Errors
     /// Fails if the path is invalid or not readable, or the cell is unavailable.

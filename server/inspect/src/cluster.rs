@@ -150,8 +150,8 @@ where
     replies.into_iter().map(|(_, reply)| reply).collect()
 }
 
-/// Returns the first of `cells` to answer a query that any cell can, such as a read of the policy. The first cell has a
-/// head start of [`SHORT_TIMEOUT`], so the others are asked only if it is slow or down.
+/// Returns the first of `cells` to answer a query that any cell can, such as a read of the policy. The first
+/// cell has a head start of [`SHORT_TIMEOUT`], so the others are asked only if it is slow or down.
 ///
 /// # Errors
 ///

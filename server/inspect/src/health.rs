@@ -24,8 +24,8 @@ const WAITING_FOR_INIT: &str = "waiting for init";
 const NEARLY_FULL: &str = "cell nearly full";
 
 /// The next step for a group whose members are empty, for `health` and for their own logs.
-pub const LOST_GROUP_ADVICE: &str = "If most nodes of a group have lost their data for good, the whole cluster needs \
-     `lockstep restore`: follow \"Recover from quorum loss\" in docs/ops/restore.md";
+pub const LOST_GROUP_ADVICE: &str = "If most nodes of a group have lost their data for good, \
+    the whole cluster needs `lockstep restore`: follow \"Recover from quorum loss\" in docs/ops/restore.md";
 
 /// Cluster health, in order of increasing severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +97,8 @@ impl Health {
             (
                 WAITING_FOR_INIT,
                 format!(
-                    "{last_error}. If the cluster has granted locks before, start the nodes that still have data. If none has, restore it instead"
+                    "{last_error}. If the cluster has granted locks before, \
+                     start the nodes that still have data. If none has, restore it instead"
                 ),
             )
         } else {
@@ -111,8 +112,8 @@ impl Health {
         }
     }
 
-    /// Adds the largest user of each nearly full cell, if its leader replies and the caller may read that user.
-    /// Unlike the result of [`check`], the findings then depend on the caller's permissions.
+    /// Adds the largest user of each nearly full cell, if its leader replies and the caller may read that
+    /// user. Unlike the result of [`check`], the findings then depend on the caller's permissions.
     pub async fn name_largest_users(&mut self, cluster: &Cluster) {
         for finding in self.findings.iter_mut().filter(|finding| finding.kind == NEARLY_FULL) {
             let Ok(client) = cluster.connect().await else { return };
@@ -196,7 +197,8 @@ impl Health {
     }
 }
 
-/// Checks the cell `only`, or else all cells. Discovery may use half of the timeout, and the cells share the rest.
+/// Checks the cell `only`, or else all cells. Discovery may use half of the timeout, and the cells share the
+/// rest.
 ///
 /// # Errors
 ///
@@ -211,7 +213,10 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
     cluster.timeout = (end - Instant::now()) / (3 * batches);
     let query = |cell| {
         let cluster = cluster.clone();
-        async move { (cell, timeout_at(end, status::query_with_retry(&cluster, cell)).await.unwrap_or_default()) }
+        async move {
+            let replies = timeout_at(end, status::query_with_retry(&cluster, cell)).await;
+            (cell, replies.unwrap_or_default())
+        }
     };
     let (replies, stranger) = tokio::join!(
         query_cells(&cells, query),
@@ -220,8 +225,8 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
     let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies) };
     if let Some(stranger) = stranger {
         let text = format!(
-            "{stranger}. Clients with these endpoints can hold the same lock at once. Correct the endpoints, or stop \
-             the cluster that was created by mistake"
+            "{stranger}. Clients with these endpoints can hold the same lock at once. Correct the endpoints, \
+             or stop the cluster that was created by mistake"
         );
         health.findings.insert(0, Finding::of_cluster("several clusters", text));
     }
@@ -239,8 +244,9 @@ fn check_epochs(cells: &[(CellId, StatusReplies)]) -> Option<Finding> {
         lineages.filter(|(_, lineage)| lineage.epoch < highest).map(|(address, _)| address).collect();
     (!older.is_empty()).then(|| {
         let text = format!(
-            "the cluster was restored with epoch {highest}, but a lower epoch is still running at {}, and can grant \
-             the same locks. Stop the nodes of one epoch, and keep their data; see docs/ops/restore.md",
+            "the cluster was restored with epoch {highest}, but a lower epoch is still running at {}, and \
+             can grant the same locks. Stop the nodes of one epoch, and keep their data; \
+             see docs/ops/restore.md",
             Vec::from_iter(older).join(", ")
         );
         Finding::of_cluster("several epochs", text)
@@ -446,7 +452,8 @@ impl CellFindings {
         }
         if leader.fullness >= Fullness::HIGH {
             let text = format!(
-                "{} is in use. From 80%, the largest user can be refused; see \"A cell is nearly full\" in docs/ops/runbook.md",
+                "{} is in use. From 80%, the largest user can be refused; \
+                 see \"A cell is nearly full\" in docs/ops/runbook.md",
                 leader.fullness
             );
             self.degraded(NEARLY_FULL, None, text);
@@ -463,15 +470,15 @@ impl CellFindings {
         let node = member.node;
         if !member.is_voter {
             let text = format!(
-                "node {node} is a learner, so it adds no fault tolerance. If a `cells move` or `members replace` \
-                 has stopped, rerun it. After `members add`, run `lockstep members promote {node}`"
+                "node {node} is a learner, so it adds no fault tolerance. If a `cells move` or `members \
+                 replace` has stopped, rerun it. After `members add`, run `lockstep members promote {node}`"
             );
             self.degraded("change unfinished", Some(node), text);
         }
         if member.address.is_empty() {
             let text = format!(
-                "the leader does not know the address of node {node}; record its current addresses with `lockstep \
-                 members move {node} --client HOST:PORT --peer HOST:PORT`"
+                "the leader does not know the address of node {node}; record its current addresses with \
+                 `lockstep members move {node} --client HOST:PORT --peer HOST:PORT`"
             );
             self.degraded("address unknown", Some(node), text);
         }
@@ -503,8 +510,8 @@ impl CellFindings {
         }
         if !is_reachable {
             let text = format!(
-                "node {node} is responding, but the leader (node {}) cannot reach it; check peer connectivity \
-                 and its logs",
+                "node {node} is responding, but the leader (node {}) cannot reach it; \
+                 check peer connectivity and its logs",
                 leader.node
             );
             self.degraded("member partitioned", subject, text);
@@ -546,15 +553,16 @@ impl CellFindings {
         self.degraded("member unreachable", Some(*node), text);
     }
 
-    /// Reports the members that lost acknowledged entries. A replacement affects all cells of a node, so it is advised
-    /// only if each has a leader.
+    /// Reports the members that lost acknowledged entries. A replacement affects all cells of a node, so it
+    /// is advised only if each has a leader.
     fn check_lost_entries(&mut self, members: &StatusReplies, has_all_leaders: bool) {
         for node in quarantined(members, Quarantine::LostEntries) {
             let advice = if has_all_leaders {
                 format!("Start a new, empty node, and run `lockstep members replace {node} HOST:PORT`")
             } else {
-                "Keep every data directory, and start any stopped members, which may have the only copy. If a \
-                 majority has lost entries or is gone for good, follow \"Recover from quorum loss\" in docs/ops/restore.md"
+                "Keep every data directory, and start any stopped members, which may have the only copy. If \
+                 a majority has lost entries or is gone for good, \
+                 follow \"Recover from quorum loss\" in docs/ops/restore.md"
                     .to_owned()
             };
             let text =
@@ -643,7 +651,8 @@ impl CellFindings {
                 && let (Some(own), Some(other)) = (own.first(), other.first())
             {
                 let text = format!(
-                    "the nodes at {} and {} both have the id {node}, so their groups cannot merge; replace one of them",
+                    "the nodes at {} and {} both have the id {node}, so their groups cannot merge; \
+                     replace one of them",
                     own.min(other),
                     own.max(other)
                 );
@@ -672,8 +681,8 @@ impl CellFindings {
     }
 }
 
-/// Returns the next step for a member whose directory is empty, for `health` and for the node's own log. `options` are
-/// appended to the command.
+/// Returns the next step for a member whose directory is empty, for `health` and for the node's own log.
+/// `options` are appended to the command.
 pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
     let MemberInfo { node, address, is_voter, .. } = member;
     // A replacement would become a voter, which a move does not expect.

@@ -1,6 +1,7 @@
 //! Queries a cluster's members, and turns their replies into text and JSON.
 //!
-//! The command line and the dashboard both show these reports. This crate parses no arguments and prints nothing.
+//! The command line and the dashboard both show these reports. This crate parses no arguments and prints
+//! nothing.
 
 pub mod activity;
 pub mod cluster;

@@ -32,8 +32,8 @@ pub const SETTLE_TIME: Duration = Duration::from_secs(1);
 const NOT_BOOTSTRAPPED: &str =
     "not bootstrapped: all initial members must be online at the same time. If they are, check their logs";
 /// Used when some members are down, since a reformatted node also reports that it is not bootstrapped.
-const BOOTSTRAP_UNKNOWN: &str = "no responding node has state for this cell; start the other members (a new cell bootstraps once all \
- of them are online)";
+const BOOTSTRAP_UNKNOWN: &str = "no responding node has state for this cell; start the other members (a new \
+    cell bootstraps once all of them are online)";
 pub(crate) const COMMITS_STALLED: &str =
     "commits are stalled; locks cannot be granted until a majority can receive and store entries";
 const LEADERLESS: &str =
@@ -224,8 +224,8 @@ async fn query_until(
     without_other_groups(without_removed_replicas(replies))
 }
 
-/// Drops the replies of replicas that have missed their own removal, whose members would pass for the cell's. Such a
-/// replica lists a member that has since retired, and whose directory no longer names the replica.
+/// Drops the replies of replicas that have missed their own removal, whose members would pass for the cell's.
+/// Such a replica lists a member that has since retired, and whose directory no longer names the replica.
 fn without_removed_replicas(mut replies: StatusReplies) -> StatusReplies {
     let is_removed = |status: &StatusInfo| {
         let Some(own) = status.members.iter().find(|member| member.node == status.node) else { return false };
@@ -254,7 +254,8 @@ pub fn listed_members(reply: &Result<StatusInfo, Error>) -> Vec<&String> {
     }
 }
 
-/// If the endpoints span several groups, removes those that redirected, and the failed ones that no node lists.
+/// If the endpoints span several groups, removes those that redirected, and the failed ones that no node
+/// lists.
 fn without_other_groups(mut replies: StatusReplies) -> StatusReplies {
     let is_redirect = |reply: &Result<StatusInfo, Error>| matches!(reply, Err(Error::NotHosted { .. }));
     let listed: BTreeSet<String> = replies.values().flat_map(listed_members).cloned().collect();

@@ -1,6 +1,7 @@
 //! Finds partition workers among a cell's registrations (`docs/design/partitions.md`).
 //!
-//! The server knows nothing about partitions. The commands, the dashboard and the metrics all interpret them here.
+//! The server knows nothing about partitions. The commands, the dashboard and the metrics all interpret them
+//! here.
 
 use lockstep_client::internal::{MemberValue, format_label};
 use lockstep_client::{Client, Error};

@@ -21,7 +21,8 @@ use crate::{AlignedBuf, Completion, File, Socket, Token, Waker};
 ///
 /// 1. Sockets are read before `completions` returns, never while iterating. No event is therefore newer than
 ///    a clock reading taken after that call.
-/// 2. A [receive barrier](SocketIo::set_receive_barrier) is reached only after all earlier input is delivered.
+/// 2. A [receive barrier](SocketIo::set_receive_barrier) is reached only after all earlier input is
+///    delivered.
 pub trait Driver: SocketIo + FileIo {
     /// A handle that wakes this driver from any thread.
     fn waker(&self) -> Waker;
@@ -101,8 +102,9 @@ pub trait SocketIo {
     /// Panics if the socket already has a receive in flight.
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token);
 
-    /// Ends the socket's multishot receive with [`Completion::ReceiveStopped`], unless it ends otherwise first.
-    /// Data may still be delivered until then. Does nothing if the receive has ended or is already stopping.
+    /// Ends the socket's multishot receive with [`Completion::ReceiveStopped`], unless it ends otherwise
+    /// first. Data may still be delivered until then. Does nothing if the receive has ended or is already
+    /// stopping.
     fn stop_receive(&self, socket: Socket);
 
     /// Sends the whole buffer. At most one send may be in flight on a socket.

@@ -29,7 +29,8 @@ const WAKER: mio::Token = mio::Token(usize::MAX);
 const WORKERS: mio::Token = mio::Token(usize::MAX - 1);
 /// Maximum number of readiness events per wait.
 const EVENTS_MAX: usize = 1_024;
-/// `epoll_wait` rounds up to milliseconds, which is too coarse for pacing. Shorter waits than this use `ppoll`.
+/// `epoll_wait` rounds up to milliseconds, which is too coarse for pacing. Shorter waits than this use
+/// `ppoll`.
 const PRECISE_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The free buffers of a group.

@@ -63,10 +63,10 @@ impl BufferGroup {
     pub(crate) fn provide(&self, buffer_id: u16) {
         let tail = self.tail.get();
         let slots = self.slots.base().cast::<Slot>().as_ptr();
-        // SAFETY: the index is masked to `count - 1` and the region holds `count` slots. The kernel reads only slots
-        // before the published tail; this one is beyond it, because at most `count` buffers exist and each is in the
-        // ring at most once. Fields are written through pointers, so no reference to shared memory is formed, and the
-        // `tail` field of slot 0 is left alone.
+        // SAFETY: the index is masked to `count - 1` and the region holds `count` slots. The kernel reads
+        // only slots before the published tail; this one is beyond it, because at most `count` buffers exist
+        // and each is in the ring at most once. Fields are written through pointers, so no reference to
+        // shared memory is formed, and the `tail` field of slot 0 is left alone.
         unsafe {
             let slot = slots.add(usize::from(tail & (self.count - 1)));
             (&raw mut (*slot).address).write(self.buffer(buffer_id).as_ptr() as u64);
@@ -75,8 +75,8 @@ impl BufferGroup {
         }
         let tail = tail.wrapping_add(1);
         self.tail.set(tail);
-        // SAFETY: the tail field lies inside the first slot, is aligned to two bytes, lives as long as the region, and
-        // is written by this store alone; the kernel only loads it.
+        // SAFETY: the tail field lies inside the first slot, is aligned to two bytes, lives as long as the
+        // region, and is written by this store alone; the kernel only loads it.
         let published = unsafe { AtomicU16::from_ptr(&raw mut (*slots).tail) };
         published.store(tail, Ordering::Release);
     }

@@ -17,7 +17,8 @@ pub struct SocketOptions {
     pub keepalive_interval: Option<Duration>,
     /// Unanswered probes after which the connection is dead.
     pub keepalive_probes: u32,
-    /// How long sent data may stay unacknowledged before the connection is dead; `None` for the kernel's default.
+    /// How long sent data may stay unacknowledged before the connection is dead; `None` for the kernel's
+    /// default.
     pub user_timeout: Option<Duration>,
     /// Fixed `(SO_RCVBUF, SO_SNDBUF)` in bytes, which the kernel doubles; `None` for autotuning.
     pub buffer_bytes: Option<(usize, usize)>,

@@ -22,8 +22,8 @@ use crate::aligned::AlignedBuf;
 use crate::storage::open_or_buffered;
 use crate::{Backend, IoMode, Ring, RingConfig, SocketIo};
 
-/// Starts the name of every file that a host check or measurement briefly creates in a data directory. A crash can
-/// leave such a file behind.
+/// Starts the name of every file that a host check or measurement briefly creates in a data directory. A
+/// crash can leave such a file behind.
 pub const SCRATCH_PREFIX: &str = ".probe-";
 
 /// The resources that the server requires from the host.

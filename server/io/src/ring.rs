@@ -171,8 +171,8 @@ impl Ring {
     ///
     /// # Safety
     ///
-    /// All memory that the entry refers to must be owned by the operation and keep its address when the operation
-    /// moves, or be a buffer group's.
+    /// All memory that the entry refers to must be owned by the operation and keep its address when the
+    /// operation moves, or be a buffer group's.
     pub(crate) unsafe fn start(&self, op: Op, entry: squeue::Entry) {
         // SAFETY: guaranteed by the caller.
         unsafe { self.start_with_id(op, entry) };
@@ -191,7 +191,8 @@ impl Ring {
             descriptors.op_started(key);
             descriptors.op_ids(key).push(id);
         }
-        // SAFETY: by this function's contract the memory is owned by the table now, until the last completion.
+        // SAFETY: by this function's contract the memory is owned by the table now, until the last
+        // completion.
         unsafe { self.push(entry.user_data(id.user_data())) };
         id
     }
@@ -393,7 +394,8 @@ impl Drop for Ring {
                 let _ = self.uring.borrow().submitter().unregister_buf_ring(id);
             }
         }
-        // SAFETY: nothing is in flight, so the kernel writes to no buffer; the groups are not used after this.
+        // SAFETY: nothing is in flight, so the kernel writes to no buffer; the groups are not used after
+        // this.
         unsafe { ManuallyDrop::drop(&mut groups) };
         // SAFETY: as above for the table, which is empty; it is not used after this.
         unsafe { ManuallyDrop::drop(&mut self.ops.borrow_mut()) };

@@ -40,7 +40,8 @@ pub fn open_or_buffered(
         Err(Errno::INVAL) if flags.contains(OFlags::DIRECT) => {
             // The kernel creates the file before it refuses O_DIRECT.
             let file = openat(&directory, path.as_ref(), flags - OFlags::DIRECT - OFlags::EXCL, CREATE_MODE)?;
-            // A failed sync leaves its pages cached and clean. Recovery must not mistake them for durable data.
+            // A failed sync leaves its pages cached and clean. Recovery must not mistake them for durable
+            // data.
             fadvise(&file, 0, None, Advice::DontNeed)?;
             Ok(file)
         }
@@ -48,7 +49,8 @@ pub fn open_or_buffered(
     }
 }
 
-/// Returns the free space. File systems that report no size, such as ramfs and some FUSE ones, count as 1 PiB.
+/// Returns the free space. File systems that report no size, such as ramfs and some FUSE ones, count as 1
+/// PiB.
 pub(crate) fn available_bytes(stat: &StatVfs) -> u64 {
     if stat.f_blocks == 0 { 1 << 50 } else { stat.f_bavail.saturating_mul(stat.f_frsize) }
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// Wakes a driver from any thread by writing to an eventfd. Async-signal-safe, and does not block in practice.
+/// Wakes a driver from any thread by writing to an eventfd. Async-signal-safe, and does not block in
+/// practice.
 #[derive(Debug, Clone)]
 pub struct Waker {
     pub(crate) event: Arc<OwnedFd>,

@@ -1,4 +1,5 @@
-//! Backups: their format, the files and stores that hold them, and their schedule (`docs/design/snapshots.md`).
+//! Backups: their format, the files and stores that hold them, and their schedule
+//! (`docs/design/snapshots.md`).
 
 #[cfg(target_os = "linux")]
 pub(crate) mod claim;

@@ -119,7 +119,8 @@ struct ConfigFile {
 #[derive(Debug, Deserialize)]
 #[serde(
     untagged,
-    expecting = "`leader_priority` must be an integer from 0 to 255, or a table of them by node name; quote names with dots"
+    expecting = "`leader_priority` must be an integer from 0 to 255, or a table of them by node name; \
+        quote names with dots"
 )]
 enum LeaderPriority {
     Own(u8),
@@ -314,7 +315,8 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
         return invalid(
             "timing.read_index_interval_ms",
             format!(
-                "must be between 1 and `timing.heartbeat_ms` ({heartbeat_ms} ms), got {read_index_interval_ms} ms"
+                "must be between 1 and `timing.heartbeat_ms` ({heartbeat_ms} ms), \
+                 got {read_index_interval_ms} ms"
             ),
         );
     }
@@ -322,7 +324,8 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
         return invalid(
             "timing.rebalance_delay_ms",
             format!(
-                "must be 0 (disabled) or at least `timing.election_ms_max` ({election_ms_max} ms), got {rebalance_delay_ms} ms"
+                "must be 0 (disabled) or at least `timing.election_ms_max` ({election_ms_max} ms), \
+                 got {rebalance_delay_ms} ms"
             ),
         );
     }

@@ -2,8 +2,9 @@
 //!
 //! - `/metrics`: Prometheus metrics. Those of namespaces follow the policy.
 //! - `/livez`: every shard's event loop is responsive.
-//! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working disk.
-//!   With `?require-cells`, the node must also host a cell. With `?require-voter`, it must also vote in all its cells.
+//! - `/readyz`: in addition, every hosted cell has a known leader and is committing entries to a working
+//!   disk. With `?require-cells`, the node must also host a cell. With `?require-voter`, it must also vote in
+//!   all its cells.
 //! - `/version`: the version and node id.
 //! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!

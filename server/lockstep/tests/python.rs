@@ -155,7 +155,8 @@ check.assertRaises(Lost, second.acquire, "b", 600)
 #[test]
 fn python_escapes_control_characters() {
     let script = r"from lockstep import Change
-print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', value=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";
+print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e',
+             value=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";
     let output = interpreter().args(["-X", "utf8", "-c", script]).output().expect("Python runs");
     let stdout = String::from_utf8(output.stdout).expect("text");
     let expected = r"/ls/a/b: token 5 is held by \x1b[2Jhost/1\u202e (\x1b]0;x\x07\n\x9b1m café), fence 5";

@@ -1,7 +1,7 @@
 //! Limits the pending connections of one port: those of a node before their Hello, and all those of a proxy.
 //!
-//! A connection that waits for its handshake needs little more than a descriptor. One whose handshake has started
-//! also needs a *place*, which stands for its buffers. When either runs out, a connection is evicted.
+//! A connection that waits for its handshake needs little more than a descriptor. One whose handshake has
+//! started also needs a *place*, which stands for its buffers. When either runs out, a connection is evicted.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -83,8 +83,9 @@ impl Admission {
         }))
     }
 
-    /// Gives an event loop priority over the port's handshakes. The loop must touch the returned timestamp whenever it has
-    /// caught up with its work, and every [`IDLE_TOUCH_INTERVAL`](crate::IDLE_TOUCH_INTERVAL) while it has none.
+    /// Gives an event loop priority over the port's handshakes. The loop must touch the returned timestamp
+    /// whenever it has caught up with its work, and every [`IDLE_TOUCH_INTERVAL`](crate::IDLE_TOUCH_INTERVAL)
+    /// while it has none.
     pub fn prioritize(&self) -> Arc<Timestamp> {
         self.0.pacer.register()
     }
@@ -141,8 +142,8 @@ impl Admission {
 }
 
 impl Entry {
-    /// Makes the connection the newest of a verified `flow`, unless it has been evicted. `activity` must be touched
-    /// whenever the caller shows that it is alive.
+    /// Makes the connection the newest of a verified `flow`, unless it has been evicted. `activity` must be
+    /// touched whenever the caller shows that it is alive.
     pub fn assign(&self, flow: Flow, activity: Arc<Timestamp>) {
         let mut key = lock(&self.key);
         *key = lock(&self.port.pending).verify(*key, flow, activity);

@@ -1,11 +1,11 @@
 //! Chooses the connection that a full port closes.
 //!
-//! The flow with the most connections loses one: its oldest silent one, or else its newest. One host can therefore
-//! use spare capacity, as a NAT gateway must, but cannot displace another. Flows with equally many connections
-//! are treated as one.
+//! The flow with the most connections loses one: its oldest silent one, or else its newest. One host can
+//! therefore use spare capacity, as a NAT gateway must, but cannot displace another. Flows with equally many
+//! connections are treated as one.
 //!
-//! A proxy also has verified connections. Abandoned ones go first. Live ones are safe, unless they occupy the room
-//! that is reserved for new connections.
+//! A proxy also has verified connections. Abandoned ones go first. Live ones are safe, unless they occupy the
+//! room that is reserved for new connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,14 +22,15 @@ use crate::turns::HostTurns;
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(1);
 /// A verified caller's connection is passed over for this long, so that it gets its first response.
 const VERIFIED_GRACE: Duration = Duration::from_millis(500);
-/// A verified connection that is inactive for this long has missed a keep-alive of any TTL, and an HTTP/2 ping.
+/// A verified connection that is inactive for this long has missed a keep-alive of any TTL, and an HTTP/2
+/// ping.
 const ABANDONED_TIME: Duration = Duration::from_secs(35);
 /// One that is inactive for this long has missed a keep-alive of the default TTL. It may still be alive.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 /// The pause after a search that found no abandoned connection.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// One in this many connections is reserved for unverified ones. Otherwise a caller could fill the port, and no other
-/// could present its credentials.
+/// One in this many connections is reserved for unverified ones. Otherwise a caller could fill the port, and
+/// no other could present its credentials.
 const RESERVE_DIVISOR: usize = 16;
 
 /// What a connection is waiting for.
@@ -39,8 +40,8 @@ pub(crate) enum State {
     Silent,
     /// The client is waiting for the port to start its handshake.
     Queued,
-    /// A proxy's caller. It uses its connections in rotation, so closing the oldest would close each one before
-    /// its next use.
+    /// A proxy's caller. It uses its connections in rotation, so closing the oldest would close each one
+    /// before its next use.
     Verified,
 }
 
@@ -209,7 +210,8 @@ mod tests {
 
     const GRACE: Duration = Duration::from_millis(20);
 
-    /// Returns the indexes of the connections, given by flow and state, in the order of their eviction at `age`.
+    /// Returns the indexes of the connections, given by flow and state, in the order of their eviction at
+    /// `age`.
     async fn victims(connections: &[(u64, State)], age: Duration) -> Vec<usize> {
         victims_with_inactive(connections, age, &[]).await
     }

@@ -128,8 +128,8 @@ async fn exchange_in_turns(
     let steps = async {
         let mut has_replied = false;
         loop {
-            // Other input before a FIN may be an alert to log, or a request from a client that has closed only its
-            // own direction.
+            // Other input before a FIN may be an alert to log, or a request from a client that has closed
+            // only its own direction.
             let is_client_hello = !has_replied && ContentType::from(first[0]) == ContentType::Handshake;
             if is_client_hello && has_hung_up(stream) {
                 return Err(Failure::Closed);
@@ -155,7 +155,8 @@ async fn exchange_in_turns(
     }
 }
 
-/// Whether a FIN or a reset has arrived, even behind unread input. The runtime's readiness can lag behind the socket.
+/// Whether a FIN or a reset has arrived, even behind unread input. The runtime's readiness can lag behind the
+/// socket.
 fn has_hung_up(stream: &TcpStream) -> bool {
     poll(&mut [PollFd::new(stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
 }
@@ -207,8 +208,8 @@ fn feed(session: &mut ServerConnection, mut input: &[u8]) -> Progress {
 fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::AlertReceived(AlertDescription::CertificateUnknown) => {
-            "the client rejected this server's certificate; in a browser, import the CA and use a host name that \
-             the certificate covers"
+            "the client rejected this server's certificate; in a browser, \
+             import the CA and use a host name that the certificate covers"
                 .to_owned()
         }
         _ => lockstep_tls::describe(error),

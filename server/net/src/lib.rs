@@ -1,7 +1,7 @@
 //! What the listening ports of a node and of a proxy have in common.
 //!
-//! [`accept`] runs a port. It admits each connection within the port's [`Admission`] limits, and passes it to a
-//! [`Service`], which usually starts with a [`handshake`]. HTTP ports also apply the [`guard`].
+//! [`accept`] runs a port. It admits each connection within the port's [`Admission`] limits, and passes it to
+//! a [`Service`], which usually starts with a [`handshake`]. HTTP ports also apply the [`guard`].
 
 mod admission;
 mod eviction;

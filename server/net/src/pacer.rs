@@ -1,7 +1,8 @@
-//! Slows a port's handshakes while the threads that serve its established connections lag, and CPU time is scarce.
+//! Slows a port's handshakes while the threads that serve its established connections lag, and CPU time is
+//! scarce.
 //!
-//! A low priority is not enough under a cgroup's quota: handshakes on an otherwise idle CPU spend the quota, and the
-//! kernel then throttles every thread.
+//! A low priority is not enough under a cgroup's quota: handshakes on an otherwise idle CPU spend the quota,
+//! and the kernel then throttles every thread.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -14,10 +15,11 @@ use crate::Timestamp;
 
 /// An idle serving thread must touch its timestamp at least this often.
 pub const IDLE_TOUCH_INTERVAL: Duration = Duration::from_millis(100);
-/// A thread lags if it has not caught up with its work for this long. Throttling alone stalls it for a few periods.
+/// A thread lags if it has not caught up with its work for this long. Throttling alone stalls it for a few
+/// periods.
 const LAG_MIN: Duration = Duration::from_millis(500);
-/// Despite lag, a handshake starts whenever the process has used this much CPU time. That leaves handshakes about a
-/// fifth of any quota, whereas a fixed rate would suit only one size of server.
+/// Despite lag, a handshake starts whenever the process has used this much CPU time. That leaves handshakes
+/// about a fifth of any quota, whereas a fixed rate would suit only one size of server.
 const PAUSE_CPU_MAX: Duration = Duration::from_millis(2);
 /// A blocked thread lags without using CPU time.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -101,7 +103,8 @@ impl Pacer {
     }
 }
 
-/// A lagging thread uses a whole CPU if it can. If the process uses less, a quota or another process is holding it back.
+/// A lagging thread uses a whole CPU if it can. If the process uses less, a quota or another process is
+/// holding it back.
 fn has_idle_cpu(busy_cpus: f64, cpus: usize) -> bool {
     (0.9..cpus as f64 - 0.5).contains(&busy_cpus)
 }

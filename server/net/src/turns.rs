@@ -1,4 +1,5 @@
-//! Orders expensive work within a runtime, which would otherwise run every ready task before it polls for I/O.
+//! Orders expensive work within a runtime, which would otherwise run every ready task before it polls for
+//! I/O.
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
@@ -39,12 +40,14 @@ impl PortTurns {
         PortTurns([threads, threads * LATER_STEPS_PER_START].map(Semaphore::new))
     }
 
-    /// Waits for a turn, which lasts until the permit is dropped. It must not be held while waiting for the client.
+    /// Waits for a turn, which lasts until the permit is dropped. It must not be held while waiting for the
+    /// client.
     pub(crate) async fn wait(&self, host: &HostTurns, step: Step) -> SemaphorePermit<'_> {
         let front = host.0[step as usize].lock().await;
         let turn = self.0[step as usize].acquire().await.expect("the semaphore is never closed");
         drop(front);
-        // Lets the runtime poll for I/O, so that other connections join the queues and closed ones are noticed.
+        // Lets the runtime poll for I/O, so that other connections join the queues and closed ones are
+        // noticed.
         yield_now().await;
         turn
     }

@@ -4,7 +4,8 @@ use std::io;
 
 use tokio::runtime::{Builder, Runtime};
 
-/// Leaves a handshake thread about a tenth of a contended core, so that a saturated server still admits clients.
+/// Leaves a handshake thread about a tenth of a contended core, so that a saturated server still admits
+/// clients.
 const NICE_INCREMENT: i32 = 10;
 
 /// One thread for each CPU that the process may use, limited by its cgroup's quota.
@@ -31,6 +32,7 @@ fn lower_priority() {
     if cfg!(target_os = "linux")
         && let Err(error) = rustix::process::nice(NICE_INCREMENT)
     {
-        tracing::warn!(%error, "cannot lower the priority of TLS handshakes; allow getpriority and setpriority");
+        tracing::warn!(%error, "cannot lower the priority of TLS handshakes; \
+            allow getpriority and setpriority");
     }
 }

@@ -16,7 +16,8 @@ pub struct ShardCpus(Vec<u16>);
 pub enum CpuError {
     /// An item of the list is not a CPU number or an ascending range.
     #[error(
-        "{0:?} is not a CPU number from 0 to {max} or an ascending range; use a list such as \"4-7\" or \"2,4,6\"",
+        "{0:?} is not a CPU number from 0 to {max} or an ascending range; \
+         use a list such as \"4-7\" or \"2,4,6\"",
         max = CpuSet::MAX_CPU - 1
     )]
     Malformed(String),

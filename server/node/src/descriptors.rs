@@ -37,8 +37,8 @@ impl Descriptors {
         let clients_min = open_files / 4;
         if left < clients_min {
             tracing::warn!(
-                "the open file limit ({open_files}) is too low to reserve descriptors for {cells} cells and their \
-                 links; raise it to at least {}",
+                "the open file limit ({open_files}) is too low to reserve descriptors for {cells} cells and \
+                 their links; raise it to at least {}",
                 2 * internal
             );
         }

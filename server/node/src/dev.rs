@@ -25,8 +25,8 @@ use crate::restore::{InitialState, restore};
 /// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const TOPOLOGY_FILE: &str = "dev.toml";
-/// Starts fences near 10^17, as a restore can, so that an application that keeps them in a float or in 32 bits fails
-/// during development.
+/// Starts fences near 10^17, as a restore can, so that an application that keeps them in a float or in 32
+/// bits fails during development.
 const EPOCH: Epoch = Epoch(356);
 
 /// The size of a development cluster.

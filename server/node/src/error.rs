@@ -44,7 +44,8 @@ pub enum NodeError {
     },
     /// A listen address cannot be bound.
     #[error("cannot listen on {address}; {}", match source.kind() {
-        std::io::ErrorKind::AddrNotAvailable => "not a local address: set one of this host's addresses, or 0.0.0.0, in `listen`",
+        std::io::ErrorKind::AddrNotAvailable => "not a local address: set one of this host's addresses, \
+            or 0.0.0.0, in `listen`",
         _ => "choose another address or stop the process that is using it",
     })]
     Listen {

@@ -84,7 +84,8 @@ pub(crate) fn random_cluster() -> Result<ClusterId, NodeError> {
     Ok(ClusterId(bytes))
 }
 
-/// Formats the directory with a new incarnation, creating it if needed. First stores `files`, given as names and texts.
+/// Formats the directory with a new incarnation, creating it if needed. First stores `files`, given as names
+/// and texts.
 ///
 /// # Errors
 ///

@@ -25,8 +25,8 @@ pub(crate) struct Locations {
     changed: SyncSender<()>,
 }
 
-/// Reads the stored directory of a node that was formatted with the cells `hosted`. A missing or damaged file gives
-/// an empty one.
+/// Reads the stored directory of a node that was formatted with the cells `hosted`. A missing or damaged file
+/// gives an empty one.
 pub fn load(data: &Path, hosted: CellSet) -> Directory {
     let stored = std::fs::read(data.join(DIRECTORY_FILE)).ok();
     stored.and_then(|bytes| Directory::decode(hosted, &bytes)).unwrap_or_else(|| Directory::new(hosted))

@@ -1,4 +1,5 @@
-//! Marks a data directory until every cell is restored. The other cells would otherwise bootstrap with lower fences.
+//! Marks a data directory until every cell is restored. The other cells would otherwise bootstrap with lower
+//! fences.
 //!
 //! The marker is an empty file, which `restore` writes before the superblock.
 

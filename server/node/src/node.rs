@@ -35,8 +35,8 @@ pub struct StopHandle {
 }
 
 impl StopHandle {
-    /// Requests a graceful shutdown: each shard transfers its leaderships, waits for its clients to move to other
-    /// members, and exits.
+    /// Requests a graceful shutdown: each shard transfers its leaderships, waits for its clients to move to
+    /// other members, and exits.
     pub fn stop(&self) {
         self.stop.is_made.store(true, Ordering::Release);
         for mailbox in self.mailboxes.iter() {
@@ -63,8 +63,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts all shards, and returns once each has recovered its WAL and is serving. [`crate::check_host`] selects
-    /// the `backend`.
+    /// Starts all shards, and returns once each has recovered its WAL and is serving. [`crate::check_host`]
+    /// selects the `backend`.
     ///
     /// # Errors
     ///

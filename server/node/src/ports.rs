@@ -12,11 +12,11 @@ use crate::error::NodeError;
 const BACKLOG: u32 = u32::MAX;
 /// How long a client may leave pending data unread before the kernel closes its connection.
 const CLIENT_USER_TIMEOUT: Duration = Duration::from_secs(60);
-/// `TCP_USER_TIMEOUT` at both ends of a peer link. Without it, retransmission backoff can stall a link after a partition
-/// heals for as long as the partition lasted.
+/// `TCP_USER_TIMEOUT` at both ends of a peer link. Without it, retransmission backoff can stall a link after
+/// a partition heals for as long as the partition lasted.
 pub(crate) const PEER_USER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of kernel
-/// memory, and queue that much input ahead of a session expiry.
+/// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of
+/// kernel memory, and queue that much input ahead of a session expiry.
 const CLIENT_SOCKET_BUFFER_BYTES: (usize, usize) = (64 * 1024, 128 * 1024);
 
 /// Resolves a `host:port` listen address.

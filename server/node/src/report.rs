@@ -98,8 +98,8 @@ impl Reporter {
         if let Some(suppressed) = self.admit(Kind::OutOfDescriptors, Instant::now()) {
             tracing::warn!(
                 suppressed,
-                "cannot open a log or snapshot file: too many open files; retrying. Check the open file limit of this \
-                 process, and fs.file-max"
+                "cannot open a log or snapshot file: too many open files; retrying. \
+                 Check the open file limit of this process, and fs.file-max"
             );
         }
     }
@@ -134,7 +134,8 @@ impl Reporter {
             tracing::warn!(
                 %from,
                 suppressed,
-                "evicted a connection before its Hello: the port is full; check that host and the open file limit"
+                "evicted a connection before its Hello: the port is full; \
+                 check that host and the open file limit"
             );
         }
     }
@@ -198,12 +199,27 @@ impl Reporter {
                 let from = client(remote);
                 let action = "hello";
                 let outcome = "denied";
-                tracing::info!(target: "audit", node = %own, from, action, outcome, detail, suppressed, "audit");
+                tracing::info!(
+                    target: "audit",
+                    node = %own,
+                    from,
+                    action,
+                    outcome,
+                    detail,
+                    suppressed,
+                    "audit"
+                );
             }
             LogEvent::DiskLatency(latency) if latency.is_slow => {
                 let path = disk().0;
                 let write_ms = latency.typical.ms();
-                tracing::warn!(node = %own, path, write_ms, suppressed, "WAL writes are slow; check the disk");
+                tracing::warn!(
+                    node = %own,
+                    path,
+                    write_ms,
+                    suppressed,
+                    "WAL writes are slow; check the disk"
+                );
             }
             LogEvent::DiskLatency(latency) => {
                 tracing::info!(node = %own, write_ms = latency.typical.ms(), "WAL writes are no longer slow");
@@ -273,7 +289,8 @@ impl Reporter {
                 tracing::warn!(%cell, %snapshot, "{error}; taking a new snapshot");
             }
             LogEvent::Removed { cell } => {
-                tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell, and is deleting its replica");
+                tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell, \
+                    and is deleting its replica");
             }
             LogEvent::Report { cell, report, requested_by } => {
                 log_cell_report(own, *cell, report, requested_by.as_ref().map(client), suppressed);
@@ -301,7 +318,18 @@ fn log_cell_report(
                 AuditOutcome::Denied => "denied",
                 AuditOutcome::OverQuota => "over_quota",
             };
-            tracing::info!(target: "audit", %node, %cell, principal, from, action, outcome, detail, suppressed, "audit");
+            tracing::info!(
+                target: "audit",
+                %node,
+                %cell,
+                principal,
+                from,
+                action,
+                outcome,
+                detail,
+                suppressed,
+                "audit"
+            );
         }
         Report::Bootstrapped => tracing::info!(%node, %cell, "cell bootstrapped"),
         Report::WaitingToBeAdded { client_address, peer_address } => tracing::info!(
@@ -330,7 +358,8 @@ fn log_cell_report(
             tracing::error!(%node, %cell, "commits are stalled; run `lockstep health` to find the cause");
         }
         Report::Stalled(Stall::Disk) => {
-            tracing::error!(%node, %cell, "WAL writes are stalled; check the disk, unless an earlier warning names the cause")
+            tracing::error!(%node, %cell, "WAL writes are stalled; check the disk, unless an earlier warning \
+                names the cause")
         }
         Report::Stalled(Stall::Member(peer)) => {
             tracing::warn!(%node, %cell, %peer, "replication is stalled; check the peer's disk and network");
@@ -345,7 +374,12 @@ fn log_cell_report(
             tracing::warn!(%node, %cell, %term, reason, "lost leadership")
         }
         Report::MembershipChange { change, .. } => {
-            tracing::info!(%node, %cell, requested_by = requested_by.unwrap_or_default(), "membership change: {change}");
+            tracing::info!(
+                %node,
+                %cell,
+                requested_by = requested_by.unwrap_or_default(),
+                "membership change: {change}"
+            );
         }
         Report::Rebalancing { to } => {
             tracing::info!(%node, %cell, %to, "transferring leadership to the preferred leader");

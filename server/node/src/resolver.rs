@@ -1,7 +1,7 @@
 //! Background resolution of peer host names.
 //!
-//! Shards never block on DNS: they read a cache, and each read of an old entry has one thread per node refresh it.
-//! A name is therefore looked up while it is being dialed, and never while its links are up.
+//! Shards never block on DNS: they read a cache, and each read of an old entry has one thread per node
+//! refresh it. A name is therefore looked up while it is being dialed, and never while its links are up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,8 +53,8 @@ impl Resolver {
         Ok(Resolver { cache, requests })
     }
 
-    /// Returns the cached addresses for `host:port`, which are empty until it has been resolved, and refreshes them
-    /// in the background.
+    /// Returns the cached addresses for `host:port`, which are empty until it has been resolved, and
+    /// refreshes them in the background.
     pub(crate) fn look_up(&self, name: &str, now: Instant) -> Vec<SocketAddr> {
         if let Ok(address) = name.parse() {
             return vec![address];

@@ -41,8 +41,8 @@ pub struct RestoreOutcome {
 /// Formats the directory if it is empty, and writes the initial state of every cell.
 ///
 /// # Errors
-/// Fails if the directory is in use, was formatted with other options or contains records from anything but the
-/// same restore, if this version lacks a state's feature level, or on an I/O error.
+/// Fails if the directory is in use, was formatted with other options or contains records from anything but
+/// the same restore, if this version lacks a state's feature level, or on an I/O error.
 pub fn restore(
     data: &Path,
     options: &FormatOptions,
@@ -66,8 +66,8 @@ pub fn restore(
     let requested_shards = options.sizing.shards.unwrap_or(shards);
     if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, requested_shards) {
         return Err(data_error(format!(
-            "directory is formatted for node {node} of cluster {cluster} with {cells} cells on {shards} shards, \
-             which does not match the configuration and the backup; {MOVE_ASIDE}"
+            "directory is formatted for node {node} of cluster {cluster} with {cells} cells on {shards} \
+             shards, which does not match the configuration and the backup; {MOVE_ASIDE}"
         )));
     }
     if superblock.hosted != CellSet::all(cells) {

@@ -31,8 +31,8 @@ struct Resources {
 }
 
 impl ShardCount {
-    /// Returns the `requested` count, or else chooses one shard per cell, as far as this host's CPUs and the volume
-    /// of `path` allow. `path` need not exist yet.
+    /// Returns the `requested` count, or else chooses one shard per cell, as far as this host's CPUs and the
+    /// volume of `path` allow. `path` need not exist yet.
     pub fn choose(path: &Path, cells: u16, requested: &Sizing) -> ShardCount {
         if let Some(count) = requested.shards {
             return ShardCount { count, reason: "as requested".to_owned() };

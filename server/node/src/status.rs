@@ -86,7 +86,8 @@ impl StatusHandle {
 
     /// Returns the metrics of the namespaces that `scraper` may read. Call it for one scrape at a time.
     ///
-    /// It asks only the shards that have a status in `statuses`, so that queries cannot pile up before a hung one.
+    /// It asks only the shards that have a status in `statuses`, so that queries cannot pile up before a hung
+    /// one.
     pub async fn namespaces(&self, scraper: &Scraper, statuses: &[Option<StatusReport>]) -> Vec<CellReport> {
         let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
         let mut replies = Vec::new();

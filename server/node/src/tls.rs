@@ -100,7 +100,11 @@ fn reload(mut files: ServerTls, publisher: &watch::Sender<Arc<ServerState>>) {
             publisher.send_replace(Arc::clone(&state));
             warning.clone_from(&state.warning);
             if has_changed || warning.is_empty() {
-                tracing::info!(certificate = %state.fingerprint, denied = state.denied.len(), "reloaded the TLS files");
+                tracing::info!(
+                    certificate = %state.fingerprint,
+                    denied = state.denied.len(),
+                    "reloaded the TLS files"
+                );
             }
             if !warning.is_empty() {
                 tracing::warn!("{warning}");

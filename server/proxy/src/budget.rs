@@ -1,7 +1,7 @@
 //! Divides the proxy's memory between flows, with one [`Ledger`] per [`Pool`] (`docs/design/proxy.md`).
 //!
-//! Anyone can invent a token, so a caller is a flow of its own only after a cell has accepted one of its calls.
-//! Until then it belongs to the flow of its host, and all its work is charged to [`Pool::Public`].
+//! Anyone can invent a token, so a caller is a flow of its own only after a cell has accepted one of its
+//! calls. Until then it belongs to the flow of its host, and all its work is charged to [`Pool::Public`].
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

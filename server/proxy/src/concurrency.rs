@@ -1,7 +1,7 @@
 //! Charges a connection for its highest number of concurrent requests.
 //!
-//! HTTP/2 keeps state for every request, even a rejected one, until its response is written. The tables for that
-//! state never shrink, so only replacing the connection frees them.
+//! HTTP/2 keeps state for every request, even a rejected one, until its response is written. The tables for
+//! that state never shrink, so only replacing the connection frees them.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -102,7 +102,8 @@ impl Drop for Slot {
     }
 }
 
-/// A socket that does its I/O in turns, counts it as work, and reports when all of its output has been written.
+/// A socket that does its I/O in turns, counts it as work, and reports when all of its output has been
+/// written.
 pub(crate) struct Observed<S> {
     socket: S,
     concurrency: Arc<Concurrency>,

@@ -57,8 +57,8 @@ pub(crate) struct Connection {
 impl Connection {
     /// Records that a cell accepted the caller of `permit`.
     ///
-    /// A connection belongs to the flow of its host until then, and afterwards to that of its first such caller.
-    /// A flood through a load balancer therefore displaces and delays only its own connections.
+    /// A connection belongs to the flow of its host until then, and afterwards to that of its first such
+    /// caller. A flood through a load balancer therefore displaces and delays only its own connections.
     pub(crate) fn verify(&self, permit: &Permit) {
         if !permit.is_verified() {
             self.concurrency.verify(permit.digest);
@@ -168,7 +168,8 @@ async fn serve_established(
     result.unwrap_or_else(|closure| shared.metrics.closed(closure));
 }
 
-/// Completes once the certificate has expired or is denied. It rarely wakes, because that polls the whole connection.
+/// Completes once the certificate has expired or is denied. It rarely wakes, because that polls the whole
+/// connection.
 async fn invalidated(certificate: &Certificate, mut tls: crate::TlsState) {
     let expiry = Duration::from_secs(certificate.not_after.saturating_add(1));
     while let Some(time_left) = UNIX_EPOCH.elapsed().ok().and_then(|now| expiry.checked_sub(now))
@@ -243,8 +244,9 @@ async fn serve_http(
     result
 }
 
-/// Completes when a shutdown should close the connection. HTTP/1 can announce that only in a response, so a caller gets
-/// time for one more request. Closing at once could cross that request, and leave its outcome unknown.
+/// Completes when a shutdown should close the connection. HTTP/1 can announce that only in a response, so a
+/// caller gets time for one more request. Closing at once could cross that request, and leave its outcome
+/// unknown.
 async fn shutdown_due(shutting_down: &mut watch::Receiver<bool>, is_http2: &AtomicBool) {
     drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await);
     if !is_http2.load(Relaxed) {

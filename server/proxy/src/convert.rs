@@ -84,8 +84,9 @@ fn explain(outcome: Outcome) -> Option<&'static str> {
     match outcome {
         Outcome::Unspecified | Outcome::Granted => None,
         Outcome::Queued => Some(
-            "still queued, because one call waits for at most 10 s. Repeat the same request to keep waiting. To \
-             give up, call `cancel`, or `release-lease` for a lease; otherwise the lock can still be granted",
+            "still queued, because one call waits for at most 10 s. Repeat the same request to keep waiting. \
+             To give up, call `cancel`, or `release-lease` for a lease; \
+             otherwise the lock can still be granted",
         ),
         Outcome::TimedOut => {
             Some("the lock stayed busy for `wait_ms`; `get-lock` shows its holder or grace period")

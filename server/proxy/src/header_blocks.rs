@@ -1,7 +1,8 @@
 //! Detects HTTP/2 header blocks that span several frames (RFC 9113, section 4.3).
 //!
-//! The HTTP/2 library buffers such a block until its last frame, before there is a request to charge. Callers send
-//! one only for headers that exceed our limit, so it is charged separately instead of raising every connection's cost.
+//! The HTTP/2 library buffers such a block until its last frame, before there is a request to charge. Callers
+//! send one only for headers that exceed our limit, so it is charged separately instead of raising every
+//! connection's cost.
 
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
@@ -21,7 +22,8 @@ pub(crate) struct HeaderBlocks {
 }
 
 impl HeaderBlocks {
-    /// Consumes the next input. Returns whether a split block starts in it, and must not be called after that.
+    /// Consumes the next input. Returns whether a split block starts in it, and must not be called after
+    /// that.
     pub(crate) fn has_split_block(&mut self, mut input: &[u8]) -> bool {
         while !self.is_http1 {
             let skipped = self.payload_left.min(input.len());

@@ -1,6 +1,7 @@
 //! The limits of a proxy (`docs/design/overload.md`).
 //!
-//! The only run-time input is the [`Memory`] budget. Sizes of things in memory are estimates, not allocations.
+//! The only run-time input is the [`Memory`] budget. Sizes of things in memory are estimates, not
+//! allocations.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ pub(crate) enum Pool {
     Request,
     /// The tables that an HTTP/2 connection keeps for its highest number of concurrent requests.
     Concurrency,
-    /// All that is reachable without valid credentials: metrics, health checks, reflection and unverified callers.
+    /// All that is reachable without valid credentials: metrics, health checks, reflection and unverified
+    /// callers.
     Public,
 }
 
@@ -117,27 +119,29 @@ pub(crate) const GROUP_REQUESTS: usize = 8;
 pub(crate) const GROUP_BYTES: usize = GROUP_REQUESTS * 1_536;
 /// The buffers of a header block that spans several frames. The HTTP/2 library accepts seven of 16 KiB.
 pub(crate) const SPLIT_HEADERS_BYTES: usize = 192 * 1024;
-/// What a connection may use beyond its flow's threshold, so that an idle one can always send a small request.
+/// What a connection may use beyond its flow's threshold, so that an idle one can always send a small
+/// request.
 pub(crate) const ALLOWANCE_BYTES: usize = 16 * 1024;
 
 // What things cost in CPU time. A work unit is one byte of input, which takes roughly 0.1 µs.
 
-/// A connection reads this much in one turn, and then lets its requests consume it. The HTTP/2 library closes a
-/// connection that has about 170 unconsumed keep-alives, and this is at most 55.
+/// A connection reads this much in one turn, and then lets its requests consume it. The HTTP/2 library closes
+/// a connection that has about 170 unconsumed keep-alives, and this is at most 55.
 pub(crate) const TURN_BYTES: usize = 4 * 1024;
 /// The system calls of a turn.
 pub(crate) const TURN_WORK: usize = 256;
 /// A request, apart from its bytes.
 pub(crate) const REQUEST_WORK: usize = 256;
-/// A read whose response may be large. Its real cost is known only when the cell has replied, and by then a pass
-/// could have started hundreds.
+/// A read whose response may be large. Its real cost is known only when the cell has replied, and by then a
+/// pass could have started hundreds.
 pub(crate) const LARGE_READ_WORK: usize = 16 * REQUEST_WORK;
 pub(crate) const OUTPUT_BYTES_PER_WORK: usize = 4;
 /// The number of turns that one thread starts per pass over its ready tasks.
 pub(crate) const PASS_TURNS: usize = 128;
 /// The work that fits in one thread's pass: that many turns with one small request each.
 pub(crate) const PASS_WORK: usize = PASS_TURNS * (TURN_WORK + REQUEST_WORK);
-/// A flow's work per round. The queue caps debt at eight rounds, so a turn that fills a pass is billed in full.
+/// A flow's work per round. The queue caps debt at eight rounds, so a turn that fills a pass is billed in
+/// full.
 pub(crate) const QUANTUM_WORK: usize = PASS_WORK / 8;
 
 // Callers.

@@ -23,7 +23,10 @@ pub(crate) fn document(service: &ServiceDescriptor) -> Value {
             "status": { "type": "integer" },
             "reason": { "type": "string", "description": "A stable name, such as `SESSION_EXPIRED`." },
             "detail": { "type": "string", "description": "A description for people." },
-            "retry_after_ms": { "type": "integer", "description": "Set if it is safe to repeat the request." },
+            "retry_after_ms": {
+                "type": "integer",
+                "description": "Set if it is safe to repeat the request.",
+            },
         },
     });
     builder.schemas.insert("Problem".to_owned(), problem);

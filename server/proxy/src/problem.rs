@@ -85,8 +85,8 @@ impl Problem {
         let detail = match token.0 {
             0 => "this lease key has ended without a grant; acquire the lock with a new key".to_owned(),
             _ => format!(
-                "the hold with token {token} has ended ({}); stop any work that depends on it, and acquire the \
-                 lock with a new key or request id",
+                "the hold with token {token} has ended ({}); stop any work that depends on it, \
+                 and acquire the lock with a new key or request id",
                 reason.name()
             ),
         };

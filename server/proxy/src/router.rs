@@ -447,8 +447,8 @@ async fn read(mut body: Incoming, permit: &Permit) -> Result<Bytes, Problem> {
     Ok(bytes.into())
 }
 
-/// A response body. The request keeps its permit until the last chunk has been written, so that responses that
-/// a caller does not read count against its budget.
+/// A response body. The request keeps its permit until the last chunk has been written, so that responses
+/// that a caller does not read count against its budget.
 pub(crate) struct Reply {
     body: Body,
     charges: Arc<Charges>,

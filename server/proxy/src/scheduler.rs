@@ -2,7 +2,8 @@
 //!
 //! The runtime polls tasks in FIFO order, so a flow's share would grow with its connection count. Instead,
 //! connections do their I/O in turns, and count their work. Once a pass over the runtime's ready tasks is
-//! full, they wait in a [`FairQueue`] for a later pass. An idle runtime passes at once, so no capacity is lost.
+//! full, they wait in a [`FairQueue`] for a later pass. An idle runtime passes at once, so no capacity is
+//! lost.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,8 +17,8 @@ use tokio::sync::Notify;
 
 use crate::limits::{PASS_TURNS, PASS_WORK, QUANTUM_WORK, TURN_WORK};
 
-/// The share of all unverified connections. A fleet has one credential but many addresses, so with a share for each
-/// host, its new connections would starve its established ones.
+/// The share of all unverified connections. A fleet has one credential but many addresses, so with a share
+/// for each host, its new connections would starve its established ones.
 const UNVERIFIED: Flow = Flow::Unknown;
 
 #[derive(Debug)]
@@ -39,7 +40,8 @@ pub(crate) struct Scheduler {
 struct Waiting {
     /// `None` stands for the next connection in `hosts`.
     shares: FairQueue<Option<Weak<Meter>>>,
-    /// Divides the [`UNVERIFIED`] share, so that one host's flood does not delay health checks or new callers.
+    /// Divides the [`UNVERIFIED`] share, so that one host's flood does not delay health checks or new
+    /// callers.
     hosts: FairQueue<Weak<Meter>>,
 }
 
@@ -88,7 +90,8 @@ impl Scheduler {
         Arc::new(Meter { scheduler: Arc::clone(self), work: AtomicUsize::new(0), state })
     }
 
-    /// Starts a pass whenever connections wait and the runtime has polled its other ready tasks. Never completes.
+    /// Starts a pass whenever connections wait and the runtime has polled its other ready tasks. Never
+    /// completes.
     pub(crate) async fn run(self: Arc<Scheduler>) {
         loop {
             if !self.has_waiting.load(Relaxed) {

@@ -75,7 +75,8 @@ pub(crate) struct Shared {
     /// Runs the TLS handshakes.
     pub(crate) workers: Handle,
     pub(crate) scheduler: Arc<Scheduler>,
-    /// Spaces out the rendering of metrics. One read can hold hundreds of scrapes, and each costs dozens of calls.
+    /// Spaces out the rendering of metrics. One read can hold hundreds of scrapes, and each costs dozens of
+    /// calls.
     pub(crate) scrapes: Turns,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
@@ -275,7 +276,8 @@ async fn reclaim(shared: &Shared) {
     }
 }
 
-/// Only an unanswered message reveals a frozen or partitioned leader, which an idle proxy would report as connected.
+/// Only an unanswered message reveals a frozen or partitioned leader, which an idle proxy would report as
+/// connected.
 async fn ping_leaders(shared: &Shared) {
     loop {
         sleep(PING_INTERVAL).await;

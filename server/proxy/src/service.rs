@@ -173,7 +173,8 @@ impl Api {
                 checked = check().await?;
                 if checked.is_current {
                     return Err(Problem::invalid(
-                        "the token is ambiguous: shared and semaphore holders can have the same one; set `session_id`",
+                        "the token is ambiguous: shared and semaphore holders can have the same one; \
+                         set `session_id`",
                     ));
                 }
             }
@@ -222,7 +223,8 @@ impl Api {
     }
 }
 
-/// Repeats the last cursor while a watch is quiet. The parts of a batch are ready together, so none is interrupted.
+/// Repeats the last cursor while a watch is quiet. The parts of a batch are ready together, so none is
+/// interrupted.
 ///
 /// The stream ends at its first error, because skipping a batch would leave a gap.
 fn with_heartbeats(parts: WatchParts) -> WatchParts {
@@ -242,9 +244,13 @@ macro_rules! expose {
     ($($name:ident $method:ident($request:ident) -> $response:ident;)*) => {
         #[tonic::async_trait]
         impl LockService for Api {
-            $(async fn $method(&self, request: Request<v1::$request>) -> tonic::Result<Response<v1::$response>> {
+            $(async fn $method(
+                &self,
+                request: Request<v1::$request>,
+            ) -> tonic::Result<Response<v1::$response>> {
                 let request = request.into_inner();
-                Api::$method(self, request).await.map(Response::new).map_err(|error| self.failed(error).into())
+                let result = Api::$method(self, request).await;
+                result.map(Response::new).map_err(|error| self.failed(error).into())
             })*
 
             type KeepAliveStreamStream = KeepAlives;
@@ -257,14 +263,21 @@ macro_rules! expose {
                 Ok(Response::new(KeepAlives::new(self.clone(), request.into_inner())))
             }
 
-            async fn watch(&self, request: Request<v1::WatchRequest>) -> tonic::Result<Response<Self::WatchStream>> {
+            async fn watch(
+                &self,
+                request: Request<v1::WatchRequest>,
+            ) -> tonic::Result<Response<Self::WatchStream>> {
                 let parts = Api::watch(self, request.into_inner()).await.map_err(|error| self.failed(error))?;
                 Ok(Response::new(parts.err_into().boxed()))
             }
         }
 
         impl Api {
-            pub(crate) async fn call_json(&self, method: &MethodDescriptor, request: DynamicMessage) -> Result<HttpResponse> {
+            pub(crate) async fn call_json(
+                &self,
+                method: &MethodDescriptor,
+                request: DynamicMessage,
+            ) -> Result<HttpResponse> {
                 Ok(match method.name() {
                     $(stringify!($name) => json::reply(method, &self.$method(json::typed(request)?).await?),)*
                     "Watch" => json::events(method, self.watch(json::typed(request)?).await?),

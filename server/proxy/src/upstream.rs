@@ -58,10 +58,11 @@ impl UpstreamConfig {
     }
 }
 
-/// A proxy's connections to a cluster. Clones share them, and they close when the last clone and call are dropped.
+/// A proxy's connections to a cluster. Clones share them, and they close when the last clone and call are
+/// dropped.
 ///
-/// Each method submits its call at once. The result is an [`Error`] if the input is invalid, the cell rejects the
-/// call, a limit is reached, or no leader responds in time.
+/// Each method submits its call at once. The result is an [`Error`] if the input is invalid, the cell rejects
+/// the call, a limit is reached, or no leader responds in time.
 #[derive(Clone, Debug)]
 pub struct Upstream {
     commands: mpsc::UnboundedSender<Command>,
@@ -194,8 +195,8 @@ impl Upstream {
         self.call(caller, Operation::Cancel { session: session.clone(), acquire_id }, |_| Some(()))
     }
 
-    /// Replaces the value of a hold or wait, unless it has this `version` or a later one. Versions start at 1.
-    /// Returns `false` if there is no such hold or wait.
+    /// Replaces the value of a hold or wait, unless it has this `version` or a later one. Versions start
+    /// at 1. Returns `false` if there is no such hold or wait.
     pub fn set_value(
         &self,
         caller: &Caller,
@@ -208,8 +209,8 @@ impl Upstream {
         self.call(caller, operation, expect!(Updated))
     }
 
-    /// Checks whether a token belongs to a live hold of `holder`, or of any session if that is `None`. Shared and
-    /// semaphore holds can have the same token.
+    /// Checks whether a token belongs to a live hold of `holder`, or of any session if that is `None`. Shared
+    /// and semaphore holds can have the same token.
     pub fn check_token(
         &self,
         caller: &Caller,
@@ -225,8 +226,8 @@ impl Upstream {
         self.call(caller, Operation::GetLock { name: name.into() }, expect!(Lock))
     }
 
-    /// Lists the locks at or below `path`, or all readable ones if it is empty. `page_token` is empty or comes
-    /// from the previous page.
+    /// Lists the locks at or below `path`, or all readable ones if it is empty. `page_token` is empty or
+    /// comes from the previous page.
     pub fn list_locks(&self, caller: &Caller, path: &str, page_token: &str) -> Pending<LockPage> {
         match page_token.parse() {
             Ok(page) => self.call(caller, Operation::ListLocks { path: path.into(), page }, expect!(Page)),
@@ -248,7 +249,8 @@ impl Upstream {
         self.call(caller, operation, expect!(Acquired))
     }
 
-    /// Extends a lease to `ttl_ms` from now, or only reports it if that is 0. Fails with `CONFLICT` while queued.
+    /// Extends a lease to `ttl_ms` from now, or only reports it if that is 0. Fails with `CONFLICT` while
+    /// queued.
     pub fn renew_lease(
         &self,
         caller: &Caller,
@@ -269,8 +271,9 @@ impl Upstream {
         )
     }
 
-    /// Watches a lock or a prefix. The first item arrives promptly, and is an initial state unless the watch can
-    /// resume at `cursor` without a gap. It ends with `NO_QUORUM` if no member confirms for 15 s that it is current.
+    /// Watches a lock or a prefix. The first item arrives promptly, and is an initial state unless the watch
+    /// can resume at `cursor` without a gap. It ends with `NO_QUORUM` if no member confirms for 15 s that it
+    /// is current.
     pub fn watch(&self, caller: &Caller, path: &str, is_prefix: bool, cursor: Option<Cursor>) -> WatchStream {
         let operation = Operation::Watch { path: path.into(), is_prefix, cursor };
         let queue = Arc::default();

@@ -1,7 +1,7 @@
 //! The messages, client and server of `lockstep.v1`, generated from `proto/`.
 //!
-//! The generated files are checked in, so that a build needs no code generator. After changing the proto file, run
-//! `UPDATE_EXPECT=1 cargo test -p lockstep-proxy --lib generated`.
+//! The generated files are checked in, so that a build needs no code generator. After changing the proto
+//! file, run `UPDATE_EXPECT=1 cargo test -p lockstep-proxy --lib generated`.
 
 #![allow(missing_docs, rust_2018_idioms, rustdoc::all, clippy::all, clippy::pedantic, reason = "generated")]
 

@@ -3,7 +3,8 @@
 //! After every batch of inputs, call [`Relay::flush`] and exhaust the `poll_*` methods.
 //!
 //! Invariants:
-//! - It keeps no state beyond a route cache and the pending calls, and each of those is safe to repeat on any proxy.
+//! - It keeps no state beyond a route cache and the pending calls, and each of those is safe to repeat on any
+//!   proxy.
 //! - It sends a keep-alive only for a pending call, and answers that call only from its own row.
 //! - It sends nothing for a call that arrived more than [`CALL_MS_MAX`] ago, other than a watch.
 
@@ -62,7 +63,8 @@ pub struct RelayConfig {
     pub endpoints: Vec<String>,
     /// Seed for jitter. Should differ between proxies.
     pub seed: u64,
-    /// See [`ClientConfig::silence_timeout_ms`]. A proxy serves sessions of any TTL, so its default is shorter.
+    /// See [`ClientConfig::silence_timeout_ms`]. A proxy serves sessions of any TTL, so its default is
+    /// shorter.
     pub silence_timeout_ms: u64,
     /// Minimum time between a cell's keep-alive batches.
     pub keep_alive_interval_ms: u64,
@@ -222,7 +224,8 @@ impl Relay {
         }
     }
 
-    /// Records that the caller took a watch's batch of [`Batch::size_bytes`](lockstep_client_core::Batch::size_bytes).
+    /// Records that the caller took a watch's batch of
+    /// [`Batch::size_bytes`](lockstep_client_core::Batch::size_bytes).
     pub fn on_consumed(&mut self, id: CallId, bytes: usize) {
         if let Some(&Call { cell, state: State::Watching, .. }) = self.calls.get(&id) {
             self.links(cell).watches.on_consumed(WatchId(id.0), bytes);
@@ -241,7 +244,8 @@ impl Relay {
         }
     }
 
-    /// Tests the connections to all leaders. One that stays silent no longer counts as connected, and is replaced.
+    /// Tests the connections to all leaders. One that stays silent no longer counts as connected, and is
+    /// replaced.
     pub fn ping(&mut self, now: Time) {
         for uplink in self.cells.iter_mut().flat_map(|links| &mut links.uplinks) {
             uplink.link.ping(now);
@@ -485,7 +489,8 @@ impl Relay {
                         self.stats.connections_lost += 1;
                         self.links(cell).uplinks[uplink].on_lost();
                         if uplink == KEEP_ALIVES {
-                            // Long polls expect no reply, so they cannot reveal that their connection has failed too.
+                            // Long polls expect no reply, so they cannot reveal that their connection has
+                            // failed too.
                             self.links(cell).uplinks[REQUESTS].link.ping(now);
                         } else {
                             self.end_delays(cell);

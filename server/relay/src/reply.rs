@@ -162,7 +162,8 @@ impl Call {
             (_, Reply::TimedOut) => Response::Acquired(Acquired::TimedOut),
             (_, Reply::Cancelled) => Response::Acquired(Acquired::Cancelled),
             (_, Reply::Done) => Response::Updated(true),
-            // Callers report `false` as a lost lock, so it must not result from an earlier attempt of this call.
+            // Callers report `false` as a lost lock, so it must not result from an earlier attempt of this
+            // call.
             (Operation::Release { .. }, Reply::StaleToken) => Response::Updated(self.attempts.is_in_doubt()),
             (_, Reply::StaleToken) => Response::Updated(false),
             (

@@ -39,8 +39,8 @@ impl Relay {
 }
 
 impl Call {
-    /// Whether the next request is a read that finds the namespace's cell. Without it, a proxy that has an old
-    /// route could keep opening sessions that only another proxy finds to be useless.
+    /// Whether the next request is a read that finds the namespace's cell. Without it, a proxy that has an
+    /// old route could keep opening sessions that only another proxy finds to be useless.
     pub(crate) fn must_locate(&self, cells: u16) -> bool {
         cells > 1 && !self.is_located && matches!(self.operation, Operation::OpenSession { .. })
     }

@@ -1,7 +1,7 @@
 //! One connection to a cell's leader, shared by all callers.
 //!
-//! The unanswered requests stay within a window that the leader never closes a connection for. The other calls
-//! wait here, and flows take turns, so a flood delays mostly its own sender.
+//! The unanswered requests stay within a window that the leader never closes a connection for. The other
+//! calls wait here, and flows take turns, so a flood delays mostly its own sender.
 
 use lockstep_client_core::link::{KnownCell, Link, ReadBuffer, Target};
 use lockstep_client_core::{CallId, ClientConfig, Time};
@@ -10,8 +10,8 @@ use lockstep_wire::Correlation;
 use lockstep_wire::request::Request;
 use smallvec::SmallVec;
 
-/// The total cost of an uplink's unanswered requests. This many acquires of up to 1 KiB fit in a flow's share of
-/// the leader's write backlog.
+/// The total cost of an uplink's unanswered requests. This many acquires of up to 1 KiB fit in a flow's share
+/// of the leader's write backlog.
 const WINDOW: usize = 1_024;
 /// The cost that a flow may send in one turn.
 const QUANTUM: usize = 1;

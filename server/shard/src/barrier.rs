@@ -1,11 +1,17 @@
-//! The expiry barrier: handles the input that has already arrived before a cell expires sessions, so that a keep-alive in a buffer still counts.
+//! The expiry barrier: handles the input that has already arrived before a cell expires sessions, so that a
+//! keep-alive in a buffer still counts.
 //!
-//! A barrier has two stages. First the host delivers the bytes that were in the sockets when the barrier started. Then the shard decodes the input that it had deferred by then. Under overload, a barrier skips throttled and crowded connections. A cell can await each of those separately, which delays only that connection's sessions.
+//! A barrier has two stages. First the host delivers the bytes that were in the sockets when the barrier
+//! started. Then the shard decodes the input that it had deferred by then. Under overload, a barrier skips
+//! throttled and crowded connections. A cell can await each of those separately, which delays only that
+//! connection's sessions.
 //!
-//! The shard passes a cell's `Effect::Barrier` to [`Barriers::request`], and reports its decoding with [`Barriers::on_deferred_work`]. In every iteration:
+//! The shard passes a cell's `Effect::Barrier` to [`Barriers::request`], and reports its decoding with
+//! [`Barriers::on_deferred_work`]. In every iteration:
 //!
 //! 1. Call [`Barriers::advance`]. If it returns `false`, go to step 4.
-//! 2. Send `Input::BarrierReached`, with [`Barriers::skipped`], to the cells of [`Barriers::take_current`]. Pass their `Effect::AwaitSkipped` to [`Barriers::await_skipped`].
+//! 2. Send `Input::BarrierReached`, with [`Barriers::skipped`], to the cells of [`Barriers::take_current`].
+//!    Pass their `Effect::AwaitSkipped` to [`Barriers::await_skipped`].
 //! 3. Call [`Barriers::clear_skipped`].
 //! 4. Send `Input::CaughtUp` for each connection of [`Barriers::take_caught_up`].
 //!
@@ -38,8 +44,8 @@ pub(crate) struct Barriers {
     is_receiving: bool,
     /// Work done on deferred input since it was set.
     work: usize,
-    /// The connections that the current barriers skip, with the barrier's position in each socket's input. It is 0 if
-    /// the host has already delivered the input.
+    /// The connections that the current barriers skip, with the barrier's position in each socket's input. It
+    /// is 0 if the host has already delivered the input.
     skipped: BTreeMap<ConnectionId, u64>,
     /// The skipped connections that a cell waits for, with the same positions.
     awaited: BTreeMap<ConnectionId, (CellId, u64)>,
@@ -78,13 +84,15 @@ impl Barriers {
         mem::take(&mut self.current)
     }
 
-    /// Forgets the skipped connections. Call after notifying the cells, which may choose to await some of them.
+    /// Forgets the skipped connections. Call after notifying the cells, which may choose to await some of
+    /// them.
     pub(crate) fn clear_skipped(&mut self) {
         assert!(self.current.is_empty(), "skipped connections are reported before they are forgotten");
         self.skipped.clear();
     }
 
-    /// Starts the requested barriers, unless others are in progress. Returns whether the current ones are complete.
+    /// Starts the requested barriers, unless others are in progress. Returns whether the current ones are
+    /// complete.
     pub(crate) fn advance<S: Copy>(
         &mut self,
         deferred: &mut DeferredInput,
@@ -117,7 +125,8 @@ impl Barriers {
         deferred.is_barrier_reached()
     }
 
-    /// Stops waiting for the throttled and crowded connections once they have delayed the barriers long enough.
+    /// Stops waiting for the throttled and crowded connections once they have delayed the barriers long
+    /// enough.
     fn skip_throttled<S: Copy>(
         &mut self,
         deferred: &mut DeferredInput,

@@ -4,8 +4,8 @@
 //! under a second budget of the same size, for which each [`Flow`] takes turns. Peer input is never deferred.
 //!
 //! A connection with more than a small backlog is *throttled*: it gets nothing from the first budget, and one
-//! short read whenever its backlog is empty. Its input therefore queues in its own socket, and that budget and
-//! the host's receive buffers stay available to sparse connections, as in fq_codel (RFC 8290).
+//! short read whenever its backlog is empty. Its input therefore queues in its own socket, and that budget
+//! and the host's receive buffers stay available to sparse connections, as in fq_codel (RFC 8290).
 //!
 //! Invariant: a connection's frames and its end of stream are handled in order.
 
@@ -23,7 +23,8 @@ use lockstep_wire::request::kind;
 use crate::connections::Connections;
 use crate::host::{Host, ReadMode};
 
-/// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to catch up.
+/// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to
+/// catch up.
 const WAL_BACKLOG_BYTES: usize = 4 * BATCH_BYTES_MAX;
 /// Divides the input budget meanwhile, so that an iteration admits less than one batch.
 const WAL_BACKLOG_DIVISOR: usize = 8;
@@ -169,7 +170,8 @@ impl DeferredInput {
         self.backlogs.contains_key(&id)
     }
 
-    /// Returns the unspent part of `budget` if these bytes of an unqueued connection may be decoded on arrival.
+    /// Returns the unspent part of `budget` if these bytes of an unqueued connection may be decoded on
+    /// arrival.
     #[inline]
     pub(crate) fn admit(&mut self, id: ConnectionId, bytes: &[u8], budget: usize) -> Option<usize> {
         if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {

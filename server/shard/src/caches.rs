@@ -20,7 +20,8 @@ pub(crate) fn share_caches(cells: &mut BTreeMap<CellId, Cell>, budget: CacheByte
     cells.values_mut().for_each(|cell| cell.limit_caches(limits));
 }
 
-/// The highest common limit at which the total fits in `budget`, even if the largest user grows to that limit.
+/// The highest common limit at which the total fits in `budget`, even if the largest user grows to that
+/// limit.
 fn fair_limit(mut used: Vec<usize>, mut budget: usize) -> usize {
     used.sort_unstable();
     let mut limit = budget;

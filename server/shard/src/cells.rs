@@ -43,7 +43,8 @@ impl Cells {
         mut restores: BTreeMap<CellId, Restore>,
         now: Time,
     ) -> Cells {
-        // Other groups may be serving the missing cells, so only a node with all of them may create a cluster.
+        // Other groups may be serving the missing cells, so only a node with all of them may create a
+        // cluster.
         let is_partial = identity.placement.cells != CellSet::all(identity.cells);
         mutant!(PartialNodeBootstraps, is_partial = false);
         let ids = configs.iter().map(|config| config.cell).collect();

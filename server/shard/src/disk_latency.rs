@@ -1,7 +1,7 @@
 //! The typical latency of a shard's WAL writes.
 //!
-//! A sample is the mean of about a second's writes, and the latency is the median of the latest samples. One long
-//! write therefore changes nothing, whether the shard is busy or idle.
+//! A sample is the mean of about a second's writes, and the latency is the median of the latest samples. One
+//! long write therefore changes nothing, whether the shard is busy or idle.
 
 use std::collections::VecDeque;
 

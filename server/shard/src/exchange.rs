@@ -1,8 +1,8 @@
 //! Keeps the node's directory current, and carries move steps to other groups (`docs/design/groups.md`).
 //!
-//! Both use an *exchange*: a short-lived connection to a peer port, on which each side sends its directory. Any
-//! exchange may fail, because refreshes and steps are repeated. A node that hosts every cell starts none while its
-//! cells have leaders.
+//! Both use an *exchange*: a short-lived connection to a peer port, on which each side sends its directory.
+//! Any exchange may fail, because refreshes and steps are repeated. A node that hosts every cell starts none
+//! while its cells have leaders.
 
 use std::collections::BTreeMap;
 
@@ -165,8 +165,9 @@ impl<S: Copy> Exchanger<'_, S> {
         }
     }
 
-    /// Asks another node for its directory, if a local cell is `leaderless`, the cluster has remote cells, or the
-    /// cells have left all of this node's contacts. An `init` or a restore on those machines then meets this group.
+    /// Asks another node for its directory, if a local cell is `leaderless`, the cluster has remote cells, or
+    /// the cells have left all of this node's contacts. An `init` or a restore on those machines then meets
+    /// this group.
     pub(crate) fn refresh(&mut self, leaderless: CellSet, host: &mut impl Host<Socket = S>) {
         let has_remote_cells = host.directory().hosted() != CellSet::all(self.config.identity.cells);
         let own = self.config.identity.node;

@@ -1,18 +1,24 @@
-//! Connects the clients on this node's sockets to their cell's leader, so that they keep their connections when the leader changes.
+//! Connects the clients on this node's sockets to their cell's leader, so that they keep their connections
+//! when the leader changes.
 //!
-//! A client sends `OpenStream` to get a *stream* to the current leader. If this node leads, the local replica answers its requests. Otherwise they are copied to a trunk (see [`crate::trunks`]), and the replies are copied back. Without a leader, `OpenStream` waits briefly for the election, and is then refused.
+//! A client sends `OpenStream` to get a *stream* to the current leader. If this node leads, the local replica
+//! answers its requests. Otherwise they are copied to a trunk (see [`crate::trunks`]), and the replies are
+//! copied back. Without a leader, `OpenStream` waits briefly for the election, and is then refused.
 //!
-//! [`Forwarding`] holds the state, and a [`Forwarder`] borrows it together with the connections. The shard calls:
+//! [`Forwarding`] holds the state, and a [`Forwarder`] borrows it together with the connections. The shard
+//! calls:
 //!
 //! - [`Forwarding::on_connected`] after a client's Hello, and [`Forwarding::on_closed`] at its end.
 //! - [`Forwarder::on_frame`] with each frame of a client. The [`Dispatch`] says what remains to be done.
 //! - [`Forwarder::on_replies`], [`Forwarder::reset`] or [`Forwarder::refuse`] with the leader's messages.
-//! - [`Forwarding::update_path`] when a cell's leader or link may have changed, and then [`Forwarder::advance`] for the clients of [`Forwarding::poll_due`].
+//! - [`Forwarding::update_path`] when a cell's leader or link may have changed, and then
+//!   [`Forwarder::advance`] for the clients of [`Forwarding::poll_due`].
 //!
 //! Invariants:
 //! - A member never acknowledges, retries or reorders a request.
 //! - Requests are forwarded only on a stream that a remote leader has answered.
-//! - A stream has one [`Path`]. When that changes, the client is reset, and its requests are discarded until it opens another stream.
+//! - A stream has one [`Path`]. When that changes, the client is reset, and its requests are discarded until
+//!   it opens another stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -170,7 +176,8 @@ impl Forwarding {
         self.due.extend(self.clients.keys());
     }
 
-    /// Until when a stopping node is useful to the clients of `cell`, given how long it may wait for a leader.
+    /// Until when a stopping node is useful to the clients of `cell`, given how long it may wait for a
+    /// leader.
     pub(crate) fn needed_until(&self, cell: CellId, election_max: Span) -> Option<Time> {
         let cell = self.cells.get(&cell).filter(|cell| !cell.clients.is_empty())?;
         Some(cell.lost_at.map_or(Time::NEVER, |at| at + election_max))
@@ -250,7 +257,8 @@ impl<S: Copy> Forwarder<'_, S> {
         }
     }
 
-    /// Brings a client up to date with its cell's path. Returns an `OpenStream` that the local replica must answer.
+    /// Brings a client up to date with its cell's path. Returns an `OpenStream` that the local replica must
+    /// answer.
     pub(crate) fn advance(
         &mut self,
         id: ConnectionId,

@@ -53,8 +53,8 @@ impl<S: Copy> HelloResponder<'_, S> {
         self.write(id, hosting, head, status, detail);
     }
 
-    /// Points the connection to the last known members of its cell. That needs no credentials, because only the
-    /// cell could check them.
+    /// Points the connection to the last known members of its cell. That needs no credentials, because only
+    /// the cell could check them.
     pub(crate) fn redirect(&mut self, id: ConnectionId, head: Header, host: &mut impl Host<Socket = S>) {
         let node = self.identity.node;
         let mut members = host.directory().members(head.cell).to_vec();

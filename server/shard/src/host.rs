@@ -122,14 +122,14 @@ pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
     /// The sum of [`crate::Shard::connections_len`] over the node's other shards. It may lag by an iteration.
     fn other_connections(&self) -> usize;
 
-    /// Records that this shard is ready to exit, and returns whether all of the node's shards are. A host that returns
-    /// `false` must keep running iterations.
+    /// Records that this shard is ready to exit, and returns whether all of the node's shards are. A host
+    /// that returns `false` must keep running iterations.
     fn poll_node_ready_to_exit(&mut self) -> bool {
         true
     }
 
-    /// Passes a step of a move to `cell`, which may be on any shard of this node. That shard gets it in a later
-    /// iteration, as [`lockstep_core::Input::Relayed`]. It may be lost.
+    /// Passes a step of a move to `cell`, which may be on any shard of this node. That shard gets it in a
+    /// later iteration, as [`lockstep_core::Input::Relayed`]. It may be lost.
     fn relay(&mut self, cell: CellId, step: &[u8]);
 }
 

@@ -1,7 +1,7 @@
 //! A sans-io shard: its cells, their shared log, and client and peer connections (`docs/design/shard.md`).
 //!
-//! The shard consumes events and performs I/O through a [`Host`], which is io_uring or epoll in the server and a
-//! simulated machine in the simulator. The simulator therefore tests the production code.
+//! The shard consumes events and performs I/O through a [`Host`], which is io_uring or epoll in the server
+//! and a simulated machine in the simulator. The simulator therefore tests the production code.
 
 mod barrier;
 mod budget;

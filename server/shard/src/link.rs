@@ -4,10 +4,10 @@
 //! connection per lane. A new peer gets one link for all cells, which is divided once a Hello reply shows the
 //! peer's placement.
 //!
-//! A link is up once all handshakes succeed and a large probe has returned. It is down when any connection fails, or
-//! when a later probe does not return (`docs/design/partial-faults.md`). It is redialed
-//! immediately after going down, so that "connection refused" reveals a crashed peer quickly, and again when
-//! the peer connects to this node.
+//! A link is up once all handshakes succeed and a large probe has returned. It is down when any connection
+//! fails, or when a later probe does not return (`docs/design/partial-faults.md`). It is redialed immediately
+//! after going down, so that "connection refused" reveals a crashed peer quickly, and again when the peer
+//! connects to this node.
 
 use lockstep_core::{ConnectionId, Lane, Span, Time};
 use lockstep_wire::peer::Heartbeat;
@@ -26,8 +26,8 @@ const RETRY_MIN: Span = Span::from_ms(20);
 /// Covers connecting and the handshake. The first probe gets as long again.
 const CONNECT_TIMEOUT: Span = Span::from_ms(2_000);
 const PROBE_INTERVAL: Span = Span::from_ms(1_000);
-/// A link fails when a probe has been outstanding for this many intervals in which heartbeats arrived. Other intervals
-/// do not count, because one of the nodes may only have been paused.
+/// A link fails when a probe has been outstanding for this many intervals in which heartbeats arrived. Other
+/// intervals do not count, because one of the nodes may only have been paused.
 const PROBE_MISSES_MAX: u8 = 3;
 /// Fills a packet of the usual MTU. Only a link's first probe also fills a jumbo frame.
 const PROBE_BYTES: usize = 1_500;
@@ -116,8 +116,8 @@ impl Peer {
         self.links.iter_mut().find(|link| link.cells.contains(cell))
     }
 
-    /// Replaces the links, which must be idle, by one for each group of cells. They start with the address that
-    /// `failures` selects.
+    /// Replaces the links, which must be idle, by one for each group of cells. They start with the address
+    /// that `failures` selects.
     pub(crate) fn regroup(&mut self, groups: &[CellSet], failures: usize, now: Time) {
         assert!(self.links.iter().all(Link::is_idle), "a replaced link has no connections");
         self.links = groups.iter().map(|cells| Link { failures, ..Link::new(*cells, now) }).collect();
@@ -268,8 +268,8 @@ impl Link {
         self.last_error.clear();
     }
 
-    /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise. The backoff
-    /// counts from the start of the attempt, so a slow failure adds no delay.
+    /// Marks the link down. Redials immediately if it was up, and with exponential backoff otherwise. The
+    /// backoff counts from the start of the attempt, so a slow failure adds no delay.
     pub(crate) fn on_down(&mut self, now: Time) {
         let attempted_at = if self.is_idle() { now } else { self.dialed_at };
         self.lanes.fill(LaneState::Down);

@@ -16,8 +16,9 @@ const HANDSHAKE_TIMEOUT: Span = Span::from_ms(5_000);
 /// Time allowed between the first and last byte of a frame.
 const FRAME_TIMEOUT: Span = Span::from_ms(10_000);
 
-/// The connections that a node with these `cells` may need for its peers, beyond the limit for clients. Whatever
-/// the shard counts, a peer needs at most one link per cell in each direction, and a link has three connections.
+/// The connections that a node with these `cells` may need for its peers, beyond the limit for clients.
+/// Whatever the shard counts, a peer needs at most one link per cell in each direction, and a link has three
+/// connections.
 pub fn peer_connections_max(cells: CellSet) -> usize {
     MEMBERS_MAX * usize::from(cells.count()) * 2 * LANES.len()
 }

@@ -234,7 +234,8 @@ impl ShardLog {
         self.uncovered_entries_max = scale_uncovered_max(self.uncovered_entries_base, state_bytes);
     }
 
-    /// Returns `true` at most once per [`SNAPSHOT_CHECK_INTERVAL`] and 8 cells, because a check scans them all.
+    /// Returns `true` at most once per [`SNAPSHOT_CHECK_INTERVAL`] and 8 cells, because a check scans them
+    /// all.
     pub(crate) fn poll_snapshot_check(&mut self, now: Time, cells: usize) -> bool {
         let is_due = self.snapshot_check_due <= now;
         if is_due {

@@ -1,9 +1,9 @@
 //! Maintains the shard's peer links.
 //!
-//! There are links to exactly those nodes that are a peer of some cell or have an incoming connection, and to the
-//! directory's members of a cell without a leader. Those notify a replica that was removed while it was down.
-//! Dialing tries the advertised address and then those known to the cells, until one has the expected node id
-//! and incarnation.
+//! There are links to exactly those nodes that are a peer of some cell or have an incoming connection, and to
+//! the directory's members of a cell without a leader. Those notify a replica that was removed while it was
+//! down. Dialing tries the advertised address and then those known to the cells, until one has the expected
+//! node id and incarnation.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -110,7 +110,8 @@ impl Peers {
     ) -> Addresses {
         let mut wanted = Addresses::new();
         let epoch = host.directory().epoch();
-        // A replica without state does not halt after a restore. It would offer its old manifest to joining nodes.
+        // A replica without state does not halt after a restore. It would offer its old manifest to joining
+        // nodes.
         let is_current =
             |cell: &Cell| cell.raft().bootstrap_id().is_none() || cell.epoch().unwrap_or_default() == epoch;
         let lost = cells.iter().filter(|(id, cell)| self.leaderless.contains(**id) && is_current(cell));
@@ -185,7 +186,8 @@ impl Peers {
         (std::mem::replace(&mut self.duplicate_node, duplicate) != duplicate).then_some(duplicate)
     }
 
-    /// Dials all lanes of an idle link. Returns `false` if the host failed to, so that the link must be broken.
+    /// Dials all lanes of an idle link. Returns `false` if the host failed to, so that the link must be
+    /// broken.
     #[must_use]
     pub(crate) fn dial<S: Copy>(
         &mut self,

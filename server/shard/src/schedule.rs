@@ -68,7 +68,8 @@ impl Schedule {
         self.earliest
     }
 
-    /// Activates the `cells` whose deadline has passed, or all of them for a sweep. Returns whether it is a sweep.
+    /// Activates the `cells` whose deadline has passed, or all of them for a sweep. Returns whether it is a
+    /// sweep.
     pub(crate) fn activate_due(&mut self, cells: impl Iterator<Item = CellId>, now: Time) -> bool {
         let is_sweep = self.sweep_due <= now;
         if is_sweep {

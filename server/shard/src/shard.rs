@@ -64,7 +64,8 @@ impl<S> fmt::Debug for Shard<S> {
 }
 
 impl<S: Copy + fmt::Debug> Shard<S> {
-    /// Creates a shard from its recovered log and cell state. Retired cells are omitted, also from the directory.
+    /// Creates a shard from its recovered log and cell state. Retired cells are omitted, also from the
+    /// directory.
     pub fn new(
         config: ShardConfig,
         log: Log,
@@ -250,8 +251,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(false)
     }
 
-    /// Starts a graceful shutdown: the cells transfer leadership, the clients move to other members, and the shard
-    /// exits.
+    /// Starts a graceful shutdown: the cells transfer leadership, the clients move to other members, and the
+    /// shard exits.
     ///
     /// # Errors
     ///
@@ -435,7 +436,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.step_all(|_| Input::WallClock { ms }, host)?;
             self.reset_silent_members(host)?;
             for id in self.tenants.poll_locked_out(self.cells.replicas(), now) {
-                // Without flushing: a client that reads nothing could keep its socket, and hold back every barrier.
+                // Without flushing: a client that reads nothing could keep its socket, and hold back every
+                // barrier.
                 self.close_connection(id, false, host)?;
             }
         }
@@ -479,8 +481,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
 
     /// Retires the cells that have reported their removal in this iteration (`docs/design/groups.md`).
     ///
-    /// Invariant: a node's cell set only shrinks. The WAL releases a replica's data only once its `Retired` record is
-    /// durable, so a restart finds either the whole replica or none, and no vote is forgotten.
+    /// Invariant: a node's cell set only shrinks. The WAL releases a replica's data only once its `Retired`
+    /// record is durable, so a restart finds either the whole replica or none, and no vote is forgotten.
     fn retire_removed(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let removed = self.lifecycle.take_removed();
         if removed.is_empty() {

@@ -1,7 +1,8 @@
-//! One end of a stream, with its flow control (`docs/design/streams.md`). The member and the leader use the same type.
+//! One end of a stream, with its flow control (`docs/design/streams.md`). The member and the leader use the
+//! same type.
 //!
-//! Invariant: the other end never holds more than [`WINDOW_BYTES`] and one frame of this end's output, so it can always
-//! read the link.
+//! Invariant: the other end never holds more than [`WINDOW_BYTES`] and one frame of this end's output, so it
+//! can always read the link.
 
 use lockstep_core::{ConnectionId, Time};
 use lockstep_wire::frame;

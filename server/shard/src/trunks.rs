@@ -1,17 +1,21 @@
 //! Shares the connection between two shards, a *trunk*, among the streams of forwarded clients.
 //!
-//! Both ends use this module. At the member, a stream ends in the client's own connection. At the leader, it ends in a connection without a socket. Each end sends only as many bytes as the other has granted as *credit*, so a slow client does not block the trunk.
+//! Both ends use this module. At the member, a stream ends in the client's own connection. At the leader, it
+//! ends in a connection without a socket. Each end sends only as many bytes as the other has granted as
+//! *credit*, so a slow client does not block the trunk.
 //!
 //! The shard calls:
 //!
 //! - [`Trunks::insert`] after a trunk's handshake, and [`Trunks::remove`] when it has closed.
-//! - [`Trunks::bind`] and [`Trunks::unbind`] when a stream starts and ends. In between, [`Trunks::client`] finds the connection that an incoming message is for.
+//! - [`Trunks::bind`] and [`Trunks::unbind`] when a stream starts and ends. In between, [`Trunks::client`]
+//!   finds the connection that an incoming message is for.
 //! - [`Trunks::fill`] in every iteration, to move the streams' frames to their trunks. Flows take turns.
 //! - [`return_credit`] after consuming frames, and [`send`] for control messages, which need no turn.
 //!
 //! Invariants:
 //! - A client has at most one stream, and a stream has one client.
-//! - A trunk buffers only a bounded amount of frames. The rest wait in their streams, where they count against the clients' budget.
+//! - A trunk buffers only a bounded amount of frames. The rest wait in their streams, where they count
+//!   against the clients' budget.
 
 use std::collections::BTreeMap;
 
@@ -100,8 +104,8 @@ impl Trunks {
         }
     }
 
-    /// Ends the client's stream, if it has one, and drops its unsent frames. `last` tells the other end, unless that
-    /// has ended the stream.
+    /// Ends the client's stream, if it has one, and drops its unsent frames. `last` tells the other end,
+    /// unless that has ended the stream.
     pub(crate) fn unbind<S: Copy>(
         &mut self,
         client: ConnectionId,
@@ -133,7 +137,8 @@ impl Trunks {
         }
     }
 
-    /// Moves frames from the streams to the trunks that have room. Appends the clients that had a turn to `served`.
+    /// Moves frames from the streams to the trunks that have room. Appends the clients that had a turn to
+    /// `served`.
     pub(crate) fn fill<S: Copy>(&mut self, connections: &mut Connections<S>, served: &mut Vec<ConnectionId>) {
         self.schedule(connections);
         let now = connections.now;

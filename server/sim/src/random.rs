@@ -1,7 +1,7 @@
 //! Seeded, non-cryptographic random numbers.
 //!
-//! Each purpose has its own generator, so that an extra draw for the network does not change the behavior of the
-//! disk.
+//! Each purpose has its own generator, so that an extra draw for the network does not change the behavior of
+//! the disk.
 
 use lockstep_wire::rng::Rng;
 

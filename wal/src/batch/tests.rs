@@ -136,7 +136,9 @@ fn truncation_shares_batch_with_next_record() {
 
 proptest! {
     #[test]
-    fn batch_round_trips(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)) {
+    fn batch_round_trips(
+        payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)
+    ) {
         let bytes = batch_of(&payloads);
         let batch = Batch::verify(&bytes, SegmentSequence(5)).expect("encoded batch verifies");
         prop_assert!(batch.is_well_formed());

@@ -50,8 +50,8 @@ impl fmt::Debug for BearerToken {
     }
 }
 
-/// The credentials that a node's own caller presented. A Hello that carries them with a node certificate has the
-/// permissions of that caller instead of the node's.
+/// The credentials that a node's own caller presented. A Hello that carries them with a node certificate has
+/// the permissions of that caller instead of the node's.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Delegation<'a> {
     /// The name in a client certificate that the node has verified. It contains no spaces.

@@ -242,7 +242,8 @@ structs! {
         pub is_reachable: bool,
         /// The member's match index. Always 0 on non-leaders.
         pub matched: LogIndex,
-        /// The feature levels that the member supports, or `None` if it is not connected to the replying node.
+        /// The feature levels that the member supports, or `None` if it is not connected to the replying
+        /// node.
         pub levels: Option<Levels>,
     }
 

@@ -69,7 +69,8 @@ pub(super) fn measure(
     if let Some(cgroup) = &options.cgroup {
         command.arg("--cgroup").arg(cgroup);
     }
-    // Not a `Process`, whose SIGKILL would orphan the nodes. The generator bounds its own run, and handles Ctrl-C.
+    // Not a `Process`, whose SIGKILL would orphan the nodes. The generator bounds its own run, and handles
+    // Ctrl-C.
     let output =
         command.env_remove("LOCKSTEP_ENDPOINTS").output().context("cannot run the load generator")?;
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -31,8 +31,8 @@ pub(crate) const MEMBERS: usize = 5;
 /// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
 const STREAM_ENDED: &str = "keep-alive stream closed";
-/// Request timeout of the failover client, a tenth of etcd's election timeout. A follower forwards requests to a
-/// dead leader without reporting an error, so a longer timeout would hide how soon the cluster recovers.
+/// Request timeout of the failover client, a tenth of etcd's election timeout. A follower forwards requests
+/// to a dead leader without reporting an error, so a longer timeout would hide how soon the cluster recovers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
@@ -53,8 +53,9 @@ impl Etcd {
         Etcd::start_with(program, parent_dir, None).await
     }
 
-    /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual TLS on a
-    /// second client port. Peers stay in plaintext, in etcd's favor: followers forward every keep-alive to the leader.
+    /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual
+    /// TLS on a second client port. Peers stay in plaintext, in etcd's favor: followers forward every
+    /// keep-alive to the leader.
     pub(crate) async fn start_with(
         program: &Path,
         parent_dir: &Path,
@@ -104,7 +105,8 @@ fn require_tls(command: &mut Command, certs: &Path) {
     {
         command.arg(flag).arg(certs.join(file));
     }
-    // Without a separate HTTP port, etcd serves gRPC over TLS through Go's slower HTTP server, and warns about it.
+    // Without a separate HTTP port, etcd serves gRPC over TLS through Go's slower HTTP server, and warns
+    // about it.
     command.arg(format!("--listen-client-http-urls=https://{}", free_port()));
 }
 

@@ -10,7 +10,8 @@ const OTHERS_MAX: usize = 32;
 
 /// The last known members of each cell, and other nodes that may know them. Clones share their contents.
 ///
-/// Any node can name any cell's members, so a link finds a cell that moved through the nodes that other links use.
+/// Any node can name any cell's members, so a link finds a cell that moved through the nodes that other links
+/// use.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook(Arc<Mutex<Book>>);
 
@@ -81,7 +82,8 @@ impl AddressBook {
         addresses.insert(0, address.to_owned());
     }
 
-    /// Records a timeout at `address`. Its whole group moves to the end, because a group tends to fail as one.
+    /// Records a timeout at `address`. Its whole group moves to the end, because a group tends to fail as
+    /// one.
     pub(super) fn on_silence(&self, address: &str) {
         let Book { members, addresses, .. } = &mut *self.lock();
         let group = members.values().find(|list| list.iter().any(|member| member == address));

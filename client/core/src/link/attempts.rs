@@ -1,7 +1,7 @@
 //! The connections of a link that do not carry its requests yet.
 //!
-//! An attempt may be waiting in a node's handshake queue, and closing it would forfeit its place. A further attempt
-//! therefore never replaces the oldest.
+//! An attempt may be waiting in a node's handshake queue, and closing it would forfeit its place. A further
+//! attempt therefore never replaces the oldest.
 
 use std::collections::VecDeque;
 

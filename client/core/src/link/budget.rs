@@ -1,7 +1,7 @@
 //! Limits the attempts of a link that still has a connection (`docs/design/partial-faults.md`).
 //!
-//! The *budget* keeps the clients of a slow cell from burying it in handshakes. The *reserve* is the last third of the
-//! time before a deadline. In it, the link tries every member, whatever its budget.
+//! The *budget* keeps the clients of a slow cell from burying it in handshakes. The *reserve* is the last
+//! third of the time before a deadline. In it, the link tries every member, whatever its budget.
 
 use std::ops::Range;
 

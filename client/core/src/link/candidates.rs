@@ -1,7 +1,8 @@
 //! Ranks the addresses that a link can dial.
 //!
-//! The link's home is dialed separately. The rest take turns in *rounds*: the cell's members, and then other nodes, until
-//! one of those answers or stays silent. A dead group among the other nodes therefore delays a round only once.
+//! The link's home is dialed separately. The rest take turns in *rounds*: the cell's members, and then other
+//! nodes, until one of those answers or stays silent. A dead group among the other nodes therefore delays a
+//! round only once.
 
 use std::collections::BTreeMap;
 
@@ -74,8 +75,8 @@ impl Candidates {
         }
     }
 
-    /// Makes the node that answered last the home, unless it belongs to another group. Returns whether to start there,
-    /// which the link does unless that member has just been of no use.
+    /// Makes the node that answered last the home, unless it belongs to another group. Returns whether to
+    /// start there, which the link does unless that member has just been of no use.
     pub(super) fn choose_home(&mut self) -> bool {
         let first = self.book.addresses().into_iter().next();
         self.home = first.filter(|it| !self.is_other_node(it) || !self.book.is_advertised(it));
@@ -91,7 +92,8 @@ impl Candidates {
         self.home.as_ref().is_some_and(|home| !self.book.is_advertised(home))
     }
 
-    /// Returns the best address, and records its turn. Skips the home, and those that are `busy` with a connection.
+    /// Returns the best address, and records its turn. Skips the home, and those that are `busy` with a
+    /// connection.
     pub(super) fn select(&mut self, busy: &[&str]) -> Option<String> {
         let address = match self.hint.take() {
             Some(address) if !busy.contains(&&*address) => address,

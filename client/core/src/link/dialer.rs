@@ -1,12 +1,18 @@
 //! Finds a connection for a link, and a better one when its member fails it.
 //!
-//! An *attempt* is a connection that cannot carry requests yet. The first attempt that completes its handshake becomes the link's [`Member`]. A silent node may only be overloaded, so its attempt stays open while others are added at growing intervals. The *home* is the address that served the link last. A [`Budget`] limits the additional attempts, except in the *reserve*, shortly before a lease would end.
+//! An *attempt* is a connection that cannot carry requests yet. The first attempt that completes its
+//! handshake becomes the link's [`Member`]. A silent node may only be overloaded, so its attempt stays open
+//! while others are added at growing intervals. The *home* is the address that served the link last. A
+//! [`Budget`] limits the additional attempts, except in the *reserve*, shortly before a lease would end.
 //!
-//! This file decides when and where to dial. [`replies`] takes an attempt from its Hello to its adoption. Neither does I/O. The link:
+//! This file decides when and where to dial. [`replies`] takes an attempt from its Hello to its adoption.
+//! Neither does I/O. The link:
 //!
 //! - Calls [`Dialer::on_tick`] at [`Dialer::deadline`], and when it needs a connection.
-//! - Reports socket events with [`Dialer::on_connected`] and [`Dialer::on_disconnected`], and passes the input of attempts to [`Dialer::read`]. It reads the member's connection itself.
-//! - Reports on the member with [`Dialer::doubt`], [`Dialer::trust`], [`Dialer::on_reset`], [`Dialer::on_shutting_down`] and [`Dialer::fail_over`].
+//! - Reports socket events with [`Dialer::on_connected`] and [`Dialer::on_disconnected`], and passes the
+//!   input of attempts to [`Dialer::read`]. It reads the member's connection itself.
+//! - Reports on the member with [`Dialer::doubt`], [`Dialer::trust`], [`Dialer::on_reset`],
+//!   [`Dialer::on_shutting_down`] and [`Dialer::fail_over`].
 //! - Then handles [`Dialer::events`], and passes on the actions of [`Dialer::poll_action`].
 //!
 //! Invariants:
@@ -40,7 +46,8 @@ use crate::time::Time;
 
 /// The interval between the attempts on a preferred leader that cannot be reached.
 const APPROACH_RETRY_MS: u64 = 10_000;
-/// A failed home that is one of several members starts this far into its backoff, because the others should serve.
+/// A failed home that is one of several members starts this far into its backoff, because the others should
+/// serve.
 const MEMBER_RETRIES_SKIPPED: u32 = 6;
 /// The other members that a link tries during its reserve. A balancer gets twice as many attempts.
 const RESERVE_ATTEMPTS: u64 = 4;
@@ -109,8 +116,8 @@ enum State {
     Leaving,
 }
 
-/// The timers of a search. The link's *home*, which is the address that served it last, has its own. It may be a load
-/// balancer or the only reachable node, so unreachable addresses must not delay it.
+/// The timers of a search. The link's *home*, which is the address that served it last, has its own. It may
+/// be a load balancer or the only reachable node, so unreachable addresses must not delay it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Search {
     /// Since when the open attempts have had no answer.
@@ -169,8 +176,8 @@ impl Dialer {
         }
     }
 
-    /// Starts the attempts that are due. If no connection is needed, the open attempts only run to their end, so that a
-    /// call that has timed out can be repeated without queueing again.
+    /// Starts the attempts that are due. If no connection is needed, the open attempts only run to their end,
+    /// so that a call that has timed out can be repeated without queueing again.
     pub(super) fn on_tick(&mut self, is_needed: bool, now: Time) {
         self.assert_invariants();
         while let Some(attempt) = self.attempts.list.iter().find(|it| time_limit(it) <= now) {
@@ -243,7 +250,8 @@ impl Dialer {
         }
     }
 
-    /// Records how long a reply was awaited. Only keep-alives refresh that often enough, so other links ignore it.
+    /// Records how long a reply was awaited. Only keep-alives refresh that often enough, so other links
+    /// ignore it.
     pub(super) fn record_latency(&mut self, ms: u64) {
         self.pacing.latency_ms = if self.budget.deadline.is_some() { ms } else { 0 };
     }
@@ -271,7 +279,8 @@ impl Dialer {
         }
     }
 
-    /// Opens another stream on the member's connection, which competes as an attempt until the leader has answered.
+    /// Opens another stream on the member's connection, which competes as an attempt until the leader has
+    /// answered.
     pub(super) fn on_reset(&mut self, unanswered_since: Time, now: Time) {
         let Some(Member { connection, address, node, hosted, token, .. }) = self.member.take() else {
             return;
@@ -279,7 +288,8 @@ impl Dialer {
         self.events.push_back(DialerEvent::Disconnected);
         let is_stopping = self.state == State::Leaving;
         if !self.is_searching() {
-            // The member reports an election that takes too long. It may be deaf, though, so the wait does not restart.
+            // The member reports an election that takes too long. It may be deaf, though, so the wait does
+            // not restart.
             let at =
                 self.within_reserve(unanswered_since.plus_ms(self.pacing.silence_ms), RESERVE_ATTEMPTS, now);
             mutant!(DeafMemberAwaited, at = now.plus_ms(3 * self.pacing.silence_ms));
@@ -364,7 +374,8 @@ impl Dialer {
         } else {
             self.record_error(reason);
             self.disconnect();
-            // If the process has exited, it refuses at once. Otherwise it may need time to admit all of its clients.
+            // If the process has exited, it refuses at once. Otherwise it may need time to admit all of its
+            // clients.
             let at = self.back_off(now);
             self.search_at_home(self.pacing.silence_ms, at);
         }
@@ -416,7 +427,8 @@ impl Dialer {
         Some(reserve.start.max(self.pacing.first_replies_time()))
     }
 
-    /// Without a known deadline, the unanswered request may be a renewal, and the silence timeout a quarter of its TTL.
+    /// Without a known deadline, the unanswered request may be a renewal, and the silence timeout a quarter
+    /// of its TTL.
     fn reserve(&self) -> Option<Range<Time>> {
         self.budget.reserve().or_else(|| {
             let start = self.search.unanswered_since?.plus_ms(self.pacing.silence_ms);
@@ -431,7 +443,8 @@ impl Dialer {
         if next < reserve.end { at.min(next) } else { at }
     }
 
-    /// Postpones an attempt that the budget does not allow. Calls have timeouts too, so a long TTL does not prolong that.
+    /// Postpones an attempt that the budget does not allow. Calls have timeouts too, so a long TTL does not
+    /// prolong that.
     fn within_budget(&self, at: Time) -> Time {
         let has_connection = self.member.is_some() || self.attempts.list.iter().any(Attempt::is_greeted);
         let Some(since) = self.search.unanswered_since.filter(|_| has_connection) else { return at };
@@ -467,7 +480,8 @@ impl Dialer {
         self.wait_for_attempts(head_start_ms, at);
     }
 
-    /// Starts a search in which the other addresses have a head start, unless the home may lead to another node too.
+    /// Starts a search in which the other addresses have a head start, unless the home may lead to another
+    /// node too.
     fn search_elsewhere(&mut self, state: State, at: Time) {
         let is_home_due = !self.has_other_members || self.candidates.may_home_be_balancer();
         let home_at = if is_home_due { at } else { at.plus_ms(self.pacing.silence_ms) };
@@ -498,7 +512,8 @@ impl Dialer {
         }
     }
 
-    /// A further attempt helps if the path of the first has failed, or if it reaches another node behind a balancer.
+    /// A further attempt helps if the path of the first has failed, or if it reaches another node behind a
+    /// balancer.
     fn dial_home(&mut self, now: Time) {
         let Some(home) = self.candidates.home.clone() else { return self.search.home_at = Time::NEVER };
         let may_be_balancer = self.candidates.may_home_be_balancer();
@@ -667,7 +682,8 @@ fn time_limit(attempt: &Attempt) -> Time {
     attempt.started_at.plus_ms(TTL_MS_MAX.into())
 }
 
-/// The addresses that have a connection. A leader's own name for itself may differ from the one that was dialed.
+/// The addresses that have a connection. A leader's own name for itself may differ from the one that was
+/// dialed.
 fn busy_addresses<'a>(attempts: &'a OpenAttempts, member: Option<&'a Member>) -> Vec<&'a str> {
     let leader = member.and_then(|member| member.stream.as_ref().filter(|it| it.leader == member.node));
     attempts

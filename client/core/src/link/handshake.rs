@@ -91,8 +91,8 @@ impl Handshake {
     pub(super) fn verify_lineage(&self, lineage: Lineage) -> Result<(), String> {
         self.known.advance_lineage(lineage).map_err(|known| {
             format!(
-                "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
-                 with an epoch above {}",
+                "the cell was reformatted, or restored with an old epoch, so its fences went back; \
+                 restore it with an epoch above {}",
                 known.epoch
             )
         })

@@ -13,7 +13,8 @@ pub(super) struct History {
     errors: Vec<(String, String)>,
     /// Addresses at which the expected cluster has ever responded.
     reached: BTreeSet<String>,
-    /// Addresses that have failed since the expected cluster last responded, with the foreign node there, if any.
+    /// Addresses that have failed since the expected cluster last responded, with the foreign node there, if
+    /// any.
     missed: BTreeMap<String, Option<(ClusterId, NodeId)>>,
 }
 
@@ -27,7 +28,8 @@ impl History {
         self.errors.clear();
     }
 
-    /// Lists the errors, and the states of the `open` connections that have none. The link's `home` comes first.
+    /// Lists the errors, and the states of the `open` connections that have none. The link's `home` comes
+    /// first.
     pub(super) fn describe<'a>(
         &'a self,
         home: Option<&str>,
@@ -50,7 +52,8 @@ impl History {
         text
     }
 
-    /// Records that `address` belongs to the expected cluster, and forgets the addresses that are no longer `known`.
+    /// Records that `address` belongs to the expected cluster, and forgets the addresses that are no longer
+    /// `known`.
     pub(super) fn on_own_node(&mut self, address: &str, known: &[String]) {
         self.missed.clear();
         self.errors.truncate(known.len());
@@ -58,21 +61,22 @@ impl History {
         self.reached.insert(address.to_owned());
     }
 
-    /// Records that the expected cluster was not found at `address`. A `foreign` node belongs to another cluster, or to
-    /// a lineage with lower tokens.
+    /// Records that the expected cluster was not found at `address`. A `foreign` node belongs to another
+    /// cluster, or to a lineage with lower tokens.
     pub(super) fn on_miss(&mut self, address: &str, foreign: Option<(ClusterId, NodeId)>) {
         self.missed.insert(address.to_owned(), foreign);
     }
 
-    /// Records a miss at the connected member's address, unless a new connection has found a foreign node there.
+    /// Records a miss at the connected member's address, unless a new connection has found a foreign node
+    /// there.
     pub(super) fn on_silent_member(&mut self, address: &str) {
         self.missed.entry(address.to_owned()).or_default();
     }
 
     /// Returns the cluster that has replaced the expected one, and starts over.
     ///
-    /// No `known` address may lead to the expected cluster, and foreign nodes must have replaced a majority of its
-    /// `members`. One reused address during an outage is therefore not enough.
+    /// No `known` address may lead to the expected cluster, and foreign nodes must have replaced a majority
+    /// of its `members`. One reused address during an outage is therefore not enough.
     pub(super) fn take_replacement(&mut self, members: &[String], known: &[String]) -> Option<ClusterId> {
         if !known.iter().all(|address| self.missed.contains_key(address)) {
             return None;

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockstep_wire::Lineage;
 
-/// Shared by all links to one cell. A link may first connect after the cell has been reformatted, and a link that
-/// expects no reply cannot notice that its member has gone silent.
+/// Shared by all links to one cell. A link may first connect after the cell has been reformatted, and a link
+/// that expects no reply cannot notice that its member has gone silent.
 #[derive(Clone, Debug, Default)]
 pub struct KnownCell(Arc<Mutex<Knowledge>>);
 

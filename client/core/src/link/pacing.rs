@@ -17,7 +17,8 @@ pub(super) struct Pacing {
     pub(super) rng: Rng,
     /// See [`ClientConfig::silence_timeout_ms`](crate::ClientConfig::silence_timeout_ms).
     pub(super) silence_ms: u64,
-    /// Backoffs since a member last served a request. A member that only accepts connections does not reset it.
+    /// Backoffs since a member last served a request. A member that only accepts connections does not reset
+    /// it.
     pub(super) retries: u32,
     /// The cell's minimum election timeout.
     election_ms: u64,
@@ -42,7 +43,8 @@ impl Pacing {
         }
     }
 
-    /// Starts doubts in the last fifth of the election timeout. Another member holds the new stream until the election ends.
+    /// Starts doubts in the last fifth of the election timeout. Another member holds the new stream until the
+    /// election ends.
     pub(super) fn set_election_timeout(&mut self, election_ms: u32) {
         if election_ms > 0 {
             self.election_ms = election_ms.into();
@@ -72,8 +74,8 @@ impl Pacing {
         self.silence_ms.saturating_mul(2)
     }
 
-    /// When to ping next, if input has been due `since` then. The intervals double, so that pings do not add much to the
-    /// load of a slow cell.
+    /// When to ping next, if input has been due `since` then. The intervals double, so that pings do not add
+    /// much to the load of a slow cell.
     pub(super) fn ping_time(&self, since: Time, now: Time) -> Time {
         since.max(now).plus_ms(now.ms_since(since).clamp(self.ping_delay_ms(), self.silence_ms.div_ceil(2)))
     }
@@ -96,7 +98,8 @@ impl Pacing {
         now.plus_ms(self.jitter(self.ping_delay_ms())).max(self.paused_until)
     }
 
-    /// Gives a new member as long again as it took to admit the link, because it is still busy with other clients.
+    /// Gives a new member as long again as it took to admit the link, because it is still busy with other
+    /// clients.
     pub(super) fn on_admitted(&mut self, waited_ms: u64, now: Time) {
         self.paused_until = now.plus_ms(waited_ms.min(self.silence_ms));
     }
@@ -106,7 +109,8 @@ impl Pacing {
         self.paused_until.plus_ms(self.doubt_delay_ms)
     }
 
-    /// It follows the latency, because a ping with every keep-alive would double the load of an overloaded cell.
+    /// It follows the latency, because a ping with every keep-alive would double the load of an overloaded
+    /// cell.
     fn ping_delay_ms(&self) -> u64 {
         (self.election_ms * 2 / 5).max(2 * self.latency_ms).clamp(1, self.silence_ms.div_ceil(2))
     }

@@ -1,7 +1,7 @@
 //! Measures how long a link has waited for input, and decides when to ping and when to doubt the member.
 //!
-//! A ping has two parts. The member answers a Hello, and the leader answers a repeated `OpenStream`. Neither needs a disk
-//! or a quorum, so a cell that is only slow loses no client.
+//! A ping has two parts. The member answers a Hello, and the leader answers a repeated `OpenStream`. Neither
+//! needs a disk or a quorum, so a cell that is only slow loses no client.
 
 use super::pacing::Pacing;
 use crate::time::Time;
@@ -20,7 +20,8 @@ pub(super) enum Doubt {
     LeaderSilent,
     /// Only a leader of a later term is better.
     LeaderCutOff,
-    /// The reserve has begun. Only a renewal ends this doubt, because a path can answer pings and still be too slow.
+    /// The reserve has begun. Only a renewal ends this doubt, because a path can answer pings and still be
+    /// too slow.
     RenewalLate,
 }
 
@@ -98,7 +99,8 @@ impl Silence {
         self.member_pinged_at.into_iter().chain(self.leader_pinged_at).min().map(|at| pacing.overdue_time(at))
     }
 
-    /// From when the link should look for another connection. Without `has_other_members`, only a new path can help.
+    /// From when the link should look for another connection. Without `has_other_members`, only a new path
+    /// can help.
     pub(super) fn doubt_time(&self, has_other_members: bool, pacing: &Pacing) -> Option<Time> {
         let pinged_at = if self.is_leader_cut_off { Some(self.since) } else { self.member_pinged_at };
         let early = pinged_at.filter(|_| has_other_members).map(|at| pacing.doubt_time(at));

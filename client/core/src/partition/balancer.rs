@@ -22,13 +22,13 @@ pub struct ClaimId(pub u64);
 /// A command for the driver of a [`Balancer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Queue for a slot in the worker's session, for one TTL. The limit tells a long queue from a cell that keeps
-    /// asking for retries.
+    /// Queue for a slot in the worker's session, for one TTL. The limit tells a long queue from a cell that
+    /// keeps asking for retries.
     Acquire(ClaimId),
     /// Cancel the acquire, and release its slot if it was granted.
     Cancel(ClaimId),
-    /// Ask the work to stop, and then call [`Balancer::on_ended`]. Unless the worker is [lost](Departure::Lost), the
-    /// fence stays valid meanwhile.
+    /// Ask the work to stop, and then call [`Balancer::on_ended`]. Unless the worker is
+    /// [lost](Departure::Lost), the fence stays valid meanwhile.
     Stop(ClaimId),
     /// Release the slot.
     Release(ClaimId),
@@ -167,7 +167,8 @@ impl Balancer {
         }
     }
 
-    /// Handles the return of work that was stopped, or the loss of its slot. Either makes room for another slot.
+    /// Handles the return of work that was stopped, or the loss of its slot. Either makes room for another
+    /// slot.
     pub fn on_ended(&mut self, claim: ClaimId) {
         if self.stopping.remove(&claim) {
             self.steps.push_back(Step::Release(claim));
@@ -231,12 +232,14 @@ impl Balancer {
         self.departure
     }
 
-    /// Returns whether the session is closing. The worker may then join again, even if lost work is still running.
+    /// Returns whether the session is closing. The worker may then join again, even if lost work is still
+    /// running.
     pub fn has_left(&self) -> bool {
         self.is_closed
     }
 
-    /// Returns the minimum delay before joining again. Each join of a stalled worker interrupts other workers.
+    /// Returns the minimum delay before joining again. Each join of a stalled worker interrupts other
+    /// workers.
     pub fn rejoin_delay_ms(&self) -> u64 {
         match self.departure {
             Some(Departure::CannotAcquire | Departure::CannotWatch) => self.ttl_ms,

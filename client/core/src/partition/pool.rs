@@ -102,7 +102,8 @@ pub struct WorkerInfo {
     pub state: WorkerState,
     /// How many partitions it should own.
     pub quota: u32,
-    /// Up to 100 partitions whose work is still running 2 s after it was asked to stop. The worker may have lost them.
+    /// Up to 100 partitions whose work is still running 2 s after it was asked to stop. The worker may have
+    /// lost them.
     pub stuck: BTreeSet<u32>,
 }
 
@@ -173,7 +174,8 @@ impl Pool {
         }
         let active: Vec<_> = workers.iter_mut().filter(|it| it.state == WorkerState::Active).collect();
         let total = u32::try_from(active.len()).expect("a lock's holders are bounded");
-        // The remainder goes to the oldest workers, so that a join raises no quota and a departure lowers none.
+        // The remainder goes to the oldest workers, so that a join raises no quota and a departure lowers
+        // none.
         for (rank, worker) in (0..).zip(active) {
             worker.quota = worker.count / total + u32::from(rank < worker.count % total);
             mutant!(RemainderUnassigned, { worker.quota = worker.count / total });

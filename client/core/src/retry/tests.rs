@@ -20,7 +20,8 @@ const CALLS: [(Sender, Effect); 11] = [
     (Sender::Relay, Effect::Write),
 ];
 
-/// Rejects every attempt for 10 s. Returns the first decision other than to back off, and its time in seconds.
+/// Rejects every attempt for 10 s. Returns the first decision other than to back off, and its time in
+/// seconds.
 fn reject(mut attempts: Attempts, status: Status) -> String {
     let mut now = Time(0);
     while now < Time(0).plus_ms(10_000) {

@@ -111,8 +111,8 @@ impl ClientCore {
 
     /// Releases a hold, which becomes invalid immediately.
     ///
-    /// A hold with a lock-delay that is past its local deadline is [abandoned](ClientCore::abandon) instead, with
-    /// the outcome [`Outcome::StaleToken`].
+    /// A hold with a lock-delay that is past its local deadline is [abandoned](ClientCore::abandon) instead,
+    /// with the outcome [`Outcome::StaleToken`].
     pub fn release(&mut self, acquire: CallId, now: Time) -> CallId {
         self.advance_time(now);
         if self.needs_lock_delay(acquire) {

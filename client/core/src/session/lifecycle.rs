@@ -12,8 +12,8 @@ use crate::outcome::{CallId, Condition, Event, Failure, LossReason, Outcome, Ses
 use crate::retry::Effect;
 use crate::time::Time;
 
-/// How long a close is retried after its timeout. Sessions do not expire while a cell has no leader, so one that is
-/// left open would keep its locks for up to a TTL after the outage.
+/// How long a close is retried after its timeout. Sessions do not expire while a cell has no leader, so one
+/// that is left open would keep its locks for up to a TTL after the outage.
 const CLOSE_RETRY_MS: u64 = 3_600_000;
 
 impl ClientCore {

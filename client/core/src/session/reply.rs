@@ -301,8 +301,8 @@ impl ClientCore {
         let Some(state) = self.calls.get_mut(&call) else { return };
         let Rejection { status, detail, retry_after_ms, .. } = *rejection;
         self.refusals += u64::from(retry::is_refusal(status));
-        // Rejected acquires leave gaps, which can push a delayed request out of the window. That request had no
-        // effect, or the cell would have retained its outcome.
+        // Rejected acquires leave gaps, which can push a delayed request out of the window. That request had
+        // no effect, or the cell would have retained its outcome.
         if status == Status::StaleRequest
             && !state.is_cancelled
             && let (Some(key), Some(id)) = (state.session, state.request_id)
@@ -327,7 +327,8 @@ impl ClientCore {
             }
             Decision::TimeOut => {
                 self.time_out(call);
-                // Mutations other than acquires continue in the background, so that their request ids leave no gaps.
+                // Mutations other than acquires continue in the background, so that their request ids leave
+                // no gaps.
                 self.back_off(call, retry_after_ms);
             }
             // A timeout also cancels the acquire.

@@ -75,7 +75,8 @@ pub struct StatusInfo {
     pub in_grace_period: bool,
     /// The rest of the default grace period, or 0 outside it. Accurate to about 1 s.
     pub grace_left_ms: u32,
-    /// The milliseconds left for the cell's namespaces that have their own period, and that the caller may read.
+    /// The milliseconds left for the cell's namespaces that have their own period, and that the caller may
+    /// read.
     pub grace_exceptions: BTreeMap<String, u32>,
     /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
     pub duplicate_node: NodeId,

@@ -1,4 +1,5 @@
-//! The machines that a layout needs, and the cores, memory and disk of each. `docs/ops/capacity.md` has the rules.
+//! The machines that a layout needs, and the cores, memory and disk of each. `docs/ops/capacity.md` has the
+//! rules.
 
 use std::fmt;
 
@@ -157,8 +158,8 @@ impl Hardware {
     }
 }
 
-/// Returns the `cell_memory_mib` for `state_mib` in the whole cluster. Real namespaces are uneven, so up to the
-/// default quota, any one cell has room for all of it.
+/// Returns the `cell_memory_mib` for `state_mib` in the whole cluster. Real namespaces are uneven, so up to
+/// the default quota, any one cell has room for all of it.
 fn quota_mib(state_mib: f64, cells: u32) -> u32 {
     let whole_mib = state_mib / FULLNESS_MAX;
     let even_mib = whole_mib / f64::from(cells);
@@ -202,7 +203,8 @@ impl Node {
             value: (process_mib + SYSTEM_MIB).div_ceil(MIB_PER_GIB),
             basis: Basis::Extrapolated,
             derivation: format!(
-                "max(state {tables} x {peak_mib} + reserve {reserve_mib}, resident {resident_mib}) + OS {SYSTEM_MIB} MiB"
+                "max(state {tables} x {peak_mib} + reserve {reserve_mib}, \
+                 resident {resident_mib}) + OS {SYSTEM_MIB} MiB"
             ),
         }
     }
@@ -242,14 +244,16 @@ impl fmt::Display for Hardware {
         row("disk writes (GB/day)", &self.disk_writes_gb_per_day)?;
         write!(
             f,
-            "Memory and disk assume `cell_memory_mib = {}`, for {} MiB of measured state without values or waiters.",
+            "Memory and disk assume `cell_memory_mib = {}`, \
+             for {} MiB of measured state without values or waiters.",
             self.cell_memory_mib,
             grouped(self.state_mib)
         )?;
         if f64::from(self.cell_memory_mib) < DEFAULT_QUOTA_MIB {
             write!(
                 f,
-                "\nWith the default of {DEFAULT_QUOTA_MIB}, a machine needs {} GiB of memory and {} GiB of disk.",
+                "\nWith the default of {DEFAULT_QUOTA_MIB}, a machine needs {} GiB of memory and {} GiB \
+                 of disk.",
                 self.default_quota_memory_gib, self.default_quota_disk_gib
             )?;
         }

@@ -141,9 +141,9 @@ impl Results {
             ),
             (
                 self.extrapolated.is_some(),
-                "The layout assumes that throughput grows linearly, that every node has its own machine, and that \
-                 the load is even over the cells. A cluster has at most one group per cell. A namespace stays in \
-                 one cell, so no layout lets it exceed the hot-cell rate.",
+                "The layout assumes that throughput grows linearly, that every node has its own machine, and \
+                 that the load is even over the cells. A cluster has at most one group per cell. \
+                 A namespace stays in one cell, so no layout lets it exceed the hot-cell rate.",
             ),
             (true, "The cell count is fixed when a cluster is formatted. Extra cells cost little CPU time."),
         ];
@@ -211,7 +211,8 @@ impl Results {
         } else if self.is_rate_understated() {
             "At the measured rate, the layout needs more cells than a cluster can have."
         } else {
-            "The layout needs more cells than a cluster can have. Plan for faster machines or several clusters."
+            "The layout needs more cells than a cluster can have. \
+             Plan for faster machines or several clusters."
         }
     }
 

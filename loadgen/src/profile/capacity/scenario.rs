@@ -155,7 +155,8 @@ impl Scenario {
         (missed_rate < met_rate).then_some(contradiction)
     }
 
-    /// Reports that `other` had the same load and fewer nodes, yet sustained a rate that this scenario missed.
+    /// Reports that `other` had the same load and fewer nodes, yet sustained a rate that this scenario
+    /// missed.
     pub(super) fn contradiction_with(&self, other: &Scenario) -> Option<Contradiction> {
         let has_fewer_nodes = other.is_degraded && !self.is_degraded;
         let missed_rate = self.limit.upper_rate?;

@@ -13,8 +13,8 @@ use crate::measure::{grouped, rounded, rounded_up};
 const NAMESPACE_SHARE: f64 = 0.8;
 /// The fraction of a limit at which the fullness alert fires.
 const FULLNESS_ALERT: f64 = lockstep_wire::diagnosis::Fullness::HIGH.ratio();
-/// The fraction of a limit to plan for. A namespace can then grow by a quarter before the alert, which precedes
-/// any refusal.
+/// The fraction of a limit to plan for. A namespace can then grow by a quarter before the alert, which
+/// precedes any refusal.
 pub(super) const FULLNESS_MAX: f64 = NAMESPACE_SHARE * FULLNESS_ALERT;
 
 /// The cluster that was measured. Rates are in writes per second.

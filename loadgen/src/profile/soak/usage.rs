@@ -70,7 +70,8 @@ impl DiskUsage {
             "disk",
             (1..=SEGMENTS_MAX).contains(&segments) && snapshots <= SNAPSHOTS_MAX && bytes <= limit,
             format!(
-                "peak of {}/{} MiB, {segments}/{SEGMENTS_MAX} segments, {snapshots}/{SNAPSHOTS_MAX} snapshots",
+                "peak of {}/{} MiB, {segments}/{SEGMENTS_MAX} segments, \
+                 {snapshots}/{SNAPSHOTS_MAX} snapshots",
                 bytes >> 20,
                 limit >> 20
             ),

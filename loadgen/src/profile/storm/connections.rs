@@ -8,7 +8,8 @@ use super::handshake_rate::HandshakeRate;
 use crate::cluster::query::Topology;
 use crate::measure::{grouped, rounded};
 
-/// A client's deadline is at least two thirds of its TTL away. The rest is for detecting the fault and the election.
+/// A client's deadline is at least two thirds of its TTL away. The rest is for detecting the fault and the
+/// election.
 const TTL_FRACTION: f64 = 0.5;
 
 /// How many connections can return from a storm without losing a lock.
@@ -17,7 +18,8 @@ pub(crate) struct Connections {
     handshake_rate: HandshakeRate,
     is_tls: bool,
     ttl_ms: u32,
-    /// The members of the smallest group that share the clients of a failed one. A lone node readmits its own.
+    /// The members of the smallest group that share the clients of a failed one. A lone node readmits its
+    /// own.
     admitting_members: u32,
     per_group: u32,
     pub(crate) per_cluster: u32,

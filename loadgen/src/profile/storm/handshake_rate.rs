@@ -1,7 +1,7 @@
 //! Measures how fast one node admits clients, with a storm on one cell that is too short to cause timeouts.
 //!
-//! An admission is a handshake and the attach that follows it, because only the attach renews the session. The
-//! clients spread over the cell's members, and the one that admits the most counts.
+//! An admission is a handshake and the attach that follows it, because only the attach renews the session.
+//! The clients spread over the cell's members, and the one that admits the most counts.
 //!
 //! A proxy serves every cell, so its rate is measured on all of the fleet's cells.
 
@@ -51,7 +51,8 @@ impl HandshakeRate {
             ensure!(!report.has_violation(), "safety violation: {}", report.safety.violations.join("; "));
             ensure!(
                 observed.is_backlog_cleared(),
-                "failed to measure the handshake rate: only {} of {connections} clients reconnected in {SECONDS_MAX} s",
+                "failed to measure the handshake rate: only {} of {connections} clients reconnected in \
+                 {SECONDS_MAX} s",
                 observed.recovery.admissions.len()
             );
             let per_second = observed.admission_rate();

@@ -118,7 +118,8 @@ impl<'r> Results<'r> {
             report.highlight(format_count(self.admissions_per_second), "admissions/s on the busiest server");
         }
         let detail = format!(
-            "{admitted} of {connections} connections were admitted, and {returned} of {clients} clients have their locks"
+            "{admitted} of {connections} connections were admitted, \
+             and {returned} of {clients} clients have their locks"
         );
         report.check("recovery", returned >= clients, detail);
         if let Some(share) = self.established_share {
@@ -158,7 +159,8 @@ impl<'r> Results<'r> {
         let available = rate.per_second * (1.0 - self.established_share.unwrap_or(0.0).min(1.0) / 2.0);
         let ratio = self.admissions_per_second / available;
         let detail = format!(
-            "{:.0}% of the {}/s that established connections leave of the handshake rate of {}/s; the goal is {:.0}%",
+            "{:.0}% of the {}/s that established connections leave of the handshake rate of {}/s; \
+             the goal is {:.0}%",
             ratio * 100.0,
             format_count(available),
             format_count(rate.per_second),

@@ -14,7 +14,8 @@ use crate::connection::ClusterArgs;
 
 /// List node groups and their cells, or move cells to new nodes.
 ///
-/// Exit codes: 0 done; 69 a node or a cell's leader is unreachable; 70 refused or incomplete; 77 not an admin.
+/// Exit codes: 0 done; 69 a node or a cell's leader is unreachable; 70 refused or incomplete; 77 not an
+/// admin.
 #[derive(Args, Debug)]
 pub struct CellsArgs {
     /// Print JSON (64-bit integers as strings).

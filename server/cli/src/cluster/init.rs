@@ -27,18 +27,20 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Run this once, for a new cluster. It waits up to --timeout
 /// for all initial members, and gives the cluster a random id. It is safe to rerun while any member has data.
 ///
-/// After the loss of all data, use `lockstep restore` instead: a new cluster grants locks that are still held.
-/// The command refuses if a member has been restored, if the nodes' `[backup]` prefix has backups or cannot be
-/// listed, or if another cluster has dialed a member. To notice that, each member first listens for 5 s.
+/// After the loss of all data, use `lockstep restore` instead: a new cluster grants locks that are still
+/// held. The command refuses if a member has been restored, if the nodes' `[backup]` prefix has backups or
+/// cannot be listed, or if another cluster has dialed a member. To notice that, each member first listens for
+/// 5 s.
 ///
 /// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused; 77 not an admin.
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// Create a cluster even if the `[backup]` prefix has backups or cannot be listed. It ignores earlier holders,
-    /// and its fencing tokens may be lower.
+    /// Create a cluster even if the `[backup]` prefix has backups or cannot be listed. It ignores earlier
+    /// holders, and its fencing tokens may be lower.
     #[arg(long)]
     ignore_backups: bool,
-    /// Create a cluster even if a node of another cluster has dialed a member. Both then grant locks independently.
+    /// Create a cluster even if a node of another cluster has dialed a member. Both then grant locks
+    /// independently.
     #[arg(long)]
     ignore_peers: bool,
     #[command(flatten)]

@@ -168,7 +168,8 @@ pub(crate) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
         let code = failure.report();
         if cells.len() > 1 {
             print_stderr(
-                "some cells may have changed; once the cause is fixed, rerun the command for the remaining cells",
+                "some cells may have changed; once the cause is fixed, \
+                 rerun the command for the remaining cells",
             );
         }
         return Ok(code);

@@ -233,7 +233,8 @@ impl Command<'_> {
         if args.dry_run {
             let blockers = self.blockers(source, namespace).await?;
             let text = format!(
-                "would move namespace {namespace} from cell {source} to cell {target}, after waiting for {}\n{}",
+                "would move namespace {namespace} from cell {source} to cell {target}, \
+                 after waiting for {}\n{}",
                 pluralize(blockers.total, "hold"),
                 blockers.table()
             );
@@ -251,8 +252,8 @@ impl Command<'_> {
             }
             print_stderr(
                 format!(
-                    "the move was aborted, because {reason}. Namespace {namespace} stays in cell {source} and \
-                     grants locks again\n{}",
+                    "the move was aborted, because {reason}. Namespace {namespace} stays in cell {source} \
+                     and grants locks again\n{}",
                     blockers.table()
                 )
                 .trim_end(),
@@ -326,8 +327,8 @@ impl Command<'_> {
         }
     }
 
-    /// Lists the oldest holds and delays among the first locks of a namespace. After an abort, these are the ones
-    /// that did not drain.
+    /// Lists the oldest holds and delays among the first locks of a namespace. After an abort, these are the
+    /// ones that did not drain.
     async fn blockers(&self, cell: CellId, namespace: &str) -> Result<Blockers, Error> {
         let mut pages = self.client.list(cell, Listing::Locks { path: format!("/ls/{namespace}") });
         let mut total = 0;
@@ -377,7 +378,14 @@ impl Blockers {
     }
 
     fn json(&self) -> Vec<Value> {
-        let row = |[name, holder, client, token]: &[String; 4]| json!({ "name": name, "holder": holder, "client_id": client, "token": token });
+        let row = |[name, holder, client, token]: &[String; 4]| {
+            json!({
+                "name": name,
+                "holder": holder,
+                "client_id": client,
+                "token": token,
+            })
+        };
         self.rows.iter().map(row).collect()
     }
 }
@@ -411,7 +419,11 @@ fn row_json(row: &Row, cells: u16) -> Value {
         "moves": row.route.generation.moves().to_string(),
         "state": state,
         "to_cell": target,
-        "last_abort": if let RouteState::Aborted(reason) = row.state { Some(reason.to_string()) } else { None },
+        "last_abort": if let RouteState::Aborted(reason) = row.state {
+            Some(reason.to_string())
+        } else {
+            None
+        },
         "holds": row.holds,
         "waiters": row.waits,
         "grants_per_second": row.grants_per_second,

@@ -15,8 +15,9 @@ use crate::output::{print, print_stderr};
 
 /// Show what needs attention, and the busiest namespaces.
 ///
-/// Prints the cluster's health, and then names the namespaces that cause most writes, spin on a try-lock, are refused,
-/// lose holders by expiry, or have a stuck or silent partition worker. Rates cover the last 5 to 10 s.
+/// Prints the cluster's health, and then names the namespaces that cause most writes, spin on a try-lock, are
+/// refused, lose holders by expiry, or have a stuck or silent partition worker. Rates cover the last 5 to
+/// 10 s.
 ///
 /// Exit codes: 0 no warning; 1 a warning, or the cluster is not healthy; 69 a cell did not reply.
 #[derive(Args, Debug)]

@@ -82,7 +82,8 @@ pub(crate) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     } else if !transfers.is_empty() {
         print(&group_by_message(transfers.iter().map(|it| (it.cell, describe(it)))).join("\n"));
         print_stderr(
-            "rebalancing may move leaders again, by default after 30 s; to place them permanently, set `leader_priority`",
+            "rebalancing may move leaders again, by default after 30 s; to place them permanently, \
+             set `leader_priority`",
         );
     }
     let is_other = |it: &&Transfer| to.is_some_and(|to| to != it.leader);

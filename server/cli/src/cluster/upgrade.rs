@@ -21,8 +21,8 @@ use crate::output::{print, print_stderr};
 
 /// Show or raise the cluster's feature level.
 ///
-/// Restart every node on the new version first. Until the level is raised, the nodes write the old formats and
-/// can be rolled back. Without --to, nothing changes.
+/// Restart every node on the new version first. Until the level is raised, the nodes write the old formats
+/// and can be rolled back. Without --to, nothing changes.
 #[derive(Args, Debug)]
 pub struct UpgradeArgs {
     /// Raise every cell to this level. This cannot be undone; if it is interrupted, run it again.

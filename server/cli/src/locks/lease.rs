@@ -52,8 +52,8 @@ pub struct LeaseArgs {
 enum Action {
     /// Acquire a lease and store its key in a new file.
     ///
-    /// An existing key file is replaced only if the cluster confirms that its lease has ended. If this command is
-    /// killed, or its outcome is unknown, rerun it with --resume or run `lease release`.
+    /// An existing key file is replaced only if the cluster confirms that its lease has ended. If this
+    /// command is killed, or its outcome is unknown, rerun it with --resume or run `lease release`.
     Acquire(NewLease),
     /// Extend a lease. This never shortens it.
     Renew {
@@ -143,7 +143,8 @@ async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
         }
     };
     let request = async {
-        // A granted key is never acquired again: once the cell has forgotten it, that would start a new lease.
+        // A granted key is never acquired again: once the cell has forgotten it, that would start a new
+        // lease.
         if record.token.is_some() {
             return renew_record(&client, &record, new.ttl).await;
         }
@@ -251,8 +252,8 @@ async fn claim_key_file(client: &Client, cluster: &str, new: &NewLease) -> Resul
             }
             if client.lease_status(&old.name, &old.key).await? != LeaseStatus::Absent {
                 return Ok(Claim::Refused(format!(
-                    "has a live lease of {} on {}. If that run has stopped, add --resume or run `lockstep lease \
-                     release`",
+                    "has a live lease of {} on {}. If that run has stopped, \
+                     add --resume or run `lockstep lease release`",
                     escape(&old.owner),
                     escape(&old.name)
                 )));

@@ -50,8 +50,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// process is killed or stopped, they receive SIGTERM and then SIGKILL before the lease expires. The signals
 /// INT, TERM, HUP, QUIT, USR1, USR2 and ALRM are forwarded.
 ///
-/// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives SIGTERM,
-/// and the lock stays held until it exits.
+/// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives
+/// SIGTERM, and the lock stays held until it exits.
 ///
 /// With several names, the command runs only once all locks are held. They are acquired in name order to
 /// avoid deadlock. LOCKSTEP_FENCE_1, LOCKSTEP_FENCE_2 and so on follow argument order, and the unnumbered
@@ -96,8 +96,8 @@ pub struct LockArgs {
 pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
     ///
-    /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower, or if a
-    /// term's fence is not above the previous one.
+    /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower, or if
+    /// a term's fence is not above the previous one.
     #[arg(long)]
     again: bool,
     #[command(flatten)]

@@ -14,11 +14,13 @@ use crate::output::{escape, format_label, print};
 
 /// Show the workers of a pool and their partitions.
 ///
-/// An active worker's quota is the number of partitions that it should own. A worker with a new partition count waits
-/// until the earlier workers have left. A leaving worker keeps each partition until that partition's work returns.
+/// An active worker's quota is the number of partitions that it should own. A worker with a new partition
+/// count waits until the earlier workers have left. A leaving worker keeps each partition until that
+/// partition's work returns.
 ///
-/// A worker is silent after half of its TTL without a keep-alive. A duplicate waits for an earlier worker with its id.
-/// Work is stuck if it is still running 2 s after it was asked to stop. A worker reports up to 100 such partitions.
+/// A worker is silent after half of its TTL without a keep-alive. A duplicate waits for an earlier worker
+/// with its id. Work is stuck if it is still running 2 s after it was asked to stop. A worker reports up to
+/// 100 such partitions.
 ///
 /// Exits with 1 if a worker is stuck or silent, or the pool has no workers.
 #[derive(Args, Debug)]
@@ -128,7 +130,11 @@ fn describe(name: &str, pool: &Assignment, silent: &[Worker]) -> String {
     lines.extend(workers.iter().filter_map(|worker| describe_stuck(worker, pool)));
     lines.extend(silent.iter().filter_map(Worker::describe_problem).map(|text| format!("\n{text}")));
     if workers.iter().any(|worker| worker.state == WorkerState::Duplicate) {
-        lines.push("\na duplicate starts when the earlier worker with its id has left or expired; if both should keep running, give them different ids".to_owned());
+        lines.push(
+            "\na duplicate starts when the earlier worker with its id has left or expired; \
+             if both should keep running, give them different ids"
+                .to_owned(),
+        );
     }
     if let Some(earlier) = workers.iter().position(|worker| worker.count != count) {
         lines.push(format!(
@@ -154,7 +160,8 @@ fn describe_stuck(worker: &WorkerInfo, pool: &Assignment) -> Option<String> {
     let label = format_label(&worker.hold.client_id);
     let is_blocking = slots_of(worker, pool).iter().any(|slot| worker.stuck.contains(&slot.slot.into()));
     let effect = if is_blocking {
-        "no new work can start there; if this lasts, restart that process with SIGKILL, because a graceful shutdown waits for the work"
+        "no new work can start there; if this lasts, restart that process with SIGKILL, \
+         because a graceful shutdown waits for the work"
     } else {
         "the worker no longer owns these partitions"
     };

@@ -1,6 +1,7 @@
 //! `--prefix` of `lockstep revoke` and `lockstep clear-delay`.
 //!
-//! Invariant: only the holds or delays that the summary counted are ended, never later ones with the same names.
+//! Invariant: only the holds or delays that the summary counted are ended, never later ones with the same
+//! names.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -158,7 +159,8 @@ async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Ve
     Ok(records.into_iter().map(|record| Target { name: lock.name.clone(), record }).collect())
 }
 
-/// Groups the targets by principal and by the pattern of their names, so that a leak cannot hide a live service.
+/// Groups the targets by principal and by the pattern of their names, so that a leak cannot hide a live
+/// service.
 fn summarize(targets: &[Target], prefix: &str) -> Vec<String> {
     let mut groups: BTreeMap<String, BTreeMap<&str, Vec<&Target>>> = BTreeMap::new();
     for target in targets {

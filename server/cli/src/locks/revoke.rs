@@ -16,16 +16,17 @@ use crate::output::{format_claimant, format_label, print, print_stderr};
 
 /// Ask a holder to release its lock, or force it.
 ///
-/// By default, the hold lasts until its holder releases it. `lockstep lock`, `lockstep elect` and the client's
-/// `lead` stop their work first. A lease holder sees the request when it renews.
+/// By default, the hold lasts until its holder releases it. `lockstep lock`, `lockstep elect` and the
+/// client's `lead` stop their work first. A lease holder sees the request when it renews.
 ///
 /// With --force, the next waiter is granted the lock immediately, or after the hold's lock-delay or min-hold.
 /// The holder may keep running, so only resources that check fences are protected.
 ///
 /// Only the hold with the given token is affected, so the command is safe to retry.
 ///
-/// --prefix cleans up after a leak: it ends all matching holds, as --force does. It exits with 1 if none match, and
-/// with 2 without confirmation. A second run also ends the holds that were granted since the first.
+/// --prefix cleans up after a leak: it ends all matching holds, as --force does. It exits with 1 if none
+/// match, and with 2 without confirmation. A second run also ends the holds that were granted since the
+/// first.
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
     /// Lock name (/ls/<namespace>/...)
@@ -34,8 +35,8 @@ pub struct RevokeArgs {
     /// Token of the hold, as shown by `lockstep get`.
     #[arg(required_unless_present = "prefix")]
     token: Option<u64>,
-    /// Holder's session or lease id, such as 3:42; required for shared locks and semaphores, whose holders can
-    /// have the same token. All holds of this session with the token are revoked.
+    /// Holder's session or lease id, such as 3:42; required for shared locks and semaphores, whose holders
+    /// can have the same token. All holds of this session with the token are revoked.
     #[arg(long, value_name = "SESSION")]
     session: Option<SessionName>,
     #[command(flatten)]

@@ -16,8 +16,8 @@ use crate::output::{print, print_stderr};
 
 /// End a lock-delay or min-hold early.
 ///
-/// The next waiter is granted the lock immediately, so make sure that the previous holder has stopped, and that
-/// its job may run again. Exits with 1 if no delay matches, and with 2 if --prefix is not confirmed.
+/// The next waiter is granted the lock immediately, so make sure that the previous holder has stopped, and
+/// that its job may run again. Exits with 1 if no delay matches, and with 2 if --prefix is not confirmed.
 #[derive(Args, Debug)]
 pub struct ClearDelayArgs {
     /// Lock name (/ls/<namespace>/...)
@@ -70,8 +70,8 @@ pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
 
 /// End the post-restore grace period early.
 ///
-/// Holders from before the restore may still consider their locks valid. Use this only if they have all stopped,
-/// or if every protected resource checks fences.
+/// Holders from before the restore may still consider their locks valid. Use this only if they have all
+/// stopped, or if every protected resource checks fences.
 #[derive(Args, Debug)]
 pub struct EndGraceArgs {
     /// End it only for this namespace (default: all namespaces).
@@ -97,8 +97,8 @@ fn parse_namespace(text: &str) -> Result<String, &'static str> {
 pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
     let scope = args.namespace.as_ref().map_or("all namespaces".to_owned(), |it| format!("namespace {it}"));
     if !args.force {
-        let mut detail = "holders from before the restore may still be running, such as those of the leases that \
-                          `restore` listed. If they have all stopped, or every resource checks fences, add --force"
+        let mut detail = "holders from before the restore may still be running, such as those of the leases \
+            that `restore` listed. If they have all stopped, or every resource checks fences, add --force"
             .to_owned();
         if args.namespace.is_none() {
             detail += ". To end it for one team only, also pass --namespace";

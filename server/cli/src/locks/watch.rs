@@ -75,8 +75,8 @@ pub(crate) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
     run_until_stdout_closes(&client, &args.name, &args.name, last_contact, print).await
 }
 
-/// Drives `printing` until stdout is closed, reporting outages on stderr. `printing` records the latest revision
-/// or fence that it has seen.
+/// Drives `printing` until stdout is closed, reporting outages on stderr. `printing` records the latest
+/// revision or fence that it has seen.
 async fn run_until_stdout_closes(
     client: &Client,
     name: &str,

@@ -169,11 +169,12 @@ async fn monitor(
             has_yielded = true;
             request(&mut requests, Request::Forward(Signal::TERM.as_raw())).await;
             print_stderr(
-                "an operator or a namespace move has requested the lock's release; sending SIGTERM to the command",
+                "an operator or a namespace move has requested the lock's release; \
+                 sending SIGTERM to the command",
             );
         }
         tokio::select! {
-            report = reports.next_line() => match report.ok().flatten().and_then(|line| Report::parse(&line)) {
+            report = reports.next_line() => match report.ok().flatten().as_deref().and_then(Report::parse) {
                 Some(Report::Message(message)) => print_stderr(&message),
                 Some(Report::Started(id)) => group = id,
                 Some(Report::WantsTerminal) => wants_terminal = true,
@@ -196,7 +197,12 @@ async fn monitor(
                     let is_dead = kill_all(group).await;
                     let outcome = if is_dead { "was killed" } else { "could not be killed" };
                     print_stderr(&format!("supervisor process exited unexpectedly; the command {outcome}"));
-                    return Ok(Outcome { code: exit::LOST, is_interrupted: false, is_stopped: true, has_yielded });
+                    return Ok(Outcome {
+                        code: exit::LOST,
+                        is_interrupted: false,
+                        is_stopped: true,
+                        has_yielded,
+                    });
                 }
             },
             signal = forwarded.next() => request(&mut requests, Request::Forward(signal.as_raw())).await,

@@ -1,6 +1,7 @@
 //! Finds and kills a command's processes using `/proc`.
 //!
-//! Only the command's process group, its descendants in this session and the groups that they created are signalled.
+//! Only the command's process group, its descendants in this session and the groups that they created are
+//! signalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -82,8 +83,8 @@ impl ProcessTree {
 
 /// Kills this process's children in its session.
 ///
-/// A process that forks and exits in a loop evades a scan of `/proc`, but each generation becomes a child of this
-/// process. The newest goes first, because the zombies of earlier ones would give it time to fork again.
+/// A process that forks and exits in a loop evades a scan of `/proc`, but each generation becomes a child of
+/// this process. The newest goes first, because the zombies of earlier ones would give it time to fork again.
 fn kill_orphans() {
     let session = own_stat().map(|own| own.session);
     let mut seen = BTreeSet::new();

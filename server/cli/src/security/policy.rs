@@ -193,8 +193,8 @@ async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Resul
     .await;
     let has_admin = policy.principals.values().any(|principal| principal.is_cluster_admin);
     if !has_admin && before.iter().flatten().any(|info| !info.is_node_admin) {
-        let detail = "this policy would lock out the operators: set `cluster_admin = true` for a principal, or \
-                      apply it as one of the nodes' `admins`";
+        let detail = "this policy would lock out the operators: set `cluster_admin = true` for a principal, \
+            or apply it as one of the nodes' `admins`";
         return Err(invalid(path, detail.to_owned()));
     }
     let newest = before.iter().flatten().max_by_key(|info| info.id);

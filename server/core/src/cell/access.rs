@@ -1,7 +1,7 @@
 //! Access control: who a caller is, and what it may do (`docs/design/access.md`).
 //!
-//! [`state::Access`] owns the state, and [`Authorizer`] makes the decisions. This file turns them into replies and
-//! audit events.
+//! [`state::Access`] owns the state, and [`Authorizer`] makes the decisions. This file turns them into
+//! replies and audit events.
 
 pub(super) mod authentication;
 pub(super) mod authorization;

@@ -60,8 +60,8 @@ impl Cell {
         Some(rejection_message(self.config.cell, node, reason))
     }
 
-    /// Proposes a membership change, whose reply follows when the entry is applied. A change that is already in
-    /// effect is confirmed by a ReadIndex round instead.
+    /// Proposes a membership change, whose reply follows when the entry is applied. A change that is already
+    /// in effect is confirmed by a ReadIndex round instead.
     pub(crate) fn on_change_members(
         &mut self,
         call: Call,

@@ -1,7 +1,7 @@
 //! Admission of writes: whether the cell has room for a client's entry (`docs/design/overload.md`).
 //!
-//! [`quota::QuotaCheck`], [`share::Capacity`] and [`backlog::Admission`] decide. This file turns their decisions
-//! into entries and rejections.
+//! [`quota::QuotaCheck`], [`share::Capacity`] and [`backlog::Admission`] decide. This file turns their
+//! decisions into entries and rejections.
 //!
 //! Invariants:
 //! - A request rejected here was not executed and changed nothing.
@@ -28,7 +28,8 @@ use backlog::{Write, WriteBacklog};
 use quota::{Excess, QuotaCheck, Usage};
 use share::{Capacity, Shortage};
 
-/// Unseen outcomes to which releases, cancels and values are limited per session, from 125% of the memory quota.
+/// Unseen outcomes to which releases, cancels and values are limited per session, from 125% of the memory
+/// quota.
 const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
 /// Retry hint for `NoSpace`. Free space is checked once per second.
 const SPACE_RETRY_AFTER_MS: u32 = 500;
@@ -138,8 +139,8 @@ impl Cell {
         (lacks_disk || self.would_bloat_window(command)) && !self.table.is_retry(command)
     }
 
-    /// Whether a release, cancel or value would add to a session's unseen outcomes, although those have already taken
-    /// the cell well over its memory quota.
+    /// Whether a release, cancel or value would add to a session's unseen outcomes, although those have
+    /// already taken the cell well over its memory quota.
     fn would_bloat_window(&self, command: &Command<'_>) -> bool {
         let (Command::Release { mutation, .. }
         | Command::Cancel { mutation, .. }

@@ -251,7 +251,8 @@ impl Cell {
             }
             Outcome::TooManyGraceExceptions => {
                 if let Some(call) = self.calls.take_by_entry(index) {
-                    let detail = "too many namespaces have their own grace period; this one must wait for the default period";
+                    let detail = "too many namespaces have their own grace period; \
+                        this one must wait for the default period";
                     self.reject(call, Status::Limit, detail, fx);
                 }
             }

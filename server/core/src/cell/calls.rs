@@ -1,8 +1,8 @@
 //! The leader's in-memory maps of pending requests.
 //!
-//! Invariant: every pending mutation belongs to a session that is proxied or attached to the call's connection.
-//! After attaching elsewhere, the client must resend its requests. Their results are stored in the table and
-//! outlive these maps.
+//! Invariant: every pending mutation belongs to a session that is proxied or attached to the call's
+//! connection. After attaching elsewhere, the client must resend its requests. Their results are stored in
+//! the table and outlive these maps.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -58,10 +58,11 @@ pub struct CellConfig {
     pub leader_priority: u8,
     /// Bytes of applied entries cached for followers. Older entries are read from disk.
     pub cache_bytes_max: usize,
-    /// Apply budget per iteration, in the units of [`crate::APPLY_PER_ITERATION`]. Views have a separate budget of
-    /// the same size.
+    /// Apply budget per iteration, in the units of [`crate::APPLY_PER_ITERATION`]. Views have a separate
+    /// budget of the same size.
     pub apply_per_iteration: usize,
-    /// While [`crate::table::Table::memory_bytes`] is at least this, the leader rejects requests that add state.
+    /// While [`crate::table::Table::memory_bytes`] is at least this, the leader rejects requests that add
+    /// state.
     pub state_bytes_max: usize,
     /// Snapshot bytes serialized per slice. Must be at least 1.
     pub snapshot_slice_bytes: usize,

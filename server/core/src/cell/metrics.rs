@@ -60,8 +60,8 @@ pub struct Registration {
 }
 
 impl Cell {
-    /// Returns the metrics of the namespaces that a caller may read. There are none while this replica may lack the
-    /// latest policy.
+    /// Returns the metrics of the namespaces that a caller may read. There are none while this replica may
+    /// lack the latest policy.
     ///
     /// # Errors
     /// See [`Cell::authenticate`].
@@ -133,7 +133,8 @@ impl Cell {
         Some(lock)
     }
 
-    /// Returns where to count a write to `lock`. Any caller can name any lock, so the name alone must not decide.
+    /// Returns where to count a write to `lock`. Any caller can name any lock, so the name alone must not
+    /// decide.
     pub(super) fn namespace_key(&self, call: Call, lock: &str) -> NamespaceKey {
         if self.authorizer().satisfies(call.subject, Need::On(Permission::Lock, lock)) {
             NamespaceKey::of(namespace_of(lock))
@@ -142,7 +143,8 @@ impl Cell {
         }
     }
 
-    /// Starts tracking the namespace of an authorized call. A release needs no permission, so it does not qualify.
+    /// Starts tracking the namespace of an authorized call. A release needs no permission, so it does not
+    /// qualify.
     pub(super) fn track_namespace(&self, call: Call, lock: &str) {
         let namespace = namespace_of(lock);
         let mut activity = self.activity.borrow_mut();

@@ -1,7 +1,7 @@
 //! Reads: waiting for a ReadIndex round, and building the replies.
 //!
-//! A read waits in [`query::Queries`] until leadership is confirmed. [`backpressure::Backpressure`] then decides
-//! when its reply is built.
+//! A read waits in [`query::Queries`] until leadership is confirmed. [`backpressure::Backpressure`] then
+//! decides when its reply is built.
 
 pub(super) mod backpressure;
 pub(super) mod diagnosis;

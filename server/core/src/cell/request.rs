@@ -315,8 +315,8 @@ impl Cell {
         self.raft.last_index().0 - self.table.applied().0
     }
 
-    /// Records when the shard's WAL last completed a write, and how long writes take. Waiting behind other cells is
-    /// no sign of a hung disk.
+    /// Records when the shard's WAL last completed a write, and how long writes take. Waiting behind other
+    /// cells is no sign of a hung disk.
     pub fn on_wal_progress(&mut self, at: Time, latency: crate::WalLatency) {
         self.health.wal = latency;
         self.raft.on_wal_progress(at);
@@ -356,7 +356,8 @@ impl Cell {
         let request_id = mutation.request_id;
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
             let detail = "superseded by a retry with another correlation id";
-            // A proxy repeats a queued acquire. The wait continues, so this reply must not be measured as its end.
+            // A proxy repeats a queued acquire. The wait continues, so this reply must not be measured as its
+            // end.
             let previous =
                 if call.subject.is_relayed() { Call { since: call.since, ..previous } } else { previous };
             self.reject(previous, Status::OutcomeUnknown, detail, fx);

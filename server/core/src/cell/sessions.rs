@@ -1,7 +1,7 @@
 //! The leader's view of sessions: their timers, keep-alives and expiry (`docs/design/sessions.md`).
 //!
-//! [`timers::SessionTimers`] decides which sessions may be acknowledged and which must end. This file turns those
-//! decisions into entries and replies.
+//! [`timers::SessionTimers`] decides which sessions may be acknowledged and which must end. This file turns
+//! those decisions into entries and replies.
 
 pub(super) mod attachments;
 mod expiry;

@@ -1,5 +1,5 @@
-//! Snapshots: taking them, installing the leader's, loading them at startup, and serving them to backup clients
-//! (`docs/design/snapshots.md`).
+//! Snapshots: taking them, installing the leader's, loading them at startup, and serving them to backup
+//! clients (`docs/design/snapshots.md`).
 
 pub(super) mod backup;
 mod garbage;

@@ -167,7 +167,8 @@ impl Cell {
         CacheBytes { log: self.raft.cached_bytes(), history: self.watches.history_bytes() }
     }
 
-    /// Limits the caches to at most their configured sizes. The log cache shrinks at the end of the iteration.
+    /// Limits the caches to at most their configured sizes. The log cache shrinks at the end of the
+    /// iteration.
     pub fn limit_caches(&mut self, limits: CacheBytes) {
         self.raft.limit_cache(limits.log.min(self.config.cache_bytes_max));
         self.watches.limit_history(limits.history.min(self.config.watch_limits.history_bytes_max));

@@ -88,8 +88,8 @@ impl Cell {
         Some(())
     }
 
-    /// Follows a tick with the entry that the test level adds. A leader proposes an entry of a level only after
-    /// it has applied the raise to that level.
+    /// Follows a tick with the entry that the test level adds. A leader proposes an entry of a level only
+    /// after it has applied the raise to that level.
     fn propose_test_marker(&mut self, now: Time, fx: &mut Effects) {
         let level = self.table.level();
         mutant!(LeaderWritesOwnLevel, level = self.config.levels.max);

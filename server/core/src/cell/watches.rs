@@ -49,7 +49,8 @@ impl Cell {
         registry.has_turns() || registry.upkeep_deadline(self.table.revision()) <= now
     }
 
-    /// Divides [`crate::WatchLimits::work_per_iteration`] by the number of cells in the shard that have watch work.
+    /// Divides [`crate::WatchLimits::work_per_iteration`] by the number of cells in the shard that have watch
+    /// work.
     pub fn share_watch_budget(&mut self, busy_cells: usize) {
         self.watches.busy_cells = busy_cells;
     }
@@ -74,7 +75,8 @@ impl Cell {
         }
     }
 
-    /// Returns whether the caller's registered watches and `new` more fit its quota, and rejects the call if not.
+    /// Returns whether the caller's registered watches and `new` more fit its quota, and rejects the call if
+    /// not.
     fn check_watch_quota(&mut self, call: Call, new: u32, fx: &mut Effects) -> bool {
         if let Some(limit) = self.authorizer().principal(call.subject).map(|it| it.watches_max)
             && self.watches.registry.owners.get(call.subject.id.0) + new > limit
@@ -162,7 +164,8 @@ impl Cell {
         mutant!(DeniedWatchesRemain, { return true });
         let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
         let subject = self.authorizer().reidentify(connection, self.watches.registry.owner(key));
-        // The replica may have been behind when it registered the watch, so the policy at the first reply decides.
+        // The replica may have been behind when it registered the watch, so the policy at the first reply
+        // decides.
         let has_started = !matches!(self.watches.registry.get(key).1, Cursor::Start { .. });
         if !has_started {
             self.watches.registry.set_owner(key, subject);

@@ -66,8 +66,8 @@ impl Command {
     }
 }
 
-/// Visits every interleaving, and checks that ids are unique and that a refused command succeeds with empty nodes.
-/// Returns whether any command was refused.
+/// Visits every interleaving, and checks that ids are unique and that a refused command succeeds with empty
+/// nodes. Returns whether any command was refused.
 fn interleave(commands: &[Command; 2]) -> bool {
     let cluster: Vec<CellState> = (0..CELLS).map(|cell| initial(CellId(cell), 2)).collect();
     let mut pending = vec![(cluster, commands.clone())];

@@ -109,16 +109,17 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
              that id and may not vote. Stop it and see docs/ops/runbook.md"
         ),
         PeerRejection::MembersMismatch => format!(
-            "cell {cell}: node {node} is configured with a different member list; give all initial members the \
-             same `cluster.members`"
+            "cell {cell}: node {node} is configured with a different member list; \
+             give all initial members the same `cluster.members`"
         ),
         PeerRejection::BootstrapMismatch => format!(
             "cell {cell}: node {node} does not have this cell's bootstrap manifest: its data directory \
              belongs to another cluster or was rolled back; start it with the correct directory"
         ),
         PeerRejection::NotBootstrapped => format!(
-            "cell {cell} is not bootstrapped: node {node} was reformatted during bootstrap. No write \
-             was acknowledged. If no other cell on these nodes is bootstrapped, empty all members and rerun `lockstep init`"
+            "cell {cell} is not bootstrapped: node {node} was reformatted during bootstrap. No write was \
+             acknowledged. If no other cell on these nodes is bootstrapped, \
+             empty all members and rerun `lockstep init`"
         ),
         PeerRejection::NotMember => {
             format!(
@@ -647,8 +648,8 @@ impl Raft {
 
     fn report_joining(&self, first: NodeId, fx: &mut Effects) {
         let reason = format!(
-            "cell {}: this node is joining, but has not reached a bootstrapped member; check that the members \
-             are running, and that it can reach their peer ports",
+            "cell {}: this node is joining, but has not reached a bootstrapped member; \
+             check that the members are running, and that it can reach their peer ports",
             self.config.cell
         );
         fx.push(Effect::Report(Report::Rejected { peer: first, reason }));

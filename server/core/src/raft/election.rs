@@ -31,8 +31,8 @@ pub(super) struct VoteRequest {
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
 impl Raft {
-    /// Resets the election timer. The followers of a leader time out in rank order, from the minimum timeout. Later
-    /// rounds are random.
+    /// Resets the election timer. The followers of a leader time out in rank order, from the minimum timeout.
+    /// Later rounds are random.
     pub(super) fn arm_election(&mut self, now: Time) {
         self.election_at = if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
             Time::NEVER
@@ -280,7 +280,8 @@ impl Raft {
             if is_granted {
                 // Let the candidate go first, so that slow disks do not cause split votes.
                 self.election_at = self.election_at.max(now + self.config.heartbeat);
-                // Of two simultaneous pre-candidates, the later in rank order withdraws, or they would split the vote.
+                // Of two simultaneous pre-candidates, the later in rank order withdraws, or they would split
+                // the vote.
                 if self.role == Role::PreCandidate && self.rank(from) < self.rank(self.config.node) {
                     self.role = Role::Follower;
                     self.clear_votes();

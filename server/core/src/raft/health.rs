@@ -62,8 +62,8 @@ impl Raft {
         self.is_stalled(if node == self.config.node { Stall::Disk } else { Stall::Member(node) })
     }
 
-    /// Reports stalls that began or ended. Call this after an iteration's inputs, so that progress made during
-    /// a slow iteration is counted.
+    /// Reports stalls that began or ended. Call this after an iteration's inputs, so that progress made
+    /// during a slow iteration is counted.
     pub(crate) fn detect_stalls(&mut self, now: Time, fx: &mut Effects) {
         let timeout = Span(self.config.election_max.0.saturating_mul(STALL_TIMEOUTS));
         let mut update =
@@ -91,8 +91,8 @@ impl Raft {
         }
     }
 
-    /// Whether the commit index should advance soon. Stays true through any number of elections, until a leader
-    /// commits an entry.
+    /// Whether the commit index should advance soon. Stays true through any number of elections, until a
+    /// leader commits an entry.
     fn expects_commit(&self, now: Time) -> bool {
         let is_member =
             self.is_bootstrapped() && !self.is_removed && self.membership().get(self.config.node).is_some();

@@ -291,8 +291,8 @@ impl Raft {
         self.memberships.committed().has_removed(node) && self.member_info(node).is_none()
     }
 
-    /// Handles a peer's notice that a replica was removed, which is final. Node ids can repeat after a restore or a
-    /// mistaken format, so the notice must name this replica exactly.
+    /// Handles a peer's notice that a replica was removed, which is final. Node ids can repeat after a
+    /// restore or a mistaken format, so the notice must name this replica exactly.
     pub(super) fn on_removed(&mut self, bootstrap_id: BootstrapId, incarnation: Incarnation, now: Time) {
         let is_ours = self.bootstrap.id() == Some(bootstrap_id) && incarnation == self.config.incarnation;
         mutant!(RemovalNoticeUnchecked, is_ours = true);

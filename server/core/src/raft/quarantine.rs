@@ -1,7 +1,8 @@
 //! Takes a replica out of its cell once there is proof that durable state was lost (`docs/design/raft.md`).
 //!
-//! A quarantined replica keeps its log unchanged, and does not vote, campaign or acknowledge. That is permanent, so
-//! only the replica itself decides, on evidence that no delay, duplication or reordering of messages can produce.
+//! A quarantined replica keeps its log unchanged, and does not vote, campaign or acknowledge. That is
+//! permanent, so only the replica itself decides, on evidence that no delay, duplication or reordering of
+//! messages can produce.
 
 use lockstep_wire::peer::{Append, Heartbeat, PeerMessage};
 use lockstep_wire::{LOG_CONFLICT_ADVICE, LogIndex, NodeId, Quarantine, Term};
@@ -18,8 +19,8 @@ impl Raft {
         self.quarantine
     }
 
-    /// Whether a leader whose log has `term` at `index` lacks one of this replica's committed entries. The leader's
-    /// term must not be stale, so that Leader Completeness applies.
+    /// Whether a leader whose log has `term` at `index` lacks one of this replica's committed entries. The
+    /// leader's term must not be stale, so that Leader Completeness applies.
     pub(super) fn contradicts_commit(&self, index: LogIndex, term: Term) -> bool {
         let committed = self.committed.max(self.stored_commit);
         let committed_term = self.log.term_at(committed);
@@ -49,7 +50,8 @@ impl Raft {
 
     /// Quarantines this replica if either index of a heartbeat request is impossible.
     pub(super) fn check_heartbeat(&mut self, heartbeat: &Heartbeat, now: Time, fx: &mut Effects) {
-        // The entry at `leader_commit` has the leader's term, and `committed` is at most this replica's match index.
+        // The entry at `leader_commit` has the leader's term, and `committed` is at most this replica's match
+        // index.
         if heartbeat.leader_commit > LogIndex(0)
             && self.contradicts_commit(heartbeat.leader_commit, heartbeat.term)
         {
@@ -68,8 +70,8 @@ impl Raft {
         fx.send(peer.node, Lane::Control, self.config.cell, &message);
     }
 
-    /// Quarantines this replica if it lacks an entry that it acknowledged in the current term. Only a later leader
-    /// could have truncated that.
+    /// Quarantines this replica if it lacks an entry that it acknowledged in the current term. Only a later
+    /// leader could have truncated that.
     pub(super) fn check_match(&mut self, index: LogIndex, entry_term: Term, now: Time, fx: &mut Effects) {
         if index > self.log.last_index() || self.log.term_at(index).is_some_and(|own| own != entry_term) {
             self.enter_quarantine(Quarantine::LostEntries, now, fx);
@@ -129,15 +131,16 @@ impl Raft {
                  {LOG_CONFLICT_ADVICE}"
             ),
             Quarantine::LostEntries => format!(
-                "cell {cell}: node {node} lost entries that it had acknowledged, and no longer votes: its disk \
-                 lost data or its data directory was rolled back. Keep every data directory, and run \
-                 `lockstep health` for the next step"
+                "cell {cell}: node {node} lost entries that it had acknowledged, and no longer votes: its \
+                 disk lost data or its data directory was rolled back. Keep every data directory, \
+                 and run `lockstep health` for the next step"
             ),
         };
         fx.push(Effect::Report(Report::IntegrityFailure { peer: node, reason }));
     }
 
-    /// Records the commit index, so that a conflict is also detected after a restart. Nothing waits for this write.
+    /// Records the commit index, so that a conflict is also detected after a restart. Nothing waits for this
+    /// write.
     pub(super) fn store_commit_if_due(&mut self, now: Time, fx: &mut Effects) {
         let committed = self.committed.min(self.durability.durable_index());
         let may_write = !self.is_low_on_space && !self.is_removed && self.stop.is_none();

@@ -1,6 +1,7 @@
 //! Each cell's order of voters, which spreads leaders in elections and among equal priorities.
 //!
-//! Invariant: the order depends only on the cell and its voters, so all members agree on it despite any fault.
+//! Invariant: the order depends only on the cell and its voters, so all members agree on it despite any
+//! fault.
 
 use lockstep_wire::{CellId, NodeId};
 

@@ -1,8 +1,8 @@
-//! Leader rebalancing: spreads the leaders of cells over the healthy voters with the highest priority, regardless of
-//! load (`docs/design/raft.md`).
+//! Leader rebalancing: spreads the leaders of cells over the healthy voters with the highest priority,
+//! regardless of load (`docs/design/raft.md`).
 //!
-//! Invariant: leadership moves only to a higher [`Preference`]. That order does not depend on health, so leaders that
-//! reach different members cannot pass a cell back and forth.
+//! Invariant: leadership moves only to a higher [`Preference`]. That order does not depend on health, so
+//! leaders that reach different members cannot pass a cell back and forth.
 
 use std::cmp::Reverse;
 
@@ -99,7 +99,8 @@ impl Raft {
         };
         let steady = best_with(Health::Steady)?;
         let best = best_with(Health::Recovering)?;
-        // Waiting for a recovering voter saves a second transfer, but its backoff is too long to stay at a low priority.
+        // Waiting for a recovering voter saves a second transfer, but its backoff is too long to stay at a
+        // low priority.
         let cannot_wait =
             best.progress.candidacy.failures > 0 && self.preference(steady).priority > own.priority;
         (steady.node == best.node || cannot_wait).then_some(steady)

@@ -10,8 +10,8 @@ use crate::Time;
 const HEARTBEATS_MISSED_MAX: u64 = 3;
 
 impl Raft {
-    /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since a client
-    /// is then better served by another member.
+    /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since
+    /// a client is then better served by another member.
     pub fn awaits_leader(&self, now: Time) -> bool {
         if self.role == Role::Leader {
             return self.is_transferring();
@@ -42,8 +42,8 @@ impl Raft {
             && self.find_peer(node).is_none_or(|index| self.is_unresponsive(&self.peers[index], now))
     }
 
-    /// Whether this node has been without a leader for longer than an election should take. Its cell may then have
-    /// moved to nodes that it does not know.
+    /// Whether this node has been without a leader for longer than an election should take. Its cell may then
+    /// have moved to nodes that it does not know.
     pub fn is_leaderless(&self, now: Time) -> bool {
         self.role != Role::Leader
             && (self.is_bootstrapped() || self.config.is_joining)

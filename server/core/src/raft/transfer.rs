@@ -33,8 +33,8 @@ pub(super) struct Stop {
 }
 
 impl Raft {
-    /// Starts a transfer. Returns `false` if this node is not the leader, a transfer is in progress, or `to` is
-    /// stalled or not a reachable voter.
+    /// Starts a transfer. Returns `false` if this node is not the leader, a transfer is in progress, or `to`
+    /// is stalled or not a reachable voter.
     pub fn transfer(&mut self, to: NodeId, now: Time, fx: &mut Effects) -> bool {
         let is_possible = self.role == Role::Leader
             && self.leadership.transfer.is_none()
@@ -85,7 +85,8 @@ impl Raft {
         (0..self.peers.len()).filter(is_eligible).map(|peer_index| &self.peers[peer_index])
     }
 
-    /// Picks the transfer target with the highest match index, preferring one that does not decline leadership.
+    /// Picks the transfer target with the highest match index, preferring one that does not decline
+    /// leadership.
     ///
     /// It must be caught up, since a lagging disk may be hung, and have disk space. These conditions become
     /// preferences if this leader is stopping or low on space.

@@ -30,7 +30,8 @@ pub(crate) struct PolicyState {
 /// Facts derived from a principal's grants, so that no request has to scan them.
 #[derive(Debug)]
 pub(crate) struct GrantSummary {
-    /// The highest `max_writes_per_second` among the namespaces in which it may lock, or `None` if there are none.
+    /// The highest `max_writes_per_second` among the namespaces in which it may lock, or `None` if there are
+    /// none.
     pub(crate) write_rate: Option<u32>,
     /// `/ls/<namespace>/` for each grant, in the order of lock names.
     pub(crate) prefixes: Box<[Box<str>]>,

@@ -12,10 +12,11 @@
 //!   member by id: node u16, incarnation (16 bytes), voter u8, peer address, client address.
 //! - **Policy**: empty if there is none. Otherwise version u64, staged length u32, the staged bytes, and the
 //!   encoded policy unless the version is 0.
-//! - **Routes**: empty if there are none. Otherwise token offset u64, and for each row by namespace: namespace,
-//!   cell u16, generation u64, state (as in `docs/reference/protocol.md`), adoption revision u64, sweep cursor.
-//! - **Grace**: empty if all durations are 0. Otherwise the grace periods and then the longest leases, each as: default
-//!   u32, count u16, and for each exception by namespace: namespace, milliseconds u32.
+//! - **Routes**: empty if there are none. Otherwise token offset u64, and for each row by namespace:
+//!   namespace, cell u16, generation u64, state (as in `docs/reference/protocol.md`), adoption revision u64,
+//!   sweep cursor.
+//! - **Grace**: empty if all durations are 0. Otherwise the grace periods and then the longest leases, each
+//!   as: default u32, count u16, and for each exception by namespace: namespace, milliseconds u32.
 //! - **Ended keys**, oldest first: seq u64, key hash (16 bytes), namespace hash u64, due time u64, token u64,
 //!   reason u8.
 //! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,
@@ -32,7 +33,8 @@
 //!   u64, position u32, enqueue index u64, `since_ms` u64.
 //!
 //! A hold or wait with terms continues with: 3 options u32, grant time u64, release requested u8, end of the
-//! delay u64 (0 unless it is one), lease u8 (if set: key hash, owner, `ttl_ms` u32, expiry u64, confirmed u8).
+//! delay u64 (0 unless it is one), lease u8 (if set: key hash, owner, `ttl_ms` u32, expiry u64, confirmed
+//! u8).
 //!
 //! Result kinds are 1 timed out, 2 cancelled, 3 lost (followed by token u64 and reason u8), 4 done, 5
 //! stale token and 6 moved (followed by cell u16 and generation u64).

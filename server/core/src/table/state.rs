@@ -364,7 +364,8 @@ impl Table {
         }
     }
 
-    /// Copy-on-write hook. Must be called before a lock's pending promotion changes, or it gains a hold or wait.
+    /// Copy-on-write hook. Must be called before a lock's pending promotion changes, or it gains a hold or
+    /// wait.
     #[inline]
     fn before_lock_change(&mut self, slot: LockSlot) {
         if self.snapshot.is_some() {

@@ -99,7 +99,8 @@ impl Incident {
     }
 }
 
-/// Returns the incidents, with the latest warnings first. `is_listed` says whether `workers` has all workers of a pool.
+/// Returns the incidents, with the latest warnings first. `is_listed` says whether `workers` has all workers
+/// of a pool.
 pub(super) fn find(
     loads: &[Load<'_>],
     workers: &[&Worker],

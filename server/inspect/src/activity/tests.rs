@@ -45,8 +45,10 @@ fn each_incident_names_its_namespace() {
         "warning: /ls/pay: 3 holders expired in 5 minutes, most recently 0 s ago; latest: web/7 on /ls/pay/a",
         "warning: /ls/shop: worker web/7 of /ls/shop/g expired 0 s ago",
         "warning: other namespaces: 5.0 writes/s are refused by a permission, quota or limit",
-        "warning: /ls/spin: 100 acquires/s find their lock taken, as when a client spins on a try-lock; latest: web/7 on /ls/spin/a",
-        "warning: /ls/old: 9 holders expired in 5 minutes, most recently 90 s ago; latest: web/7 on /ls/old/g/members; that pool has no workers left",
+        "warning: /ls/spin: 100 acquires/s find their lock taken, as when a client spins on a try-lock; \
+         latest: web/7 on /ls/spin/a",
+        "warning: /ls/old: 9 holders expired in 5 minutes, most recently 90 s ago; latest: \
+         web/7 on /ls/old/g/members; that pool has no workers left",
         "notice: /ls/bulk: causes 95% of the writes (1900/s)",
     ];
     assert_eq!(report(&rows, &[]), expected);
@@ -73,8 +75,10 @@ fn stuck_and_silent_workers_are_named() {
         Worker::from_row(CellId(0), &row)
     });
     let expected = [
-        r"warning: /ls/a/g: worker pod\u{1b} (web/7) is stuck: its work on partitions 1-2 ignores the request to stop",
-        "warning: /ls/a/g: worker web/7 has been silent for 5 s, and may be dead; it loses its partitions in 5 s",
+        "warning: /ls/a/g: worker pod\\u{1b} (web/7) is stuck: \
+         its work on partitions 1-2 ignores the request to stop",
+        "warning: /ls/a/g: worker web/7 has been silent for 5 s, and may be dead; \
+         it loses its partitions in 5 s",
     ];
     assert_eq!(report(&[], &workers.collect::<Vec<_>>()), expected);
 }

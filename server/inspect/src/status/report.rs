@@ -184,7 +184,8 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "shard": shard_json(&status.shard),
                 "tls_warning": (!status.tls_warning.is_empty()).then_some(&status.tls_warning),
                 "epoch": status.lineage.epoch.0,
-                "bootstrap_id": status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),
+                "bootstrap_id":
+                    status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),
                 "backup_warning": (!status.backup_warning.is_empty()).then_some(&status.backup_warning),
                 "term": status.term.to_string(),
                 "leader": status.leader.0,

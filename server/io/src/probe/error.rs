@@ -184,12 +184,14 @@ impl ProbeError {
             Self::VolatileOverlay { .. } => "put the data directory on a volume".to_owned(),
             Self::RingFailed { .. } => "check the OS error and the cgroup memory limit".to_owned(),
             Self::LockedMemory { needed, .. } => format!(
-                "raise it (systemd: LimitMEMLOCK={needed}; shell, as root: ulimit -l {}), or grant CAP_IPC_LOCK",
+                "raise it (systemd: LimitMEMLOCK={needed}; shell, as root: ulimit -l {}), \
+                 or grant CAP_IPC_LOCK",
                 needed.div_ceil(1024)
             ),
             Self::OpenFiles { needed, .. } => {
                 format!(
-                    "raise it (systemd: LimitNOFILE={needed}; shell, as root: ulimit -n {needed}), or allow fewer connections"
+                    "raise it (systemd: LimitNOFILE={needed}; shell, as root: ulimit -n {needed}), \
+                     or allow fewer connections"
                 )
             }
             Self::DirectoryUnusable { .. } => {

@@ -78,7 +78,8 @@ impl DataDirectory {
     }
 }
 
-/// Fails if this user may not open every file with `access`. Recovery would take such a file for a damaged one.
+/// Fails if this user may not open every file with `access`. Recovery would take such a file for a damaged
+/// one.
 pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()> {
     let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
     for (file, _) in list(directory).map_err(io::Error::other)? {
@@ -86,8 +87,8 @@ pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()
         if let Err(Errno::ACCESS) = rustix::fs::openat(directory, &name, flags, Mode::empty()) {
             let stat = rustix::fs::statat(directory, &name, AtFlags::empty())?;
             let message = format!(
-                "permission denied: files such as {name} belong to uid {}, with mode {:o}. Run this as the server's \
-                 user, who must own every file, with mode 600",
+                "permission denied: files such as {name} belong to uid {}, with mode {:o}. \
+                 Run this as the server's user, who must own every file, with mode 600",
                 stat.st_uid,
                 stat.st_mode & 0o777
             );

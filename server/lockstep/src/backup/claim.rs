@@ -1,4 +1,5 @@
-//! Epoch claims. An empty `PREFIX/CLUSTER/epoch-N.claimed` records a restore, even if its cluster never saves a backup.
+//! Epoch claims. An empty `PREFIX/CLUSTER/epoch-N.claimed` records a restore, even if its cluster never saves
+//! a backup.
 //!
 //! A claim is outside every series, so retention never deletes it.
 

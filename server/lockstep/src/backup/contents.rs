@@ -6,8 +6,8 @@ use lockstep_wire::{CellId, CellSet, Epoch, LogIndex, SnapshotId, Term};
 
 use super::format::BackupHeader;
 
-/// A snapshot's place in its cell's history. Within an epoch, as in a Raft election, the highest term and index include
-/// every entry that the others have committed.
+/// A snapshot's place in its cell's history. Within an epoch, as in a Raft election, the highest term and
+/// index include every entry that the others have committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     epoch: Epoch,

@@ -1,7 +1,7 @@
 //! A store in the file system, such as an NFS mount. A key is an absolute path.
 //!
-//! An object gets its name only once it is durable. All I/O runs on other threads, so that the callers' timeouts
-//! also work on a mount that hangs.
+//! An object gets its name only once it is durable. All I/O runs on other threads, so that the callers'
+//! timeouts also work on a mount that hangs.
 
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Write};
@@ -129,7 +129,8 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Lists the files up to `depth` levels below a directory. Hidden names are partial files, or a filer's own snapshots.
+/// Lists the files up to `depth` levels below a directory. Hidden names are partial files, or a filer's own
+/// snapshots.
 fn walk(directory: &ObjectUrl, depth: usize) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
     for entry in if_present(fs::read_dir(&directory.key))?.into_iter().flatten() {

@@ -12,10 +12,11 @@
 //! any unfinished one. The final record has length 0, so an interrupted backup is never valid. A record's
 //! checksum covers its offset, which reveals missing or reordered parts.
 //!
-//! The addresses are the client addresses of the cluster's nodes. The record of each has cell 65535, and the address's
-//! checksum as its chunk number.
+//! The addresses are the client addresses of the cluster's nodes. The record of each has cell 65535, and the
+//! address's checksum as its chunk number.
 //!
-//! The footer repeats the id of each snapshot, or has zeros, so that a listing can order backups without reading them.
+//! The footer repeats the id of each snapshot, or has zeros, so that a listing can order backups without
+//! reading them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -212,7 +213,8 @@ impl<W: Write> BackupEncoder<W> {
         &mut self.out
     }
 
-    /// Writes the addresses of `nodes` and the footer, which makes the backup valid. Returns the flushed output.
+    /// Writes the addresses of `nodes` and the footer, which makes the backup valid. Returns the flushed
+    /// output.
     ///
     /// Fails if the write fails.
     pub(crate) fn finish(mut self, nodes: &BTreeSet<String>) -> io::Result<W> {
@@ -243,8 +245,8 @@ fn encode_footer(offset: u64, snapshots: &BTreeMap<CellId, SnapshotId>) -> Vec<u
     encode_record(offset, &fields)
 }
 
-/// Decodes the last [`FOOTER_BYTES`] of a backup of `bytes` bytes. Returns `None` if the backup is incomplete. Otherwise
-/// its chunks may still be corrupt.
+/// Decodes the last [`FOOTER_BYTES`] of a backup of `bytes` bytes. Returns `None` if the backup is
+/// incomplete. Otherwise its chunks may still be corrupt.
 pub(crate) fn decode_footer(
     header: &BackupHeader,
     footer: &[u8],

@@ -1,7 +1,7 @@
 //! The S3 client.
 //!
-//! An error contains no request URL, and only the code and message of a response, because the rest can contain
-//! credentials.
+//! An error contains no request URL, and only the code and message of a response, because the rest can
+//! contain credentials.
 
 use std::error::Error;
 use std::ops::Range;
@@ -111,7 +111,8 @@ fn path(url: &ObjectUrl) -> Path {
     Path::parse(&url.key).expect("ObjectUrl validates the key")
 }
 
-/// Like [`AmazonS3Builder::from_env`], but ignores empty variables and rejects values that would cause a panic.
+/// Like [`AmazonS3Builder::from_env`], but ignores empty variables and rejects values that would cause a
+/// panic.
 fn builder_from_env() -> Result<AmazonS3Builder, String> {
     let var = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().find_map(var);
@@ -216,7 +217,8 @@ mod tests {
     /// AWS quotes the access key and the session token when it rejects a signature.
     #[test]
     fn errors_show_the_reason_without_credentials() {
-        let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>bad key AKIA1</Message><CanonicalRequest>token:hunter2</CanonicalRequest>";
+        let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>bad key \
+            AKIA1</Message><CanonicalRequest>token:hunter2</CanonicalRequest>";
         for (prefix, expected) in [
             ("Server returned non-2xx status code: 403 Forbidden", ErrorKind::Denied),
             ("Server returned non-2xx status code: 400 Bad Request", ErrorKind::Other),

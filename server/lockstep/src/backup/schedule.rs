@@ -1,8 +1,9 @@
 //! Scheduled backups to a bucket or a directory (`docs/design/snapshots.md`).
 //!
-//! In each group, the leader of the lowest cell runs `lockstep snapshot save` as a child process, so a backup uses none
-//! of the node's threads, memory or file descriptors. The store records when the last backup started, so the schedule
-//! survives restarts, leader changes and moves. A higher cell waits longer, so it saves only if the lower ones have not.
+//! In each group, the leader of the lowest cell runs `lockstep snapshot save` as a child process, so a backup
+//! uses none of the node's threads, memory or file descriptors. The store records when the last backup
+//! started, so the schedule survives restarts, leader changes and moves. A higher cell waits longer, so it
+//! saves only if the lower ones have not.
 
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
@@ -114,7 +115,8 @@ impl BackupConfig {
         &self.prefix
     }
 
-    /// Checks that the location can be listed, and that a directory is writable. The process must be `lockstep`.
+    /// Checks that the location can be listed, and that a directory is writable. The process must be
+    /// `lockstep`.
     pub(crate) async fn check(&self) -> Result<(), String> {
         self.has_backups().await?;
         if self.prefix.is_local() {
@@ -148,8 +150,8 @@ fn lockstep(arguments: &[OsString]) -> Command {
     command
 }
 
-/// Runs the schedule for a cluster of `cells` cells on a background thread, until the process exits. The process must
-/// be `lockstep`.
+/// Runs the schedule for a cluster of `cells` cells on a background thread, until the process exits. The
+/// process must be `lockstep`.
 ///
 /// Fails if the thread or its runtime cannot be created.
 pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Result<(), NodeError> {

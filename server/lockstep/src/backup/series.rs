@@ -3,12 +3,12 @@
 //! A backup is `PREFIX/CLUSTER/epoch-N/TIME.backup`. An empty `TIME.backup.verified` follows once it has been
 //! read back. Objects with other names are never touched.
 //!
-//! Retention starts from a verified backup and deletes only those before it in the order of [`Entry`]. Neither
-//! concurrent runs nor wrong clocks can therefore delete the verified backup with the newest state.
+//! Retention starts from a verified backup and deletes only those before it in the order of [`Entry`].
+//! Neither concurrent runs nor wrong clocks can therefore delete the verified backup with the newest state.
 //!
 //! A series belongs to one lineage. A cluster that was reformatted under its old id, or restored with an old
-//! epoch, can neither add to it nor prune it. Nor can one that was rolled back. Its log indexes eventually catch up, so
-//! an empty `rolled-back` in the series records that finding.
+//! epoch, can neither add to it nor prune it. Nor can one that was rolled back. Its log indexes eventually
+//! catch up, so an empty `rolled-back` in the series records that finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -47,7 +47,8 @@ pub(crate) fn prefix_of(backup: &ObjectUrl) -> Option<ObjectUrl> {
     Some(ObjectUrl { bucket: backup.bucket.clone(), key })
 }
 
-/// Returns the highest epoch of the series in `prefix`, or 0. `cluster` restricts that to one cluster's series.
+/// Returns the highest epoch of the series in `prefix`, or 0. `cluster` restricts that to one cluster's
+/// series.
 pub(crate) async fn highest_epoch(
     store: &dyn Store,
     prefix: &ObjectUrl,
@@ -59,7 +60,8 @@ pub(crate) async fn highest_epoch(
     Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
 }
 
-/// Returns the backup with the latest name in a cluster's series, even if it is too damaged to be ordered by content.
+/// Returns the backup with the latest name in a cluster's series, even if it is too damaged to be ordered by
+/// content.
 #[cfg(target_os = "linux")]
 pub(crate) async fn last_by_name(
     store: &dyn Store,
@@ -140,9 +142,9 @@ impl Series {
 
     fn rollback_error(&self) -> StoreError {
         StoreError::other(format!(
-            "this cluster, or a copy of it, was rolled back, and may grant locks that are still held: a cell had \
-             older state than a backup in {}. No backup was added or deleted. See \"A cluster was rolled back\" in \
-             the runbook",
+            "this cluster, or a copy of it, was rolled back, and may grant locks that are still held: a cell \
+             had older state than a backup in {}. No backup was added or deleted. \
+             See \"A cluster was rolled back\" in the runbook",
             self.directory
         ))
     }
@@ -153,8 +155,8 @@ impl Series {
         let highest = highest_epoch(&*self.store, &self.prefix, Some(self.header.cluster)).await?;
         let refuse = |found: String| {
             let message = format!(
-                "no backup was added or deleted: this cluster is in epoch {epoch}, but {} has its backups {found}. \
-                 Unless a copy of this cluster saved those, it was reformatted or restored with an \
+                "no backup was added or deleted: this cluster is in epoch {epoch}, but {} has its backups \
+                 {found}. Unless a copy of this cluster saved those, it was reformatted or restored with an \
                  old epoch, and its fences went back: restore it with an epoch above {highest}",
                 self.prefix
             );
@@ -203,8 +205,8 @@ impl Series {
     }
 }
 
-/// Returns the newest verified backup if it started within `interval` before `now_ms`. A future time does not count,
-/// so that a node with a fast clock cannot suspend the schedule.
+/// Returns the newest verified backup if it started within `interval` before `now_ms`. A future time does not
+/// count, so that a node with a fast clock cannot suspend the schedule.
 pub(crate) fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
     let newest = entries.iter().rfind(|entry| entry.is_verified)?;
     (Duration::from_millis(now_ms.checked_sub(newest.started_ms)?) < interval).then_some(*newest)

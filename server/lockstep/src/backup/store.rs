@@ -41,7 +41,8 @@ pub(crate) struct Object {
     pub(super) e_tag: Option<String>,
 }
 
-/// A client for one bucket or directory. Every request to a bucket has a timeout and a bounded number of retries.
+/// A client for one bucket or directory. Every request to a bucket has a timeout and a bounded number of
+/// retries.
 #[async_trait]
 pub(crate) trait Store: Sync {
     /// Lists the objects below a prefix, at least to the depth of a series.

@@ -4,7 +4,8 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-/// An `s3://BUCKET/KEY` URL, or an absolute path. As in the AWS CLI, the key is literal and not percent-encoded.
+/// An `s3://BUCKET/KEY` URL, or an absolute path. As in the AWS CLI, the key is literal and not
+/// percent-encoded.
 ///
 /// Parse errors omit the text, in case it contains credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]

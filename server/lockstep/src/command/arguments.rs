@@ -145,9 +145,10 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn reference_is_the_help_text() {
-        let mut page = "# Command line\n\nThis page is generated from `--help`. To update it, run \
-                        `UPDATE_EXPECT=1 cargo test -p lockstep --lib`.\n\nEvery command that connects to a cluster \
-                        also takes these options:\n\n| Option | Variable | Meaning |\n|---|---|---|\n"
+        let mut page = "# Command line\n\nThis page is generated from `--help`. To update it, \
+            run `UPDATE_EXPECT=1 cargo test -p lockstep --lib`.\n\n\
+            Every command that connects to a cluster also takes these options:\n\n\
+            | Option | Variable | Meaning |\n|---|---|---|\n"
             .to_owned();
         for option in ClusterArgs::augment_args(clap::Command::new("connection")).get_arguments() {
             let variable = option.get_env().map_or(String::new(), |name| format!("`{}`", name.display()));

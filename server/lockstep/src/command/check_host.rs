@@ -27,7 +27,8 @@ pub(crate) struct CheckHostArgs {
     /// Planned number of cells (default: the directory's if it is formatted, or else 8)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     cells: Option<u16>,
-    /// Planned number of shards (default: the directory's if it is formatted, or else what a new node would choose)
+    /// Planned number of shards (default: the directory's if it is formatted, or else what a new node would
+    /// choose)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
     /// CPUs to pin the shards to, as in the configuration's `shard_cpus`, such as 4-7
@@ -62,7 +63,12 @@ pub(crate) fn run(arguments: &CheckHostArgs) -> u8 {
     let passed = is_sufficient(&observations);
     if arguments.json {
         let shards: Vec<_> = shards.iter().map(shard_json).collect();
-        let report = json!({ "sufficient": passed, "observations": observations, "figures": figures, "shards": shards });
+        let report = json!({
+            "sufficient": passed,
+            "observations": observations,
+            "figures": figures,
+            "shards": shards,
+        });
         print(&report.to_string());
     } else {
         let texts: Vec<String> = observations.iter().map(ToString::to_string).collect();

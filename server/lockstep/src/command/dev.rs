@@ -20,8 +20,8 @@ use crate::startup::proxy;
 
 /// Run a local development cluster in a single process.
 ///
-/// Its fences start near 10^17, as they can after a restore. Never send them to a resource that another cluster
-/// protects: it would then reject that cluster's lower fences.
+/// Its fences start near 10^17, as they can after a restore. Never send them to a resource that another
+/// cluster protects: it would then reject that cluster's lower fences.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Replicas per cell: 1, 3, 5 or 7 (default: 5, or as in the existing data)
@@ -39,8 +39,8 @@ pub(crate) struct DevArgs {
     /// Address of the dashboard and metrics (default: the IP of --listen, with a free port)
     #[arg(long, value_name = "IP:PORT")]
     http_listen: Option<SocketAddr>,
-    /// Address of the gRPC and HTTP API (default: the IP of --listen, with port 7410 if that uses port 7400, or
-    /// else a free port)
+    /// Address of the gRPC and HTTP API (default: the IP of --listen, with port 7410 if that uses port 7400,
+    /// or else a free port)
     #[arg(long, value_name = "IP:PORT")]
     proxy_listen: Option<SocketAddr>,
     /// Host names that HTTP requests may use, besides localhost and IP addresses
@@ -61,7 +61,8 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     for address in [arguments.listen, proxy_address].into_iter().chain(arguments.http_listen) {
         ensure!(
             arguments.insecure || address.ip().is_loopback(),
-            "refusing to listen on {address} without TLS; pass --insecure if every host on the network is trusted",
+            "refusing to listen on {address} without TLS; \
+             pass --insecure if every host on the network is trusted",
         );
     }
     let _log_guard = logging::init("warn", LogFormat::Text);
@@ -119,9 +120,10 @@ fn print_banner(
     // The cluster is usable even if stdout is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\ndashboard: http://{dashboard}\n\n\
-         Try this in another terminal:\n  \
-         {command} lock{option} /ls/demo/job -- sh -c 'echo token $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
+        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\n\
+         dashboard: http://{dashboard}\n\n\
+         Try this in another terminal:\n  {command} lock{option} /ls/demo/job -- sh -c 'echo token \
+         $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
          Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),
         pluralize(shape.replicas, "replica"),

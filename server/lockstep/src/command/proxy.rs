@@ -17,8 +17,8 @@ use crate::startup::proxy;
 
 /// Serve the gRPC and HTTP API.
 ///
-/// A proxy holds no state, so any number can run behind a load balancer. With TLS, it uses one certificate from
-/// `lockstep cert proxy` for both its callers and the cluster. See docs/guide/proxy.md.
+/// A proxy holds no state, so any number can run behind a load balancer. With TLS, it uses one certificate
+/// from `lockstep cert proxy` for both its callers and the cluster. See docs/guide/proxy.md.
 #[derive(Debug, Args)]
 pub(crate) struct ProxyArgs {
     /// Address for gRPC, HTTP, metrics and probes

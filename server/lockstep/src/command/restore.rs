@@ -38,14 +38,16 @@ use crate::config::{self, LocalNode, NodeArgs, ServeConfig};
 
 /// Restore a backup into a node's empty data directory.
 ///
-/// Stop all groups of the old cluster first. Then run this on every node, with the same backup, epoch and grace
-/// period. If the epoch or the grace period is missing, the command suggests one and changes nothing. The directory
-/// is formatted with the backup's cluster id, and the configured nodes become one group with all cells.
+/// Stop all groups of the old cluster first. Then run this on every node, with the same backup, epoch and
+/// grace period. If the epoch or the grace period is missing, the command suggests one and changes nothing.
+/// The directory is formatted with the backup's cluster id, and the configured nodes become one group with
+/// all cells.
 ///
-/// The command refuses while it can reach a node that still serves a cell. It connects with the node's certificate,
-/// unless TLS options are given.
+/// The command refuses while it can reach a node that still serves a cell. It connects with the node's
+/// certificate, unless TLS options are given.
 ///
-/// All sessions, leases and locks are discarded. With several backups, the newest snapshot of each cell is used.
+/// All sessions, leases and locks are discarded. With several backups, the newest snapshot of each cell is
+/// used.
 ///
 /// Exit codes: 0 restored; 2 invalid arguments; 65 corrupt backup; 70 refused; 77 the store denied access; 78
 /// invalid configuration.
@@ -63,20 +65,23 @@ pub(crate) struct RestoreArgs {
     name: Option<String>,
     #[command(flatten)]
     epoch_args: EpochArgs,
-    /// How long to grant no locks, so that old holders can finish: `safe`, `observed`, or a duration such as 2m.
+    /// How long to grant no locks, so that old holders can finish: `safe`, `observed`, or a duration such as
+    /// 2m.
     ///
-    /// With `safe`, each namespace waits for the longest lease that the policy permits it. With `observed`, it waits
-    /// for the longest that it had used before the backup. Resources that check fences are safe with any value.
+    /// With `safe`, each namespace waits for the longest lease that the policy permits it. With `observed`,
+    /// it waits for the longest that it had used before the backup. Resources that check fences are safe with
+    /// any value.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
     /// Start these cells empty, such as `3` or `0,4-7`. They must be exactly the cells that are in no backup.
     #[arg(long, value_name = "CELLS")]
     empty_cells: Option<CellSet>,
-    /// Rehearse the restore, as a separate cluster that cannot halt the original and saves no scheduled backup.
+    /// Rehearse the restore, as a separate cluster that cannot halt the original and saves no scheduled
+    /// backup.
     #[arg(long)]
     drill: bool,
-    /// Restore although nodes of the cluster are running. They halt if they reach a restored node, and grant the same
-    /// locks until then.
+    /// Restore although nodes of the cluster are running. They halt if they reach a restored node, and grant
+    /// the same locks until then.
     #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
     /// Number of shards. May differ between nodes (default: `cluster.shards`).
@@ -161,8 +166,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         && !args.drill
     {
         print_stderr(&format!(
-            "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. Do not start \
-             the nodes unless those holders have stopped, or their resources check fences",
+            "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. \
+             Do not start the nodes unless those holders have stopped, or their resources check fences",
             pluralize(count, "lease")
         ));
     }
@@ -199,8 +204,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
 fn check_user(data: &Path) -> Result<(), Failure> {
     match data.metadata().map(|metadata| metadata.uid()) {
         Ok(owner @ 1..) if rustix::process::geteuid().is_root() => fail(format!(
-            "nothing was changed: {} belongs to uid {owner}, who could not read files that root writes; run this \
-             command as the user of `lockstep serve`",
+            "nothing was changed: {} belongs to uid {owner}, who could not read files that root writes; \
+             run this command as the user of `lockstep serve`",
             data.display()
         )),
         Ok(_) | Err(_) => Ok(()),
@@ -244,8 +249,9 @@ fn initial_states(
 
 /// Derives every cell's first term from the state of all cells.
 ///
-/// Members compare that term before they bootstrap. If nodes were restored differently, no cell starts, so the
-/// cells that happen to match cannot spend the epoch before a backup records it. Any term is valid in a new log.
+/// Members compare that term before they bootstrap. If nodes were restored differently, no cell starts, so
+/// the cells that happen to match cannot spend the epoch before a backup records it. Any term is valid in a
+/// new log.
 fn common_term(states: &[InitialState]) -> Term {
     let mut hasher = Sha256::new();
     for InitialState { id, table, .. } in states {
@@ -266,8 +272,8 @@ fn format_options(
     let LocalNode { name, own, cells, sizing: configured } = &settings.local;
     if own.node == NodeId(0) {
         return fail(format!(
-            "{name:?} is not in `cluster.members` of {}; pass this node's --name, list it there on all nodes, or \
-             add the node after the restore",
+            "{name:?} is not in `cluster.members` of {}; pass this node's --name, \
+             list it there on all nodes, or add the node after the restore",
             args.config.display()
         ));
     }
@@ -295,21 +301,22 @@ fn format_options(
 fn check_empty_cells(args: &RestoreArgs, missing: CellSet) -> Result<(), Failure> {
     match args.empty_cells.unwrap_or_default() {
         _ if args.grace == Some(Grace::Observed) && !missing.is_empty() => fail(format!(
-            "nothing was changed: --grace observed needs a backup of every cell, and none contains cells {missing}. Add \
-             one that does, or use --grace safe"
+            "nothing was changed: --grace observed needs a backup of every cell, \
+             and none contains cells {missing}. Add one that does, or use --grace safe"
         )),
         named if named == missing => Ok(()),
         _ if missing.is_empty() => {
             fail("nothing was changed: the backups contain every cell; remove --empty-cells".to_owned())
         }
         _ => fail(format!(
-            "nothing was changed: no backup contains cells {missing}. Add a backup that does, even an old one, or \
-             pass --empty-cells {missing}"
+            "nothing was changed: no backup contains cells {missing}. Add a backup that does, \
+             even an old one, or pass --empty-cells {missing}"
         )),
     }
 }
 
-/// Looks for running nodes, starting from those in the backups and the configuration, and refuses if one may be serving.
+/// Looks for running nodes, starting from those in the backups and the configuration, and refuses if one may
+/// be serving.
 async fn check_survivors(
     args: &RestoreArgs,
     settings: &ServeConfig,
@@ -317,8 +324,8 @@ async fn check_survivors(
 ) -> Result<Survivors, Failure> {
     if args.drill {
         print_stderr(
-            "warning: a drill grants the same locks with higher fences. Use addresses that no real client lists, or \
-             other certificates. --grace 0s is then enough",
+            "warning: a drill grants the same locks with higher fences. \
+             Use addresses that no real client lists, or other certificates. --grace 0s is then enough",
         );
         return Ok(Survivors::default());
     }
@@ -338,9 +345,10 @@ async fn check_survivors(
         }
         Some(nodes) => {
             return fail(format!(
-                "nothing was changed: these nodes may grant the same locks as the restored cluster:\n{nodes}\n\
-                 If the cluster must be restored, stop them all and move their data directories elsewhere. For a \
-                 rehearsal, leave them running and pass --drill"
+                "nothing was changed: these nodes may grant the same locks as the restored cluster:\n\
+                 {nodes}\n\
+                 If the cluster must be restored, stop them all and move their data directories elsewhere. \
+                 For a rehearsal, leave them running and pass --drill"
             ));
         }
         None => {}
@@ -392,8 +400,8 @@ struct Survey {
     was_in_grace_period: bool,
 }
 
-/// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and the
-/// one with the highest term may lack the longest lease or the latest policy.
+/// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and
+/// the one with the highest term may lack the longest lease or the latest policy.
 fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
     let mut survey = Survey {
         routes: RestoredRoutes::default(),
@@ -440,8 +448,8 @@ impl Survey {
     fn describe_leases(&self) -> String {
         let mut text = self.leases.describe();
         if self.was_in_grace_period {
-            text += "It was saved in the grace period of a restore. Holders from before that restore may still be \
-                     running, and only an earlier epoch's backup lists them.\n";
+            text += "It was saved in the grace period of a restore. Holders from before that restore may \
+                still be running, and only an earlier epoch's backup lists them.\n";
         }
         text
     }
@@ -472,8 +480,9 @@ fn check_siblings(args: &RestoreArgs, sources: &Sources, choices: &Choices) -> R
         let mut needed = choices.clone();
         if add_backup(&mut needed, path.clone()).is_ok() && needed.get(grace) != choices.get(grace) {
             return Err(Failure::usage(format!(
-                "nothing was changed: {} seems older, but may have holders that outlast a grace period of {}. Name the \
-                 files instead of their directory. If any node was rolled back, include the file of every node",
+                "nothing was changed: {} seems older, but may have holders that outlast a grace period of \
+                 {}. Name the files instead of their directory. If any node was rolled back, \
+                 include the file of every node",
                 path.display(),
                 describe_periods(&choices.get(grace))
             )));
@@ -502,9 +511,9 @@ fn check_omitted(args: &RestoreArgs, sources: &mut Sources, choices: &mut Choice
             ""
         };
         return Err(Failure::usage(format!(
-            "nothing was changed: newer state may have holders that outlast a grace period of {}. If `lockstep \
-             snapshot verify` accepts the newer backup, add it to this command. Otherwise pass --grace {} on every \
-             node{alternative}",
+            "nothing was changed: newer state may have holders that outlast a grace period of {}. If \
+             `lockstep snapshot verify` accepts the newer backup, add it to this command. \
+             Otherwise pass --grace {} on every node{alternative}",
             describe_periods(&restored),
             Grace::Millis(needed.longest_ms())
         )));

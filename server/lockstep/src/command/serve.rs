@@ -27,7 +27,8 @@ use crate::startup::{empty, proxy};
 
 /// Run a cluster node.
 ///
-/// A node with an empty data directory waits for `init`, `members add`, `members replace`, `cells move` or `restore`.
+/// A node with an empty data directory waits for `init`, `members add`, `members replace`, `cells move` or
+/// `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// Configuration file (see docs/reference/configuration.md)
@@ -35,10 +36,12 @@ pub(crate) struct ServeArgs {
     config: PathBuf,
     #[command(flatten)]
     node: NodeArgs,
-    /// Validate the configuration, data directory, backup location, ports and host, then exit without starting. The node may be running
+    /// Validate the configuration, data directory, backup location, ports and host, then exit without
+    /// starting. The node may be running
     #[arg(long)]
     check: bool,
-    /// With --check, also fail if the node's certificate is on the deny-list, or not valid for its client address
+    /// With --check, also fail if the node's certificate is on the deny-list, or not valid for its client
+    /// address
     #[arg(long, requires = "check")]
     strict: bool,
     /// I/O backend: auto, uring or epoll (default: `io` in the configuration, or auto)
@@ -59,7 +62,8 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     if !settings.unknown_names.is_empty() {
         tracing::warn!(
             names = settings.unknown_names.join(","),
-            "`leader_priority` has names that are not in `cluster.members`; unless those nodes joined later, correct them"
+            "`leader_priority` has names that are not in `cluster.members`; unless those nodes joined later, \
+             correct them"
         );
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -169,7 +173,18 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
     let proxy = proxy.transpose().context("cannot start the proxy")?;
     let url = proxy.as_ref().map(|proxy| proxy.url());
-    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, shards, tls = has_tls, leader_priority, "serving");
+    tracing::info!(
+        %node,
+        %client,
+        %peer,
+        http,
+        proxy = url,
+        io = %backend,
+        shards,
+        tls = has_tls,
+        leader_priority,
+        "serving"
+    );
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())

@@ -43,8 +43,8 @@ impl Signals {
 }
 
 /// Waits for all nodes to exit, shutting them down gracefully on SIGINT or SIGTERM. Returns on the first
-/// failure. The proxy shuts down first, because its last requests need the nodes. After a second signal, the nodes do not
-/// wait for their clients.
+/// failure. The proxy shuts down first, because its last requests need the nodes. After a second signal, the
+/// nodes do not wait for their clients.
 pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Option<Proxy>) -> Result<()> {
     let handles: Vec<_> = nodes.iter().map(Node::stop_handle).collect();
     let mut running = nodes.len();

@@ -1,4 +1,5 @@
-//! `lockstep snapshot`: saves and lists backups, and inspects or verifies the snapshots in a backup or data directory.
+//! `lockstep snapshot`: saves and lists backups, and inspects or verifies the snapshots in a backup or data
+//! directory.
 //!
 //! Snapshots are loaded into a table one at a time, as during recovery. Inspection is read-only, takes no
 //! lock and prints no secrets, so it is safe on a running node. The WAL's snapshot records determine which

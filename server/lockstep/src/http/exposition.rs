@@ -1,8 +1,8 @@
 //! Renders metrics in the OpenMetrics text format.
 //!
 //! Metrics use base units and low-cardinality labels, never lock names or client ids. Every counter and
-//! histogram series exists from startup, so that `increase()` sees its first event. Those of a namespace appear
-//! when it is first used.
+//! histogram series exists from startup, so that `increase()` sees its first event. Those of a namespace
+//! appear when it is first used.
 
 #![allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
 

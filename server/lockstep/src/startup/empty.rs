@@ -132,7 +132,9 @@ pub(crate) async fn wait(
     let format = async {
         let order = tokio::select! {
             order = order => order.expect("the listeners keep the sender"),
-            error = advice::publish(settings, backups, node.peers.subscribe(), advice_sender) => return Err(error),
+            error = advice::publish(settings, backups, node.peers.subscribe(), advice_sender) => {
+                return Err(error);
+            }
             never = node.backups.refresh() => match never {},
             () = restored(&settings.node.data) => return Ok(()),
         };

@@ -1,5 +1,5 @@
-//! Runs the documentation's fencing recipes and locking scripts, and backups to S3, against real servers, which
-//! must be on `PATH`.
+//! Runs the documentation's fencing recipes and locking scripts, and backups to S3, against real servers,
+//! which must be on `PATH`.
 //!
 //! Plain `cargo test` omits this target. `.ci/fencing` installs the servers and runs it.
 
@@ -155,7 +155,8 @@ fn check_paused_holder(shell: &Shell<'_>) {
     assert_eq!(shell.run(fence, "balance").unwrap(), "2");
 }
 
-/// Moves a namespace from a long log to a nearly empty one, and back. Each new holder must fence off the last.
+/// Moves a namespace from a long log to a nearly empty one, and back. Each new holder must fence off the
+/// last.
 fn check_moved_namespace(shell: &Shell<'_>) {
     let data = directory();
     let (_cluster, endpoints) = start_dev(&data.path().join("cluster"), &["--replicas", "1", "--cells", "2"]);

@@ -11,9 +11,10 @@ use crate::{Shell, check_comparison, check_paused_holder, check_script_stops, pr
 const IDENTITIES: &str = r#"{"identities": [
     {"name": "test", "credentials": [{"accessKey": "key-id", "secretKey": "hunter2"}], "actions": ["Admin"]}
 ]}"#;
-const OPTIONS: &str = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
-    -master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock \
-    -s3 -s3.config=s3.json -s3.ip.bind=127.0.0.1 -s3.localSocket=s3.sock -s3.port.iceberg=0";
+const OPTIONS: &str = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+    -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 \
+    -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.ip.bind=127.0.0.1 -s3.localSocket=s3.sock \
+    -s3.port.iceberg=0";
 const PRELUDE: &str = r#"
     export no_proxy='*' AWS_ACCESS_KEY_ID=key-id AWS_SECRET_ACCESS_KEY=hunter2 AWS_REGION=us-east-1
     . ./s3.sh

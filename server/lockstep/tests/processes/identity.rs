@@ -19,8 +19,8 @@ const WRONG_DIRECTORY: &str = "a different data directory than the member";
 /// Longer than the election timeout, so that a disturbance would show.
 const OBSERVATION: Duration = Duration::from_millis(1_500);
 
-/// Starts a node outside the cluster, from the directory `stray`. It lists itself in place of the node `id`, or
-/// joins if there is none.
+/// Starts a node outside the cluster, from the directory `stray`. It lists itself in place of the node `id`,
+/// or joins if there is none.
 fn start_stray(cluster: &Cluster, id: u16, peer: SocketAddr) -> Process {
     let cli = Cli::of(cluster);
     let stray =

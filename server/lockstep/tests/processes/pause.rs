@@ -147,7 +147,10 @@ fn holder_paused_past_ttl_detects_loss() {
         connection.call(&Request::CheckToken { name: NAME, token: old_token, session: SessionId(0) });
     let checked = checked.expect("no reply from the leader");
     assert!(
-        matches!(checked.reply(), Reply::Checked { is_current: false, latest_token, .. } if latest_token == token),
+        matches!(
+            checked.reply(),
+            Reply::Checked { is_current: false, latest_token, .. } if latest_token == token
+        ),
         "{:?}",
         checked.reply()
     );

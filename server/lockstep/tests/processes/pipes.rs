@@ -29,7 +29,8 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     let config = "data = 'new'\nname = 'a'\ncluster.members = ['a']";
     cli.write("config", config);
     check(
-        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s --ignore-running-nodes -",
+        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s \
+         --ignore-running-nodes -",
         0,
         "epoch 9",
     );

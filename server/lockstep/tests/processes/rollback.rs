@@ -138,7 +138,10 @@ fn restore_covers_the_leases_and_the_policy_of_both_histories() {
 
 fn first_fence(cli: &Cli, owner: &str) -> u64 {
     number(
-        &cli.json(&format!("lease acquire /ls/demo/job --ttl 1h --key-file {owner} --owner {owner}"))["fence"],
+        &cli.json(&format!(
+            "lease acquire /ls/demo/job --ttl 1h --key-file {owner} \
+            --owner {owner}"
+        ))["fence"],
     )
 }
 

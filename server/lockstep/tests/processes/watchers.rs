@@ -152,7 +152,8 @@ fn watchers_of_one_lock_add_little_latency() {
             let busy = (cpu_time(process.id()) - before).as_secs_f64() / duration.as_secs_f64() * 100.0;
             let Performance { pairs_per_second: rate, p50, p99 } = performance;
             println!(
-                "  {name:17} {clients:2} clients {rate:6.0} pairs/s  p50 {p50:.1?}  p99 {p99:.1?}  leader {busy:.0} %"
+                "  {name:17} {clients:2} clients {rate:6.0} pairs/s  p50 {p50:.1?}  p99 {p99:.1?}  leader \
+                 {busy:.0} %"
             );
             performance
         })

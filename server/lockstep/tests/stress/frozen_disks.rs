@@ -1,4 +1,5 @@
-//! Health reporting while real file systems are frozen. Needs root and loop devices, and is skipped otherwise.
+//! Health reporting while real file systems are frozen. Needs root and loop devices, and is skipped
+//! otherwise.
 
 use std::time::Duration;
 

@@ -8,7 +8,8 @@ use crate::support::groups::Fleet;
 const STEPS: usize = 9;
 const TARGETS: [u8; 3] = [4, 5, 6];
 
-/// For each step, interrupts a move there, calls `fault`, and finishes the move to the targets that it returns.
+/// For each step, interrupts a move there, calls `fault`, and finishes the move to the targets that it
+/// returns.
 fn interrupt_each_step(fault: impl Fn(&mut Fleet, u8) -> [u8; 3]) {
     for (step, index) in (1..=STEPS).zip((0..3).cycle()) {
         let mut fleet = Fleet::start(3, 2);

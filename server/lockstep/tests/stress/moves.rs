@@ -74,8 +74,8 @@ async fn contend(
     Ok(())
 }
 
-/// Moves the namespace `pay` around three cells on two shards, under contention from sessions and leases. No call
-/// may fail, holds must not overlap, and tokens must increase.
+/// Moves the namespace `pay` around three cells on two shards, under contention from sessions and leases. No
+/// call may fail, holds must not overlap, and tokens must increase.
 pub(crate) fn move_under_load(nodes: u16, moves: u16, kills_leaders: bool) {
     let mut cluster = start_cluster(nodes, layout(CELLS, 2));
     let cli = Cli::of(&cluster);

@@ -1,7 +1,7 @@
 //! One member's fault costs no holder its lock (`docs/design/partial-faults.md`).
 //!
-//! Each row has its own cluster: three nodes in network namespaces, with TLS and default settings. `LOCKSTEP_FAULTS`
-//! selects rows, for example `Deaf,MtuWrites`.
+//! Each row has its own cluster: three nodes in network namespaces, with TLS and default settings.
+//! `LOCKSTEP_FAULTS` selects rows, for example `Deaf,MtuWrites`.
 
 mod clients;
 
@@ -155,8 +155,9 @@ fn start_cluster(network: &Network, volumes: &[Volume]) -> Cluster {
 /// Starts HAProxy without health checks, which a half-broken node may pass.
 fn start_balancer(cluster: &Cluster) -> Process {
     let mut config = format!(
-        "global\n maxconn 500\n nbthread 1\nlisten lockstep\n bind {BALANCER}\n mode tcp\n balance roundrobin\n \
-         timeout connect 1s\n timeout client 2m\n timeout server 2m\n retries 2\n option redispatch 1\n"
+        "global\n maxconn 500\n nbthread 1\n\
+         listen lockstep\n bind {BALANCER}\n mode tcp\n balance roundrobin\n timeout connect 1s\n timeout \
+         client 2m\n timeout server 2m\n retries 2\n option redispatch 1\n"
     );
     for node in &cluster.nodes {
         config += &format!(" server node{} {}\n", node.id, node.client);

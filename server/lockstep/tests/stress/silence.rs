@@ -1,6 +1,7 @@
 //! Measures the failover gap when the leader's machine goes silent, so that no connection is reset.
 //!
-//! Every test loads the cell through the client library and through a proxy at once, and prints each round's gaps.
+//! Every test loads the cell through the client library and through a proxy at once, and prints each round's
+//! gaps.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

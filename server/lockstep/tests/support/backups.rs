@@ -170,7 +170,8 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
     cli.fails(&restore, 2, "--epoch 6 --grace");
 }
 
-/// Rolls back an unstarted node with two cells, whose hourly backups go to the empty location `url`. Returns it running.
+/// Rolls back an unstarted node with two cells, whose hourly backups go to the empty location `url`. Returns
+/// it running.
 pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
     fleet.init(1);
     let cli = fleet.cli(1);

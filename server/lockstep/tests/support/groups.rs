@@ -14,7 +14,8 @@ use super::{WAIT_TIMEOUT, directory, wait_until};
 
 /// Nodes that are named after their loopback addresses, and use the same ports.
 ///
-/// An initial member's number is its id. A later node gets the next id for which `id % cells` is one of its cells.
+/// An initial member's number is its id. A later node gets the next id for which `id % cells` is one of its
+/// cells.
 pub(crate) struct Fleet {
     /// By node number, from 1. Declared first, so that the nodes are killed before the directory is removed.
     processes: Vec<Option<Process>>,
@@ -79,7 +80,8 @@ impl Fleet {
         }
     }
 
-    /// Starts the empty nodes `to`, and moves `cells` to them through node `via`. Returns the command's stdout.
+    /// Starts the empty nodes `to`, and moves `cells` to them through node `via`. Returns the command's
+    /// stdout.
     #[track_caller]
     pub(crate) fn move_cells(&mut self, via: u8, cells: &str, to: &[u8]) -> String {
         self.start_nodes(to);

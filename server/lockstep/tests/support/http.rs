@@ -10,8 +10,8 @@ pub(crate) fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     receive(send(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}"), ""))
 }
 
-/// Like [`http_get`], for any request line and headers. It half-closes the socket, which only a node allows: to a
-/// proxy, that abandons the call.
+/// Like [`http_get`], for any request line and headers. It half-closes the socket, which only a node allows:
+/// to a proxy, that abandons the call.
 pub(crate) fn http_request(address: SocketAddr, head: &str) -> (u16, String) {
     let stream = send(address, head, "");
     stream.shutdown(Shutdown::Write).expect("failed to shut down the socket");

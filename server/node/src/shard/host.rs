@@ -112,8 +112,8 @@ impl<'d> SystemHost<'d> {
         })
     }
 
-    /// Fails the connects whose name has moved. The address of a deleted pod or machine usually drops packets, so they
-    /// would otherwise last until their timeout.
+    /// Fails the connects whose name has moved. The address of a deleted pod or machine usually drops
+    /// packets, so they would otherwise last until their timeout.
     pub(super) fn check_connects(
         &mut self,
         now: Instant,

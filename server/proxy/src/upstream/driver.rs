@@ -190,7 +190,8 @@ impl Driver {
         let mut sleeps_until = Time::NEVER;
         loop {
             self.flush();
-            // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it for every call.
+            // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it for every
+            // call.
             if let Some(deadline) = self.core.deadline().filter(|deadline| *deadline < sleeps_until) {
                 sleeps_until = deadline;
                 sleep.as_mut().reset(tokio::time::Instant::now() + self.host.until(deadline));

@@ -1,7 +1,7 @@
 //! The parts of the connection table that concern streams.
 //!
-//! A client on a local socket has a [`StreamEnd`] while another node leads. It holds requests. On that leader, the
-//! same client is a [`Forwarded`] connection without a socket, whose end holds replies.
+//! A client on a local socket has a [`StreamEnd`] while another node leads. It holds requests. On that
+//! leader, the same client is a [`Forwarded`] connection without a socket, whose end holds replies.
 
 use core::net::SocketAddr;
 
@@ -86,8 +86,8 @@ impl<S: Copy> Connections<S> {
         }
     }
 
-    /// Postpones the close of a client that has disconnected, until its last requests are forwarded. Returns `false`
-    /// if there are none.
+    /// Postpones the close of a client that has disconnected, until its last requests are forwarded. Returns
+    /// `false` if there are none.
     pub(crate) fn close_after_forwarding(&mut self, id: ConnectionId) -> bool {
         let Some(connection) = self.get(id).filter(|it| it.forwarded.is_none()) else { return false };
         connection.closes_after_forwarding =

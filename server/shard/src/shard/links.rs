@@ -35,8 +35,8 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Closes all connections with the peers whose links served only cells that have since retired. Each side would
-    /// otherwise keep its links for the sake of the other's.
+    /// Closes all connections with the peers whose links served only cells that have since retired. Each side
+    /// would otherwise keep its links for the sake of the other's.
     pub(super) fn disconnect_unrelated_peers(
         &mut self,
         host: &mut impl Host<Socket = S>,
@@ -162,7 +162,8 @@ impl<S: Copy + Debug> Shard<S> {
             if let Some(link) = self.peers.link(link_id) {
                 detail.clone_into(&mut link.last_error);
             }
-            // Without a common cell, the peer's connections can only be half open, and would keep the link wanted.
+            // Without a common cell, the peer's connections can only be half open, and would keep the link
+            // wanted.
             return if groups.is_empty() {
                 self.disconnect(node, host)
             } else {

@@ -21,8 +21,8 @@ use crate::host::{Host, LogEvent, Remote, ShardExit};
 use crate::tenants::Slot;
 use crate::trunks::{self, Dialer};
 
-/// The clients that are notified of a change per iteration: as many as the input budgets serve. A new leader would
-/// otherwise miss its first heartbeats.
+/// The clients that are notified of a change per iteration: as many as the input budgets serve. A new leader
+/// would otherwise miss its first heartbeats.
 const NOTICES_PER_ITERATION: usize = 2 * INPUT_PER_ITERATION / INPUT_QUANTUM;
 
 impl<S: Copy + Debug> Shard<S> {
@@ -48,7 +48,8 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Registers an incoming trunk. Its predecessor may be half open, and its streams would count against quotas.
+    /// Registers an incoming trunk. Its predecessor may be half open, and its streams would count against
+    /// quotas.
     pub(super) fn on_trunk_accepted(
         &mut self,
         id: ConnectionId,
@@ -61,7 +62,8 @@ impl<S: Copy + Debug> Shard<S> {
         stale.into_iter().try_for_each(|client| self.reset_forwarded(client, host))
     }
 
-    /// Handles a frame on a trunk. The inner error is the other node's protocol violation. No client can cause one.
+    /// Handles a frame on a trunk. The inner error is the other node's protocol violation. No client can
+    /// cause one.
     pub(super) fn on_trunk_frame(
         &mut self,
         trunk: ConnectionId,
@@ -167,15 +169,16 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
-    /// Returns a forwarded client's credit once its backlog is empty, so that a barrier that waits for it ends.
+    /// Returns a forwarded client's credit once its backlog is empty, so that a barrier that waits for it
+    /// ends.
     pub(super) fn on_input_decoded(&mut self, id: ConnectionId) {
         if self.connections.forwarded(id).is_some() && !self.deferred.has_bytes(id) {
             trunks::return_credit(id, 0, &mut self.connections);
         }
     }
 
-    /// Ends the streams of members that have gone silent. Their clients move to other members, and must not count twice
-    /// against `max_connections`.
+    /// Ends the streams of members that have gone silent. Their clients move to other members, and must not
+    /// count twice against `max_connections`.
     pub(super) fn reset_silent_members(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         for cell in self.cells.ids().iter() {
             let raft = self.cells()[&cell].raft();

@@ -25,7 +25,8 @@ fn burst() -> Vec<u8> {
     status_request().repeat(WINDOW_BYTES.div_ceil(status_request().len()))
 }
 
-/// The scripted member sends no heartbeats, so its streams last only until the next check, about a second later.
+/// The scripted member sends no heartbeats, so its streams last only until the next check, about a second
+/// later.
 fn after_silence_check() -> Harness {
     let mut harness = Harness::new();
     harness.advance(100);
@@ -51,7 +52,8 @@ impl Harness {
         self.send(trunk, &encode(stream, &StreamMessage::Start { term, origin }));
     }
 
-    /// Reads a trunk until it is idle. Returns the size of each batch of frames, and the other messages as text.
+    /// Reads a trunk until it is idle. Returns the size of each batch of frames, and the other messages as
+    /// text.
     fn read_trunk(&mut self, trunk: usize) -> (Vec<(u64, usize)>, String) {
         let bytes = (0..100).flat_map(|_| self.take_sent(trunk)).collect::<Vec<u8>>();
         let mut assembler = Assembler::default();

@@ -1,7 +1,7 @@
 //! Checks which replicas a data directory runs (`docs/design/groups.md`).
 //!
-//! `membership` checks that only a removed replica retires. A replica that a restart brings back must pass the
-//! usual recovery checks.
+//! `membership` checks that only a removed replica retires. A replica that a restart brings back must pass
+//! the usual recovery checks.
 
 use std::collections::BTreeMap;
 

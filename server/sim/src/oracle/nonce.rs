@@ -75,7 +75,8 @@ impl Nonces {
             (live, _) => violated(
                 RULE,
                 format!(
-                    "entry {index} opens session {session} (new: {is_new}) for {:?}, whose nonce has {live:?}",
+                    "entry {index} opens session {session} (new: {is_new}) for {:?}, \
+                     whose nonce has {live:?}",
                     opener.client_id
                 ),
             ),

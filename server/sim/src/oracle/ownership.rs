@@ -1,7 +1,8 @@
 //! Checks namespace moves across all cells (guarantees 1, 4 and 7; semantics.md, section 16).
 //!
-//! Entries arrive in the order in which they first commit anywhere. After each one, the oracle asks the cell's
-//! table only whether it claims each namespace. It derives everything else from the entries and their grants.
+//! Entries arrive in the order in which they first commit anywhere. After each one, the oracle asks the
+//! cell's table only whether it claims each namespace. It derives everything else from the entries and their
+//! grants.
 
 use std::collections::{BTreeMap, BTreeSet};
 

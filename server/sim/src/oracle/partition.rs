@@ -1,6 +1,7 @@
 //! Checks the owners of a pool's partitions (`docs/design/partitions.md`). Each cell has one pool.
 //!
-//! Work counts as an owner until it returns, its session's lease ends, or an operator revokes its slot by force.
+//! Work counts as an owner until it returns, its session's lease ends, or an operator revokes its slot by
+//! force.
 
 use std::collections::BTreeMap;
 

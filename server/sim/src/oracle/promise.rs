@@ -1,8 +1,8 @@
 //! Checks the time limits of `docs/guide/leases.md` as applications see them.
 //!
-//! `timer` checks what the cell does with the requests that it gets. This oracle knows only what each application asked
-//! of its client and what that reported, so it also detects a client that sends the wrong request. All times are true
-//! times in ns.
+//! `timer` checks what the cell does with the requests that it gets. This oracle knows only what each
+//! application asked of its client and what that reported, so it also detects a client that sends the wrong
+//! request. All times are true times in ns.
 
 use std::collections::{BTreeMap, BTreeSet};
 

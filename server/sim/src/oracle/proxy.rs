@@ -1,4 +1,5 @@
-//! Checks that a proxy acknowledges a keep-alive only from a later renewal (guarantee 2; `docs/design/proxy.md`).
+//! Checks that a proxy acknowledges a keep-alive only from a later renewal (guarantee 2;
+//! `docs/design/proxy.md`).
 //!
 //! `expiry` would notice an early acknowledgement only if the session then expired within the difference.
 
@@ -36,7 +37,8 @@ impl Renewals {
         violated(
             "a proxy acknowledges only confirmed keep-alives (guarantee 2)",
             format!(
-                "session {session}: sent at {sent_at}, last received at {received} and renewed at {acknowledged}"
+                "session {session}: sent at {sent_at}, last received at {received} and renewed at \
+                 {acknowledged}"
             ),
         )
     }

@@ -4,7 +4,8 @@
 //! or after the commit. `durability` checks rejections produced by entries, such as limits and ended
 //! sessions.
 //!
-//! A caller does not repeat an acquire that the policy refuses, so that refusal must also cover earlier sends.
+//! A caller does not repeat an acquire that the policy refuses, so that refusal must also cover earlier
+//! sends.
 
 use std::collections::BTreeMap;
 

@@ -102,7 +102,8 @@ impl Model {
         }
     }
 
-    /// Implements the Acquire table of section 4. A lease has no other claims, so it passes the first two rows.
+    /// Implements the Acquire table of section 4. A lease has no other claims, so it passes the first two
+    /// rows.
     pub(super) fn execute_acquire(
         &mut self,
         acquire: &Acquire<'_>,

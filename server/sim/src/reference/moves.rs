@@ -36,7 +36,8 @@ impl Model {
         };
         let row = self.routes.get(step.namespace).cloned().unwrap_or(initial);
         let is_this_drain = matches!(row.state, RouteState::Draining { target, started, .. }
-            if (target, started, row.route.generation.0 + 1) == (step.to.cell, step.started, step.to.generation.0));
+            if (target, started, row.route.generation.0 + 1)
+                == (step.to.cell, step.started, step.to.generation.0));
         let is_vacant = |lock: &super::Lock| lock.holds.is_empty() && lock.delays.is_empty();
         let is_drained = self.locks.iter().filter(|lock| is_in(&lock.name, step.namespace)).all(is_vacant);
         let swept = RouteRow { sweep: Some(format!("/ls/{}/", step.namespace).into()), ..row.clone() };

@@ -1,7 +1,8 @@
 //! Small buffers and budgets, and the clients that exhaust them (`docs/design/shard.md`).
 //!
-//! A *flooder* opens a session through any member, and sends a burst of `Status` requests shortly before the session
-//! would expire. It may put a keep-alive behind the burst, stop reading its replies, or close at once.
+//! A *flooder* opens a session through any member, and sends a burst of `Status` requests shortly before the
+//! session would expire. It may put a keep-alive behind the burst, stop reading its replies, or close at
+//! once.
 
 use lockstep_shard::ClientBudget;
 use lockstep_wire::frame::Assembler;

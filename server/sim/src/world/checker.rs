@@ -165,7 +165,8 @@ pub(super) struct Checkers {
     pub(super) tokens: Tokens,
     pub(super) ownership: Ownership,
     pub(super) hosting: Hosting,
-    /// Whether to check the epoch of steps. Without groups, `moves` tests the table with steps of earlier epochs.
+    /// Whether to check the epoch of steps. Without groups, `moves` tests the table with steps of earlier
+    /// epochs.
     has_groups: bool,
     pub(super) versions: Versions,
     pub(super) space: Space,

@@ -1,4 +1,5 @@
-//! Scenarios that bound the failover gap when a leader's machine goes silent, in an otherwise healthy cluster.
+//! Scenarios that bound the failover gap when a leader's machine goes silent, in an otherwise healthy
+//! cluster.
 //!
 //! Each seed draws the cluster's size, latencies and timing, and the kinds of fault. The progress of clients
 //! and proxies is read from the `tap` module, so the checks do not depend on how a link fails over.
@@ -38,8 +39,8 @@ const SETTLE: SimTime = 1_000 * MS;
 const WATCH_SILENCE: SimTime = 6_000 * MS;
 /// The part of the margin that is spent in timers: the followers' ranks, and repeated pre-votes.
 const MARGIN_FIXED: SimTime = 40 * MS;
-/// An election, a reconnect, a new stream and a write take about 20 messages and 4 disk writes in sequence. The
-/// margin allows twice their mean.
+/// An election, a reconnect, a new stream and a write take about 20 messages and 4 disk writes in sequence.
+/// The margin allows twice their mean.
 const MARGIN_MESSAGES: u64 = 40;
 const MARGIN_DISK_WRITES: u64 = 8;
 
@@ -50,9 +51,10 @@ enum Sender {
     Proxy(usize),
 }
 
-/// Freezes, isolates or powers off the leader. A write that it leaves unanswered must get a reply from another
-/// node within the minimum election timeout plus a margin. By then the sender's other links, which serve leases and
-/// watches, must have left too. A client that only watches must leave once a progress report is overdue.
+/// Freezes, isolates or powers off the leader. A write that it leaves unanswered must get a reply from
+/// another node within the minimum election timeout plus a margin. By then the sender's other links, which
+/// serve leases and watches, must have left too. A client that only watches must leave once a progress report
+/// is overdue.
 ///
 /// # Errors
 /// Returns the first violation of any rule.
@@ -123,9 +125,9 @@ pub fn slow_leader(plan: Plan) -> Verdict {
     Ok(())
 }
 
-/// Breaks one member or path for longer than a TTL: in one direction or both, and for all packets or only for large ones. No client
-/// may pass its deadline, and writes must resume. Any 32 consecutive seeds cover each fault, on a leader and on a follower,
-/// with busy and with idle clients.
+/// Breaks one member or path for longer than a TTL: in one direction or both, and for all packets or only for
+/// large ones. No client may pass its deadline, and writes must resume. Any 32 consecutive seeds cover each
+/// fault, on a leader and on a follower, with busy and with idle clients.
 ///
 /// # Errors
 /// Returns the first violation of any rule.

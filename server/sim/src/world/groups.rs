@@ -1,7 +1,7 @@
 //! A simulated operator that moves cells to new node groups, with the planner of `lockstep cells move`.
 //!
-//! Each step follows from the committed member lists, as in a rerun of the command. The operator may pause at any
-//! step, aborts some moves before their first promotion, and replaces dead targets.
+//! Each step follows from the committed member lists, as in a rerun of the command. The operator may pause at
+//! any step, aborts some moves before their first promotion, and replaces dead targets.
 
 mod faults;
 mod liveness;
@@ -65,7 +65,8 @@ impl Groups {
 }
 
 impl World {
-    /// Provisions `count` empty nodes, to which the operator then moves `cells`. Returns false if there are too few.
+    /// Provisions `count` empty nodes, to which the operator then moves `cells`. Returns false if there are
+    /// too few.
     ///
     /// # Panics
     ///

@@ -1,5 +1,5 @@
-//! The cost of a client's TLS handshake. Like the real acceptor, a node computes one at a time, in arrival order, and
-//! skips those whose client has closed the connection.
+//! The cost of a client's TLS handshake. Like the real acceptor, a node computes one at a time, in arrival
+//! order, and skips those whose client has closed the connection.
 
 use std::collections::{BTreeMap, VecDeque};
 

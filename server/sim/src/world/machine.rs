@@ -245,7 +245,10 @@ impl Machine {
     /// Whether injected damage accounts for a halt: a sole member has no usable snapshot.
     pub(super) fn explains_halt(&self, reason: &str) -> bool {
         let is_corrupt = |cell: CellId| {
-            let is_of_cell = |corruption: &Corruption| matches!(corruption.file, FileName::Snapshot { cell: owner, .. } if owner == cell);
+            let is_of_cell = |corruption: &Corruption| match corruption.file {
+                FileName::Snapshot { cell: owner, .. } => owner == cell,
+                _ => false,
+            };
             self.corrupt_snapshots.iter().any(is_of_cell)
         };
         let parts = reason.strip_prefix("cell ").and_then(|rest| rest.split_once(": snapshot "));

@@ -93,8 +93,8 @@ impl Checkers {
         self.record(verdict);
     }
 
-    /// Configures a spare to join through its `contacts`, or else the current members. Does nothing for an initial
-    /// member.
+    /// Configures a spare to join through its `contacts`, or else the current members. Does nothing for an
+    /// initial member.
     pub(super) fn configure_joiner(
         &self,
         plan: &Plan,
@@ -211,8 +211,8 @@ impl World {
         })
     }
 
-    /// Finds a removed replica that has not retired although it could get a notice. Its log must list a healthy
-    /// member, unless it was moved: the directory then leads it to one.
+    /// Finds a removed replica that has not retired although it could get a notice. Its log must list a
+    /// healthy member, unless it was moved: the directory then leads it to one.
     pub(super) fn lingering_removed_node(&self, cell: CellId) -> Option<usize> {
         let (_, checkers) = self.checkers.each_cell().find(|(id, _)| *id == cell)?;
         let memberships = &checkers.memberships;

@@ -89,7 +89,8 @@ impl World {
         }
     }
 
-    /// Sometimes crashes the sender or the recipient's leader around this step, or takes or restores a backup.
+    /// Sometimes crashes the sender or the recipient's leader around this step, or takes or restores a
+    /// backup.
     fn disturb_step(&mut self, sender: usize, recipient: CellId) {
         let leader = self.leader(recipient).unwrap_or(sender);
         let rng = &mut self.moves.rng;

@@ -248,7 +248,8 @@ impl Fabric {
         self.schedule.now()
     }
 
-    /// Starts connecting to a node. A client's connect is repeated until it gets through, but a peer must time out.
+    /// Starts connecting to a node. A client's connect is repeated until it gets through, but a peer must
+    /// time out.
     pub fn dial(&mut self, from: Site, to: usize, listener: Listener) -> WireId {
         let network = &mut self.network;
         network.dialed += 1;
@@ -313,7 +314,8 @@ impl Fabric {
         count
     }
 
-    /// Frees the send buffer of `bytes` that have reached `end`. Returns the node that waits for the room, if any.
+    /// Frees the send buffer of `bytes` that have reached `end`. Returns the node that waits for the room, if
+    /// any.
     pub fn acknowledge(&mut self, wire: WireId, end: End, bytes: usize) -> Option<usize> {
         let state = self.network.wires.get_mut(&wire)?;
         let Site::Node(sender) = state.site(end.other()) else { return None };

@@ -1,4 +1,5 @@
-//! A worker in a client process, which drives the production balancer. It shares its client's core and faults.
+//! A worker in a client process, which drives the production balancer. It shares its client's core and
+//! faults.
 //!
 //! Until the liveness phase, it also restarts, sometimes with another count, and has its own holds revoked.
 
@@ -312,7 +313,8 @@ impl Worker {
         if let State::Member(member) = &self.state { Some(member) } else { None }
     }
 
-    /// The work that relies on its partition. It does not ask the core about slots, to detect an early release.
+    /// The work that relies on its partition. It does not ask the core about slots, to detect an early
+    /// release.
     pub(super) fn owners(&self, core: &ClientCore, now: Time, checkers: &Checkers) -> Vec<Owner> {
         let Some(member) = self.membership().filter(|it| core.session_safe_until(it.key) > Some(now)) else {
             return Vec::new();

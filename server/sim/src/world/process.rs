@@ -1,8 +1,8 @@
 //! A simulated server process: startup, event loop and operator requests for production shards. `host`
 //! executes their I/O.
 //!
-//! An iteration of the process runs one iteration of each shard. The shards have their own input, connections and
-//! WAL, and share the disk. A shard that fails takes the process down at once.
+//! An iteration of the process runs one iteration of each shard. The shards have their own input, connections
+//! and WAL, and share the disk. A shard that fails takes the process down at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,8 +190,9 @@ impl Process {
         self.threads.iter().find_map(|thread| thread.shard.cells().get(&cell))
     }
 
-    /// Queues an arrival for its shard. Like the real acceptor, this holds a new connection back until its first
-    /// frame selects a shard. A sole shard gets it at once, which exercises the shard's own handshake timers.
+    /// Queues an arrival for its shard. Like the real acceptor, this holds a new connection back until its
+    /// first frame selects a shard. A sole shard gets it at once, which exercises the shard's own handshake
+    /// timers.
     pub(super) fn enqueue(&mut self, arrival: Arrival, clock: Time) {
         let shard = match arrival {
             Arrival::Accepted { wire, listener } if self.threads.len() > 1 => {
@@ -338,7 +339,8 @@ impl Process {
         self.with_shard(cell, now, env, |shard, host| shard.step(cell, input, host));
     }
 
-    /// Requests a transfer of every cell that this node leads. Returns whether the set of running transfers changed.
+    /// Requests a transfer of every cell that this node leads. Returns whether the set of running transfers
+    /// changed.
     pub(super) fn transfer(&mut self, to: Option<NodeId>, now: Time, env: &mut NodeEnv<'_>) -> bool {
         let was_transferring = std::mem::take(&mut self.host_state.transferring);
         let led = self.cells().filter(|(_, cell)| cell.raft().is_leader());
@@ -374,8 +376,8 @@ fn shard_config(plan: &Plan, index: usize, superblock: &Superblock, shard: u16) 
     }
 }
 
-/// Runs one iteration, which delivers arrivals until their total reaches `until`. Returns whether the shard has
-/// stopped.
+/// Runs one iteration, which delivers arrivals until their total reaches `until`. Returns whether the shard
+/// has stopped.
 fn drive_shard(
     shard: &mut Shard<WireId>,
     until: u64,

@@ -1,4 +1,5 @@
-//! Reports what a client tells its application to `oracle::promise`, and makes the application give up lost holds.
+//! Reports what a client tells its application to `oracle::promise`, and makes the application give up lost
+//! holds.
 
 use lockstep_client_core::{SessionKey, Time};
 use lockstep_wire::lease::HoldOptions;
@@ -59,7 +60,8 @@ impl Client {
         State::Closing { call: self.core.close_session(key, self.local_time(env.fabric.now())) }
     }
 
-    /// Sometimes pauses the process until a new hold with a lock-delay is lost, but its session has not yet expired.
+    /// Sometimes pauses the process until a new hold with a lock-delay is lost, but its session has not yet
+    /// expired.
     pub(super) fn pause_past_deadline(&mut self, hold: &TaskHold, env: &mut ClientEnv<'_>) {
         if hold.granted.options.lock_delay_ms > 0
             && self.driver.timed_rng.percent(10)
@@ -71,7 +73,8 @@ impl Client {
         }
     }
 
-    /// Gives up a hold with a lock-delay: usually once it is lost, and sometimes before. Returns whether it did.
+    /// Gives up a hold with a lock-delay: usually once it is lost, and sometimes before. Returns whether it
+    /// did.
     pub(super) fn give_up(&mut self, index: usize, hold: &TaskHold, env: &mut ClientEnv<'_>) -> bool {
         let now = env.fabric.now();
         let local = self.local_time(now);

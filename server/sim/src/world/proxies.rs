@@ -1,7 +1,8 @@
 //! Proxies that run the production core, behind a load balancer that picks one at random for every request.
 //!
-//! Requests are lost, delayed, reordered and duplicated on their way to a proxy, and responses on their way back.
-//! Proxies crash, pause and are cut off from nodes. Their connections are tapped like those of any client.
+//! Requests are lost, delayed, reordered and duplicated on their way to a proxy, and responses on their way
+//! back. Proxies crash, pause and are cut off from nodes. Their connections are tapped like those of any
+//! client.
 
 mod caller;
 

@@ -1,7 +1,7 @@
 //! Simulates losing the whole cluster and restoring it from a backup.
 //!
-//! All initial members get new disks and incarnations with the same state, and bootstrap again. Clients keep running.
-//! The state is built by the same call that the restore command uses.
+//! All initial members get new disks and incarnations with the same state, and bootstrap again. Clients keep
+//! running. The state is built by the same call that the restore command uses.
 
 use lockstep_core::table::{Limits, RestoredRoutes, Table, TableLoader};
 use lockstep_wal::disk::ShardId;
@@ -23,8 +23,8 @@ struct Backup {
 }
 
 impl World {
-    /// Restores the cluster from `node`'s snapshots, and those of other groups. Returns false if a cell has no
-    /// intact snapshot or the plan changes single members.
+    /// Restores the cluster from `node`'s snapshots, and those of other groups. Returns false if a cell has
+    /// no intact snapshot or the plan changes single members.
     pub(super) fn restore(&mut self, node: usize, is_older: bool) -> bool {
         let has_groups = self.plan.faults.cell_moves;
         if self.plan.spares > 0 && !has_groups {
@@ -79,8 +79,8 @@ impl World {
 }
 
 impl Machine {
-    /// Loads each cell's newest intact snapshot or, with `is_older`, the previous one if it exists. Omits cells
-    /// that have none.
+    /// Loads each cell's newest intact snapshot or, with `is_older`, the previous one if it exists. Omits
+    /// cells that have none.
     fn backups(
         &self,
         cells: CellSet,

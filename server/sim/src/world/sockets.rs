@@ -1,4 +1,5 @@
-//! The sockets of a simulated shard. Input waits until the shard reads it, and output until its wire has room.
+//! The sockets of a simulated shard. Input waits until the shard reads it, and output until its wire has
+//! room.
 //!
 //! As in production, it is a panic to use a closed socket, or to start a second read or send.
 

@@ -59,7 +59,8 @@ impl Trigger {
             Trigger::Transfer => 0,
             Trigger::Reset => 15,
             Trigger::LeaderKilled | Trigger::LeaderFrozen => 25,
-            // The mean wait is a TTL, and a client adds an attempt after a quarter and then every half of one.
+            // The mean wait is a TTL, and a client adds an attempt after a quarter and then every half of
+            // one.
             Trigger::Overload | Trigger::LeaderStopped => 35,
         }
     }

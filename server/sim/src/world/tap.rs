@@ -169,8 +169,8 @@ struct Connection {
     repeats: BTreeSet<Correlation>,
     /// The send time of each write that has had no reply.
     unanswered_writes: BTreeMap<Correlation, SimTime>,
-    /// The latest term in which a write had a reply that needs no retry, or the leader accepted it and owes the reply to
-    /// a duplicate.
+    /// The latest term in which a write had a reply that needs no retry, or the leader accepted it and owes
+    /// the reply to a duplicate.
     served_term: Option<Term>,
     streams: StreamOracle,
 }

@@ -1,7 +1,7 @@
 //! Restarts nodes as the released or the next version, and tries to raise the feature level at random times.
 //!
-//! The operator is careless: it also downgrades nodes during and after a raise. It upgrades a node that refuses
-//! to start, and all nodes before the liveness phase.
+//! The operator is careless: it also downgrades nodes during and after a raise. It upgrades a node that
+//! refuses to start, and all nodes before the liveness phase.
 
 use lockstep_core::{Cell, ConnectionId, Time};
 use lockstep_shard::find_unsupported_level;

@@ -1,5 +1,5 @@
-//! Full simulation runs of scripted failures and special plans. They need an optimized build, so `.ci/check` runs
-//! them and `cargo test` does not.
+//! Full simulation runs of scripted failures and special plans. They need an optimized build, so `.ci/check`
+//! runs them and `cargo test` does not.
 //!
 //! All oracles are active in every run, in addition to each test's own assertions.
 

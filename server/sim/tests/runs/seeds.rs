@@ -20,6 +20,7 @@ fn regression_seeds_have_no_violations() {
 ///   membership.
 /// - 960004721: the bootstrapping node died before reporting the bootstrap. A joiner reported it later, which
 ///   made an oracle forget the membership changes committed in between.
-/// - 2612280762: without TCP keep-alive in the model, a half-open connection from a former peer lasted forever.
+/// - 2612280762: without TCP keep-alive in the model, a half-open connection from a former peer lasted
+///   forever.
 const REGRESSION_SEEDS: [u64; 7] =
     [7_000_222, 40_010_737, 90_000_992, 700_001_520, 930_000_060, 960_004_721, 2_612_280_762];

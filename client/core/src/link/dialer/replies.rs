@@ -119,7 +119,8 @@ impl Dialer {
         }
     }
 
-    /// Learns from a reply. Fails with the reason unless a replica of the expected cell has accepted the Hello.
+    /// Learns from a reply. Fails with the reason unless a replica of the expected cell has accepted the
+    /// Hello.
     fn check(&mut self, address: &str, reply: &HelloReply<'_>) -> Result<(), String> {
         let HelloReply { status, detail, .. } = *reply;
         match self.handshake.verify(reply) {
@@ -191,7 +192,8 @@ impl Dialer {
         let is_dead = self.state == State::Doubting(Doubt::MemberSilent)
             && self.reserve().is_some_and(|it| it.start <= now);
         if status == Status::QuotaExceeded && is_dead {
-            // The link's own connection may fill the quota. Another client could take its place, so this is the last resort.
+            // The link's own connection may fill the quota. Another client could take its place, so this is
+            // the last resort.
             self.fail_over(reason, now);
         }
     }

@@ -29,7 +29,8 @@ fn link_to(cell: u16, endpoints: &[&str], book: &AddressBook, seed: u64) -> Scri
 }
 
 impl Script {
-    /// Runs until the link is ready, and returns how many ms that took. `network` gets an address and that time.
+    /// Runs until the link is ready, and returns how many ms that took. `network` gets an address and that
+    /// time.
     fn find_leader(&mut self, network: impl Fn(&str, u64) -> Node) -> u64 {
         let started = self.now;
         for _ in 0..200 {

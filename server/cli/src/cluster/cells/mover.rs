@@ -1,7 +1,8 @@
 //! `lockstep cells move`: moves cells to a new group of nodes.
 //!
-//! The command keeps no state. Before each step it reads the cell's committed members and plans again, so a rerun
-//! resumes. Every target is a learner of every cell, and has caught up, before the first one is promoted.
+//! The command keeps no state. Before each step it reads the cell's committed members and plans again, so a
+//! rerun resumes. Every target is a learner of every cell, and has caught up, before the first one is
+//! promoted.
 
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,8 @@ use crate::output::{print, print_stderr};
 /// Move cells to a new group of nodes, without interrupting their sessions.
 ///
 /// Each target must be running with an empty data directory. The targets are added as learners. Each is then
-/// promoted, and one old voter is permanently removed. The first target replaces the voter with the lowest id, and
-/// so on. Moves of different cells can run at the same time.
+/// promoted, and one old voter is permanently removed. The first target replaces the voter with the lowest
+/// id, and so on. Moves of different cells can run at the same time.
 ///
 /// If interrupted, rerun the command to resume. If a target has died, list an empty node in its place.
 #[derive(Args, Debug)]
@@ -38,7 +39,13 @@ pub(super) struct MoveArgs {
     /// The cells to move, such as `3` or `0,4-7`.
     cells: CellSet,
     /// Comma-separated client addresses of the targets, which become the only members of these cells.
-    #[arg(long, required = true, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = parse_endpoint)]
+    #[arg(
+        long,
+        required = true,
+        value_name = "HOST:PORT,...",
+        value_delimiter = ',',
+        value_parser = parse_endpoint
+    )]
     to: Vec<String>,
     /// Allow fewer targets than a cell has voters. The cell then tolerates fewer failures.
     #[arg(long)]
@@ -84,8 +91,8 @@ pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool
         let code = failure.report();
         let flag = if options.allow_fewer_voters { " --allow-fewer-voters" } else { "" };
         print_stderr(&format!(
-            "move incomplete; to resume, run `lockstep cells move {cells} --to {}{flag}`. If a target is lost, list \
-             an empty node in its place",
+            "move incomplete; to resume, run `lockstep cells move {cells} --to {}{flag}`. \
+             If a target is lost, list an empty node in its place",
             to.join(",")
         ));
         return Ok(code);
@@ -183,10 +190,20 @@ impl Move {
         let is_changed = !self.plan().is_finished(&self.cells);
         if is_json {
             let cells: Vec<u16> = moved.iter().map(|cell| cell.0).collect();
-            let as_json = |Subject { node, address, .. }: &Subject| json!({ "node": node.0, "client": (!address.is_empty()).then_some(address) });
+            let as_json = |Subject { node, address, .. }: &Subject| {
+                json!({
+                    "node": node.0,
+                    "client": (!address.is_empty()).then_some(address),
+                })
+            };
             let idle: Vec<_> = disposal.disposable().map(as_json).collect();
-            return json!({ "cells": cells, "targets": self.targets_json(), "idle": idle, "changed": is_changed })
-                .to_string();
+            return json!({
+                "cells": cells,
+                "targets": self.targets_json(),
+                "idle": idle,
+                "changed": is_changed,
+            })
+            .to_string();
         }
         let nodes = format_nodes(self.targets.iter().map(|target| target.node));
         let outcome = if is_changed { format!("moved to {nodes}") } else { format!("already on {nodes}") };
@@ -250,8 +267,8 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<(Vec<CellVi
         let others = survey.cells_at(address).without(options.cells);
         if !others.is_empty() {
             return Err(Failure::Refused(format!(
-                "{address} is in use by {}. A move can only be aborted as a whole: pass the cells that it was \
-                 started with",
+                "{address} is in use by {}. A move can only be aborted as a whole: \
+                 pass the cells that it was started with",
                 describe_cells(others)
             )));
         }
@@ -265,8 +282,8 @@ async fn plan_abort(cluster: &Cluster, options: &MoveArgs) -> Result<(Vec<CellVi
         {
             if *is_voter {
                 return Err(Failure::Refused(format!(
-                    "node {node} is already a voter of cell {cell}, so the move can only be finished: rerun it \
-                     without --abort. If a target is lost, list an empty node in its place"
+                    "node {node} is already a voter of cell {cell}, so the move can only be finished: \
+                     rerun it without --abort. If a target is lost, list an empty node in its place"
                 )));
             }
             removals.push(Subject::from(member));

@@ -49,8 +49,8 @@ fn validate_hosted(survey: &Survey, moved: CellSet, target: &Target) -> Result<(
     };
     Err(if target.is_member(survey) {
         format!(
-            "{endpoint} is in use: it is node {node} and hosts {hosted}. Pass empty nodes, or resume a move with \
-             the cells that it was started with"
+            "{endpoint} is in use: it is node {node} and hosts {hosted}. Pass empty nodes, \
+             or resume a move with the cells that it was started with"
         )
     } else {
         format!(
@@ -91,8 +91,8 @@ fn validate_voters(cells: &[CellView], targets: &[Target]) -> Result<(), String>
         let mut voters = cells.iter().filter_map(|view| view.member(*node));
         if voters.any(|voter| !has_successor || voter.replaces == NodeId(0)) {
             return Err(format!(
-                "{endpoint} is in use: it is node {node}, a voter of these cells. Pass empty nodes, or change \
-                 single members with `lockstep members`"
+                "{endpoint} is in use: it is node {node}, a voter of these cells. Pass empty nodes, \
+                 or change single members with `lockstep members`"
             ));
         }
     }
@@ -108,8 +108,9 @@ pub(super) fn validate_voter_count(cells: &[CellView], targets: &[Target]) -> Re
         let voters = members.iter().filter(|member| member.is_voter && !is_replaced(member.node)).count();
         if targets.len() < voters {
             return Err(format!(
-                "cell {} has {voters} voters, but would have only {}, and all other members would delete their \
-                 replicas. List more targets. If you accept the lower fault tolerance, pass --allow-fewer-voters",
+                "cell {} has {voters} voters, but would have only {}, and all other members would delete \
+                 their replicas. List more targets. If you accept the lower fault tolerance, \
+                 pass --allow-fewer-voters",
                 view.cell,
                 targets.len()
             ));

@@ -1,7 +1,8 @@
 //! Decides whether a node's data may be deleted. Every command that advises a deletion asks here.
 //!
-//! A node is disposable only if the leader of every cell confirms that it is no member, or if the node itself reports
-//! that all its replicas have retired. Followers' lists and the directory can be stale, so they are no evidence.
+//! A node is disposable only if the leader of every cell confirms that it is no member, or if the node itself
+//! reports that all its replicas have retired. Followers' lists and the directory can be stale, so they are
+//! no evidence.
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberDetailInfo, members_of};
@@ -81,7 +82,10 @@ impl Subject {
         }
         let reply =
             members_of(&self.address, (cluster.id, CellId(0)), SETTLE_TIME, &cluster.credentials).await;
-        matches!(reply, Err(Error::NotHosted { node, .. }) if node.node == self.node && node.hosted.is_empty())
+        matches!(
+            reply,
+            Err(Error::NotHosted { node, .. }) if node.node == self.node && node.hosted.is_empty()
+        )
     }
 }
 
@@ -94,8 +98,8 @@ impl Usage {
                 Some(format!("it is in use by {}; keep it running", describe_cells(cells)))
             }
             Usage::Unchecked(cells) => Some(format!(
-                "no leader could confirm the members of {}; keep its data until `lockstep cells` succeeds and \
-                 does not list it",
+                "no leader could confirm the members of {}; keep its data until `lockstep cells` succeeds \
+                 and does not list it",
                 describe_cells(cells)
             )),
         }
@@ -137,8 +141,9 @@ impl Disposal {
             let place = if address.is_empty() { String::new() } else { format!(" at {address}") };
             let advice = usage.reason_to_keep().unwrap_or_else(|| {
                 // Leaders that were rolled back do not know what they lack.
-                "no cell needs it, unless it has reported a log conflict; if it has not, and no client lists it, stop it \
-                 and delete its data directory".to_owned()
+                "no cell needs it, unless it has reported a log conflict; if it has not, \
+                 and no client lists it, stop it and delete its data directory"
+                    .to_owned()
             });
             format!("node {node}{place}: {advice}\n")
         };

@@ -1,4 +1,5 @@
-//! Node names. A member's name is the first label of its client address, as `db-2` in `db-2.example.com:7400`.
+//! Node names. A member's name is the first label of its client address, as `db-2` in
+//! `db-2.example.com:7400`.
 
 use std::net::SocketAddr;
 use std::str::FromStr;

@@ -1,4 +1,5 @@
-//! Checks and applies the steps of the core's [planner](lockstep_core::planner). No state is stored, so a rerun resumes.
+//! Checks and applies the steps of the core's [planner](lockstep_core::planner). No state is stored, so a
+//! rerun resumes.
 
 use std::time::Instant;
 
@@ -136,8 +137,8 @@ impl<'a> Plan<'a> {
                 target(node).endpoint
             ),
             MembershipError::Full if self.targets.len() > 1 => format!(
-                "cell {cell} would have more than {MEMBERS_MAX} members, counting its voters and all targets; list \
-                 fewer targets, and add the others later with `lockstep members add`"
+                "cell {cell} would have more than {MEMBERS_MAX} members, counting its voters and all \
+                 targets; list fewer targets, and add the others later with `lockstep members add`"
             ),
             error => format!("cell {cell}: {error}"),
         }

@@ -20,13 +20,15 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Queries all cells of a discovered cluster, without waiting for elections in those whose members are known.
+    /// Queries all cells of a discovered cluster, without waiting for elections in those whose members are
+    /// known.
     pub(crate) async fn take(cluster: &Cluster) -> Survey {
         let all: Vec<CellId> = CellSet::all(cluster.cells).iter().collect();
         Survey { cells: query_cells(&all, |cell| locate(cluster.clone(), cell)).await }
     }
 
-    /// Returns the committed members of `cells` from their leaders. Waits for elections and for changes in progress.
+    /// Returns the committed members of `cells` from their leaders. Waits for elections and for changes in
+    /// progress.
     pub(crate) async fn committed(
         &mut self,
         cluster: &Cluster,

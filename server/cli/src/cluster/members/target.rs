@@ -1,5 +1,5 @@
-//! A node that is about to be added to cells. It waits with an empty data directory and is formatted here, unless an
-//! interrupted command has already done that.
+//! A node that is about to be added to cells. It waits with an empty data directory and is formatted here,
+//! unless an interrupted command has already done that.
 
 use std::time::Instant;
 
@@ -148,8 +148,8 @@ impl Target {
         for Located { cell, addresses, view } in survey.cells.iter().filter(|it| !own.contains(it.cell)) {
             if addresses.contains(&self.client_address) {
                 return Err(format!(
-                    "{endpoint} is in use: a member of cell {cell} has that address. If its data is lost, run \
-                     `lockstep members replace {} {endpoint}`",
+                    "{endpoint} is in use: a member of cell {cell} has that address. If its data is lost, \
+                     run `lockstep members replace {} {endpoint}`",
                     self.client_address
                 ));
             }
@@ -166,8 +166,8 @@ impl Target {
         Ok(())
     }
 
-    /// Checks that the node's replicas come from the same bootstrap as their cells. A node that has outlived a restore
-    /// has the right cluster id, and its own leaders would pass for the cells'.
+    /// Checks that the node's replicas come from the same bootstrap as their cells. A node that has outlived
+    /// a restore has the right cluster id, and its own leaders would pass for the cells'.
     pub(crate) async fn check_lineage(&self, cluster: &Cluster, survey: &Survey) -> Result<(), Failure> {
         let endpoint = &self.endpoint;
         let hosted = self.hosted().unwrap_or_default();
@@ -178,9 +178,9 @@ impl Target {
             if own.is_bootstrapped() && lineage.is_bootstrapped() && own.bootstrap_id != lineage.bootstrap_id
             {
                 return Err(Failure::Refused(format!(
-                    "{endpoint} has another history of cell {cell}: it is in epoch {}, and the endpoints are in epoch \
-                     {}. The nodes with the lower epoch have outlived a restore, and may grant the same locks. Stop \
-                     them, and move their data directories elsewhere",
+                    "{endpoint} has another history of cell {cell}: it is in epoch {}, and the endpoints are \
+                     in epoch {}. The nodes with the lower epoch have outlived a restore, \
+                     and may grant the same locks. Stop them, and move their data directories elsewhere",
                     own.epoch, lineage.epoch
                 )));
             }

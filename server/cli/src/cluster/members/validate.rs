@@ -56,8 +56,9 @@ pub(crate) fn to_membership(members: &MembersInfo) -> Membership {
     Membership::new(members.node_max, members.members.iter().map(listed).collect())
 }
 
-/// Checks the addition of `node` to `cells` against `others`, which no single leader can do. A cell can never use
-/// an id that it has skipped, so the addition must not skip a node that hosts the cell and that another cell lists.
+/// Checks the addition of `node` to `cells` against `others`, which no single leader can do. A cell can never
+/// use an id that it has skipped, so the addition must not skip a node that hosts the cell and that another
+/// cell lists.
 pub(crate) async fn check_skipped_ids<'a>(
     cluster: &Cluster,
     survey: &Survey,
@@ -84,8 +85,8 @@ pub(crate) async fn check_skipped_ids<'a>(
         if let Some(cell) = skipping.intersection(hosted).iter().next() {
             let skipped = member.node;
             return Err(format!(
-                "node {skipped} is a member of cell {other} but not of cell {cell}, and could not join it after \
-                 node {node}; finish adding node {skipped} or remove it first"
+                "node {skipped} is a member of cell {other} but not of cell {cell}, \
+                 and could not join it after node {node}; finish adding node {skipped} or remove it first"
             ));
         }
     }

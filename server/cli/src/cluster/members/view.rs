@@ -86,7 +86,8 @@ impl CellView {
         self.is_from_leader() && !self.members.is_changing && has_quorum
     }
 
-    /// Whether a move or a replacement is in progress: there is a learner, or a replaced voter is still listed.
+    /// Whether a move or a replacement is in progress: there is a learner, or a replaced voter is still
+    /// listed.
     pub(crate) fn is_unfinished(&self) -> bool {
         self.members.members.iter().any(|member| !member.is_voter || self.member(member.replaces).is_some())
     }
@@ -148,7 +149,8 @@ pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
         }
     }
     let addresses = known_members(&statuses);
-    // A new node learns the other groups in the background. Until then, the cell would pass for one of its own group.
+    // A new node learns the other groups in the background. Until then, the cell would pass for one of its
+    // own group.
     if addresses.is_empty()
         && let Ok(view) = query_leader(cluster, cell, true).await
     {

@@ -1,7 +1,7 @@
 //! The key file of `lockstep lease`.
 //!
-//! The first line is a JSON [`Record`], synced before the first request. An empty file therefore has no lease.
-//! The token follows on a second line once the lease is granted.
+//! The first line is a JSON [`Record`], synced before the first request. An empty file therefore has no
+//! lease. The token follows on a second line once the lease is granted.
 //!
 //! Only the process that holds the file's `flock` writes or removes it. `acquire` holds it throughout, so an
 //! overlapping run cannot mistake a key that has not reached the cell yet for an ended one.

@@ -198,8 +198,8 @@ impl Access {
 }
 
 impl<'a> Authorizer<'a> {
-    /// Checks a client's Hello. A token takes precedence over a certificate. A node's [`Delegation`] replaces its
-    /// own credentials.
+    /// Checks a client's Hello. A token takes precedence over a certificate. A node's [`Delegation`] replaces
+    /// its own credentials.
     pub(crate) fn authenticate(
         &self,
         transport: &Transport,
@@ -441,7 +441,8 @@ impl<'a> Authorizer<'a> {
         self.table.policy().filter(|_| subject.authority == Authority::Policy)?.principals.get(&subject.id)
     }
 
-    /// Whether the subject is a cluster admin, which a relayed caller never is, or its entry in the policy passes `test`.
+    /// Whether the subject is a cluster admin, which a relayed caller never is, or its entry in the policy
+    /// passes `test`.
     pub(crate) fn is_admin_or(&self, subject: Subject, test: impl FnOnce(&Principal) -> bool) -> bool {
         matches!(subject.authority, Authority::NodeAdmin | Authority::Open)
             || self

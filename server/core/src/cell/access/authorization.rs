@@ -163,7 +163,8 @@ impl<'a> Authorizer<'a> {
             let detail = if self.access.is_denied(call.subject.key) {
                 ON_DENY_LIST
             } else {
-                "the token or certificate is missing or not in the policy, which must list every caller of a proxy"
+                "the token or certificate is missing or not in the policy, \
+                 which must list every caller of a proxy"
             };
             return Denial { status: Status::Unauthenticated, detail: detail.to_owned() };
         }
@@ -187,8 +188,8 @@ impl<'a> Authorizer<'a> {
         Denial { status: Status::Denied, detail }
     }
 
-    /// Describes an authorized request for the audit log, if it is administrative. `is_logged` is whether it added a
-    /// log entry.
+    /// Describes an authorized request for the audit log, if it is administrative. `is_logged` is whether it
+    /// added a log entry.
     pub(crate) fn audit_detail(&self, request: &Request<'_>, is_logged: bool) -> Option<String> {
         let detail = match request {
             Request::Admin(AdminRequest::TransferLeader { to }) => describe_target(*to),

@@ -82,7 +82,10 @@ impl Access {
             self.logged_policies.retain(|index| *index < head.index);
         } else if head.kind == RecordKind::Entry
             && payload.get(2..4) == Some(&kind::POLICY.to_le_bytes())
-            && matches!(Command::decode(payload), Ok(Command::Admin(AdminCommand::Policy(part))) if part.is_last)
+            && matches!(
+                Command::decode(payload),
+                Ok(Command::Admin(AdminCommand::Policy(part))) if part.is_last
+            )
         {
             self.logged_policies.push(head.index);
         }

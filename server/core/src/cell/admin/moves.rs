@@ -1,7 +1,7 @@
 //! Drives namespace moves, and redirects requests for other cells' namespaces (`docs/design/moves.md`).
 //!
-//! The source's leader derives the next step from its applied route row, and repeats it until the row changes.
-//! The target only answers. Steps may therefore be lost, repeated or delayed for any time.
+//! The source's leader derives the next step from its applied route row, and repeats it until the row
+//! changes. The target only answers. Steps may therefore be lost, repeated or delayed for any time.
 
 use std::collections::BTreeMap;
 
@@ -239,8 +239,8 @@ impl Cell {
         }
     }
 
-    /// Sends a step to another cell through every member's node. During a membership change, this node may not
-    /// be a member of that cell.
+    /// Sends a step to another cell through every member's node. During a membership change, this node may
+    /// not be a member of that cell.
     fn send_step(&self, step: &MoveStep<'_>, fx: &mut Effects) {
         relay(step, fx);
         for member in self.raft.membership().members().iter().filter(|it| it.node != self.config.node) {

@@ -22,7 +22,8 @@ use crate::time::{Span, Time};
 /// Number of wait slots checked per iteration.
 const SWEEP_PER_ITERATION: usize = 512;
 
-/// Unapplied entries at which the sweep pauses. That is more than clients can propose, so they cannot stop it.
+/// Unapplied entries at which the sweep pauses. That is more than clients can propose, so they cannot stop
+/// it.
 const SWEEP_BACKLOG_MAX: u64 = 4 * WRITE_BACKLOG as u64;
 
 /// A shard builds this many rows of excerpts per millisecond. Smaller excerpts are free.
@@ -143,8 +144,8 @@ impl Cell {
         encoded.len() / ROW_BYTES
     }
 
-    /// Returns how long the caller must wait for a large excerpt. A reply is never split, and every cell of the
-    /// shard could otherwise build one in each iteration. One principal gets at most half of the rate.
+    /// Returns how long the caller must wait for a large excerpt. A reply is never split, and every cell of
+    /// the shard could otherwise build one in each iteration. One principal gets at most half of the rate.
     fn pace_excerpt(&mut self, call: Call) -> Option<Span> {
         let work = self.table.policy()?.excerpt_rows(self.authorizer().principal(call.subject)?)
             / EXCERPT_ROWS_PER_MS;

@@ -148,8 +148,8 @@ impl Transfers {
         }
         let to = if to == NodeId(0) { raft.successor(now) } else { Some(to) };
         let Some(to) = to else {
-            let detail = "no other member is reachable and caught up with free disk space; specify a target to \
-                 try anyway";
+            let detail = "no other member is reachable and caught up with free disk space; \
+                specify a target to try anyway";
             return Err((Status::NoQuorum, detail.to_owned()));
         };
         if raft.is_peer_low_on_space(to) && !raft.is_low_on_space() {

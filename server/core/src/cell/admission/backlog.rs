@@ -1,7 +1,8 @@
 //! Limits the entries that clients have proposed and the leader has not yet applied and written
 //! (`docs/design/overload.md`).
 //!
-//! Entries commit in order and the cells of a shard share one WAL, so this backlog delays every write of the shard.
+//! Entries commit in order and the cells of a shard share one WAL, so this backlog delays every write of the
+//! shard.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,6 +1,8 @@
-//! Divides a cell's stored state by dynamic thresholds (Choudhury and Hahne, 1998; `docs/design/overload.md`).
+//! Divides a cell's stored state by dynamic thresholds (Choudhury and Hahne, 1998;
+//! `docs/design/overload.md`).
 //!
-//! Invariant: a user grows only while `used + pending + cost <= ALPHA * free`, for each resource that it adds to.
+//! Invariant: a user grows only while `used + pending + cost <= ALPHA * free`, for each resource that it adds
+//! to.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

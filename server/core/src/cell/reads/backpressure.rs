@@ -1,11 +1,13 @@
 //! Backpressure for views (lock, session and list replies), which can cost 1,000x more than their requests.
 //!
 //! Invariants:
-//! - A connection buffers little more than [`VIEW_WINDOW_BYTES`](crate::limits::VIEW_WINDOW_BYTES) of views. Further
-//!   views are not built until the host reports [`crate::Input::Writable`]. Other connections are unaffected.
-//! - Views are built on confirmation until the iteration's budget is spent. The rest are deferred, and built under
-//!   a second budget of the same size.
-//! - The flows of the connections take turns. So do the flows within a connection, of which a proxy's has several.
+//! - A connection buffers little more than [`VIEW_WINDOW_BYTES`](crate::limits::VIEW_WINDOW_BYTES) of views.
+//!   Further views are not built until the host reports [`crate::Input::Writable`]. Other connections are
+//!   unaffected.
+//! - Views are built on confirmation until the iteration's budget is spent. The rest are deferred, and built
+//!   under a second budget of the same size.
+//! - The flows of the connections take turns. So do the flows within a connection, of which a proxy's has
+//!   several.
 
 use std::collections::BTreeMap;
 

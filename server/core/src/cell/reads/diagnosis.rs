@@ -275,7 +275,8 @@ fn blocked_row<'t>(table: &'t Table, name: &'t str, waiter: WaiterView<'t>) -> B
     }
 }
 
-/// Returns the oldest waits after `after` whose lock name `select` accepts, and the last one scanned if more follow.
+/// Returns the oldest waits after `after` whose lock name `select` accepts, and the last one scanned if more
+/// follow.
 fn oldest_waits<'t>(
     table: &'t Table,
     mut select: impl FnMut(&'t str) -> bool,

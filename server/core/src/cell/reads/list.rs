@@ -208,7 +208,8 @@ pub(crate) fn lock_row<'t>(name: &'t str, lock: LockRef<'t>, holder: Option<Hold
     }
 }
 
-/// Lists the next namespace of a reader's sorted `prefixes`. Filtering a full scan would leak names in the cursor.
+/// Lists the next namespace of a reader's sorted `prefixes`. Filtering a full scan would leak names in the
+/// cursor.
 fn readable_locks<'t>(
     table: &'t Table,
     prefixes: &[Box<str>],

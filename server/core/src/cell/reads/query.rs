@@ -90,8 +90,8 @@ impl PendingQuery {
     }
 }
 
-/// Counts the rows of a keep-alive request that are not the first pending one of a session. A client can send any
-/// number of those, so each is charged like a request.
+/// Counts the rows of a keep-alive request that are not the first pending one of a session. A client can send
+/// any number of those, so each is charged like a request.
 #[derive(Debug)]
 pub(crate) struct SpareRows {
     flow: Flow,
@@ -122,7 +122,8 @@ pub(crate) struct Queries {
     confirmations: VecDeque<(RoundId, LogIndex)>,
     /// The latest confirmed round whose commit index has been applied.
     confirmed: RoundId,
-    /// Attaches and keep-alives, in rows. They have their own ledger, so that a flow's reads cannot cost it a session.
+    /// Attaches and keep-alives, in rows. They have their own ledger, so that a flow's reads cannot cost it a
+    /// session.
     session_ledger: Ledger,
     /// All other queries, in requests.
     read_ledger: Ledger,
@@ -170,8 +171,8 @@ impl Queries {
         self.reads.push_back(PendingQuery { round, after: LogIndex(0), call, query, charge });
     }
 
-    /// Queues an admitted query until `round` is confirmed and `after` is applied. `after` must not decrease between
-    /// calls.
+    /// Queues an admitted query until `round` is confirmed and `after` is applied. `after` must not decrease
+    /// between calls.
     pub(crate) fn push_after(
         &mut self,
         round: RoundId,

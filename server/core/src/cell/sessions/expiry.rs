@@ -1,7 +1,7 @@
 //! Decides which sessions to expire or to log as silent, and when (`docs/design/sessions.md`).
 //!
-//! A round collects the elapsed timers, waits for a barrier, and proposes entries for the sessions that are still
-//! overdue. The next round starts once those entries are applied.
+//! A round collects the elapsed timers, waits for a barrier, and proposes entries for the sessions that are
+//! still overdue. The next round starts once those entries are applied.
 //!
 //! Invariants:
 //! - No timer is armed before the leader's no-op entry is applied.

@@ -32,8 +32,8 @@ const RECHECK_DELAY: Span = Span::from_ms(100);
 const BUCKET: Span = Span::from_ms(16);
 /// Maximum number of slots checked per iteration. After a failover, all sessions may share one bucket.
 ///
-/// Each batch waits for a barrier and a commit, which take 100 ms under a flood. It must be large enough to expire
-/// sessions as fast as clients can open them.
+/// Each batch waits for a barrier and a commit, which take 100 ms under a flood. It must be large enough to
+/// expire sessions as fast as clients can open them.
 pub(crate) const CHECKS_PER_ITERATION: u32 = 16_384;
 /// Number of long-overdue timers at which expiry counts as behind.
 const OVERDUE_MAX: usize = 1_024;
@@ -230,8 +230,8 @@ impl SessionTimers {
         silence_ms > 0 || self.timer(slot).silence_index > applied
     }
 
-    /// Extends the timer by a full TTL if the session may be acknowledged. See [`SessionTimers::is_silent`] for the
-    /// arguments.
+    /// Extends the timer by a full TTL if the session may be acknowledged. See [`SessionTimers::is_silent`]
+    /// for the arguments.
     pub(crate) fn renew(
         &mut self,
         slot: SessionSlot,

@@ -388,7 +388,8 @@ impl Registry {
         (*found == connection).then_some((*owner, *correlation))
     }
 
-    /// Charges a turn, and queues the connection again if it has more output. Its next turn starts with another principal.
+    /// Charges a turn, and queues the connection again if it has more output. Its next turn starts with
+    /// another principal.
     pub(super) fn end_turn(&mut self, connection: ConnectionId, work: usize) {
         if let Some(subscriber) = self.subscribers.get_mut(&connection) {
             self.turns.charge(subscriber.flow, work);

@@ -1,4 +1,5 @@
-//! A replica's watch state: the change history, the registered watchers, and whether it is fresh enough to serve them.
+//! A replica's watch state: the change history, the registered watchers, and whether it is fresh enough to
+//! serve them.
 
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;

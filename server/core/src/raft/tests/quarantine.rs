@@ -26,7 +26,8 @@ fn remove(cluster: &mut Cluster, node: NodeId) -> Result<Option<LogIndex>, Membe
     cluster.step(cluster.leader(), |raft, now, fx| raft.change_members(&change, &[], now, fx)).unwrap()
 }
 
-/// Rolls back the leader and one follower, and lets them commit other entries. Returns the isolated, intact node.
+/// Rolls back the leader and one follower, and lets them commit other entries. Returns the isolated, intact
+/// node.
 fn fork(cluster: &mut Cluster, new_entries: usize) -> NodeId {
     let (leader, [follower, intact]) = cluster.roles();
     let leader_copy = cluster.copy_disk(leader);

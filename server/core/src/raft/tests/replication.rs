@@ -272,7 +272,8 @@ fn entry_of_an_older_term_is_not_committed_by_counting() {
     cluster.propose(leader, b"old");
     cluster.run_for(Span::from_ms(1));
     cluster.crash(leader);
-    // Of two members, only the one with the longer log can win. The other's disk confirms one entry at a time.
+    // Of two members, only the one with the longer log can win. The other's disk confirms one entry at a
+    // time.
     let running = [leader, followers[0]];
     running.into_iter().for_each(|node| cluster.start(node));
     cluster.run_until(Span::from_ms(5_000), "no serving leader", |cluster| {

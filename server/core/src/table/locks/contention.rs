@@ -1,7 +1,8 @@
 //! Indexes that find the oldest waits, the longest queues, the silent sessions and the registrations
 //! without a full scan.
 //!
-//! They are derived from the records and used only for display. An uncontended exclusive lock never touches them.
+//! They are derived from the records and used only for display. An uncontended exclusive lock never touches
+//! them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -155,7 +156,8 @@ impl Table {
         UsageRow { holds: count(self.holds.len()), waits: count(self.waits.len()), ..UsageRow::default() }
     }
 
-    /// Iterates over the registrations, oldest first. Those of ended sessions are included until they are reaped.
+    /// Iterates over the registrations, oldest first. Those of ended sessions are included until they are
+    /// reaped.
     pub(crate) fn registrations_after(
         &self,
         after: Option<RegistrationKey>,

@@ -1,8 +1,8 @@
 //! Copy-on-write for single holds and waits, so that changing a lock with a long queue costs O(1).
 //!
-//! A record is saved before it or its `next` link changes. Following the saved version of each slot, or else the
-//! current one, therefore yields a list as it was when the snapshot began. A newer record in a reused slot never
-//! replaces a saved one.
+//! A record is saved before it or its `next` link changes. Following the saved version of each slot, or else
+//! the current one, therefore yields a list as it was when the snapshot began. A newer record in a reused
+//! slot never replaces a saved one.
 
 use std::collections::BTreeMap;
 

@@ -77,8 +77,8 @@ impl RestoredRoutes {
 }
 
 impl Table {
-    /// Returns the grace periods that outlast every hold and delay that this cell could have granted after this
-    /// state was saved, under the same policy. This scans all records.
+    /// Returns the grace periods that outlast every hold and delay that this cell could have granted after
+    /// this state was saved, under the same policy. This scans all records.
     pub fn safe_grace(&self) -> Durations {
         let Some(policy) = self.policy() else { return self.grace_for(&Durations::uniform(LEASE_MS_MAX)) };
         let mut longest = Durations::uniform(policy.quotas(ANY_NAMESPACE).1.lease_ms_max);
@@ -98,8 +98,8 @@ impl Table {
         self.grace_for(&longest)
     }
 
-    /// Returns the grace periods that suffice unless a namespace used a longer lease or min-hold after this state was
-    /// saved than ever before. Namespaces move, so take the maximum over all cells.
+    /// Returns the grace periods that suffice unless a namespace used a longer lease or min-hold after this
+    /// state was saved than ever before. Namespaces move, so take the maximum over all cells.
     pub fn observed_grace(&self) -> Durations {
         self.grace_for(self.longest_leases())
     }
@@ -117,8 +117,8 @@ impl Table {
 
     /// Returns the initial table for a cell restored from this state under a new epoch.
     ///
-    /// All sessions, holds and waits are dropped, and the feature level is kept. A namespace gets no grants for
-    /// its duration in `grace`. Add the routes with [`RestoredRoutes`].
+    /// All sessions, holds and waits are dropped, and the feature level is kept. A namespace gets no grants
+    /// for its duration in `grace`. Add the routes with [`RestoredRoutes`].
     ///
     /// # Errors
     /// Fails unless `epoch` is greater than the current epoch and below [`Epoch::LIMIT`].
@@ -153,7 +153,8 @@ impl Table {
         empty.restored(epoch, grace).map(|_| Table::with_grace_period(limits, epoch, LogIndex(1), grace))
     }
 
-    /// Returns the initial table of a new cell that starts in `epoch`. It has no former holders, and so no grace period.
+    /// Returns the initial table of a new cell that starts in `epoch`. It has no former holders, and so no
+    /// grace period.
     pub fn starting_in(epoch: Epoch, limits: Limits) -> Table {
         // A snapshot needs a non-zero applied index.
         Table::from_meta(limits, TableMeta { applied: LogIndex(1), ..TableMeta::new(epoch) })

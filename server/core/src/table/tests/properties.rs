@@ -46,7 +46,11 @@ pub(super) enum Id {
 }
 
 fn id() -> impl Strategy<Value = Id> {
-    prop_oneof![8 => (1u8..3).prop_map(Id::Ahead), 1 => (0u8..6).prop_map(Id::Back), 1 => (60u8..70).prop_map(Id::Ahead)]
+    prop_oneof![
+        8 => (1u8..3).prop_map(Id::Ahead),
+        1 => (0u8..6).prop_map(Id::Back),
+        1 => (60u8..70).prop_map(Id::Ahead),
+    ]
 }
 
 /// Selects no option for half of the values in `0..8`.
@@ -86,12 +90,18 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             client, id, name, value, permits, wait_ms, seen,
         }),
         5 => (any::<u8>(), id(), any::<u8>(), prop::bool::weighted(0.1))
-            .prop_map(|(client, id, claim_index, is_stale)| Step::Release { client, id, claim_index, is_stale }),
+            .prop_map(|(client, id, claim_index, is_stale)| Step::Release {
+                client,
+                id,
+                claim_index,
+                is_stale,
+            }),
         2 => (any::<u8>(), id(), 0u8..6).prop_map(|(client, id, back)| Step::Cancel { client, id, back }),
         2 => (any::<u8>(), id(), 0u8..6, any::<u8>())
             .prop_map(|(client, id, back, value)| Step::SetValue { client, id, back, value }),
         3 => (0u32..120).prop_map(|elapsed_ms| Step::Tick { elapsed_ms }),
-        8 => (0..NAMES.len(), 0u8..5, lease_action()).prop_map(|(name, key, action)| Step::Lease { name, key, action }),
+        8 => (0..NAMES.len(), 0u8..5, lease_action())
+            .prop_map(|(name, key, action)| Step::Lease { name, key, action }),
         1 => prop_oneof![Just(Step::RequestRelease), Just(Step::ClearDelay)],
         1 => (prop::collection::vec(any::<u8>(), 1..4), any::<bool>())
             .prop_map(|(client, is_closed)| Step::End { client, is_closed }),
@@ -493,7 +503,9 @@ proptest! {
         let mut sessions = Vec::new();
         let mut cursor = Some(0);
         while let Some(from) = cursor {
-            cursor = harness.table.scan_sessions(from, slots_max, |step| sessions.push((step.session, step.slot)));
+            cursor = harness.table.scan_sessions(from, slots_max, |step| {
+                sessions.push((step.session, step.slot));
+            });
         }
         for (session, slot) in &sessions {
             prop_assert_eq!(harness.table.slot_of(*session), Some(*slot));

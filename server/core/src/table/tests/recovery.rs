@@ -199,13 +199,18 @@ fn namespaces_beyond_the_bound_share_the_shortest_leases() {
 
 proptest! {
     #[test]
-    fn bound_never_shortens_a_duration(default_ms in 0..50_u32, all in prop::collection::vec(0..50_u32, 200..400)) {
+    fn bound_never_shortens_a_duration(
+        default_ms in 0..50_u32,
+        all in prop::collection::vec(0..50_u32, 200..400)
+    ) {
         let mut durations = Durations::uniform(default_ms);
         for (number, ms) in all.iter().enumerate() {
             durations.set(&number.to_string(), *ms);
         }
         durations.truncate();
-        prop_assert!(durations.exceptions().len() <= GRACE_EXCEPTIONS_MAX && durations.default_ms() >= default_ms);
+        prop_assert!(
+            durations.exceptions().len() <= GRACE_EXCEPTIONS_MAX && durations.default_ms() >= default_ms,
+        );
         prop_assert!(all.iter().enumerate().all(|(number, ms)| durations.get(&number.to_string()) >= *ms));
         prop_assert_eq!(&durations.map(|ms| ms), &durations, "the representation is canonical");
     }

@@ -1,7 +1,7 @@
 //! Scripted tests for the rules in `docs/reference/semantics.md`.
 //!
-//! A transcript is both the script and its expected result: each command is followed by its indented outcomes.
-//! To add a command, write its line and run the test with `UPDATE_EXPECT=1`.
+//! A transcript is both the script and its expected result: each command is followed by its indented
+//! outcomes. To add a command, write its line and run the test with `UPDATE_EXPECT=1`.
 
 mod fairness;
 mod leases;

@@ -259,7 +259,11 @@ proptest! {
         }
         let mut slices = last_slices.iter().cycle();
         while !is_end {
-            is_end = write_slice(&mut harness.table, &mut bytes, *slices.next().expect("the iterator is infinite"));
+            is_end = write_slice(
+                &mut harness.table,
+                &mut bytes,
+                *slices.next().expect("the iterator is infinite"),
+            );
         }
         prop_assert!(bytes == expected, "the snapshot must match the initial state");
 

@@ -1,7 +1,7 @@
 //! Raises tokens to a floor that follows the wall clock (`docs/design/cell-time.md`).
 //!
-//! A cell that is initialized again or rolled back sees a step in the wall clock of its ticks. The floor then puts its
-//! tokens above those of the lost history. Within one history, tokens increase under any clock.
+//! A cell that is initialized again or rolled back sees a step in the wall clock of its ticks. The floor then
+//! puts its tokens above those of the lost history. Within one history, tokens increase under any clock.
 
 use crate::table::state::Table;
 

@@ -123,8 +123,8 @@ impl Table {
         }
     }
 
-    /// Hides or reveals the pending promotions of the namespace with this key. The result depends only on the state,
-    /// even if two namespaces share a key.
+    /// Hides or reveals the pending promotions of the namespace with this key. The result depends only on the
+    /// state, even if two namespaces share a key.
     pub(crate) fn hide_promotions_in_grace(&mut self, namespace: u64) {
         if let Some((_, lock)) = self.pending_promotions.first(namespace) {
             let is_in_grace = self.is_lock_in_grace(&self.locks[*lock].name);
@@ -132,8 +132,9 @@ impl Table {
         }
     }
 
-    /// Returns at least the longest lease or min-hold that each namespace has used, in this cell or before a restore.
-    /// Those up to the longest session TTL count as 0, because every computed grace period covers them.
+    /// Returns at least the longest lease or min-hold that each namespace has used, in this cell or before a
+    /// restore. Those up to the longest session TTL count as 0, because every computed grace period covers
+    /// them.
     pub fn longest_leases(&self) -> &Durations {
         &self.grace.longest_leases
     }

@@ -11,9 +11,11 @@ use super::source::{EpochRecord, Sources, UsedEpoch};
 use super::{RestoreArgs, fail};
 use crate::command::failure::Failure;
 
-/// The highest epoch that an operator or the date may choose. Later restores use the rest one by one, with `--above-token`.
+/// The highest epoch that an operator or the date may choose. Later restores use the rest one by one, with
+/// `--above-token`.
 const CHOSEN_EPOCH_MAX: u16 = 30_000;
-/// Beyond that, a token may imply this many restores that left no backup. A mistaken one then cannot use up the epochs.
+/// Beyond that, a token may imply this many restores that left no backup. A mistaken one then cannot use up
+/// the epochs.
 const UNRECORDED_EPOCHS_MAX: u16 = 100;
 /// 2026-01-01 as Unix time: the day that maps to epoch 1.
 const FIRST_DAY: Duration = Duration::from_secs(20_454 * 86_400);
@@ -39,7 +41,10 @@ impl EpochArgs {
 
 fn parse_epoch(text: &str) -> Result<u16, String> {
     text.parse().ok().filter(|epoch| (1..=CHOSEN_EPOCH_MAX).contains(epoch)).ok_or_else(|| {
-        format!("expected 1 to {CHOSEN_EPOCH_MAX}, which leaves epochs for later restores; omit --epoch for a suggestion")
+        format!(
+            "expected 1 to {CHOSEN_EPOCH_MAX}, which leaves epochs for later restores; \
+             omit --epoch for a suggestion"
+        )
     })
 }
 
@@ -78,8 +83,8 @@ pub(super) fn choose_epoch(
             if epoch.0 > epochs.highest().0.max(CHOSEN_EPOCH_MAX).saturating_add(UNRECORDED_EPOCHS_MAX) =>
         {
             fail(format!(
-                "nothing was changed: --above-token selects epoch {epoch}, which leaves too few for later restores; \
-             check where the token came from"
+                "nothing was changed: --above-token selects epoch {epoch}, \
+                 which leaves too few for later restores; check where the token came from"
             ))
         }
         Some(epoch) if epoch <= used.epoch => fail(format!(
@@ -90,8 +95,8 @@ pub(super) fn choose_epoch(
             epoch_option(suggested)
         )),
         Some(epoch) if epoch < claimed.epoch => fail(format!(
-            "nothing was changed: a restore has claimed epoch {} ({}), so epoch {epoch} could lower the fences; use {} \
-             or higher on every node",
+            "nothing was changed: a restore has claimed epoch {} ({}), \
+             so epoch {epoch} could lower the fences; use {} or higher on every node",
             claimed.epoch,
             claimed.evidence,
             epoch_option(suggested)
@@ -116,7 +121,8 @@ fn epoch_advice(epochs: &EpochRecord, suggested: u16, command: &str) -> String {
     if *epoch > epochs.used.epoch {
         advice += &format!(
             "A restore has claimed epoch {epoch} ({evidence}).\n\
-             If you are continuing it, and its cluster has never run, use the command that it printed on the first node.\n\
+             If you are continuing it, and its cluster has never run, \
+             use the command that it printed on the first node.\n\
              The command below starts a new restore, which needs an empty data directory on every node.\n"
         );
     }
@@ -124,13 +130,14 @@ fn epoch_advice(epochs: &EpochRecord, suggested: u16, command: &str) -> String {
         advice += &format!("This suggestion trusts {location} to have recorded every earlier restore.\n");
     }
     format!(
-        "{advice}If no earlier restore used epoch {suggested} or higher, run this on every node:\n  {command}\n\
+        "{advice}If no earlier restore used epoch {suggested} or higher, \
+         run this on every node:\n  {command}\n\
          Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes."
     )
 }
 
-/// Records the epoch before any node can run in it. The next node of a restore looks the same as a command that is
-/// repeated after another disaster, so an existing claim only causes a warning.
+/// Records the epoch before any node can run in it. The next node of a restore looks the same as a command
+/// that is repeated after another disaster, so an existing claim only causes a warning.
 pub(super) fn claim_epoch(
     args: &RestoreArgs,
     sources: &Sources,
@@ -143,8 +150,8 @@ pub(super) fn claim_epoch(
     if epoch == epochs.claimed.epoch {
         print_stderr(&format!(
             "warning: a restore has claimed epoch {epoch} ({}). That is expected while you continue it.\n\
-             If a cluster has already run in epoch {epoch}, tokens could repeat: stop the nodes, move their data \
-             elsewhere, and restore them all with {}",
+             If a cluster has already run in epoch {epoch}, tokens could repeat: stop the nodes, \
+             move their data elsewhere, and restore them all with {}",
             epochs.claimed.evidence,
             epoch_option(next_epoch(epochs))
         ));

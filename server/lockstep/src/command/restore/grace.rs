@@ -1,4 +1,5 @@
-//! The choices for `restore --grace`, and the facts that an operator needs to pick one (`docs/ops/restore.md`).
+//! The choices for `restore --grace`, and the facts that an operator needs to pick one
+//! (`docs/ops/restore.md`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -83,8 +84,8 @@ impl Choices {
     pub(super) fn describe(&self, has_all_cells: bool) -> String {
         let observed = if has_all_cells {
             format!(
-                "no lock is granted for {}.\n  It is enough if no namespace has begun to use a longer lease or min-hold \
-                 since the backup",
+                "no lock is granted for {}.\n  It is enough if no namespace has begun to use a longer lease \
+                 or min-hold since the backup",
                 describe_periods(&self.get(Grace::Observed))
             )
         } else {
@@ -94,12 +95,13 @@ impl Choices {
         let mut text = String::new();
         if self.has_overflowed || exceptions > GRACE_EXCEPTIONS_MAX {
             text += &format!(
-                "Only {GRACE_EXCEPTIONS_MAX} namespaces can have their own grace period, so others may wait longer than \
-                 they need; see docs/ops/restore.md.\n"
+                "Only {GRACE_EXCEPTIONS_MAX} namespaces can have their own grace period, \
+                 so others may wait longer than they need; see docs/ops/restore.md.\n"
             );
         }
         format!(
-            "{text}With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was raised after the backup.\n\
+            "{text}With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was \
+             raised after the backup.\n\
              With --grace observed, {observed}.\n",
             describe_periods(&self.get(Grace::Safe))
         )

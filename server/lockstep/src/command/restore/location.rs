@@ -20,11 +20,13 @@ const SIBLING_AGE_MS_MAX: u64 = LEASE_MS_MAX as u64;
 /// The backups that a path stands for.
 pub(super) struct Resolved {
     pub(super) chosen: Vec<ObjectUrl>,
-    /// The other recent files of their epoch that were saved by hand. After a rollback, one may have another history.
+    /// The other recent files of their epoch that were saved by hand. After a rollback, one may have another
+    /// history.
     pub(super) siblings: Vec<ObjectUrl>,
 }
 
-/// Replaces a prefix with the backups that it stands for, and names the skipped files that may have newer state.
+/// Replaces a prefix with the backups that it stands for, and names the skipped files that may have newer
+/// state.
 pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     let store = open_store(&url)?;
     // `backup.url` names a prefix with or without the final slash.
@@ -47,8 +49,8 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
         let is_newer = |cell| chosen.iter().all(|it| contents.position(cell) > it.contents.position(cell));
         if contents.cells().iter().any(is_newer) {
             print_stderr(&format!(
-                "warning: skipped {url}: it has newer state, but is unverified. If `lockstep snapshot verify` accepts \
-                 it, add it to this command"
+                "warning: skipped {url}: it has newer state, but is unverified. \
+                 If `lockstep snapshot verify` accepts it, add it to this command"
             ));
         }
     }
@@ -63,7 +65,8 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     Ok(Resolved { siblings: siblings.map(|backup| backup.url.clone()).collect(), chosen })
 }
 
-/// Returns the backups that have the newest state of each cell, which is usually one. `backups` are ordered oldest first.
+/// Returns the backups that have the newest state of each cell, which is usually one. `backups` are ordered
+/// oldest first.
 fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backup>, String> {
     let advice = format!("name one backup from `lockstep snapshot list {prefix}`");
     let clusters: BTreeSet<String> = backups.iter().map(|it| it.header.cluster.to_string()).collect();
@@ -101,8 +104,8 @@ fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backu
 
 pub(super) fn describe_conflict(first: &str, second: &str) -> String {
     format!(
-        "{first} and {second} have the same epoch but different bootstrap ids, so the cluster was reformatted or \
-         restored between them"
+        "{first} and {second} have the same epoch but different bootstrap ids, \
+         so the cluster was reformatted or restored between them"
     )
 }
 

@@ -45,7 +45,8 @@ pub(super) struct UsedEpoch {
 pub(super) struct EpochRecord {
     /// The highest epoch in which the cluster has run. A new one must be above it.
     pub(super) used: UsedEpoch,
-    /// The highest epoch that a restore has chosen. A new one may equal it, because every node runs that restore.
+    /// The highest epoch that a restore has chosen. A new one may equal it, because every node runs that
+    /// restore.
     pub(super) claimed: UsedEpoch,
     /// A location with this cluster's backups, which should therefore know every restore.
     pub(super) trusted: Option<ObjectUrl>,
@@ -119,8 +120,8 @@ impl Sources {
         }
         if prefixes.is_empty() {
             print_stderr(
-                "warning: without a `[backup]` location, this command cannot see the epochs of earlier restores, \
-                 or record this one. Unless the new epoch is above all of them, fences will fall",
+                "warning: without a `[backup]` location, this command cannot see the epochs of earlier \
+                 restores, or record this one. Unless the new epoch is above all of them, fences will fall",
             );
         }
         let cluster = backups[0].file.header().cluster;
@@ -148,8 +149,8 @@ impl Sources {
                 async { claim::create(&*open_store(prefix)?, prefix, self.header().cluster, epoch).await };
             if let Err(cause) = runtime.block_on(with_timeout(prefix, create)) {
                 print_stderr(&format!(
-                    "warning: cannot record epoch {epoch}: {cause}. Record it yourself: a later restore needs a higher \
-                     epoch, but may not suggest one"
+                    "warning: cannot record epoch {epoch}: {cause}. Record it yourself: \
+                     a later restore needs a higher epoch, but may not suggest one"
                 ));
             }
         }
@@ -203,8 +204,8 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
             let theirs = second.file.header();
             if ours.cluster != theirs.cluster || ours.cells() != theirs.cells() {
                 return fail(format!(
-                    "{} is from cluster {} with {}, but {} is from cluster {} with {}; use backups of a single \
-                     cluster",
+                    "{} is from cluster {} with {}, but {} is from cluster {} with {}; \
+                     use backups of a single cluster",
                     name(&first.path),
                     ours.cluster,
                     pluralize(ours.cells(), "cell"),

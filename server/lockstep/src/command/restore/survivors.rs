@@ -1,7 +1,7 @@
 //! Looks for running nodes of the cluster that is being restored (`docs/design/snapshots.md`).
 //!
-//! A group that outlives a restore would grant the same locks as the restored cells. Cells may have moved since the
-//! backup, so the search continues to every address that a node lists.
+//! A group that outlives a restore would grant the same locks as the restored cells. Cells may have moved
+//! since the backup, so the search continues to every address that a node lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -70,8 +70,8 @@ impl Survivors {
             queue.extend(listed.into_iter().filter(|it| !it.is_empty() && addresses.insert(it.clone())));
         }
         Err(Failure::new(format!(
-            "nothing was changed: the backups and the running nodes list more than {ADDRESSES_MAX} addresses; stop \
-             the old nodes, and pass fewer backups"
+            "nothing was changed: the backups and the running nodes list more than {ADDRESSES_MAX} \
+             addresses; stop the old nodes, and pass fewer backups"
         )))
     }
 
@@ -88,7 +88,8 @@ impl Survivors {
         lines.reduce(|text, line| format!("{text}\n{line}"))
     }
 
-    /// Adds the epochs of the running nodes. A waiting node may belong to this restore, so it counts as a claim.
+    /// Adds the epochs of the running nodes. A waiting node may belong to this restore, so it counts as a
+    /// claim.
     pub(super) fn add_epochs(&self, mut epochs: EpochRecord) -> EpochRecord {
         for (address, finding) in &self.0 {
             match *finding {

@@ -55,7 +55,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// and credentials.
 ///
 /// Below a directory, or a URL that ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup.
-/// The command then refuses if the prefix shows that the cluster was reformatted or restored with an old epoch.
+/// The command then refuses if the prefix shows that the cluster was reformatted or restored with an old
+/// epoch.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
     /// Output file, existing directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.
@@ -70,8 +71,8 @@ pub(super) struct SaveArgs {
     /// Save only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// Read the cells in a stopped node's data directory, including uncommitted entries. Use this to recover from
-    /// quorum loss.
+    /// Read the cells in a stopped node's data directory, including uncommitted entries. Use this to recover
+    /// from quorum loss.
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
@@ -230,7 +231,8 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
         return Err(Failure::new(message));
     }
     let series = Series::new(store, prefix.clone(), header.clone());
-    // A snapshot covers all that was committed before its request, and therefore every backup that is listed first.
+    // A snapshot covers all that was committed before its request, and therefore every backup that is listed
+    // first.
     let listing = series.list().await?;
     let next = Entry::starting_at(SystemTime::now());
     // A status may be stale, so it only makes a backup due. The snapshots decide.
@@ -269,8 +271,8 @@ fn contents(header: &BackupHeader, summaries: &[SnapshotSummary]) -> Contents {
     Contents::new(header, summaries.iter().map(|summary| (summary.cell, summary.inspection.id)))
 }
 
-/// Runs `write` on a new output and completes that, or discards it after an error or a signal. Also returns the size of
-/// an uploaded object.
+/// Runs `write` on a new output and completes that, or discards it after an error or a signal. Also returns
+/// the size of an uploaded object.
 async fn write_backup(
     args: &SaveArgs,
     url: Option<ObjectUrl>,

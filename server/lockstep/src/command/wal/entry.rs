@@ -62,7 +62,11 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
                 }
                 ClaimAction::Cancel => json!({ "action": "cancel" }),
                 ClaimAction::SetValue { version, value } => {
-                    json!({ "action": "set-value", "version": version.to_string(), "value_bytes": value.len() })
+                    json!({
+                        "action": "set-value",
+                        "version": version.to_string(),
+                        "value_bytes": value.len(),
+                    })
                 }
             };
             fields["session"] = session_name(update.session).into();
@@ -116,7 +120,11 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             let nodes = |is_voter: bool| {
                 strings(members.members.iter().filter(|it| it.is_voter == is_voter).map(|it| it.node))
             };
-            json!({ "voters": nodes(true), "learners": nodes(false), "node_max": members.node_max.to_string() })
+            json!({
+                "voters": nodes(true),
+                "learners": nodes(false),
+                "node_max": members.node_max.to_string(),
+            })
         }
     };
     match fields {

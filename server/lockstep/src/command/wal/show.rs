@@ -198,14 +198,22 @@ fn cell_json(id: CellId, cell: &CellSummary) -> Value {
         "last_term": range.map(|range| range.last_term.to_string()),
         "records": cell.records,
         "commands": cell.commands(),
-        "unreadable": cell.unreadable.as_ref().map(|(index, reason)| json!({ "index": index.to_string(), "error": reason })),
-        "snapshot": cell.snapshot.map(|(index, term)| json!({ "index": index.to_string(), "term": term.to_string() })),
+        "unreadable": cell.unreadable.as_ref().map(|(index, reason)| json!({
+            "index": index.to_string(),
+            "error": reason,
+        })),
+        "snapshot": cell.snapshot.map(|(index, term)| json!({
+            "index": index.to_string(),
+            "term": term.to_string(),
+        })),
         "bootstrapped": cell.is_bootstrapped,
         "retired": cell.is_retired,
         "bootstrap_id": cell.manifest.as_ref().map(|manifest| manifest.bootstrap_id.clone()),
         "members": cell.manifest.as_ref().map(|manifest| {
             let members = manifest.members.iter();
-            members.map(|(node, incarnation)| json!({ "node": node.0, "incarnation": incarnation })).collect::<Vec<_>>()
+            members
+                .map(|(node, incarnation)| json!({ "node": node.0, "incarnation": incarnation }))
+                .collect::<Vec<_>>()
         }),
     })
 }

@@ -1,5 +1,5 @@
-//! A WAL visitor that builds per-cell summaries. Truncated entries, and the void records of a retired cell, appear only
-//! in the record counts.
+//! A WAL visitor that builds per-cell summaries. Truncated entries, and the void records of a retired cell,
+//! appear only in the record counts.
 
 use std::collections::BTreeMap;
 

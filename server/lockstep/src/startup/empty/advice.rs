@@ -56,7 +56,8 @@ async fn query_others<'a>(
     join_all(others.map(|address| query(address, credentials))).await.into_iter().flatten().collect()
 }
 
-/// Chooses the advice. The initial members' machines may have been reused, so their `replies` can be another cluster's.
+/// Chooses the advice. The initial members' machines may have been reused, so their `replies` can be another
+/// cluster's.
 async fn investigate(
     own: &NodeAddress,
     replies: &[Reply<'_>],
@@ -75,8 +76,8 @@ async fn investigate(
     }
     if cluster.is_drill() {
         return format!(
-            "the data directory is empty, and {} run a restore drill. If this node is part of the drill, run the same \
-             `lockstep restore` on it. Otherwise run `lockstep health` against the real cluster",
+            "the data directory is empty, and {} run a restore drill. If this node is part of the drill, \
+             run the same `lockstep restore` on it. Otherwise run `lockstep health` against the real cluster",
             endpoints(replies)
         );
     }
@@ -86,8 +87,8 @@ async fn investigate(
     let Some(group) = group else { return advise(own, replies, backups) };
     advise_member(own, &query_others(&group, own, credentials).await).unwrap_or_else(|| {
         format!(
-            "the data directory is empty, but a member had this address, and no other node of its group confirms \
-             that; run `lockstep health --endpoints {}`. {LOST_GROUP_ADVICE}",
+            "the data directory is empty, but a member had this address, and no other node of its group \
+             confirms that; run `lockstep health --endpoints {}`. {LOST_GROUP_ADVICE}",
             endpoints(replies)
         )
     })
@@ -101,7 +102,8 @@ async fn describe(address: &str, cell: CellId, credentials: &Credentials) -> Opt
     }
 }
 
-/// Asks a node for the cells that it does not host, and returns the members of one that lists this node's address.
+/// Asks a node for the cells that it does not host, and returns the members of one that lists this node's
+/// address.
 async fn find_group(
     address: &str,
     info: &NodeInfo,
@@ -144,8 +146,8 @@ fn advise_member(own: &NodeAddress, replies: &[Reply<'_>]) -> Option<String> {
     let status = newest(replies)?;
     let member = status.members.iter().find(|member| member.address == own.client)?;
     let caveat = if status.leader == NodeId(0) {
-        ". That needs a leader, and there is none now. If a majority has lost its data, follow \"Recover from quorum \
-         loss\" in docs/ops/restore.md instead"
+        ". That needs a leader, and there is none now. If a majority has lost its data, \
+         follow \"Recover from quorum loss\" in docs/ops/restore.md instead"
     } else {
         ""
     };
@@ -162,8 +164,8 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
         Some(text) => text,
         None if newest(replies).is_some() => format!(
             "the data directory is empty and this node is not a member; run `lockstep members add {address} \
-             --endpoints {endpoints}`, with --group if there are several. For a new group, list it in `lockstep \
-             cells move` instead"
+             --endpoints {endpoints}`, with --group if there are several. For a new group, \
+             list it in `lockstep cells move` instead"
         ),
         None if restored.is_some() => {
             "the data directory is empty, and another member was restored from a backup; \
@@ -176,9 +178,9 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
              {endpoints}`"
         ),
         None if own.node == NodeId(0) => {
-            "the data directory is empty, and this node is not in `cluster.members`; \
-             waiting for a running cluster to add it. If it is an initial member, pass its --name. If it has lost its \
-             data, see `lockstep members replace --help`"
+            "the data directory is empty, and this node is not in `cluster.members`; waiting for a running \
+             cluster to add it. If it is an initial member, pass its --name. If it has lost its data, \
+             see `lockstep members replace --help`"
                 .to_owned()
         }
         None => match backups {
@@ -187,9 +189,9 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
                 format!("the data directory is empty, no running cluster was found, and {reason}")
             }
             Backups::Absent => format!(
-                "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If \
-                 this cluster has granted locks before, start its other members or restore a backup. If it is \
-                 new, run `lockstep init --endpoints {address}`"
+                "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. \
+                 If this cluster has granted locks before, start its other members or restore a backup. \
+                 If it is new, run `lockstep init --endpoints {address}`"
             ),
         },
     }

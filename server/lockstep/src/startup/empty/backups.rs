@@ -36,8 +36,8 @@ impl BackupCheck {
         }
     }
 
-    /// Lists the location for `init`, because the operator may have just created or mounted it. If the store is slow, this
-    /// returns [`Backups::Unchecked`], and a retry collects the result.
+    /// Lists the location for `init`, because the operator may have just created or mounted it. If the store
+    /// is slow, this returns [`Backups::Unchecked`], and a retry collects the result.
     pub(super) async fn list_now(&self) -> Backups {
         let mut pending = self.pending.lock().await;
         let listing = pending.get_or_insert_with(|| {
@@ -58,13 +58,14 @@ async fn list(config: Option<&BackupConfig>) -> Backups {
     match config.has_backups().await {
         Ok(false) => Backups::Absent,
         Ok(true) => Backups::Possible(format!(
-            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every member. If \
-             fencing tokens may fall and no earlier holder is running, run `lockstep init --ignore-backups`",
+            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every \
+             member. If fencing tokens may fall and no earlier holder is running, \
+             run `lockstep init --ignore-backups`",
             config.prefix()
         )),
         Err(error) => Backups::Possible(format!(
-            "the backup prefix cannot be listed, so it may have backups: {error}. Make it accessible, or correct \
-             `backup.url`"
+            "the backup prefix cannot be listed, so it may have backups: {error}. Make it accessible, \
+             or correct `backup.url`"
         )),
     }
 }

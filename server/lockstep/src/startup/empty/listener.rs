@@ -155,7 +155,8 @@ impl Waiting {
         })
     }
 
-    /// A node that has been assigned an id must not look empty, or a second command could give that id to another.
+    /// A node that has been assigned an id must not look empty, or a second command could give that id to
+    /// another.
     fn check_empty(&self) -> Result<(), Rejection<'static>> {
         self.order.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(drop).ok_or(FORMATTING)
     }

@@ -73,8 +73,8 @@ fn waiting_lease(letter: &str) -> Value {
     json!({ "name": LOCK, "key": letter.repeat(32), "ttl_ms": 60_000, "wait_ms": 60_000 })
 }
 
-/// Grants lease `a` and queues lease `b`, then applies a policy with these rules. Returns the token of `a`, and
-/// the pending call of `b`.
+/// Grants lease `a` and queues lease `b`, then applies a policy with these rules. Returns the token of `a`,
+/// and the pending call of `b`.
 async fn change_policy_during_wait(dev: &Dev, rules: &str) -> (String, JoinHandle<(u16, Value)>) {
     let caller = dev.caller.clone();
     let (_, first) = caller.post("acquire-lease", waiting_lease("a")).await;

@@ -1,7 +1,7 @@
 //! Faults that aim at moves of cells and at retirements, and the groups that survive a restore.
 //!
-//! A survivor keeps running in the old epoch, where no oracle follows it. Clients cannot reach it, because the
-//! restore command requires that. It can reach the restored nodes, and must not affect them.
+//! A survivor keeps running in the old epoch, where no oracle follows it. Clients cannot reach it, because
+//! the restore command requires that. It can reach the restored nodes, and must not affect them.
 
 use lockstep_core::Input;
 use lockstep_wire::peer::PeerMessage;
@@ -25,8 +25,8 @@ pub struct Notice {
 }
 
 impl World {
-    /// Whether a majority of the nodes that were provisioned with `node` would remain without it. Otherwise a client
-    /// or a node that knows only that group could never find the cells.
+    /// Whether a majority of the nodes that were provisioned with `node` would remain without it. Otherwise a
+    /// client or a node that knows only that group could never find the cells.
     pub(in crate::world) fn can_group_lose(&self, node: usize) -> bool {
         let Some(group) = self.groups.provisioned.iter().find(|group| group.contains(&node)) else {
             return !self.plan.faults.cell_moves;
@@ -43,8 +43,8 @@ impl World {
         }
     }
 
-    /// Sometimes takes a source down for about as long as the move that is starting, or wipes one of its `count`
-    /// targets.
+    /// Sometimes takes a source down for about as long as the move that is starting, or wipes one of its
+    /// `count` targets.
     pub(super) fn disturb_move(&mut self, cells: CellSet, count: usize) {
         let sources: Vec<usize> =
             cells.iter().flat_map(|cell| self.config(cell).members()).map(node_index).collect();
@@ -75,7 +75,8 @@ impl World {
         }
     }
 
-    /// Sometimes restores the cluster before another group has adopted a namespace, so that a survivor keeps offering it.
+    /// Sometimes restores the cluster before another group has adopted a namespace, so that a survivor keeps
+    /// offering it.
     pub(in crate::world) fn disturb_hand_off(&mut self) {
         let has_handed_off = std::mem::take(&mut self.checkers.has_handed_off);
         if has_handed_off && self.plan.faults.restores && !self.faults_stopped && self.groups.rng.percent(10)
@@ -97,8 +98,8 @@ impl World {
         self.fabric.schedule.after(delay + downtime + 1, Event::Fault(Fault::Start(node)));
     }
 
-    /// Leaves all nodes but the initial members behind in the old epoch. They usually keep running, at first behind a
-    /// partition. The old epoch's removal notices arrive once more, at the restored nodes.
+    /// Leaves all nodes but the initial members behind in the old epoch. They usually keep running, at first
+    /// behind a partition. The old epoch's removal notices arrive once more, at the restored nodes.
     pub(in crate::world) fn abandon_groups(&mut self) {
         self.groups.current = None;
         let survives = self.groups.rng.percent(80);

@@ -58,8 +58,8 @@ impl World {
         (!retired.is_empty()).then(|| format!("keeps snapshots of the retired cells {retired}"))
     }
 
-    /// Finds a node of an earlier epoch that has state and has not halted, although it asks a restored node for its
-    /// remote cells.
+    /// Finds a node of an earlier epoch that has state and has not halted, although it asks a restored node
+    /// for its remote cells.
     fn running_survivor(&self) -> Option<String> {
         let mut survivors = self.nodes.iter().filter(|node| node.is_outdated);
         let survivor = survivors.find(|node| {

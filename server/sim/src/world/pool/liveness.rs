@@ -1,4 +1,5 @@
-//! The workers' part of the liveness phase: each pool settles, loses and gains one worker, and then dissolves.
+//! The workers' part of the liveness phase: each pool settles, loses and gains one worker, and then
+//! dissolves.
 
 use std::collections::BTreeSet;
 

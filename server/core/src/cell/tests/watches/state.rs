@@ -121,7 +121,10 @@ proptest! {
                 let id = last_ids[index];
                 match NAMES.get(action) {
                     Some(name) => acquire_as(&mut harness, client, id, name, 0),
-                    None => harness.submit(client.connection, cancel(client.session, id, 1 + action as u64 % (id - 1))),
+                    None => harness.submit(
+                        client.connection,
+                        cancel(client.session, id, 1 + action as u64 % (id - 1)),
+                    ),
                 }
                 harness.advance(pause_ms);
             }

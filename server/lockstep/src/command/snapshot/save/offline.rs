@@ -1,6 +1,7 @@
 //! `lockstep snapshot save --data`: builds a backup by replaying a stopped node's WAL.
 //!
-//! The backup has only the cells for which this node has state. `lockstep restore` combines the backups of several nodes.
+//! The backup has only the cells for which this node has state. `lockstep restore` combines the backups of
+//! several nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,8 +67,8 @@ pub(super) async fn from_directory(
     // The backup would suggest an epoch that the cluster has already used.
     if let Some(state) = states.iter().find(|state| state.lineage.epoch < directory.epoch()) {
         return Err(Failure::new(format!(
-            "{path}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; use a backup of \
-             the restored cluster",
+            "{path}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; \
+             use a backup of the restored cluster",
             state.cell,
             state.lineage.epoch,
             directory.epoch()
@@ -76,7 +77,8 @@ pub(super) async fn from_directory(
     let missing = CellSet::all(cells).without(states.iter().map(|state| state.cell).collect());
     if only.is_none() && !missing.is_empty() {
         print_stderr(&format!(
-            "warning: {path} has no data for cells {missing}; a restore also needs a backup that contains them"
+            "warning: {path} has no data for cells {missing}; \
+             a restore also needs a backup that contains them"
         ));
     }
     states.sort_unstable_by_key(|state| state.cell);
@@ -111,7 +113,8 @@ async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<S
     Ok(summaries)
 }
 
-/// Replays a shard's WAL into `states`. Skips the cells that have retired, or have not received any state yet.
+/// Replays a shard's WAL into `states`. Skips the cells that have retired, or have not received any state
+/// yet.
 fn last_states(
     data: &Path,
     opened: &mut OpenDirectory,

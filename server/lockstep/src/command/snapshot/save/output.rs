@@ -69,8 +69,8 @@ impl Output {
         }
     }
 
-    /// Adds the addresses of `nodes`, and makes the backup durable and visible. Returns the size of an object in bytes,
-    /// and otherwise 0.
+    /// Adds the addresses of `nodes`, and makes the backup durable and visible. Returns the size of an object
+    /// in bytes, and otherwise 0.
     pub(super) async fn finish(&mut self, nodes: &BTreeSet<String>) -> Result<u64, Failure> {
         match self {
             Output::Local(writer, path) => {
@@ -90,7 +90,8 @@ impl Output {
     }
 }
 
-/// Returns the complete backup that `--force` would replace at `url`, or else at the path in `args`. Refuses other content.
+/// Returns the complete backup that `--force` would replace at `url`, or else at the path in `args`. Refuses
+/// other content.
 pub(super) async fn find_replaced(
     args: &SaveArgs,
     url: Option<ObjectUrl>,
@@ -107,8 +108,8 @@ pub(super) async fn find_replaced(
     };
     identify(&*store, &[object]).await?.pop().map(Some).ok_or_else(|| {
         Failure::new(format!(
-            "nothing was saved: {url} is not a complete, uncompressed backup, so its state cannot be compared; \
-             choose another name"
+            "nothing was saved: {url} is not a complete, uncompressed backup, \
+             so its state cannot be compared; choose another name"
         ))
     })
 }
@@ -126,8 +127,8 @@ pub(super) fn check_contents(old: &Backup, new: &Contents) -> Result<(), Failure
     )))
 }
 
-/// Refuses to replace a backup that `header` does not continue. A job that runs against a recreated cluster would
-/// otherwise destroy the backup that should have been restored.
+/// Refuses to replace a backup that `header` does not continue. A job that runs against a recreated cluster
+/// would otherwise destroy the backup that should have been restored.
 pub(super) fn check_lineage(
     Backup { url, header: old, .. }: &Backup,
     header: &BackupHeader,
@@ -136,8 +137,8 @@ pub(super) fn check_lineage(
         return Ok(());
     }
     Err(Failure::new(format!(
-        "nothing was saved: {url} is a backup of cluster {} in epoch {}, which the source (cluster {} in epoch {}) \
-         does not continue; check the endpoints, or choose another name",
+        "nothing was saved: {url} is a backup of cluster {} in epoch {}, which the source (cluster {} in \
+         epoch {}) does not continue; check the endpoints, or choose another name",
         old.cluster,
         old.epoch(),
         header.cluster,
