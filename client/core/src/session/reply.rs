@@ -366,8 +366,7 @@ impl ClientCore {
             }
             (Body::Cancel { .. }, _) => self.on_cancelled(call),
             // A cell that once owned the namespace retains the redirect like any other outcome.
-            (Body::Acquire { .. }, _) if matches!(failure, Failure::Moved(route) if route.generation.moves() > 0) =>
-            {
+            (Body::Acquire { .. }, _) if follows_move(&failure) => {
                 self.mark_processed(call);
                 self.finish_mutation(call, Outcome::Failed(failure), true);
             }
@@ -375,4 +374,9 @@ impl ClientCore {
             (_, _) => self.finish(call, Outcome::Failed(failure)),
         }
     }
+}
+
+/// Whether the failure redirects to a namespace that has moved at least once.
+fn follows_move(failure: &Failure) -> bool {
+    matches!(failure, Failure::Moved(route) if route.generation.moves() > 0)
 }

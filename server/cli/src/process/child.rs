@@ -505,7 +505,7 @@ mod tests {
             .await
             .unwrap();
         // With no margin, only the holder's exit can cause a SIGTERM.
-        let (mut command, margin) =
+        let Task { mut command, margin } =
             shell("trap ': > got-term' TERM; while :; do echo x >> activity; sleep 0.01; done", 0);
         command.current_dir(directory.path());
         let leave = async {

@@ -12,7 +12,6 @@ mod survivors;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use lockstep_cli::{CredentialArgs, exit, print, print_stderr};
@@ -22,7 +21,7 @@ use lockstep_inspect::text::pluralize;
 use lockstep_inspect::timestamp::rfc3339;
 use lockstep_node::format::{FormatOptions, Sizing};
 use lockstep_node::restore::{InitialState, restore};
-use lockstep_wire::{CellId, CellSet, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
+use lockstep_wire::{CellId, CellSet, Epoch, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 

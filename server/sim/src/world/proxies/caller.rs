@@ -168,7 +168,7 @@ impl Application {
 
     fn start(&mut self, task: Operation, now: SimTime) {
         self.task = Some(task);
-        self.tasks = self.tasks + 1;
+        self.tasks += 1;
         self.was_queued = false;
         self.due = now;
     }
