@@ -18,6 +18,7 @@ jobs:
     uses: ./.github/workflows/script.yml
     with:
       commands: bash .ci/run
+      cache: workspace
       timeout-minutes: 60
 
   clients:
@@ -28,4 +29,5 @@ jobs:
     uses: ./.github/workflows/script.yml
     with:
       commands: cargo build --locked -p lockstep && .ci/${{ matrix.language }} target/debug/lockstep
+      cache: clients
       timeout-minutes: 30

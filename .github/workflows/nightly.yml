@@ -13,8 +13,22 @@ jobs:
   nightly:
     uses: ./.github/workflows/script.yml
     with:
-      commands: bash .ci/nightly
+      commands: bash .ci/nightly --except long-run
+      cache: nightly
       timeout-minutes: 300
+
+  long-run:
+    uses: ./.github/workflows/script.yml
+    with:
+      commands: bash .ci/nightly long-run
+      cache: long-run
+      timeout-minutes: 150
+
+  advisories:
+    uses: ./.github/workflows/script.yml
+    with:
+      commands: .ci/advisories
+      timeout-minutes: 15
 
   unprivileged:
     runs-on: ubuntu-24.04

@@ -11,6 +11,10 @@ on:
       timeout-minutes:
         type: number
         required: true
+      cache:
+        description: The name of a cache for compiled dependencies. Without one, the build starts clean.
+        type: string
+        default: ""
       upload:
         description: Paths to keep with a successful run.
         type: string
@@ -45,6 +49,11 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           .ci/setup base
+      - if: inputs.cache != ''
+        uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ inputs.cache }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - name: Run
         env:
           COMMANDS: ${{ inputs.commands }}
