@@ -24,8 +24,8 @@ MINUTES = float(os.environ["LOCKSTEP_LONG_RUN_MINUTES"])
 SEED = int(os.environ.get("LOCKSTEP_LONG_RUN_SEED", time.time()))
 HOSTS = {f"node{number}": f"10.0.0.{number}" for number in range(1, 6)}
 NODES = tuple(HOSTS)
-# A restart would hide a leak, so the other servers get only faults that they survive.
-RESTARTED = ("node3", "node4", "node5", "proxy2")
+# A restart would hide a leak, so these servers never restart.
+SURVIVORS = ("node1", "node2", "proxy1")
 # The libraries' default.
 TTL = 10
 LEASE_MS = 30_000
@@ -69,6 +69,9 @@ class Application:
             self.rounds += 1
             self.worker.ask(f"renew lease {LEASE_MS}", "renewed")
             self.take_order()
+            # Large values fill the nodes' log caches and watch histories within the first half hour.
+            for letter in "ab":
+                self.worker.ask(f"set-value lock {letter * 1000}", "value-set")
             # The wait includes the other four workers' recovery from a fault.
             turn = self.worker.ask("acquire turn /ls/shared/turn exclusive forever", "acquired", timeout=60)
             resource.write(int(turn.text))
@@ -131,12 +134,12 @@ def faults_of(cluster, server):
     host, port = cluster.addresses[server].split(":")
     from_clients = f"ct mark 1 ct original ip daddr {host} meta l4proto tcp ct original proto-dst {port}"
     faults = {"freeze": cluster.frozen(server), "cut from clients": dropping(from_clients)}
-    if server in RESTARTED:
+    if server not in SURVIVORS:
         faults["kill"] = cluster.killed(server)
     if server in NODES:
         faults["cut of accepted connections"] = dropping(f"ct original ip daddr {host}")
         faults["10% packet loss"] = dropping(f"ct original ip daddr {host} numgen random mod 10 0")
-    if server in NODES and server in RESTARTED:
+    if server in NODES and server not in SURVIVORS:
         faults["graceful restart"] = restarted(cluster, server)
     return faults
 
@@ -192,7 +195,7 @@ def test_all_languages_outlast_random_faults(cluster):
                 inject_fault(cluster, rng)
                 for member, running in work.items():
                     assert member.running == running, f"{member.worker.language}: the work of {member.id} has moved"
-                for server in NODES + PROXIES:
+                for server in SURVIVORS:
                     usage.sample_process(server, cluster.processes[server])
                 for worker in workers:
                     usage.sample_process(f"{worker.language} client", worker.process)

@@ -122,6 +122,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let (sender, commands) = unbounded_channel();
                 senders.insert(words[1].to_owned(), sender);
                 tasks.spawn(run(client.clone(), line, commands));
+                while tasks.try_join_next().is_some() {}
             }
         }
     }

@@ -72,6 +72,9 @@ func main() {
 		words := strings.Fields(lines.Text())
 		t := tasks[words[1]]
 		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run", "partitions", "lead"}, words[0]) {
+			if t != nil {
+				close(t.commands)
+			}
 			t = &task{client: client, id: words[1], commands: make(chan []string, 64)}
 			t.ctx, t.cancel = context.WithCancel(context.Background())
 			tasks[t.id] = t
