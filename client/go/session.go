@@ -134,7 +134,7 @@ func (s *session) barrier() {
 func (s *session) keepAlive() {
 	go s.notifyLocks()
 	// A slow logger or listener can delay this goroutine, but must not delay the news of a loss.
-	context.AfterFunc(s.ctx, func() { s.loseLocks() })
+	context.AfterFunc(s.ctx, s.loseLocks)
 	// The next keep-alive is due when a third of the TTL has been used.
 	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) {
 		if s.client.endIfIdle(s); s.err() == nil {
@@ -231,16 +231,15 @@ func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
 // would keep its locks for up to a TTL after the outage.
 const closeRetryMax = time.Hour
 
-// close ends the session in the cluster, which frees its waits at once.
+// close ends the session in the cluster, which frees its locks and waits at once.
 func (s *session) close() {
 	if s.err() == errSessionEnded {
 		time.AfterFunc(releaseTimeout, s.endDraining)
 	} else {
 		s.endDraining()
 	}
-	hasLostLocks := s.loseLocks() > 0 && !errors.Is(s.err(), ErrClosed)
-	// Lost locks are left to expire, because closing would skip their lock-delay.
-	if hasLostLocks && !s.isPrivate || s.mustExpire() {
+	s.loseLocks()
+	if s.mustExpire() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(s.client.cleanup, closeRetryMax)
@@ -261,12 +260,11 @@ func (s *session) mustExpire() bool {
 	return false
 }
 
-// loseLocks passes the end of the session on to its locks, and returns their number.
-func (s *session) loseLocks() int {
+// loseLocks passes the end of the session on to its locks.
+func (s *session) loseLocks() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, claim := range s.locks {
 		claim.lock.lose(s.err())
 	}
-	return len(s.locks)
 }
