@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// waitMargin bounds Wait while the cluster does not answer.
-	waitMargin = 2 * time.Second
+	// refusalDelayMax is how long a refusal for a quota can take to arrive.
+	refusalDelayMax = 2 * time.Second
 	// holdersTimeout limits the read that names the holders of a busy lock.
 	holdersTimeout = time.Second
 	// releaseTimeout limits how long Do waits for its release, which then continues in the background.
@@ -73,12 +73,17 @@ func releaseBriefly(ctx context.Context, held guard) error {
 }
 
 // Acquire waits for a lock, which the client renews until [Lock.Release]. The context limits only the wait. Locks are
-// granted in queue order and are not reentrant: two acquires of one client contend like any others.
+// granted in queue order and are not reentrant: two acquires of one client contend like any others. The client logs a
+// warning if one of its own holds blocks a wait for 10 s, and if a lock is garbage collected while it is held.
 //
 // It fails with [ErrBusy], [ErrUnavailable], [ErrInvalid], [ErrDenied], [ErrLimit], [ErrClosed] or the context's
 // error. The client then withdraws the request in the background, so a failure leaves no lock behind.
 func (c *Client) Acquire(ctx context.Context, name string, options ...Option) (*Lock, error) {
-	return c.acquire(ctx, name, c.newSettings(options), c.acquireInSession)
+	lock, err := c.acquire(ctx, name, newSettings(options), c.acquireInSession)
+	if err != nil {
+		return nil, err
+	}
+	return lock.handOut(), nil
 }
 
 // An acquireFunc makes one acquire, with a new request id or lease key. It leaves nothing behind if it fails.
@@ -96,6 +101,9 @@ func (c *Client) acquireInSession(ctx context.Context, namespace string, r *requ
 func (c *Client) acquire(ctx context.Context, name string, settings settings, once acquireFunc) (*Lock, error) {
 	startedAt := time.Now()
 	lock, err := c.wait(ctx, name, settings, once)
+	if errors.Is(err, context.DeadlineExceeded) && c.holds.oldest(name, nil) != nil {
+		err = fmt.Errorf("%w; %s", err, ownHoldHint)
+	}
 	err = annotate("acquire", name, err)
 	c.reportAcquire(name, startedAt, lock, err)
 	return lock, err
@@ -116,8 +124,12 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 	defer c.tasks.Done()
 	ctx, cancel := join(ctx, c.open)
 	defer cancel()
-	ctx, cancel = settings.limit(ctx)
+	ctx, cancel = c.limitAcquire(ctx, settings)
 	defer cancel()
+	if settings.waitUntil.remaining() > ownWaitMax {
+		warning := time.AfterFunc(ownWaitMax, func() { c.warnOfOwnHold(ctx, name) })
+		defer warning.Stop()
+	}
 
 	// refusal explains a timeout that falls between two requests, or before the reply to the next.
 	var refusal error
@@ -136,7 +148,7 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 			refusal = err
 			c.transport.onRetry(ctx, r, err)
 			sleep(ctx, max(backoff(attempt, time.Second), millis(err.(*ServerError).RetryAfterMS)))
-		case ctx.Err() != nil && err != nil && refusal != nil && time.Since(startedAt) < waitMargin:
+		case ctx.Err() != nil && err != nil && refusal != nil && time.Since(startedAt) < refusalDelayMax:
 			// A refusal is prompt, so an older request was queued or has failed for another reason.
 			return nil, interrupted(ctx, refusal)
 		case ctx.Err() == nil && (errors.Is(err, errAcquireAgain) || errors.Is(err, ErrLost)):
@@ -183,5 +195,9 @@ func (c *Client) busy(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, holdersTimeout)
 	defer cancel()
 	info, _ := c.Get(ctx, name)
-	return &BusyError{Holders: info.Holders, GraceLeft: info.GraceLeft}
+	err := &BusyError{Holders: info.Holders, GraceLeft: info.GraceLeft}
+	if c.holds.oldest(name, info.Holders) != nil {
+		return fmt.Errorf("%w; %s", err, ownHoldHint)
+	}
+	return err
 }

@@ -14,9 +14,10 @@ var (
 )
 
 type claim struct {
-	session   *session
-	requestID uint64
-	lock      *Lock
+	session     *session
+	requestID   uint64
+	isExclusive bool
+	lock        *Lock
 	// changes is the counter as of which the lock's state is known. It starts at the value before the acquire, so
 	// that a revoke that overtakes the grant's reply is noticed too.
 	changes      uint64
@@ -27,7 +28,7 @@ type claim struct {
 func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	ctx, cancel := join(ctx, s.ctx)
 	defer cancel()
-	c := &claim{session: s}
+	c := &claim{session: s, isExclusive: r.isExclusive}
 	grant, err := c.request(ctx, r)
 	if err == nil {
 		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)

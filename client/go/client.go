@@ -30,6 +30,7 @@ type Client struct {
 	logger      *slog.Logger
 	reporter    reporter
 	callTimeout time.Duration
+	holds       holdIndex
 
 	// open ends when Close is called. cleanup ends when Close returns, so that releases can still be sent.
 	open, cleanup       context.Context
@@ -50,6 +51,7 @@ func New(config Config) (*Client, error) {
 		logger:      config.Logger,
 		reporter:    reporter{config.Listener, config.Logger},
 		callTimeout: config.CallTimeout,
+		holds:       holdIndex{locks: map[string]map[*lockState]*Lock{}},
 		namespaces:  map[string]*namespace{},
 	}
 	c.open, c.endOpen = context.WithCancelCause(context.Background())

@@ -28,8 +28,8 @@ type Config struct {
 	CallTimeout time.Duration
 	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST/PID.
 	ClientID string
-	// Logger receives warnings about lost locks, and at most one about retries every 10 s. The default is
-	// [slog.Default].
+	// Logger receives warnings about lost, discarded and nested locks, and at most one about retries every 10 s. The
+	// default is [slog.Default].
 	Logger *slog.Logger
 	// Listener receives wait times, hold times, losses and retries.
 	Listener Listener

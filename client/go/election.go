@@ -54,6 +54,15 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 	}
 }
 
+// IsLeader reports whether this client holds the named lock exclusively, through [Client.Lead] or any other acquire, and
+// [Lock.Fence] would succeed. A lease does not count. It never blocks, so it suits a health check or a gauge. Only a fence
+// protects a write.
+func (c *Client) IsLeader(name string) bool {
+	return slices.ContainsFunc(c.holds.current(name), func(lock *Lock) bool {
+		return lock.claim != nil && lock.claim.isExclusive && lock.check() == nil
+	})
+}
+
 // Observe yields the leader of an election, or nil if there is none, at first and after each change.
 //
 // It reconnects through outages, during which the last result may be outdated. Use fences, not observation, to protect

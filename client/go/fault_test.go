@@ -199,3 +199,39 @@ func TestLongPollLeavesAFrozenProxy(t *testing.T) {
 	expect(t, lock.Release(background), nil)
 	expect(t, receive(t, result), nil)
 }
+
+func TestShortWaitWorksOnASlowNetwork(t *testing.T) {
+	_, name := setUp(t)
+	config := lockstep.Config{Proxies: []string{relay(t, func(context.Context, string) error {
+		time.Sleep(400 * time.Millisecond)
+		return nil
+	})}}
+	client := open(t, config)
+	lock, err := client.Acquire(background, name, lockstep.Wait(time.Millisecond))
+	expect(t, err, nil)
+	defer lock.Release(background)
+	var busy *lockstep.BusyError
+	_, err = client.Acquire(background, name, lockstep.Wait(200*time.Millisecond))
+	if !errors.As(err, &busy) || len(busy.Holders) != 1 {
+		t.Fatalf("got %v, want the holder", err)
+	}
+}
+
+func TestShortWaitEndsOnTimeDuringAnOutage(t *testing.T) {
+	t.Parallel()
+	const name = "/ls/test/frozen"
+	server := locksteptest.New(t)
+	connected := server.Client(t)
+	must(connected.Get(background, name))
+	server.Freeze(t)
+	expectEndWithin := func(client *lockstep.Client, limit time.Duration) {
+		t.Helper()
+		startedAt := time.Now()
+		expect(t, errorOf(client.AcquireAll(background, []string{name}, lockstep.Wait(200*time.Millisecond))), lockstep.ErrUnavailable)
+		if took := time.Since(startedAt); took > limit {
+			t.Errorf("took %v, want at most %v", took, limit)
+		}
+	}
+	expectEndWithin(connected, 900*time.Millisecond)
+	expectEndWithin(server.Client(t), 1500*time.Millisecond)
+}

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"runtime"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -108,5 +110,95 @@ func TestLeaderCampaignsAgainAfterASuspend(t *testing.T) {
 	}), nil)
 	if terms < 2 {
 		t.Fatal("the first term had a fence")
+	}
+}
+
+func TestLeadershipIsUnconfirmedAfterASuspend(t *testing.T) {
+	const name = "/ls/test/suspend/query"
+	client := open(t, lockstep.Config{})
+	defer must(client.Acquire(background, name)).Release(background)
+	suspend(t, time.Hour)
+	if client.IsLeader(name) {
+		t.Error("the client leads without a fence")
+	}
+	eventually(t, "the lock is confirmed", func() bool { return client.IsLeader(name) })
+}
+
+// A lineChannel receives the records of a log that contain a text.
+type lineChannel struct {
+	text  string
+	lines chan string
+}
+
+func (c lineChannel) Write(line []byte) (int, error) {
+	if strings.Contains(string(line), c.text) {
+		c.lines <- string(line)
+	}
+	return len(line), nil
+}
+
+func logOf(text string) (*slog.Logger, <-chan string) {
+	lines := make(chan string, 100)
+	return slog.New(slog.NewTextHandler(lineChannel{text, lines}, nil)), lines
+}
+
+func TestOnlyDiscardedLocksThatAreRenewedAreLogged(t *testing.T) {
+	_, name := setUp(t)
+	logger, lines := logOf("never released")
+	client := open(t, lockstep.Config{Logger: logger})
+	expect(t, must(client.Acquire(background, name+"/released")).Release(background), nil)
+	must(client.AcquireLease(background, name+"/lease", time.Minute))
+	lost := must(client.Acquire(background, name+"/lost", lockstep.MaxHold(time.Second)))
+	receive(t, lost.Context().Done())
+	runtime.KeepAlive(lost)
+	closed := open(t, lockstep.Config{Logger: logger})
+	orphan := must(closed.Acquire(background, name+"/closed"))
+	closed.Close()
+	runtime.KeepAlive(orphan)
+	kept := must(client.AcquireAll(background, []string{name + "/kept"})).Locks()[0]
+	defer kept.Release(background)
+
+	must(client.Acquire(background, name+"/garbage/lock"))
+	must(client.AcquireAll(background, []string{name + "/garbage/set"}))
+	for range 5 {
+		runtime.GC()
+		time.Sleep(100 * time.Millisecond)
+	}
+	for range 2 {
+		if line := receive(t, lines); !strings.Contains(line, name+"/garbage/") {
+			t.Errorf("a wrong warning: %s", line)
+		}
+	}
+	if len(lines) > 0 {
+		t.Errorf("an extra warning: %s", <-lines)
+	}
+	server.WaitFor(t, name+"/garbage/set", 1, 0)
+}
+
+func TestContextTimeoutNamesAnOwnHold(t *testing.T) {
+	client, name := setUp(t)
+	defer must(client.Acquire(background, name)).Release(background)
+	ctx, cancel := context.WithTimeout(background, 100*time.Millisecond)
+	defer cancel()
+	_, err := client.Acquire(ctx, name)
+	if !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "this client holds it") {
+		t.Fatalf("got %v", err)
+	}
+}
+
+func TestLeaseIsAnOwnHoldUntilAnotherProcessReleasesIt(t *testing.T) {
+	const hint = "this client holds it"
+	other, name := setUp(t)
+	logger, lines := logOf(hint)
+	client := open(t, lockstep.Config{Logger: logger})
+	lease := must(client.AcquireLease(background, name, time.Hour))
+	if _, err := client.Acquire(background, name, lockstep.Wait(11*time.Second)); !strings.Contains(err.Error(), hint) {
+		t.Errorf("got %v", err)
+	}
+	receive(t, lines)
+	expect(t, must(other.ResumeLease(background, name, lease.Key())).Release(background), nil)
+	defer must(other.Acquire(background, name)).Release(background)
+	if _, err := client.Acquire(background, name, lockstep.Try()); strings.Contains(err.Error(), hint) {
+		t.Errorf("got %v", err)
 	}
 }

@@ -31,7 +31,7 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 		return nil, annotate("acquire", name, err)
 	}
 	var lease *Lease
-	_, err := c.acquire(ctx, name, c.newSettings(options), func(ctx context.Context, _ string, r *request) (_ *Lock, err error) {
+	_, err := c.acquire(ctx, name, newSettings(options), func(ctx context.Context, _ string, r *request) (_ *Lock, err error) {
 		if lease, err = c.acquireLease(ctx, r, ttl); err != nil {
 			return nil, err
 		}

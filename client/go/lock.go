@@ -18,6 +18,11 @@ var errUnconfirmed = fmt.Errorf("%w: the machine was suspended or its clock jump
 // A Lock is one grant of a lock. Any goroutine can use or release it. Once it is lost or
 // released, it never becomes valid again.
 type Lock struct {
+	*lockState
+}
+
+// A lockState is shared by the client's own handle and the application's.
+type lockState struct {
 	client       *Client
 	name         string
 	token, fence uint64
@@ -43,11 +48,13 @@ type Lock struct {
 	releaseErr error
 	// isLostAtRelease means that only the release has revealed a loss.
 	isLostAtRelease atomic.Bool
+	// hasLoggedWait means that a warning has said that this hold blocks its own client.
+	hasLoggedWait atomic.Bool
 }
 
 // newLock returns the handle for a grant. expired describes the end of the grant's own validity, if it has one.
 func newLock(client *Client, name string, g *grant, claim *claim, expired error) *Lock {
-	l := &Lock{
+	state := &lockState{
 		client:    client,
 		name:      name,
 		token:     g.Token,
@@ -57,6 +64,7 @@ func newLock(client *Client, name string, g *grant, claim *claim, expired error)
 		claim:     claim,
 		released:  make(chan struct{}),
 	}
+	l := &Lock{state}
 	l.life = newLifetime(context.Background(), l.lost(expired))
 	l.releaseRequested, l.requestRelease = context.WithCancel(context.Background())
 	l.update(g)
@@ -261,6 +269,10 @@ func (c *Client) reportAcquire(name string, startedAt time.Time, lock *Lock, err
 	if err != nil {
 		return
 	}
+	// A partition worker routinely waits for a semaphore of which it holds permits.
+	if lock.claim == nil || !lock.claim.session.isPrivate {
+		c.holds.add(lock)
+	}
 	held := lock.Context()
 	if lock.claim == nil {
 		// A lease outlives its client, but its reports do not.
@@ -272,6 +284,7 @@ func (c *Client) reportAcquire(name string, startedAt time.Time, lock *Lock, err
 }
 
 func (l *Lock) reportEnd() {
+	l.client.holds.remove(l)
 	l.client.reporter.onRelease(l.name, time.Since(l.grantedAt))
 	if err := l.loss(); err != nil && !errors.Is(err, ErrClosed) {
 		l.reportLoss(err)

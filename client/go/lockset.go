@@ -35,7 +35,7 @@ func (c *Client) DoAll(ctx context.Context, names []string, work func(context.Co
 // there are no names, or several with [MinHold].
 func (c *Client) AcquireAll(ctx context.Context, names []string, options ...Option) (*LockSet, error) {
 	names = slices.Compact(slices.Sorted(slices.Values(names)))
-	settings := c.newSettings(options)
+	settings := newSettings(options)
 	if len(names) == 0 {
 		return nil, fmt.Errorf("lockstep: acquire: %w: give at least one lock name", ErrInvalid)
 	}
@@ -52,13 +52,13 @@ func (c *Client) AcquireAll(ctx context.Context, names []string, options ...Opti
 	for len(set.locks) < len(names) {
 		lock, err := c.acquire(ctx, names[len(set.locks)], settings, c.acquireInSession)
 		if err != nil {
-			set.abandon(ctx, settings)
+			c.abandon(ctx, set, settings)
 			return nil, err
 		}
 		set.add(lock)
 		// Taking a lost lock again while holding later ones could deadlock.
 		if set.Err() != nil {
-			set.abandon(ctx, settings)
+			c.abandon(ctx, set, settings)
 			set = newLockSet()
 		}
 	}
@@ -66,7 +66,17 @@ func (c *Client) AcquireAll(ctx context.Context, names []string, options ...Opti
 	for _, lock := range set.locks {
 		lock.set.Store(set)
 	}
-	return set, nil
+	return set.handOut(), nil
+}
+
+// handOut returns a copy for the application, with handles that the client has no reference to.
+func (s *LockSet) handOut() *LockSet {
+	handle := *s
+	handle.locks = nil
+	for _, lock := range s.locks {
+		handle.locks = append(handle.locks, lock.handOut())
+	}
+	return &handle
 }
 
 func newLockSet() *LockSet {
@@ -81,8 +91,8 @@ func (s *LockSet) add(lock *Lock) {
 }
 
 // abandon releases an incomplete set, without prolonging the acquire beyond its deadline.
-func (s *LockSet) abandon(ctx context.Context, settings settings) {
-	ctx, cancel := settings.limit(ctx)
+func (c *Client) abandon(ctx context.Context, s *LockSet, settings settings) {
+	ctx, cancel := c.limitAcquire(ctx, settings)
 	defer cancel()
 	_ = releaseBriefly(ctx, s)
 }

@@ -100,7 +100,7 @@ func (m *membership) acquire(ctx context.Context, suffix string, onRetry func(er
 		m.client.reserveIn(m.session)
 		return m.session.acquire(ctx, r)
 	}
-	return m.client.acquire(ctx, m.name+suffix, m.client.newSettings(options), once)
+	return m.client.acquire(ctx, m.name+suffix, newSettings(options), once)
 }
 
 // publish keeps the value of NAME/members current, with one update in flight.

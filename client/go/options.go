@@ -4,7 +4,6 @@ package lockstep
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"strconv"
 	"strings"
@@ -26,9 +25,8 @@ type settings struct {
 	value                       string
 	lockDelay, maxHold, minHold time.Duration
 
-	// waitUntil ends the wait in the queue, and deadline ends the call during an outage. Both are zero if wait is nil.
+	// waitUntil ends the wait in the queue. It is zero if wait is nil.
 	waitUntil waitUntil
-	deadline  time.Time
 }
 
 // Shared acquires a reader lock. Any number of shared holders can coexist, and they have the same fence.
@@ -48,9 +46,11 @@ func Semaphore(permits int) Option {
 // [Config.CallTimeout], or when the context ends.
 func Try() Option { return Wait(0) }
 
-// Wait fails with [ErrBusy] if the lock stays taken for the duration. During an outage it fails with
-// [ErrUnavailable] up to 2 s later. Unlike a context's deadline, it does not limit the work. A duration of zero or
-// less is the same as [Try].
+// Wait fails with [ErrBusy] if the lock stays taken for the duration. Unlike a context's deadline, it does not limit the
+// work. A duration of zero or less is the same as [Try].
+//
+// During an outage it fails with [ErrUnavailable] about 250 ms late, or up to 2 s late while the cluster answers the
+// client's other calls. A client that has never had a reply allows at least 1 s in total, to connect.
 func Wait(duration time.Duration) Option {
 	return func(s *settings) { s.wait = &duration }
 }
@@ -77,28 +77,15 @@ func MinHold(duration time.Duration) Option {
 }
 
 // newSettings applies the options, and starts the wait.
-func (c *Client) newSettings(options []Option) settings {
+func newSettings(options []Option) settings {
 	s := settings{mode: "MODE_EXCLUSIVE"}
 	for _, option := range options {
 		option(&s)
 	}
 	if s.wait != nil {
-		end := time.Now().Add(max(*s.wait, 0))
-		s.waitUntil = waitUntil(end)
-		s.deadline = end.Add(waitMargin)
-		if *s.wait <= 0 {
-			s.deadline = end.Add(c.callTimeout)
-		}
+		s.waitUntil = waitUntil(time.Now().Add(max(*s.wait, 0)))
 	}
 	return s
-}
-
-// limit adds the deadline to a context.
-func (s settings) limit(ctx context.Context) (context.Context, context.CancelFunc) {
-	if s.wait == nil {
-		return ctx, func() {}
-	}
-	return context.WithDeadlineCause(ctx, s.deadline, ErrUnavailable)
 }
 
 func (s settings) validate() error {
@@ -144,6 +131,7 @@ func (s settings) request(name string) *request {
 		body:          body,
 		isLongPoll:    s.waitUntil.remaining() > 0,
 		hasLockDelay:  s.lockDelay != 0,
+		isExclusive:   s.mode == "MODE_EXCLUSIVE",
 		quotaDeadline: s.waitUntil,
 	}
 }

@@ -1,4 +1,4 @@
-// Every Go snippet in the README is a copy of an example or of the test below.
+// Every Go snippet in the README is a copy of an example or of a test below.
 
 package lockstep_test
 
@@ -38,6 +38,28 @@ func TestImportStopsWhenItsLockIsLost(t *testing.T) {
 		return context.Cause(ctx)
 	})
 	if !errors.Is(err, lockstep.ErrLost) {
+		t.Fatalf("got %v, want ErrLost", err)
+	}
+}
+
+func TestImportHandlesABusyAndALostLock(t *testing.T) {
+	const name = "/ls/shop/import"
+	fake := locksteptest.NewFake(t)
+	client := fake.Client(t)
+	work := func(_ context.Context, lock *lockstep.Lock) error {
+		fake.Revoke(t, name)
+		if _, err := lock.Fence(); err == nil {
+			t.Error("a lost lock has a fence")
+		}
+		return nil
+	}
+
+	release := fake.Hold(t, name)
+	if err := client.Do(context.Background(), name, work, lockstep.Try()); !errors.Is(err, lockstep.ErrBusy) {
+		t.Fatalf("got %v, want ErrBusy", err)
+	}
+	release()
+	if err := client.Do(context.Background(), name, work); !errors.Is(err, lockstep.ErrLost) {
 		t.Fatalf("got %v, want ErrLost", err)
 	}
 }

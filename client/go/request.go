@@ -68,6 +68,8 @@ type request struct {
 	isLongPoll bool
 	// hasLockDelay means that this is an acquire with a lock-delay.
 	hasLockDelay bool
+	// isExclusive means that this is an acquire of an exclusive lock.
+	isExclusive bool
 	// onSend, if set, is called before the request is sent for the first time.
 	onSend func()
 	// onRetry, if set, is called for each failed attempt that will be repeated.

@@ -31,6 +31,7 @@ type transport struct {
 	reporter reporter
 	urls     []*url.URL
 	pool     *pool.Pool
+	replies  replyTimes
 	// silenceMax is how long a proxy may be unresponsive before calls try another.
 	silenceMax time.Duration
 
@@ -67,7 +68,11 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 
 // call sends a request until it has a reply, and decodes that unless reply is nil.
 func (t *transport) call(ctx context.Context, r *request, reply any) error {
-	return t.stream(ctx, r, func(body io.Reader) error { return r.method.decode(body, reply) })
+	err := t.stream(ctx, r, func(body io.Reader) error { return r.method.decode(body, reply) })
+	if err == nil {
+		t.replies.onReply(time.Since(r.sentAt.Monotonic))
+	}
+	return err
 }
 
 // stream repeats a request until read accepts its response, a retry cannot help, or ctx ends.

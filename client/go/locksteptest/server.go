@@ -1,7 +1,7 @@
 //go:build unix
 
-// Package locksteptest runs a real Lockstep server for tests. It needs the lockstep binary, on PATH or named by
-// LOCKSTEP_BINARY.
+// A real server for tests.
+
 package locksteptest
 
 import (
@@ -28,7 +28,8 @@ const timeout = time.Minute
 // processAttributes make the server exit with a test that crashes, where the system supports that.
 var processAttributes *syscall.SysProcAttr
 
-// A Server is an empty, single-node "lockstep dev" cluster on free ports.
+// A Server is an empty, single-node "lockstep dev" cluster on free ports. It needs the lockstep binary, on PATH or
+// named by LOCKSTEP_BINARY.
 type Server struct {
 	// Proxy is the address for [lockstep.Config] or LOCKSTEP_PROXY.
 	Proxy string

@@ -10,6 +10,7 @@ import (
 	"iter"
 	"log"
 	"os"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -68,8 +69,17 @@ func main() {
 	fmt.Println("ready")
 
 	tasks := map[string]*task{}
+	elections := map[string]string{}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := strings.Fields(lines.Text())
+		switch words[0] {
+		case "campaign", "lead":
+			elections[words[1]] = words[2]
+		case "leading":
+			// This bypasses the task's queue, which a campaign blocks.
+			fmt.Println("leading", words[1], yesOrNo(client.IsLeader(elections[words[1]])))
+			continue
+		}
 		t := tasks[words[1]]
 		if t == nil || slices.Contains([]string{"acquire", "acquire-all", "campaign", "run", "partitions", "lead"}, words[0]) {
 			t = &task{client: client, id: words[1], commands: make(chan []string, 64)}
@@ -94,6 +104,8 @@ func (t *task) run(command string, arguments []string) {
 		t.acquire(arguments[0], arguments[1], arguments[2], limitOptions(arguments[3:])...)
 	case "campaign":
 		t.acquire(arguments[0], "exclusive", "forever", lockstep.Value(arguments[1]))
+	case "discard":
+		t.discard(arguments[0])
 	case "cancel":
 		if t.release != nil {
 			t.release(context.Background())
@@ -182,6 +194,12 @@ func (t *task) acquire(name, mode, wait string, options ...lockstep.Option) {
 	if t.reportAcquire(err, fence) {
 		go t.notify(t.lock.Context(), t.lock.ReleaseRequested())
 	}
+}
+
+func (t *task) discard(name string) {
+	_, err := t.client.Acquire(t.ctx, name, lockstep.Try())
+	runtime.GC()
+	t.report("discarded", err)
 }
 
 func (t *task) acquireLease(name, kind string, ttl time.Duration, options []lockstep.Option) (*lockstep.Lease, error) {
@@ -337,6 +355,13 @@ func (t *task) report(event string, err error, words ...any) {
 // emit writes a line with one system call, so that concurrent events do not interleave.
 func (t *task) emit(event string, words ...any) {
 	fmt.Println(append([]any{event, t.id}, words...)...)
+}
+
+func yesOrNo(answer bool) string {
+	if answer {
+		return "yes"
+	}
+	return "no"
 }
 
 func number(text string) int {
