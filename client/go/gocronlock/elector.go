@@ -1,0 +1,149 @@
+// One leader for all runs.
+
+package gocronlock
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/go-co-op/gocron/v2"
+
+	"lockstep"
+)
+
+// retryDelay follows an error that ends a campaign, such as a missing permission.
+const retryDelay = 10 * time.Second
+
+// ErrNotLeader means that this replica must not run jobs now.
+var ErrNotLeader = errors.New("gocronlock: this replica is not the leader")
+
+// ElectorConfig has the settings of an [Elector].
+type ElectorConfig struct {
+	// Name is the election's lock, such as /ls/shop/scheduler. It is required.
+	Name string
+	// MaxSkew is how far apart the replicas' ticks can be. A new leader skips its ticks for this long, because the previous
+	// leader may have run them. The default is 3 s.
+	MaxSkew time.Duration
+	// Logger receives warnings about failed campaigns and revoke requests. The default is [slog.Default].
+	Logger *slog.Logger
+}
+
+// An Elector is a [gocron.Elector]. It leads until it is closed or loses its lock, and campaigns again after a loss. It only
+// logs a revoke request, because gocron does not tell an elector whether a job is running.
+type Elector struct {
+	config  ElectorConfig
+	stop    context.CancelFunc
+	stopped chan struct{}
+	// term is nil unless this replica has led for MaxSkew.
+	term atomic.Pointer[lockstep.Lock]
+	// running is read-locked during each run of NewJob.
+	running sync.RWMutex
+}
+
+// NewElector campaigns in the background until [Elector.Close], through outages. It fails with [lockstep.ErrInvalid].
+// A later error, such as [lockstep.ErrDenied], is logged and retried every 10 s.
+func NewElector(client *lockstep.Client, config ElectorConfig) (*Elector, error) {
+	if !lockName.MatchString(config.Name) {
+		return nil, fmt.Errorf("gocronlock: %w: Name must have the form /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Name)
+	}
+	if config.MaxSkew < 0 {
+		return nil, fmt.Errorf("gocronlock: %w: MaxSkew must be positive, got %v", lockstep.ErrInvalid, config.MaxSkew)
+	}
+	config.MaxSkew = cmp.Or(config.MaxSkew, 3*time.Second)
+	config.Logger = cmp.Or(config.Logger, slog.Default())
+	open, stop := context.WithCancel(context.Background())
+	e := &Elector{config: config, stop: stop, stopped: make(chan struct{})}
+	go e.campaign(open, client)
+	return e, nil
+}
+
+// IsLeader returns nil if this replica may run jobs and its fence is valid, and otherwise [ErrNotLeader]. It never blocks.
+func (e *Elector) IsLeader(context.Context) error {
+	_, err := e.currentTerm()
+	return err
+}
+
+// NewJob adds a job whose work receives the leader's lock. The scheduler should have this elector, or else the runs of
+// other replicas fail with [ErrNotLeader]. It fails with [lockstep.ErrInvalid] or gocron's error.
+//
+// All runs of a term have the same fence, so by default a tick is skipped while the previous run continues.
+func (e *Elector) NewJob(scheduler gocron.Scheduler, name string, schedule gocron.JobDefinition, work Work, options ...gocron.JobOption) (gocron.Job, error) {
+	if name == "" || work == nil {
+		return nil, errIncompleteJob
+	}
+	task := gocron.NewTask(func(ctx context.Context) error {
+		e.running.RLock()
+		defer e.running.RUnlock()
+		lock, err := e.currentTerm()
+		if err != nil {
+			return err
+		}
+		return work.run(ctx, lock)
+	})
+	defaults := []gocron.JobOption{gocron.WithName(name), gocron.WithSingletonMode(gocron.LimitModeReschedule)}
+	return scheduler.NewJob(schedule, task, slices.Concat(defaults, options)...)
+}
+
+// Close waits for the runs of [Elector.NewJob], and then resigns. Shut the scheduler down first, which cancels them and
+// waits for other jobs.
+func (e *Elector) Close() {
+	e.running.Lock()
+	defer e.running.Unlock()
+	e.stop()
+	<-e.stopped
+}
+
+func (e *Elector) currentTerm() (*lockstep.Lock, error) {
+	lock := e.term.Load()
+	if lock == nil {
+		return nil, ErrNotLeader
+	}
+	if _, err := lock.Fence(); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrNotLeader, err)
+	}
+	return lock, nil
+}
+
+func (e *Elector) campaign(open context.Context, client *lockstep.Client) {
+	defer close(e.stopped)
+	for {
+		err := client.Lead(open, e.config.Name, "", func(_ context.Context, lock *lockstep.Lock) error {
+			return e.lead(open, lock)
+		})
+		if open.Err() != nil || errors.Is(err, lockstep.ErrClosed) {
+			return
+		}
+		e.config.Logger.Warn("gocronlock: cannot campaign, so this replica runs no jobs", "name", e.config.Name, "error", err)
+		select {
+		case <-time.After(retryDelay):
+		case <-open.Done():
+			return
+		}
+	}
+}
+
+func (e *Elector) lead(open context.Context, lock *lockstep.Lock) error {
+	defer e.term.Store(nil)
+	settled := time.After(e.config.MaxSkew)
+	requested := lock.ReleaseRequested()
+	for {
+		select {
+		case <-settled:
+			e.term.Store(lock)
+		case <-requested:
+			requested = nil
+			e.config.Logger.Warn("gocronlock: asked to resign, but a job may be running; restart this replica instead", "name", e.config.Name)
+		case <-lock.Context().Done():
+			return lock.Err()
+		case <-open.Done():
+			return nil
+		}
+	}
+}

@@ -1,0 +1,90 @@
+// Every Go snippet in the README is a copy of a function below.
+
+package gocronlock_test
+
+import (
+	"context"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-co-op/gocron/v2"
+
+	"lockstep"
+	"lockstep/gocronlock"
+	"lockstep/locksteptest"
+)
+
+func addReport(scheduler gocron.Scheduler, client *lockstep.Client) (gocron.Job, error) {
+	locker, err := gocronlock.NewLocker(client, gocronlock.LockerConfig{Prefix: "/ls/shop/jobs", Period: time.Minute})
+	if err != nil {
+		return nil, err
+	}
+	return locker.NewJob(scheduler, "report", gocron.CronJob("* * * * *", false), report)
+}
+
+func report(ctx context.Context, lock *lockstep.Lock) error {
+	fence, err := lock.Fence() // Fails once the lock is lost.
+	if err != nil {
+		return err
+	}
+	return write(ctx, fence)
+}
+
+func runScheduler(ctx context.Context, client *lockstep.Client) error {
+	elector, err := gocronlock.NewElector(client, gocronlock.ElectorConfig{Name: "/ls/shop/scheduler"})
+	if err != nil {
+		return err
+	}
+	defer elector.Close()
+	scheduler, err := gocron.NewScheduler(gocron.WithDistributedElector(elector))
+	if err != nil {
+		return err
+	}
+	defer scheduler.Shutdown()
+	if _, err := elector.NewJob(scheduler, "report", gocron.CronJob("*/10 * * * * *", true), report); err != nil {
+		return err
+	}
+	scheduler.Start()
+	<-ctx.Done()
+	return nil
+}
+
+var writes = make(chan uint64, 100)
+
+func write(_ context.Context, fence uint64) error {
+	writes <- fence
+	return nil
+}
+
+func TestReadmeSnippetsRun(t *testing.T) {
+	t.Parallel()
+	client := locksteptest.NewFake(t).Client(t)
+	scheduler := startScheduler(t)
+	expect(t, must(addReport(scheduler, client)).RunNow(), nil)
+	receive(t, writes)
+	expect(t, scheduler.StopJobs(), nil)
+
+	ctx, cancel := context.WithCancel(background)
+	defer cancel()
+	result := make(chan error, 1)
+	go func() { result <- runScheduler(ctx, client) }()
+	receive(t, writes)
+	cancel()
+	expect(t, receive(t, result), nil)
+}
+
+func TestReadmeSnippetsAreTested(t *testing.T) {
+	tested := string(must(os.ReadFile("readme_test.go")))
+	snippets := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(must(os.ReadFile("README.md")), -1)
+	if len(snippets) == 0 {
+		t.Fatal("found no snippets")
+	}
+	for _, snippet := range snippets {
+		if !strings.Contains(tested, string(snippet[1])) {
+			t.Errorf("no test has this snippet:\n%s", snippet[1])
+		}
+	}
+}
