@@ -7,7 +7,6 @@ import {
   InvalidArgumentError,
   invalid,
   LockBusyError,
-  UnavailableError,
 } from "./errors.js";
 import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
@@ -28,17 +27,26 @@ import {
   type LockOptions,
   LockRequest,
   type Miss,
+  VERDICT_WAIT_MS,
 } from "./request.js";
 import { Scope } from "./scope.js";
 import { Session } from "./session.js";
 import { type ClientOptions, resolveSettings } from "./settings.js";
-import { keepProcessAlive, sleep } from "./time.js";
+import { keepProcessAlive, sleep, waitAtMost } from "./time.js";
 import { Transport } from "./transport.js";
 import { type Batch, followLeader, watch } from "./watch.js";
 
-/** How long a busy error is delayed to name the holders. */
-const HOLDERS_TIMEOUT_MS = 1_000;
+/** How long a busy error is delayed to name the holders. Within this range, the acquire's own limit applies. */
+const HOLDERS_TIMEOUT_MS_MIN = 100;
+const HOLDERS_TIMEOUT_MS_MAX = 1_000;
 const RESTART_DELAY_MS_MAX = 100;
+
+/** The option with which `FakeClient` replaces the network. The package does not export it. */
+export const TRANSPORT = Symbol("transport");
+
+export interface InternalOptions extends ClientOptions {
+  [TRANSPORT]?: Transport;
+}
 
 /** How to check a token. */
 export interface CheckOptions extends AbortOptions {
@@ -62,16 +70,16 @@ export class Client implements AsyncDisposable {
   /**
    * Checks the settings. The client connects on first use.
    *
-   * @throws {@link InvalidArgumentError} if a setting is invalid or a file is unreadable.
+   * @throws `InvalidArgumentError` if a setting is invalid or a file is unreadable.
    */
   constructor(options: ClientOptions = {}) {
-    this.#transport = new Transport(resolveSettings(options));
+    this.#transport = (options as InternalOptions)?.[TRANSPORT] ?? new Transport(resolveSettings(options));
   }
 
   /**
    * Acquires a lock, runs `work`, releases the lock, and returns the result of `work`.
    *
-   * @throws {@link LockLostError} if the lock was lost before `work` ended, even if `work` succeeded.
+   * @throws `LockLostError` if the lock was lost before `work` ended, even if `work` succeeded.
    * @throws The errors of {@link acquire} and of `work`.
    */
   async withLock<T>(
@@ -95,18 +103,21 @@ export class Client implements AsyncDisposable {
 
   /**
    * Acquires a lock, which the client renews until you release it. By default the wait continues through outages.
+   * If the result is garbage-collected before its release, the client logs a warning, and the lock stays held.
    *
-   * @throws {@link LockBusyError} if the lock stays taken until `timeoutMs`, or is taken with `wait: false`.
-   * @throws {@link UnavailableError} if the cluster does not answer within `timeoutMs`.
+   * @throws `LockBusyError` if the lock stays taken until `timeoutMs`, or is taken with `wait: false`.
+   * @throws `UnavailableError` if the cluster does not answer within `timeoutMs`.
    */
   async acquire(name: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquireHold(new LockRequest(name, options));
+    const hold = await this.#acquireHold(new LockRequest(name, options));
+    return this.#transport.holds.handOut(hold);
   }
 
   /** Like {@link acquire} with `wait: false`, but returns `null` if the lock is taken. */
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
-    return this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+    const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+    return hold && this.#transport.holds.handOut(hold);
   }
 
   /**
@@ -127,14 +138,14 @@ export class Client implements AsyncDisposable {
     const lease = await this.#acquire(request, (scope) =>
       acquireLease(this.#transport, request, ttlMs, scope),
     );
-    return lease ?? this.#throwBusy(name);
+    return lease ?? this.#throwBusy(request);
   }
 
   /**
    * Continues the lease that has this {@link Lease.key}, usually in another process. It does not renew the lease.
    *
-   * @throws {@link LockLostError} if the lease has ended, or the key is wrong.
-   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
+   * @throws `LockLostError` if the lease has ended, or the key is wrong.
+   * @throws `UnavailableError` after `callTimeoutMs` without an answer.
    */
   async resumeLease(name: string, key: string, options: AbortOptions = {}): Promise<Lease> {
     checkRead(name, options);
@@ -176,6 +187,18 @@ export class Client implements AsyncDisposable {
   }
 
   /**
+   * Returns whether this client holds an election's lock, through {@link lead} or an acquire. Shared holds and leases
+   * do not count. It does not wait, and checks the clock as {@link Lock.fence} does, so it is `false` directly after a
+   * long pause. Use it for a health check or a gauge, and the fence for writes.
+   *
+   * @throws `InvalidArgumentError` if the name is invalid.
+   */
+  isLeader(name: string): boolean {
+    parseName(name);
+    return this.#transport.holds.isLeader(name);
+  }
+
+  /**
    * Yields the leader of an election, or `null` if it has none: at first, and then on each change.
    *
    * It continues through outages, during which the last result may be out of date. It ends when `options.signal`
@@ -197,7 +220,7 @@ export class Client implements AsyncDisposable {
    * The worker continues through outages, and joins again after a loss. After `options.signal` aborts, it hands
    * over its partitions, and the promise resolves. The promise never settles before all work has ended.
    *
-   * @throws {@link InvalidArgumentError}, {@link PermissionDeniedError} or {@link ClosedError}.
+   * @throws `InvalidArgumentError`, `PermissionDeniedError` or `ClosedError`.
    */
   async partitions(
     name: string,
@@ -243,7 +266,7 @@ export class Client implements AsyncDisposable {
   /**
    * Reads a lock's holders, and counts its waiters. Linearizable.
    *
-   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
+   * @throws `UnavailableError` after `callTimeoutMs` without an answer.
    */
   async get(name: string, options: AbortOptions = {}): Promise<LockInfo> {
     checkRead(name, options);
@@ -254,7 +277,7 @@ export class Client implements AsyncDisposable {
    * Checks whether a {@link Lock.token} belongs to a current hold. Linearizable, but the hold can end directly
    * afterwards, so a resource that can store the fence should do that instead.
    *
-   * @throws {@link UnavailableError} after `callTimeoutMs` without an answer.
+   * @throws `UnavailableError` after `callTimeoutMs` without an answer.
    */
   async check(name: string, token: bigint, options: CheckOptions = {}): Promise<TokenInfo> {
     parseName(name);
@@ -320,7 +343,7 @@ export class Client implements AsyncDisposable {
 
   async #acquireHold(request: LockRequest): Promise<Hold> {
     const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
-    return hold ?? this.#throwBusy(request.name);
+    return hold ?? this.#throwBusy(request);
   }
 
   async #acquireSet(names: readonly string[], options: LockOptions): Promise<HoldSet> {
@@ -333,18 +356,27 @@ export class Client implements AsyncDisposable {
     }
     for (;;) {
       const holds: Hold[] = [];
-      const releaseAll = () => Promise.all(holds.map((hold) => hold.release()));
       try {
         for (const request of requests) holds.push(await this.#acquireHold(request));
       } catch (error) {
-        const released = releaseAll();
-        if (!(error instanceof UnavailableError)) await released;
+        const released = this.#releaseAll(holds);
+        // The cluster has just answered, so the caller can expect the other locks to be free.
+        if (error instanceof LockBusyError) await waitAtMost(VERDICT_WAIT_MS, released);
         throw error;
       }
       // An earlier lock may have been lost during the wait for a later one.
-      if (!holds.some((hold) => hold.hasEnded)) return new HoldSet(holds);
-      await releaseAll();
+      if (!holds.some((hold) => hold.hasEnded)) {
+        const locks = holds.map((hold) => this.#transport.holds.handOut(hold));
+        return new HoldSet(holds, locks);
+      }
+      void this.#releaseAll(holds);
     }
+  }
+
+  async #releaseAll(holds: Hold[]): Promise<void> {
+    const { cleanups } = this.#transport;
+    for (const hold of holds) cleanups.add(hold.name, hold.release());
+    await Promise.all(holds.map((hold) => cleanups.pending(hold.name)));
   }
 
   /** Returns `null` if the lock is busy. */
@@ -352,23 +384,32 @@ export class Client implements AsyncDisposable {
     request: LockRequest,
     attempt: (scope: Scope) => Promise<T | Miss>,
   ): Promise<T | null> {
+    const { cleanups, holds, listener, settings } = this.#transport;
+    const onWaitEnded = holds.monitorWait(request);
     const acquired = this.#run(request.options, async (scope) => {
-      const limitMs = request.limitMs(this.#transport.settings.callTimeoutMs);
-      scope.abortAfter(limitMs, () => request.unavailable(this.#transport));
+      const limitMs = () => request.limitMs(settings.callTimeoutMs);
+      scope.abortWhenDue(limitMs, () => request.unavailable(this.#transport));
       for (;;) {
+        // An acquire that cannot queue would find the lock busy with an abandoned one.
+        const cleanup = cleanups.pending(request.name);
+        if (cleanup && request.isWaitOver) await scope.race(cleanup);
         const result = await attempt(scope);
         if (typeof result === "object") return result;
         if (result === "busy" && request.isWaitOver) return null;
         await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope);
       }
     });
-    return reportAcquire(this.#transport.listener, request.name, acquired);
+    return reportAcquire(listener, request.name, acquired.finally(onWaitEnded));
   }
 
-  async #throwBusy(name: string): Promise<never> {
+  async #throwBusy(request: LockRequest): Promise<never> {
+    const { name, options } = request;
+    const isOwnHold = this.#transport.holds.isBlocking(request);
+    const limitMs = request.limitMs(this.#transport.settings.callTimeoutMs);
+    const timeoutMs = Math.min(Math.max(limitMs, HOLDERS_TIMEOUT_MS_MIN), HOLDERS_TIMEOUT_MS_MAX);
     // The caller may lack the permission to read the lock.
-    const info = await this.#get(name, {}, HOLDERS_TIMEOUT_MS).catch(() => undefined);
-    throw new LockBusyError(name, info?.holders ?? [], info?.graceLeftMs);
+    const info = await this.#get(name, options, timeoutMs).catch(() => undefined);
+    throw new LockBusyError(name, info?.holders ?? [], info?.graceLeftMs, isOwnHold);
   }
 
   async #get(name: string, options: AbortOptions, timeoutMs: number): Promise<LockInfo> {

@@ -5,6 +5,8 @@
 import { inspect } from "node:util";
 import type { Holder } from "./holders.js";
 
+export const OWN_HOLD = "this client holds it, and locks are not reentrant";
+
 /** The base class of all errors, except the reason of an `AbortSignal` that you passed. */
 export class LockstepError extends Error {
   /** The name of the error's class. */
@@ -25,11 +27,12 @@ export class LockBusyError extends LockstepError {
   /** The holders just after the call failed. Empty if the client could not read them. */
   readonly holders: readonly Holder[];
 
-  constructor(lock: string, holders: readonly Holder[], graceLeftMs = 0) {
+  constructor(lock: string, holders: readonly Holder[], graceLeftMs = 0, isOwnHold = false) {
     const labels = holders.slice(0, 3).map((holder) => holder.clientId);
     const others = holders.length > labels.length ? " and others" : "";
     let state = labels.length > 0 ? `held by ${labels.join(", ")}${others}` : "busy";
     if (graceLeftMs > 0) state = `in a post-restore grace period (${Math.ceil(graceLeftMs / 1000)} s left)`;
+    if (isOwnHold) state += `: ${OWN_HOLD}`;
     super(`${lock} is ${state}`);
     this.holders = holders;
   }

@@ -1,12 +1,12 @@
 //! Leases: locks that last for a fixed time and are identified by a secret key, without a session.
 
 import { randomUUID } from "node:crypto";
-import { checkRange, hasCode, InvalidArgumentError, LockLostError, UnavailableError } from "./errors.js";
+import { checkRange, hasCode, InvalidArgumentError, LockLostError } from "./errors.js";
 import { Hold, type Lock } from "./lock.js";
 import { type Grant, validUntil } from "./protocol.js";
 import { type AbortOptions, DAY_MS, type LockRequest, type Miss, missOf } from "./request.js";
 import type { Scope } from "./scope.js";
-import { CLEANUP_WAIT_MS, Deadline, type Instant, waitAtMost } from "./time.js";
+import { Deadline, type Instant, waitAtMost } from "./time.js";
 import type { Transport } from "./transport.js";
 
 /** A lock that lasts for a fixed time, even after its process exits. Nothing renews it automatically. */
@@ -121,14 +121,13 @@ export async function acquireLease(
     if (isValid(body.grant, sentAt)) {
       return new LeaseHold(transport, id, body.grant, sentAt, Boolean(request.options.lockDelayMs));
     }
-    await abandon(transport, id, ttlMs);
+    abandon(transport, id, ttlMs);
     return "interrupted";
   } catch (error) {
     if (hasCode(error, ["LOST"])) return "interrupted";
     if (request.isRefusedTry) throw error;
     // An earlier attempt may be queued, granted or in transit.
-    const abandoned = abandon(transport, id, ttlMs);
-    if (!(error instanceof UnavailableError)) await abandoned;
+    abandon(transport, id, ttlMs);
     throw error;
   }
 }
@@ -168,7 +167,6 @@ async function sendRelease(transport: Transport, id: LeaseId, ttlMs: number): Pr
   return body.released || mayHaveExecuted;
 }
 
-/** Never fails, because the caller reports the acquire's own error. */
-async function abandon(transport: Transport, id: LeaseId, ttlMs: number): Promise<void> {
-  await waitAtMost(CLEANUP_WAIT_MS, Promise.allSettled([sendRelease(transport, id, ttlMs)]));
+function abandon(transport: Transport, id: LeaseId, ttlMs: number): void {
+  transport.cleanups.add(id.name, sendRelease(transport, id, ttlMs));
 }

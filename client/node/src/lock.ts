@@ -77,6 +77,7 @@ export class Hold implements Lock {
   readonly #transport: Transport;
   readonly #backing: Backing;
   readonly #stop = new Scope();
+  readonly #ended = new Scope();
   readonly #lost = new Scope();
   readonly #releaseRequested = new Scope();
   #loss: LockLostError | undefined;
@@ -116,6 +117,15 @@ export class Hold implements Lock {
     return this.#stop;
   }
 
+  /** Aborts when the hold is released or lost. */
+  get ended(): Scope {
+    return this.#ended;
+  }
+
+  get heldMs(): number {
+    return performance.now() - this.#grantedAtMs;
+  }
+
   get lost(): Scope {
     return this.#lost;
   }
@@ -139,9 +149,13 @@ export class Hold implements Lock {
 
   get isHeld(): boolean {
     if (this.hasEnded) return false;
-    this.#wasLastReadInDoubt = this.#backing.deadlines.some((deadline) => deadline.isInDoubt);
-    if (this.#wasLastReadInDoubt) this.#backing.confirm();
+    this.#wasLastReadInDoubt = this.#checkDoubt();
     return !this.#wasLastReadInDoubt;
+  }
+
+  /** Like `isHeld`, for a reader other than the work, which must not affect `hasDoubtStopped`. */
+  get isValid(): boolean {
+    return !this.hasEnded && !this.#checkDoubt();
   }
 
   get remainingMs(): number {
@@ -231,6 +245,13 @@ export class Hold implements Lock {
     this.throwIfEnded();
   }
 
+  /** Returns whether a deadline is in doubt, and if so asks the cluster. */
+  #checkDoubt(): boolean {
+    const isInDoubt = this.#backing.deadlines.some((deadline) => deadline.isInDoubt);
+    if (isInDoubt) this.#backing.confirm();
+    return isInDoubt;
+  }
+
   #recordLoss(reason: string): void {
     this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
     if (reason === CLIENT_CLOSED || reason === GROUP_LEFT) return;
@@ -239,7 +260,8 @@ export class Hold implements Lock {
   }
 
   #reportEnd(): void {
-    this.#transport.listener.onRelease?.(this.name, performance.now() - this.#grantedAtMs);
+    this.#ended.abort(this.#loss);
+    this.#transport.listener.onRelease?.(this.name, this.heldMs);
   }
 
   checkDeadlines(): void {

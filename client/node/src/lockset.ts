@@ -33,18 +33,21 @@ export interface LockSet extends AsyncDisposable {
 
 /** Its scopes need no closing, because their parents live no longer than the set. */
 export class HoldSet implements LockSet {
-  readonly locks: readonly Hold[];
+  readonly locks: readonly Lock[];
+  readonly #holds: readonly Hold[];
   readonly #stop: Scope;
   #releaseRequested: Scope | undefined;
 
-  constructor(locks: Hold[]) {
+  /** `locks` are the application's references to `holds`. */
+  constructor(holds: Hold[], locks: Lock[]) {
     this.locks = Object.freeze(locks);
-    for (const lock of locks) lock.joinSet(locks);
-    this.#stop = new Scope(...locks.map((lock) => lock.stop));
+    this.#holds = holds;
+    for (const hold of holds) hold.joinSet(holds);
+    this.#stop = new Scope(...holds.map((hold) => hold.stop));
   }
 
   get stop(): Scope {
-    for (const lock of this.locks) lock.checkDeadlines();
+    for (const lock of this.#holds) lock.checkDeadlines();
     return this.#stop;
   }
 
@@ -53,27 +56,27 @@ export class HoldSet implements LockSet {
   }
 
   get releaseRequested(): AbortSignal {
-    this.#releaseRequested ??= new Scope(...this.locks.map((lock) => lock.releaseRequested));
+    this.#releaseRequested ??= new Scope(...this.#holds.map((lock) => lock.releaseRequested));
     return this.#releaseRequested.signal;
   }
 
   get isHeld(): boolean {
-    return this.locks.every((lock) => lock.isHeld);
+    return this.#holds.every((lock) => lock.isHeld);
   }
 
   get loss(): LockLostError | undefined {
-    return this.locks.find((lock) => lock.loss)?.loss;
+    return this.#holds.find((lock) => lock.loss)?.loss;
   }
 
   fenceOf(name: string): bigint {
-    const named = this.locks.find((lock) => lock.name === name);
+    const named = this.#holds.find((lock) => lock.name === name);
     if (!named) throw invalid("name", "one of the set's locks", name);
-    for (const lock of this.locks) lock.throwUnlessHeld();
+    for (const lock of this.#holds) lock.throwUnlessHeld();
     return named.fence;
   }
 
   async release(): Promise<boolean> {
-    return (await Promise.all(this.locks.map((lock) => lock.release()))).every(Boolean);
+    return (await Promise.all(this.#holds.map((lock) => lock.release()))).every(Boolean);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

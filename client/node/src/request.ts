@@ -8,7 +8,7 @@ import type { Reply, Transport } from "./transport.js";
 
 /** The options of a call that can be abandoned. */
 export interface AbortOptions {
-  /** Abandons the call. An abandoned acquire rejects with the signal's reason, and leaves no lock behind. */
+  /** Abandons the call. An acquire rejects at once with the signal's reason, and is cancelled in the background. */
   signal?: AbortSignal;
 }
 
@@ -21,7 +21,7 @@ export interface LockOptions extends AbortOptions {
   /** Whether to queue if the lock is taken. Default: `true`. */
   wait?: boolean;
   /**
-   * Limits the call, also in an outage, when it may take 1 s longer. 0 means `wait: false`.
+   * Limits the call, also in an outage, when it takes about 250 ms longer. 0 means `wait: false`.
    * Default: no limit, or {@link ClientOptions.callTimeoutMs} with `wait: false`.
    */
   timeoutMs?: number;
@@ -45,7 +45,9 @@ export const DAY_MS = 86_400_000;
 export const VALUE_BYTES_MAX = 1_024;
 export const POLL_MS = 10_000;
 /** How long a timed acquire waits for the cluster's verdict, which tells a busy lock from an outage. */
-const VERDICT_WAIT_MS = 1_000;
+export const VERDICT_WAIT_MS = 250;
+/** An acquire that is sent late, as on a new connection, also gets that time, up to this long after its timeout. */
+const OVERTIME_MS_MAX = 1_000;
 const MODES = ["exclusive", "shared", "semaphore"];
 export const LEAD_KEYS = ["signal", "mode", "permits", "value", "minHoldMs", "maxHoldMs", "lockDelayMs"];
 export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
@@ -77,6 +79,7 @@ export class LockRequest {
   /** The latest refusal for a quota, unless the acquire was accepted since. */
   #overQuota: Error | undefined;
   #isInDoubt = false;
+  #firstSentAtMs: number | undefined;
 
   constructor(name: string, options: LockOptions, validKeys = LOCK_KEYS) {
     this.name = name;
@@ -109,11 +112,12 @@ export class LockRequest {
     };
   }
 
-  /** Returns the time left until the acquire gives up on the cluster. */
+  /** Returns the time left until the acquire gives up on the cluster. It can grow when the acquire is sent. */
   limitMs(callTimeoutMs: number): number {
+    const verdictDueAtMs = Math.max(this.#waitUntilMs, this.#firstSentAtMs ?? 0) + VERDICT_WAIT_MS;
     const untilMs = this.#isTry
       ? this.#startedAtMs + (this.options.timeoutMs || callTimeoutMs)
-      : this.#waitUntilMs + VERDICT_WAIT_MS;
+      : Math.min(verdictDueAtMs, this.#waitUntilMs + OVERTIME_MS_MAX);
     return Math.max(0, Math.ceil(untilMs - performance.now()));
   }
 
@@ -145,7 +149,10 @@ export class LockRequest {
     scope: Scope,
     onRetry?: () => void,
   ): Promise<Reply<Replies["acquire"]>> {
-    const body = () => Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
+    const body = () => {
+      this.#firstSentAtMs ??= performance.now();
+      return Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
+    };
     const onOverQuota = (refusal: Error) => {
       this.onOverQuota(transport, refusal, scope);
       scope.throwIfAborted();

@@ -61,6 +61,16 @@ export class Scope {
     if (ms <= TIMER_MS_MAX) this.#timer = setTimeout(() => this.abort(reason()), ms).unref();
   }
 
+  /** Like `abortAfter`, for a limit that can grow. */
+  abortWhenDue(remainingMs: () => number, reason: () => Error): void {
+    const onTimer = () => {
+      if (remainingMs() > 0) this.abortWhenDue(remainingMs, reason);
+      else this.abort(reason());
+    };
+    const ms = remainingMs();
+    if (ms <= TIMER_MS_MAX) this.#timer = setTimeout(onTimer, ms).unref();
+  }
+
   throwIfAborted(): void {
     if (this.aborted) throw this.reason;
   }

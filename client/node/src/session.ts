@@ -2,7 +2,7 @@
 //!
 //! It follows the rules in docs/guide/proxy.md. An ended session is never revived: its waiters start over in a new one.
 
-import { hasCode, UnavailableError } from "./errors.js";
+import { hasCode } from "./errors.js";
 import { Hold } from "./lock.js";
 import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
@@ -102,6 +102,7 @@ export class Session {
       if (deadline.hasPassed) this.end(NOT_RENEWED);
       scope.throwIfAborted();
       claim.hold = this.#hold(claim, body.grant, sentAt, deadline);
+      this.#transport.holds.add(claim.hold, request);
       return claim.hold;
     } catch (error) {
       this.#endIfGone(error);
@@ -109,7 +110,7 @@ export class Session {
       if (claim.requestId !== 0 && !request.isRefusedTry) {
         // An earlier attempt may be queued, granted or in transit.
         const cancelled = this.#deliver("cancel", { request_id: claim.requestId });
-        if (!(error instanceof UnavailableError)) await cancelled;
+        this.#transport.cleanups.add(request.name, cancelled);
       }
       throw error;
     } finally {

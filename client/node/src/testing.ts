@@ -1,5 +1,5 @@
 /**
- * A real Lockstep server for an application's tests. It works with any test framework.
+ * A fake client and a real server for an application's tests. They work with any test framework.
  *
  * @module lockstep-client/testing
  */
@@ -16,6 +16,8 @@ import { Client } from "./client.js";
 import { checkKeys, LockstepError } from "./errors.js";
 import type { ClientOptions } from "./settings.js";
 import { keepProcessAlive } from "./time.js";
+
+export { FakeClient } from "./fake.js";
 
 const START_TIMEOUT_MS = 60_000;
 

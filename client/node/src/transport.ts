@@ -1,6 +1,8 @@
 //! Calls to the proxies, with retries and failover. Every request of the API is safe to repeat.
 
+import { Cleanups } from "./cleanups.js";
 import { UnavailableError } from "./errors.js";
+import { Holds } from "./holds.js";
 import { guardListener, type Listener } from "./listener.js";
 import { Log } from "./log.js";
 import { METHODS, type Method, type Replies } from "./protocol.js";
@@ -36,7 +38,7 @@ export interface Reply<T> {
 }
 
 /** A function is called again as each attempt is sent. */
-type Body = object | (() => object);
+export type Body = object | (() => object);
 
 interface Call {
   method: Method;
@@ -61,6 +63,8 @@ export class Transport {
   readonly settings: Settings;
   readonly log: Log;
   readonly listener: Listener;
+  readonly holds: Holds;
+  readonly cleanups = new Cleanups();
   readonly #candidates: Candidates;
   readonly #closed = new Scope();
   readonly #unfinished = new Set<Promise<unknown>>();
@@ -72,6 +76,7 @@ export class Transport {
     this.settings = settings;
     this.log = new Log(settings.logger);
     this.listener = guardListener(settings.listener, this.log);
+    this.holds = new Holds(this.log);
     this.#candidates = new Candidates(settings);
   }
 
@@ -137,9 +142,14 @@ export class Transport {
   }
 
   async close(reason: Error): Promise<void> {
-    await waitAtMost(CLEANUP_WAIT_MS, Promise.allSettled(this.#unfinished));
+    await waitAtMost(CLEANUP_WAIT_MS, this.#finish());
     this.#closed.abort(reason);
     this.#candidates.close(reason);
+  }
+
+  /** An acquire that `close` has aborted adds its cancel as it ends. */
+  async #finish(): Promise<void> {
+    while (this.#unfinished.size > 0) await Promise.allSettled(this.#unfinished);
   }
 
   #begin(method: Method, body: Body, options: CallOptions): Call {

@@ -20,6 +20,7 @@ import {
 import { TestServer } from "lockstep-client/testing";
 import { startBalancer } from "./balancer.mjs";
 import { binary, until } from "./cluster.mjs";
+import { collectGarbage } from "./garbage.mjs";
 
 let server;
 let names = 0;
@@ -126,7 +127,7 @@ test("a busy lock names its holder", async (t) => {
   assert.equal(await client.tryAcquire(name), null);
   const holders = [{ clientId: "importer", value: "é", session, requestId: 1n, token, fence, slot: 0 }];
   for (const options of [{ wait: false }, { timeoutMs: 0 }, { timeoutMs: 50 }]) {
-    await assert.rejects(client.acquire(name, options), new LockBusyError(name, holders));
+    await assert.rejects(client.acquire(name, options), new LockBusyError(name, holders, 0, true));
   }
 });
 
@@ -136,7 +137,76 @@ test("an aborted acquire rejects with the reason and leaves the queue", async (t
   await assert.rejects(client.acquire(name, { signal: AbortSignal.timeout(100) }), { name: "TimeoutError" });
   await assert.rejects(client.acquire(name, { signal: AbortSignal.abort() }), { name: "AbortError" });
   await lock.release();
+  await client.withLock(name, () => {}, { wait: false });
   assert.deepEqual((await client.get(name)).holders, []);
+});
+
+test("a try directly after an abort waits for the cancel", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name } = setUp(t, { proxy: balancer.proxy });
+  const lock = await client.acquire(name);
+  const controller = new AbortController();
+  const waiting = client.acquire(name, { signal: controller.signal });
+  await until(async () => (await client.get(name)).waiterCount === 1);
+  balancer.blocked = "/v1/cancel";
+  controller.abort();
+  await assert.rejects(waiting, { name: "AbortError" });
+  await lock.release();
+  const retry = client.tryAcquire(name);
+  await sleep(100);
+  balancer.blocked = undefined;
+  assert.ok(await retry);
+  await client.close();
+});
+
+test("an aborted set rejects at once in an outage, and is released after it", async (t) => {
+  const { client, name } = setUp(t);
+  await client.acquire(`${name}/b`);
+  const controller = new AbortController();
+  const waiting = client.acquireAll([`${name}/a`, `${name}/b`], { signal: controller.signal });
+  await until(async () => (await client.get(`${name}/b`)).waiterCount === 1);
+  await server.outage(async () => {
+    controller.abort();
+    await assert.rejects(Promise.race([waiting, sleep(100)]), { name: "AbortError" });
+  });
+  assert.ok(await client.tryAcquire(`${name}/a`));
+});
+
+test("a tiny timeout gets a free lock on a new connection", async (t) => {
+  const { client, name } = setUp(t);
+  assert.ok((await client.acquire(name, { timeoutMs: 1 })).isHeld);
+});
+
+test("close cancels the wait for a lease", async (t) => {
+  const { client, name } = setUp(t);
+  const other = setUp(t).client;
+  await other.acquire(name);
+  const rejected = assert.rejects(client.acquireLease(name, { ttlMs: 60_000 }), ClosedError);
+  await until(async () => (await other.get(name)).waiterCount === 1);
+  await client.close();
+  await rejected;
+  assert.equal((await other.get(name)).waiterCount, 0);
+});
+
+test("only garbage that is still renewed is logged", async (t) => {
+  const { client, warnings, name } = setUp(t);
+  const closed = setUp(t);
+  async function discard() {
+    await client.acquire(`${name}/single`);
+    await client.acquireLease(`${name}/lease`, { ttlMs: 60_000 });
+    await (await client.acquire(`${name}/released`)).release();
+    const lost = await client.acquire(`${name}/lost`, { maxHoldMs: 1_000 });
+    await until(() => !lost.isHeld);
+    const unreleased = await closed.client.acquire(closed.name);
+    await closed.client.close();
+    assert.equal(unreleased.isHeld, false);
+    return (await client.acquireAll([`${name}/kept`, `${name}/member`])).locks[0];
+  }
+  const kept = await discard();
+  await client.withLocks([`${name}/scoped`], collectGarbage);
+  const lines = [...warnings, ...closed.warnings].filter((line) => line.includes("never released"));
+  assert.deepEqual(lines.map((line) => line.split(" ")[1]).sort(), [`${name}/member`, `${name}/single`]);
+  assert.equal(await kept.release(), true);
 });
 
 test("withLock reports a loss, whether or not the work notices it", async (t) => {

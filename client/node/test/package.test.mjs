@@ -107,6 +107,7 @@ test("every example compiles as strict TypeScript, and the short ones run to the
   assert.equal(run("node", "read.mjs"), "half done\ntrue\n");
   assert.match(run("node", "lease.mjs"), /deploying with fence \d+/);
   assert.match(run("node", "import.test.mjs"), /pass 1/);
+  assert.match(run("env", "LOCKSTEP_BINARY=missing", "node", "unit.test.mjs"), /pass 1/);
 });
 
 test("the metrics example counts waits, holds, losses and retries", () => {
@@ -181,6 +182,17 @@ test("a pending acquire keeps the process alive, but a held lock does not", asyn
   await blocker.release();
   assert.equal(await waiter.line(), "acquired");
   assert.equal(await Promise.race([waiter.exited, sleep(5_000, "running", { ref: false })]), 0);
+});
+
+test("a script that ends after an abort still delivers its cancel", async () => {
+  const client = server.client();
+  await client.withLock("/ls/test/abort", async ({ name }) => {
+    const program = `
+      const client = new (require("lockstep-client").Client)();
+      client.acquire("${name}", { signal: AbortSignal.timeout(500) }).catch((error) => console.log(error.name));`;
+    assert.equal(run("node", "-e", program), "TimeoutError\n");
+    assert.equal((await client.get(name)).waiterCount, 0);
+  });
 });
 
 test("the secured example works with the files of `lockstep cert`", async (t) => {

@@ -10,6 +10,7 @@ import {
   partitionOf,
   UnavailableError,
 } from "lockstep-client";
+import { collectGarbage } from "./garbage.mjs";
 
 /** In the order of the `metrics` event. */
 const totals = { grants: 0, failures: 0, releases: 0, losses: 0, retries: 0, waitedMs: 0, heldMs: 0 };
@@ -30,6 +31,8 @@ const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS 
 const claims = new Map();
 /** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail, exit }` by index. */
 const groups = new Map();
+/** By ID: the name of an election. */
+const elections = new Map();
 let isClosing = false;
 
 function emit(...words) {
@@ -135,7 +138,15 @@ const commands = {
       return mode === "resumed-lease" ? client.resumeLease(name, lease.key) : lease;
     });
   },
+  async discard(id, name) {
+    const isAcquired = await client.tryAcquire(name).then(Boolean);
+    if (!isAcquired) throw new Error(`${name} is busy`);
+    await collectGarbage();
+    emit("discarded", id);
+  },
+  leading: (id) => emit("leading", id, client.isLeader(elections.get(id)) ? "yes" : "no"),
   campaign(id, name, value) {
+    elections.set(id, name);
     start(id, (signal) => client.acquire(name, { value, signal }));
   },
   async cancel(id) {
@@ -206,6 +217,7 @@ const commands = {
     emit("left", id);
   },
   async lead(id, name, style) {
+    elections.set(id, name);
     const { work, signal } = addGroup(id, style);
     await client.lead(name, work, { signal });
     emit("left", id);

@@ -227,6 +227,8 @@ export class Membership {
     try {
       return await reportAcquire(this.#transport.listener, request.name, acquired);
     } catch (error) {
+      // The claim counts against the quota until it is cancelled.
+      await this.#transport.cleanups.pending(request.name);
       if (!scope.hasCaused(error)) this.#onError("acquire", error);
       return null;
     }
