@@ -107,6 +107,9 @@ pub struct LockInfo {
     pub delays_total: u32,
     /// Delays in grant order.
     pub delays: Vec<DelayInfo>,
+    /// Set only in the error of an acquire, if its client has a guard of this lock.
+    #[doc(hidden)]
+    pub is_held_by_caller: bool,
 }
 
 /// A hold or wait of a session.
@@ -288,6 +291,7 @@ impl LockInfo {
             waiters: view.waiters.iter().map(|row| WaiterInfo::from_wire(cell, row)).collect(),
             delays_total: view.delays_total,
             delays: view.delays.iter().map(|row| DelayInfo::from_wire(cell, row)).collect(),
+            is_held_by_caller: false,
         }
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod hold;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod name;
+pub(crate) mod own_holds;
 pub(crate) mod partition;
 pub(crate) mod session;
 pub(crate) mod set;

@@ -10,7 +10,7 @@ pub(crate) mod publisher;
 pub(crate) mod state;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub(crate) fn start(
 enum PendingCall {
     Open { state: Arc<SessionState>, reply: ReplySender<Arc<OpenSession>> },
     Acquire { acquire: PendingAcquire, ticket: u64, reply: ReplySender<Granted> },
-    Lease { ticket: u64, reply: ReplySender<Outcome> },
+    Lease { ticket: u64, is_queued: Option<Arc<AtomicBool>>, reply: ReplySender<Outcome> },
     Simple { reply: ReplySender<Outcome>, operation: Operation },
 }
 
@@ -96,6 +96,8 @@ struct Driver {
     /// Completion signal of a pending `Shutdown`.
     flushed: Option<SyncSender<()>>,
     is_closed: bool,
+    /// Dropped when no lease call remains. Closing a session does not end a cancelled lease acquire.
+    closers: Vec<ReplySender<Outcome>>,
     pending: IdMap<CallId, PendingCall>,
     tickets: IdMap<u64, CallId>,
     sessions: BTreeMap<SessionKey, Arc<SessionState>>,
@@ -124,6 +126,7 @@ impl Driver {
             buffer: vec![0; READ_BYTES],
             flushed: None,
             is_closed: false,
+            closers: Vec::new(),
             pending: IdMap::default(),
             tickets: IdMap::default(),
             sessions: BTreeMap::new(),
@@ -137,6 +140,9 @@ impl Driver {
         let mut sleeps_until = Time::NEVER;
         loop {
             self.drain_core();
+            if !self.core.has_lease_calls() {
+                self.closers.clear();
+            }
             if self.flushed.is_some() && self.is_flushed() {
                 // The receiver may have timed out.
                 let _ = self.flushed.take().map(|flushed| flushed.try_send(()));
@@ -229,10 +235,10 @@ impl Driver {
                 let acquire = PendingAcquire { session, state, wait_ms };
                 self.pending.insert(call, PendingCall::Acquire { acquire, ticket, reply });
             }
-            Command::Lease { call, ticket, reply } => {
+            Command::Lease { call, ticket, is_queued, reply } => {
                 let call = self.core.lease(*call, now);
                 self.tickets.insert(ticket, call);
-                self.pending.insert(call, PendingCall::Lease { ticket, reply });
+                self.pending.insert(call, PendingCall::Lease { ticket, is_queued, reply });
             }
             Command::Cancel { ticket, undo } => {
                 if let Some(call) = self.tickets.remove(&ticket) {
@@ -263,7 +269,9 @@ impl Driver {
                 self.watches.close(&mut self.core, now);
                 self.is_closed = true;
                 self.abandon_lost_sets(now);
-                let mut outcomes = Vec::new();
+                let (closer, leases_done) = oneshot::channel();
+                self.closers.push(closer);
+                let mut outcomes = vec![leases_done];
                 for session in self.sessions.keys().copied().collect::<Vec<_>>() {
                     let (reply, outcome) = oneshot::channel();
                     self.close(session, Some(reply));
@@ -386,9 +394,12 @@ impl Driver {
         match event {
             Event::Queued { call, position } => {
                 tracing::debug!(call = call.0, position, "acquire queued");
-                if let Some(PendingCall::Acquire { acquire, .. }) = self.pending.get(&call) {
-                    acquire.state.is_queued.store(true, Ordering::Relaxed);
-                }
+                let is_queued = match self.pending.get(&call) {
+                    Some(PendingCall::Acquire { acquire, .. }) => &acquire.state.is_queued,
+                    Some(PendingCall::Lease { is_queued: Some(is_queued), .. }) => is_queued,
+                    _ => return,
+                };
+                is_queued.store(true, Ordering::Relaxed);
             }
             Event::SessionChanged { session, condition } => {
                 if let Some(state) = self.sessions.get(&session) {
@@ -441,7 +452,7 @@ impl Driver {
                     outcome => Ok(outcome),
                 });
             }
-            Some(PendingCall::Lease { ticket, reply }) => {
+            Some(PendingCall::Lease { ticket, reply, .. }) => {
                 self.tickets.remove(&ticket);
                 let _ = reply.send(Ok(outcome));
             }

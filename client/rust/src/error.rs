@@ -25,7 +25,7 @@ pub enum Error {
     Busy {
         /// The lock.
         name: String,
-        /// The lock's state just after the attempt, unless it could not be read within 500 ms.
+        /// The lock's state just after the attempt, unless it could not be read in time.
         state: Option<Box<LockInfo>>,
     },
     /// A reentrant acquire found its owner already in the wait queue.
@@ -43,7 +43,7 @@ pub enum Error {
         name: String,
         /// The wait time.
         waited: Duration,
-        /// The lock's state just after the attempt, unless it could not be read within 500 ms.
+        /// The lock's state just after the attempt, unless it could not be read in time.
         state: Option<Box<LockInfo>>,
     },
     /// The lock was granted, but the hold ended before the client learned of it.
@@ -275,6 +275,9 @@ pub fn describe_obstacle(lock: &LockInfo) -> Option<String> {
     }
     if lock.holders_total > 1 {
         text += &format!(" and {} more", lock.holders_total - 1);
+    }
+    if lock.is_held_by_caller {
+        text += "; this client holds it";
     }
     Some(text)
 }

@@ -90,3 +90,7 @@ pub use runtime::tls::Tls;
 #[cfg(feature = "tls")]
 pub use runtime::tls::TlsOptions;
 pub use runtime::token_source::TokenSource;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -10,6 +10,7 @@ mod lock;
 mod partition;
 mod quota;
 mod session;
+mod situations;
 mod tcp;
 mod watch;
 

@@ -92,6 +92,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| line_sender.send(line)));
     let mut senders: HashMap<String, UnboundedSender<Command>> = HashMap::new();
     let mut pools: HashMap<String, Arc<Pool>> = HashMap::new();
+    let mut elections: HashMap<String, Lock> = HashMap::new();
     let mut tasks = JoinSet::new();
     println!("ready");
     while let Some(line) = lines.recv().await {
@@ -99,6 +100,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let words: Vec<_> = line.split(' ').collect();
         // A `run` that has lost its lock has already reported that, and ended.
         let send = |command| drop(senders[words[1]].send(command));
+        if let ["lead" | "campaign", id, name, _] = words[..] {
+            elections.insert(id.to_owned(), client.lock(name));
+        }
         match words[..] {
             ["cancel", _] => send(Command::Cancel),
             ["fence", _] => send(Command::Fence),
@@ -106,6 +110,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             ["release", _] => send(Command::Release),
             ["set-value", _, value] => send(Command::SetValue(value.to_owned())),
             ["token", _] => send(Command::Token),
+            ["leading", id] => {
+                println!("leading {id} {}", if elections[id].is_leader() { "yes" } else { "no" })
+            }
             ["metrics", id] => metrics.print(id),
             ["escape", id, ref text @ ..] => println!("escaped {id} {}", escape_segment(text.concat())),
             ["partitions" | "lead", id, ..] => {

@@ -238,6 +238,11 @@ impl Lock {
         Ok(self.block_on(self.0.try_acquire())?.map(LockGuard))
     }
 
+    /// Returns whether this client holds the lock, without blocking. See [`crate::Lock::is_leader`].
+    pub fn is_leader(&self) -> bool {
+        self.0.is_leader()
+    }
+
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.0.client.host().runtime().block_on(future)
     }

@@ -1,5 +1,7 @@
-//! Explains why a lock was not granted.
+//! Explains why a lock is not granted.
 
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::client::Client;
@@ -7,16 +9,43 @@ use crate::api::shutdown::unless;
 use crate::error::Error;
 
 /// How long a failed acquire waits for the read that names the holder.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an acquire with a time limit waits for a reply after that limit.
+pub(crate) const OVERRUN_MS: u64 = 250;
+/// A wait that one of the client's own holds has blocked for this long may be a deadlock.
+const OWN_HOLD_WARNING_DELAY: Duration = Duration::from_secs(10);
+
+/// Returns how long an acquire may take to name the holder.
+pub(crate) fn read_timeout(has_time_limit: bool) -> Duration {
+    if has_time_limit { Duration::from_millis(OVERRUN_MS) } else { READ_TIMEOUT }
+}
 
 impl Client {
     /// Adds the lock's state to an error that says it is taken. Returns any other error unchanged.
-    pub(crate) async fn explain_busy(&self, mut error: Error) -> Error {
+    pub(crate) async fn explain_busy(&self, mut error: Error, timeout: Duration) -> Error {
         if let Error::Busy { name, state } | Error::TimedOut { name, state, .. } = &mut error {
             // Boxed, so that an acquire's future does not grow with this rare path.
-            let read = Box::pin(unless(self.host().sleep(READ_TIMEOUT), self.get(name))).await;
-            *state = read.and_then(Result::ok).map(Box::new);
+            let read = Box::pin(unless(self.host().sleep(timeout), self.get(name))).await;
+            if let Some(Ok(mut lock)) = read {
+                lock.is_held_by_caller = self.own_holds().find(name, None).is_some();
+                *state = Some(Box::new(lock));
+            }
         }
         error
+    }
+
+    /// Awaits `acquire`, and warns if a hold that this client has now still blocks it after 10 s. A hold that is granted
+    /// later cannot be the caller's own.
+    pub(crate) async fn warn_if_nested<F: Future>(&self, name: &str, mut acquire: Pin<&mut F>) -> F::Output {
+        let own_hold = self.own_holds().find(name, None).map(|hold| Arc::downgrade(&hold));
+        if let Some(hold) = own_hold {
+            if let Some(output) = unless(self.host().sleep(OWN_HOLD_WARNING_DELAY), acquire.as_mut()).await {
+                return output;
+            }
+            if let Some(hold) = hold.upgrade().filter(|hold| hold.is_held()) {
+                hold.warn_of_blocked_wait();
+            }
+        }
+        acquire.await
     }
 }

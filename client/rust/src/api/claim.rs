@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use lockstep_wire::request::Mode;
 
 use crate::api::hold::Hold;
+use crate::api::own_holds::{Listed, OwnHolds};
 use crate::error::Error;
 
 /// Owner and lock name.
@@ -25,6 +26,7 @@ pub(crate) struct Claim {
     mode: Mode,
     /// Empty until the lock is granted.
     pub(crate) hold: OnceLock<Arc<Hold>>,
+    listed: OnceLock<Listed>,
     /// The entry through which the owner's later acquires find this claim.
     registration: Option<(Owners, Key)>,
 }
@@ -32,7 +34,12 @@ pub(crate) struct Claim {
 impl Claim {
     /// Creates a non-reentrant claim.
     pub(crate) fn new(mode: Mode) -> Arc<Claim> {
-        Arc::new(Claim { mode, hold: OnceLock::new(), registration: None })
+        Arc::new(Claim { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration: None })
+    }
+
+    pub(crate) fn on_granted(&self, hold: Hold, own_holds: &OwnHolds) {
+        let hold = self.hold.get_or_init(|| Arc::new(hold));
+        self.listed.get_or_init(|| own_holds.insert(hold, self.mode));
     }
 }
 
@@ -43,7 +50,8 @@ impl Owners {
         let mut claims = self.claims();
         let Some(existing) = claims.get(&key).and_then(Weak::upgrade) else {
             let registration = Some((self.clone(), key.clone()));
-            let claim = Arc::new(Claim { mode, hold: OnceLock::new(), registration });
+            let claim =
+                Arc::new(Claim { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration });
             claims.insert(key, Arc::downgrade(&claim));
             return Ok(claim);
         };
@@ -74,6 +82,10 @@ impl Drop for Claim {
     fn drop(&mut self) {
         if let Some(hold) = self.hold.get() {
             hold.release_in_background();
+            if hold.session().handle().is_forked() {
+                // A thread of the parent may have held the list's mutex during the fork.
+                std::mem::forget(self.listed.take());
+            }
         }
         if let Some((owners, key)) = &self.registration {
             let mut claims = owners.claims();

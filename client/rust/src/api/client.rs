@@ -16,6 +16,7 @@ use crate::api::claim::Owners;
 use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
 use crate::api::name::parse_name;
+use crate::api::own_holds::OwnHolds;
 use crate::api::session::Session;
 use crate::api::set::HoldSets;
 use crate::api::shutdown::{Shutdown, unless};
@@ -50,6 +51,7 @@ pub(crate) struct Discovery {
 struct Shared {
     host: Arc<dyn Host>,
     owners: Owners,
+    own_holds: OwnHolds,
     sets: HoldSets,
     config: Config,
     reporter: Option<Reporter>,
@@ -134,6 +136,7 @@ impl Client {
         Client(Arc::new(Shared {
             host,
             owners,
+            own_holds: OwnHolds::default(),
             sets: HoldSets::default(),
             config,
             reporter,
@@ -258,6 +261,10 @@ impl Client {
         &self.0.owners
     }
 
+    pub(crate) fn own_holds(&self) -> &OwnHolds {
+        &self.0.own_holds
+    }
+
     pub(crate) fn sets(&self) -> &HoldSets {
         &self.0.sets
     }
@@ -314,9 +321,9 @@ impl Client {
         let pending: Vec<_> = self.0.cells.get().into_iter().flatten().filter_map(close_cell).collect();
         let confirmed = async {
             for cell in pending {
-                let Ok(Ok(sessions)) = cell.await else { continue };
-                for session in sessions {
-                    let _ = session.await;
+                let Ok(Ok(outcomes)) = cell.await else { continue };
+                for outcome in outcomes {
+                    let _ = outcome.await;
                 }
             }
         };

@@ -177,6 +177,17 @@ impl Hold {
         }
     }
 
+    /// Logs at most once per hold, however many callers wait for it.
+    pub(crate) fn warn_of_blocked_wait(&self) {
+        if !self.granted.state.has_blocked_wait.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                lock = self.name(),
+                "still waiting for a lock after 10 s, and this client holds it; if the acquire is nested, \
+                 release the outer hold first, or make both reentrant"
+            );
+        }
+    }
+
     pub(crate) fn grant(&self) -> &Grant {
         &self.granted.grant
     }

@@ -3,7 +3,9 @@
 mod key;
 
 use std::fmt;
-use std::sync::atomic::Ordering;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockstep_client_core::{
@@ -13,7 +15,8 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::{FencingToken, Status};
 
 pub use self::key::LeaseKey;
-use crate::api::backoff::{REPLY_GRACE, Redirects, Retries};
+use crate::api::backoff::{Redirects, Retries};
+use crate::api::busy::{OVERRUN_MS, read_timeout};
 use crate::api::client::Client;
 use crate::api::lock::Lock;
 use crate::api::shutdown::unless;
@@ -74,7 +77,7 @@ impl LeaseBuilder {
         self
     }
 
-    /// Acquires the lease, waiting up to [`Lock::wait`]. During an outage, this can take 2 s longer, or
+    /// Acquires the lease, waiting up to [`Lock::wait`]. During an outage, this can take 250 ms longer, or
     /// [`Config::call_timeout`](crate::Config::call_timeout) longer with your own [key](LeaseBuilder::key).
     ///
     /// If the call fails or its future is dropped, the client tries to release the key that it generated.
@@ -82,11 +85,16 @@ impl LeaseBuilder {
     /// # Errors
     /// See [`Lock::acquire`]. Returns [`Error::LeaseEnded`] if the [key](LeaseBuilder::key) has ended.
     pub async fn acquire(&self) -> Result<Lease, Error> {
+        let (name, _) = self.lock.single("a lease")?;
+        let acquire = pin!(self.acquire_with_retries(name));
+        self.lock.client.warn_if_nested(name, acquire).await
+    }
+
+    async fn acquire_with_retries(&self, name: &str) -> Result<Lease, Error> {
         let host = self.lock.client.host();
         let deadline = host.after(self.lock.wait);
         let mut retries = Retries::default();
         let cutoff = self.cutoff();
-        let (name, _) = self.lock.single("a lease")?;
         let timer = AcquireTimer::start(self.lock.client.reporter(), name);
         loop {
             let error = match self.attempt_until(cutoff, deadline, &retries).await {
@@ -99,7 +107,8 @@ impl LeaseBuilder {
                 ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
             };
             let Some(delay) = retries.next_delay(&error, host.until(deadline)).filter(|_| can_retry) else {
-                return timer.finish(Err(self.lock.client.explain_busy(error).await));
+                let timeout = read_timeout(cutoff < Time::NEVER);
+                return timer.finish(Err(self.lock.client.explain_busy(error, timeout).await));
             };
             self.lock.client.on_acquire_retried(name, &error);
             host.sleep(delay).await;
@@ -125,15 +134,24 @@ impl LeaseBuilder {
         if self.key.is_some() || self.lock.wait.is_zero() {
             return Time::NEVER;
         }
-        self.lock.client.host().after(self.lock.wait.saturating_add(REPLY_GRACE))
+        self.lock.client.host().after(self.lock.wait)
     }
 
     /// Makes an attempt that queues until `deadline`, and abandons it at `cutoff`.
     async fn attempt_until(&self, cutoff: Time, deadline: Time, retries: &Retries) -> Result<Lease, Error> {
-        if let Some(result) = self.lock.with_deadline(cutoff, self.attempt(deadline)).await {
-            return result;
-        }
         let (name, _) = self.lock.single("a lease")?;
+        let is_queued = Arc::default();
+        let mut attempt = pin!(self.attempt(deadline, &is_queued));
+        // Unless the lock is known to be taken, a reply that is slightly late may still be a grant.
+        let late_cutoff = cutoff.plus_ms(OVERRUN_MS).max(retries.cutoff(cutoff));
+        for limit in [cutoff, late_cutoff] {
+            if let Some(result) = self.lock.with_deadline(limit, attempt.as_mut()).await {
+                return result;
+            }
+            if is_queued.load(Ordering::Relaxed) {
+                return Err(Error::TimedOut { name: name.to_owned(), waited: self.lock.wait, state: None });
+            }
+        }
         let cause = self.lock.client.last_error(name).await?;
         Err(Error::OutcomeUnknown {
             operation: format!("acquiring a lease on {name}"),
@@ -142,17 +160,17 @@ impl LeaseBuilder {
         })
     }
 
-    async fn attempt(&self, deadline: Time) -> Result<Lease, Error> {
+    async fn attempt(&self, deadline: Time, is_queued: &Arc<AtomicBool>) -> Result<Lease, Error> {
         let ((name, _), mut redirects) = (self.lock.single("a lease")?, Redirects::default());
         loop {
-            match self.attempt_in_cell(deadline).await {
+            match self.attempt_in_cell(deadline, is_queued).await {
                 Ok(lease) => return Ok(lease),
                 Err(error) => self.lock.client.follow(name, error, &mut redirects).await?,
             }
         }
     }
 
-    async fn attempt_in_cell(&self, deadline: Time) -> Result<Lease, Error> {
+    async fn attempt_in_cell(&self, deadline: Time, is_queued: &Arc<AtomicBool>) -> Result<Lease, Error> {
         let (client, (name, mode)) = (&self.lock.client, self.lock.single("a lease")?);
         let AcquireOptions { name, mode, wait_ms, value, timing } =
             self.lock.options(name, mode, client.host().until(deadline));
@@ -163,7 +181,7 @@ impl LeaseBuilder {
             None => (LeaseKey::generate()?, LeaseOperation::Acquire(options)),
         };
         let timeout_at = client.host().now().plus_validity(wait_ms);
-        match client.call_lease_in_cell(&name, &key, operation).await? {
+        match client.call_lease_in_cell(&name, &key, operation, Some(Arc::clone(is_queued))).await? {
             Outcome::Leased(grant) => {
                 let may_have_lock_delay = timing.lock_delay_ms > 0;
                 Ok(Lease { client: client.clone(), name, key, grant, may_have_lock_delay })
@@ -358,7 +376,7 @@ impl Client {
     ) -> Result<Outcome, Error> {
         let mut redirects = Redirects::default();
         loop {
-            match self.call_lease_in_cell(name, key, operation.clone()).await {
+            match self.call_lease_in_cell(name, key, operation.clone(), None).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(error) if error.is_loss() => {
                     let is_check = matches!(operation, LeaseOperation::Renew { ttl_ms: 0 });
@@ -377,6 +395,7 @@ impl Client {
         name: &str,
         key: &LeaseKey,
         operation: LeaseOperation,
+        is_queued: Option<Arc<AtomicBool>>,
     ) -> Result<Outcome, Error> {
         let (verb, advice) = match operation {
             LeaseOperation::Acquire(_) => ("acquiring", UNDO_ADVICE),
@@ -390,7 +409,7 @@ impl Client {
         let new_key = matches!(operation, LeaseOperation::Acquire(_)).then_some(key);
         let mut cancel_on_drop = CancelOnDrop { handle, ticket: Some(ticket), name, new_key };
         let call = lease_call(name, key, operation);
-        let request = handle.request(&description, |reply| Command::Lease { call, ticket, reply });
+        let request = handle.request(&description, |reply| Command::Lease { call, ticket, is_queued, reply });
         let Some(outcome) = unless(self.closed().triggered(), request).await else {
             return Err(Error::Closed { operation: description });
         };

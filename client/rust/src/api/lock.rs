@@ -17,6 +17,7 @@ use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::api::backoff::{Redirects, Retries};
+use crate::api::busy::{READ_TIMEOUT, read_timeout};
 use crate::api::claim::Claim;
 use crate::api::client::Client;
 use crate::api::guard::{LockGuard, LockHandle};
@@ -82,7 +83,7 @@ impl Lock {
     }
 
     /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
-    /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 500 ms. This does not limit
+    /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 250 ms. This does not limit
     /// how long the lock is held.
     ///
     /// A quota or a full cell is retried for this time, and is then [`ErrorKind::Unavailable`]. The last of those
@@ -189,7 +190,7 @@ impl Lock {
     pub async fn acquire(&self) -> Result<LockGuard, Error> {
         match self.acquire_all(self.wait).await {
             Ok(guard) => Ok(guard),
-            Err(error) => Err(self.client.explain_busy(error).await),
+            Err(error) => Err(self.client.explain_busy(error, read_timeout(!self.wait.is_zero())).await),
         }
     }
 
@@ -207,10 +208,10 @@ impl Lock {
                 };
                 if claim.hold.get().is_none() {
                     let timer = AcquireTimer::start(self.client.reporter(), name);
-                    let hold = timer
-                        .finish(self.acquire_one(name, mode, deadline, queue_max, &mut retries).await)?;
+                    let acquire = pin!(self.acquire_one(name, mode, deadline, queue_max, &mut retries));
+                    let hold = timer.finish(self.client.warn_if_nested(name, acquire).await)?;
                     hold.start_timer();
-                    claim.hold.get_or_init(|| Arc::new(hold));
+                    claim.on_granted(hold, self.client.own_holds());
                 }
                 claims.push(claim);
             }
@@ -236,6 +237,29 @@ impl Lock {
         }
     }
 
+    /// Returns whether this client holds the lock in this builder's mode, for a health check or a gauge.
+    ///
+    /// It never waits, and checks the local deadline as [`LockHandle::fence`] does. The hold may come from any builder
+    /// of this client or its clones, but not from a lease or an explicit session. Writes still need the fence.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lockstep_client::Error> {
+    /// # let client = lockstep_client::testing::Cell::new().client();
+    /// let election = client.lock("/ls/shop/scheduler");
+    /// assert!(!election.is_leader());
+    /// election.clone().lead(async |_| {
+    ///     assert!(election.is_leader());
+    ///     Ok(())
+    /// }).await
+    /// # }
+    /// ```
+    pub fn is_leader(&self) -> bool {
+        let Ok(mode) = self.validate() else { return false };
+        let holds = self.client.own_holds();
+        !self.client.is_closed() && self.names.iter().all(|name| holds.find(name, Some(mode)).is_some())
+    }
+
     /// Acquires the lock in an explicit [session](crate::session). This makes a single attempt, in which
     /// [`Lock::wait`] limits only the time in the wait queue, to at most one day. A quota is not retried.
     ///
@@ -245,7 +269,7 @@ impl Lock {
         let (name, mode) = self.single("`acquire_in`")?;
         match session.acquire_here(self.options(name, mode, self.wait)).await {
             Ok(hold) => Ok(hold),
-            Err(error) => Err(self.client.explain_busy(error).await),
+            Err(error) => Err(self.client.explain_busy(error, READ_TIMEOUT).await),
         }
     }
 

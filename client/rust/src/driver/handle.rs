@@ -56,6 +56,8 @@ pub(crate) enum Command {
     Lease {
         call: Box<LeaseCall>,
         ticket: u64,
+        /// Set once an acquire is in the cell's wait queue.
+        is_queued: Option<Arc<AtomicBool>>,
         reply: ReplySender<Outcome>,
     },
     /// The future of the call with this ticket was dropped.
@@ -103,7 +105,8 @@ pub(crate) enum Command {
     },
     /// Offers a connection for the driver's next attempt on the same endpoint.
     UseConnection(Spare),
-    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session.
+    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session, and one that
+    /// closes when no lease call remains.
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },

@@ -101,6 +101,8 @@ pub(crate) struct HoldState {
     pub(crate) release_requested: Notify,
     /// Set if the hold has a lock-delay and its set was lost.
     pub(crate) keeps_lock_delay: AtomicBool,
+    /// Set once a wait of the same client has been logged as blocked by this hold.
+    pub(crate) has_blocked_wait: AtomicBool,
     pub(crate) timer: OnceLock<HoldTimer>,
 }
 

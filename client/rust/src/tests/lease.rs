@@ -115,7 +115,7 @@ async fn wait_bounds_an_acquire_during_an_outage() {
     let builder = client.lock(NAME).wait(SECOND).lease(HOUR);
     let start = Instant::now();
     let (waited, tried) = tokio::join!(builder.acquire(), builder.try_acquire());
-    assert_eq!(start.elapsed().as_secs(), 3);
+    assert_eq!(start.elapsed().as_millis(), 1_250);
     for error in [waited.unwrap_err(), tried.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     }
