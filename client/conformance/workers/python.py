@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 import sys
 
@@ -102,6 +103,7 @@ class Worker:
         self.tasks = {}
         self.holds = {}
         self.pools = {}
+        self.elections = {}
         # By ID, the first name of an `acquire-all`, and the event that ends the work of a `run`.
         self.first_names = {}
         self.work_ends = {}
@@ -166,6 +168,7 @@ class Worker:
             case "acquire", name, mode, wait, *limits:
                 await self.acquire(id, name, mode, wait, **options_of(limits))
             case "campaign", name, value:
+                self.elections[id] = self.client.lock(name)
                 await self.acquire(id, name, "exclusive", "forever", value=value)
             case "acquire-all", wait, *names:
                 await self.acquire_all(id, wait, names)
@@ -218,9 +221,16 @@ class Worker:
                 await group.run_until(pool.leave, pool.work)
                 emit("left", id)
             case "lead", name, style:
+                self.elections[id] = self.client.lock(name)
                 pool = self.pools[id] = Pool(id, style)
                 await self.client.lock(name).lead_until(pool.leave, pool.work)
                 emit("left", id)
+            case ("leading",):
+                emit("leading", id, "yes" if self.elections[id].is_leader else "no")
+            case "discard", name:
+                await self.client.lock(name).try_acquire()
+                gc.collect()
+                emit("discarded", id)
             case ("leave",):
                 self.pools[id].leave.set()
             case ("unblock",):

@@ -47,6 +47,10 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
+    fn is_leader(&self) -> bool {
+        self.lock.get().is_ok_and(lockstep_client::Lock::is_leader)
+    }
+
     fn acquire(&self, scope: Py<Scope>) -> Result<Task> {
         let lock = self.lock.get()?.clone();
         Ok(Task::new(async move { Ok(Hold::of_lock(lock.acquire().await?, scope.get())) }))

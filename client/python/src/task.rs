@@ -1,16 +1,17 @@
-//! Futures that Python polls, and the socket that tells it when to poll again.
+//! Futures that Python polls, and the queue that tells it when to poll again.
 
 use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 use std::{panic, thread};
 
 use pyo3::IntoPyObjectExt;
-use pyo3::exceptions::PyRuntimeError;
+use pyo3::exceptions::{PyOSError, PyRuntimeError};
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle};
 
@@ -81,12 +82,20 @@ impl Task {
     }
 }
 
-/// The keys of the tasks to poll again. Its socket is readable while there are any.
+/// The keys of the tasks to poll again.
 #[pyclass(frozen, module = "lockstep._native")]
 pub(crate) struct Wakeups(Local<Arc<Queue>>);
 
+#[derive(Default)]
 struct Queue {
     keys: Mutex<Vec<u64>>,
+    has_keys: Condvar,
+    /// Set and used only while `keys` is locked.
+    socket: OnceLock<Socket>,
+}
+
+/// Holds one byte exactly when there are keys, so neither end ever blocks.
+struct Socket {
     reader: UnixStream,
     writer: UnixStream,
 }
@@ -100,21 +109,42 @@ impl Queue {
 #[pymethods]
 impl Wakeups {
     #[new]
-    fn new() -> PyResult<Wakeups> {
-        let (reader, writer) = UnixStream::pair()?;
-        Ok(Wakeups(Local::new(Arc::new(Queue { keys: Mutex::default(), reader, writer }))))
+    fn new() -> Wakeups {
+        Wakeups(Local::new(Arc::default()))
     }
 
-    fn fileno(&self) -> Result<RawFd> {
-        Ok(self.0.get()?.reader.as_raw_fd())
+    /// Returns a socket that is readable while there are keys. The first call opens it.
+    fn fileno(&self) -> PyResult<RawFd> {
+        let queue = self.0.get()?;
+        let keys = queue.keys();
+        if let Some(socket) = queue.socket.get() {
+            return Ok(socket.reader.as_raw_fd());
+        }
+        // PyO3's own conversion would omit `errno`.
+        let (reader, mut writer) = UnixStream::pair()
+            .map_err(|error| PyOSError::new_err((error.raw_os_error(), error.to_string())))?;
+        if !keys.is_empty() {
+            writer.write_all(&[0])?;
+        }
+        Ok(queue.socket.get_or_init(|| Socket { reader, writer }).reader.as_raw_fd())
+    }
+
+    /// Blocks until there are keys, for at most `seconds`. This needs no descriptor, but signals do not interrupt it.
+    fn wait(&self, py: Python<'_>, seconds: f64) -> Result<()> {
+        let queue = self.0.get()?;
+        let timeout = Duration::from_secs_f64(seconds);
+        // If the interpreter exits meanwhile, PyO3 parks this thread instead of letting it unwind.
+        py.detach(|| drop(queue.has_keys.wait_timeout_while(queue.keys(), timeout, |keys| keys.is_empty())));
+        Ok(())
     }
 
     fn take(&self) -> PyResult<Vec<u64>> {
         let queue = self.0.get()?;
         let mut keys = queue.keys();
-        // The socket holds one byte exactly when there are keys, so neither end ever blocks.
-        if !keys.is_empty() {
-            (&queue.reader).read_exact(&mut [0])?;
+        if !keys.is_empty()
+            && let Some(socket) = queue.socket.get()
+        {
+            (&socket.reader).read_exact(&mut [0])?;
         }
         Ok(std::mem::take(&mut keys))
     }
@@ -128,8 +158,13 @@ struct TaskWaker {
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         let mut keys = self.queue.keys();
-        if !keys.is_empty() || (&self.queue.writer).write_all(&[0]).is_ok() {
-            keys.push(self.key);
+        if keys.is_empty()
+            && let Some(socket) = self.queue.socket.get()
+            && (&socket.writer).write_all(&[0]).is_err()
+        {
+            return;
         }
+        keys.push(self.key);
+        self.queue.has_keys.notify_one();
     }
 }

@@ -19,6 +19,7 @@ from . import _native
 from ._errors import (
     ClosedError,
     ClusterChangedError,
+    ForkedError,
     InvalidRequestError,
     LockLostError,
     LockstepError,
@@ -27,7 +28,7 @@ from ._errors import (
 )
 from ._listener import Listener, listeners
 from ._scope import Scoped
-from ._wait import WaitTimeoutError, begin_exit, block, checkpoint
+from ._wait import WaitTimeoutError, begin_exit, block, checkpoint, logger
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a `timedelta`."""
@@ -283,6 +284,18 @@ class BaseLock(Scoped):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self._names)}>"
 
+    @property
+    def is_leader(self) -> bool:
+        """Whether this client holds the lock in this mode now, for a health check or a gauge.
+
+        It never waits, and checks the local deadline as `Hold.fence` does. The hold may come from any lock
+        object of this client, but not from a lease. Writes still need the fence.
+        """
+        client = self._client._current
+        with contextlib.suppress(ClosedError, ForkedError):
+            return client is not None and client.lock(self._names, self._request).is_leader()
+        return False
+
     def _lock(self) -> _native.Lock:
         return self._client._client().lock(self._names, self._request)
 
@@ -313,11 +326,14 @@ def _on_dropped(hold: _native.Hold, names: tuple[str, ...]) -> None:
         _holds.pop(hold, None)
     elif hold.remaining() > 0:
         # Releasing the lock here would expose work that still relies on it.
-        message = (
-            f"the hold on {', '.join(names)} was dropped without a release, and lasts until its "
-            "client closes; use a `with` statement, or call `release`"
+        locks = ", ".join(names)
+        logger.warning(
+            "the hold on %s was discarded but never released, and lasts until its client closes; "
+            "use a `with` statement, or call `release`",
+            locks,
         )
-        warnings.warn(message, ResourceWarning, stacklevel=3)
+        # Python hides this by default, but a test suite can make it an error.
+        warnings.warn(f"the hold on {locks} was dropped without a release", ResourceWarning, stacklevel=3)
 
 
 class BaseHold(Scoped):

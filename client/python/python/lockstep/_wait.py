@@ -1,11 +1,14 @@
 """Runs native tasks on a thread or an event loop.
 
-Both wait in Python, on a socket, so signals and cancellation work as for any other I/O. A task that is
-interrupted in any way is cancelled, which leaves the lock's wait queue.
+The main thread, greenlets and event loops wait on a socket, so signals and cancellation work as for any other
+I/O. Other threads need no file descriptor. A task that is interrupted in any way is cancelled, which leaves
+the lock's wait queue.
 """
 
 import asyncio
 import contextlib
+import errno
+import inspect
 import itertools
 import logging
 import math
@@ -32,6 +35,10 @@ _SLEEP_SECONDS_MAX = 86_400
 # Threads that wait for the GIL poll it, so hundreds that wake together leave no CPU time for its holder.
 _WAKE_BATCH = 16
 _WAKE_PAUSE_SECONDS = 0.001
+# A signal handler that raises in the reading greenlet can lose the wakeups of the others.
+_GREENLET_SLEEP_SECONDS_MAX = 5
+# The polling interval of a wait that cannot open its socket.
+_NO_SOCKET_SECONDS = 0.005
 
 logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
@@ -72,7 +79,7 @@ def block(task: Task[T], timeout: float | None = None, stop: threading.Event | N
         return cast(T, build(ready[0]))
 
     try:
-        dispatcher = _attached.get(threading.get_ident()) or ThreadDispatcher()
+        dispatcher = _attached.get(threading.get_ident()) or _dispatcher_for_call()
         key = next(_keys)
         with dispatcher.sleeper(key) as sleep:
             return poll_until_ready()
@@ -82,10 +89,9 @@ def block(task: Task[T], timeout: float | None = None, stop: threading.Event | N
 
 
 class ThreadDispatcher:
-    """Wakes blocked threads through one socket, which the creating thread reads while it is in `block`.
+    """Wakes blocked threads through one queue, which the creating thread reads while it is in `block`.
 
-    A call normally has its own dispatcher. A worker's threads share one, so that 1,000 partitions neither
-    need 2,000 file descriptors nor poll.
+    A call normally has its own dispatcher. A worker's threads share one, so 1,000 partitions do not poll.
     """
 
     def __init__(self) -> None:
@@ -133,12 +139,74 @@ class ThreadDispatcher:
             del self._callbacks[key]
 
     def _read(self, seconds: float) -> None:
-        _wait_readable(self.wakeups.fileno(), min(seconds, POLL_SECONDS_MAX))
+        _wait_for_keys(self.wakeups, min(seconds, POLL_SECONDS_MAX))
         for number, key in enumerate(self.wakeups.take(), 1):
             if callback := self._callbacks.get(key):
                 callback()
             if number % _WAKE_BATCH == 0:
                 time.sleep(_WAKE_PAUSE_SECONDS)
+
+
+class _GreenletDispatcher(ThreadDispatcher):
+    """Wakes all greenlets of one thread through one socket, which they take turns to read."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_reading = False
+
+    @contextlib.contextmanager
+    def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
+        def sleep(seconds: float) -> None:
+            if self._is_reading or woken.is_set():
+                woken.wait(min(seconds, _GREENLET_SLEEP_SECONDS_MAX))
+            else:
+                try:
+                    self._is_reading = True
+                    _wait_for_keys(self.wakeups, min(seconds, POLL_SECONDS_MAX))
+                finally:
+                    self._is_reading = False
+                # Unlike `_read`, this never yields, because the greenlet could then be killed.
+                for ready in self.wakeups.take():
+                    if wake := self._callbacks.get(ready):
+                        wake()
+            woken.clear()
+
+        woken = threading.Event()
+        try:
+            self._callbacks[key] = woken.set
+            yield sleep
+        finally:
+            self._callbacks.pop(key, None)
+            if self._callbacks and not self._is_reading:
+                wake_next_reader = next(iter(self._callbacks.values()))
+                wake_next_reader()
+
+
+def _is_patched(function: object) -> bool:
+    """Whether gevent or eventlet has replaced this built-in function."""
+    return not inspect.isbuiltin(function)
+
+
+def _dispatcher_for_call() -> ThreadDispatcher:
+    if _is_patched(threading.get_ident):
+        return _greenlet_dispatchers.setdefault(threading.get_native_id(), _GreenletDispatcher())
+    return ThreadDispatcher()
+
+
+def _wait_for_keys(wakeups: Wakeups, seconds: float) -> None:
+    handles_signals = threading.get_ident() == threading.main_thread().ident
+    if not handles_signals and not _is_patched(select.select):
+        wakeups.wait(seconds)
+        return
+    try:
+        descriptor = wakeups.fileno()
+    except OSError as error:
+        # Any other error may come from a signal handler.
+        if error.errno not in (errno.EMFILE, errno.ENFILE):
+            raise
+        time.sleep(min(seconds, _NO_SOCKET_SECONDS))
+    else:
+        _wait_readable(descriptor, seconds)
 
 
 def _wait_readable(descriptor: int, seconds: float) -> None:
@@ -209,11 +277,14 @@ class _Dispatcher:
 def _forget_parent() -> None:
     _dispatchers.clear()
     _attached.clear()
+    _greenlet_dispatchers.clear()
     take_logs()
 
 
 # By thread or greenlet id. All greenlets would share a `threading.local` that predates gevent's patches.
 _attached: dict[int, ThreadDispatcher] = {}
+# By native thread id.
+_greenlet_dispatchers: weakref.WeakValueDictionary[int, _GreenletDispatcher] = weakref.WeakValueDictionary()
 _keys = itertools.count()
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_forget_parent)

@@ -1,0 +1,107 @@
+"""The guide's recipes for Celery beat and APScheduler, with three replicas and a shorter period."""
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from conftest import example, wait_until
+from lockstep.testing import Server
+from test_frameworks import serving
+
+PERIOD = 6
+
+# A run records its first row. If the file `stall` exists, it then keeps writing.
+SHOP = """
+import os, time
+
+def rows_of(period):
+    is_stalled = os.path.exists("../stall")
+    if is_stalled:
+        os.remove("../stall")
+    yield f"{period} {os.getpgrp()} {int(is_stalled)}"
+    for _ in range(600 if is_stalled else 0):
+        time.sleep(0.1)
+        yield None
+
+def write(row, fence):
+    if row:
+        with open("../runs", "a") as runs:
+            runs.write(f"{row} {fence}\\n")
+"""
+COMMANDS = {
+    "apscheduler": ["python scheduler.py"],
+    "celery": ["celery --app tasks beat", "celery --app tasks worker --concurrency 2"],
+}
+
+
+class Run(NamedTuple):
+    period: int
+    process_group: int
+    is_stalled: int
+    fence: int
+
+
+def install(replica: Path) -> None:
+    replica.mkdir()
+    (replica / "shop.py").write_text(SHOP)
+    for name, hourly, faster in [
+        ("report.py", "3600", str(PERIOD)),
+        # A crontab has no seconds. These ticks are not aligned, and send several duplicates per period.
+        ("tasks.py", "crontab(minute=0)", "PERIOD / 2"),
+        ("scheduler.py", "minute=0", "second=f'*/{PERIOD}'"),
+    ]:
+        code = example(f"# {name}")
+        assert hourly in code
+        (replica / name).write_text(code.replace(hourly, faster))
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("framework", COMMANDS)
+def test_each_period_runs_once_despite_a_lost_lock_and_a_killed_holder(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, framework: str
+) -> None:
+    def runs() -> list[Run]:
+        return [Run(*map(int, line.split())) for line in (tmp_path / "runs").read_text().splitlines()]
+
+    def wait_for_runs(count: int) -> None:
+        total = len(runs()) + count
+        wait_until(lambda: len(runs()) >= total, 90)
+
+    def stall_next_run() -> Run:
+        earlier = len(runs())
+        (tmp_path / "stall").touch()
+        wait_until(lambda: any(run.is_stalled for run in runs()[earlier:]))
+        return runs()[-1]
+
+    (tmp_path / "runs").touch()
+    with contextlib.ExitStack() as stack:
+        if framework == "celery":
+            stack.enter_context(serving(tmp_path, "redis-server --port 0 --unixsocket redis"))
+            wait_until((tmp_path / "redis").exists)
+            monkeypatch.setenv("CELERY_BROKER_URL", "redis+socket:///proc/self/cwd/../redis")
+        replica_of = {}
+        for name in "abc":
+            install(tmp_path / name)
+            for command in COMMANDS[framework]:
+                process = stack.enter_context(serving(tmp_path / name, command))
+                replica_of[process.pid] = tmp_path / name
+        wait_for_runs(2)
+
+        log = replica_of[stall_next_run().process_group] / "log"
+        server.revoke("/ls/shop/report")
+        wait_until(lambda: "LockLostError" in log.read_text())
+
+        holder = replica_of[stall_next_run().process_group]
+        for group, replica in replica_of.items():
+            if replica == holder:
+                os.killpg(group, signal.SIGKILL)
+        wait_for_runs(3)
+
+    periods = sorted(run.period for run in runs())
+    assert periods == list(range(periods[0], periods[-1] + 1))
+    fences = [run.fence for run in runs()]
+    assert fences == sorted(set(fences))
