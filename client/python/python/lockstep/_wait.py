@@ -35,8 +35,10 @@ _SLEEP_SECONDS_MAX = 86_400
 # Threads that wait for the GIL poll it, so hundreds that wake together leave no CPU time for its holder.
 _WAKE_BATCH = 16
 _WAKE_PAUSE_SECONDS = 0.001
-# A signal handler that raises in the reading greenlet can lose the wakeups of the others.
-_GREENLET_SLEEP_SECONDS_MAX = 5
+# A few polling threads are enough to deliver the log messages.
+_POLLERS_MAX = 16
+# The other waiters check this often whether a poller has left, or a signal has interrupted their reader.
+_STANDBY_SECONDS_MAX = 5
 # The polling interval of a wait that cannot open its socket.
 _NO_SOCKET_SECONDS = 0.005
 
@@ -139,7 +141,7 @@ class ThreadDispatcher:
             del self._callbacks[key]
 
     def _read(self, seconds: float) -> None:
-        _wait_for_keys(self.wakeups, min(seconds, POLL_SECONDS_MAX))
+        _wait_for_keys(self.wakeups, seconds)
         for number, key in enumerate(self.wakeups.take(), 1):
             if callback := self._callbacks.get(key):
                 callback()
@@ -158,11 +160,11 @@ class _GreenletDispatcher(ThreadDispatcher):
     def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
         def sleep(seconds: float) -> None:
             if self._is_reading or woken.is_set():
-                woken.wait(min(seconds, _GREENLET_SLEEP_SECONDS_MAX))
+                woken.wait(min(seconds, _STANDBY_SECONDS_MAX))
             else:
                 try:
                     self._is_reading = True
-                    _wait_for_keys(self.wakeups, min(seconds, POLL_SECONDS_MAX))
+                    _wait_for_keys(self.wakeups, seconds)
                 finally:
                     self._is_reading = False
                 # Unlike `_read`, this never yields, because the greenlet could then be killed.
@@ -196,7 +198,7 @@ def _dispatcher_for_call() -> ThreadDispatcher:
 def _wait_for_keys(wakeups: Wakeups, seconds: float) -> None:
     handles_signals = threading.get_ident() == threading.main_thread().ident
     if not handles_signals and not _is_patched(select.select):
-        wakeups.wait(seconds)
+        _wait_without_socket(wakeups, seconds)
         return
     try:
         descriptor = wakeups.fileno()
@@ -206,7 +208,18 @@ def _wait_for_keys(wakeups: Wakeups, seconds: float) -> None:
             raise
         time.sleep(min(seconds, _NO_SOCKET_SECONDS))
     else:
-        _wait_readable(descriptor, seconds)
+        _wait_readable(descriptor, min(seconds, POLL_SECONDS_MAX))
+
+
+def _wait_without_socket(wakeups: Wakeups, seconds: float) -> None:
+    if len(_pollers) >= _POLLERS_MAX:
+        wakeups.wait(min(seconds, _STANDBY_SECONDS_MAX))
+        return
+    try:
+        _pollers.add(wakeups)
+        wakeups.wait(min(seconds, POLL_SECONDS_MAX))
+    finally:
+        _pollers.discard(wakeups)
 
 
 def _wait_readable(descriptor: int, seconds: float) -> None:
@@ -277,6 +290,7 @@ class _Dispatcher:
 def _forget_parent() -> None:
     _dispatchers.clear()
     _attached.clear()
+    _pollers.clear()
     _greenlet_dispatchers.clear()
     take_logs()
 
@@ -285,6 +299,7 @@ def _forget_parent() -> None:
 _attached: dict[int, ThreadDispatcher] = {}
 # By native thread id.
 _greenlet_dispatchers: weakref.WeakValueDictionary[int, _GreenletDispatcher] = weakref.WeakValueDictionary()
+_pollers: set[Wakeups] = set()
 _keys = itertools.count()
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_forget_parent)
