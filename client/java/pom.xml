@@ -4,9 +4,10 @@
   <modelVersion>4.0.0</modelVersion>
 
   <groupId>lockstep</groupId>
-  <artifactId>lockstep-client</artifactId>
+  <artifactId>lockstep-parent</artifactId>
   <version>0.1.0</version>
-  <name>Lockstep client</name>
+  <packaging>pom</packaging>
+  <name>Lockstep for Java</name>
   <description>Distributed locks, semaphores, leases and leader election, with fences.</description>
   <licenses>
     <license>
@@ -15,32 +16,27 @@
     </license>
   </licenses>
 
-  <!-- Both Maven Central and Debian 12 have the versions in this file, except that .ci/java overrides Surefire's. -->
+  <modules>
+    <module>library</module>
+    <module>test-support</module>
+    <module>shedlock</module>
+    <module>spring-integration</module>
+  </modules>
+
   <properties>
-    <surefire.version>2.22.2</surefire.version>
+    <!-- The adapters are compiled for these versions. .ci/java also tests the same classes with later ones. -->
+    <spring-boot.version>3.5.16</spring-boot.version>
+    <shedlock.version>5.16.0</shedlock.version>
+    <test.jvm.options>-XX:TieredStopAtLevel=1 "-Djava.io.tmpdir=${project.build.directory}"</test.jvm.options>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <project.build.outputTimestamp>2026-01-01T00:00:00Z</project.build.outputTimestamp>
   </properties>
 
-  <dependencies>
-    <dependency>
-      <groupId>com.google.code.gson</groupId>
-      <artifactId>gson</artifactId>
-      <version>2.10</version>
-    </dependency>
-    <dependency>
-      <groupId>org.junit.jupiter</groupId>
-      <artifactId>junit-jupiter-engine</artifactId>
-      <version>5.9.2</version>
-      <scope>test</scope>
-    </dependency>
-  </dependencies>
-
   <build>
     <resources>
       <resource>
-        <directory>.</directory>
+        <directory>..</directory>
         <includes>
           <include>LICENSE</include>
         </includes>
@@ -49,12 +45,24 @@
     </resources>
     <plugins>
       <plugin>
+        <artifactId>maven-clean-plugin</artifactId>
+        <version>3.5.0</version>
+      </plugin>
+      <plugin>
+        <artifactId>maven-dependency-plugin</artifactId>
+        <version>3.11.0</version>
+      </plugin>
+      <plugin>
+        <artifactId>maven-install-plugin</artifactId>
+        <version>3.2.0</version>
+      </plugin>
+      <plugin>
         <artifactId>maven-resources-plugin</artifactId>
-        <version>3.3.0</version>
+        <version>3.5.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.10.1</version>
+        <version>3.16.0</version>
         <configuration>
           <showWarnings>true</showWarnings>
           <compilerArgs>
@@ -65,26 +73,25 @@
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
-        <version>${surefire.version}</version>
+        <version>3.5.6</version>
         <configuration>
-          <argLine>-XX:TieredStopAtLevel=1 "-Djava.io.tmpdir=${project.build.directory}" "-Djdk.net.hosts.file=${project.basedir}/src/test/hosts"</argLine>
-          <trimStackTrace>false</trimStackTrace>
+          <argLine>${test.jvm.options}</argLine>
         </configuration>
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
-        <version>3.3.0</version>
+        <version>3.5.1</version>
         <configuration>
           <archive>
             <manifestEntries>
-              <Automatic-Module-Name>lockstep</Automatic-Module-Name>
+              <Automatic-Module-Name>${module.name}</Automatic-Module-Name>
             </manifestEntries>
           </archive>
         </configuration>
       </plugin>
       <plugin>
         <artifactId>maven-source-plugin</artifactId>
-        <version>3.2.1</version>
+        <version>3.4.0</version>
         <executions>
           <execution>
             <goals>
@@ -95,7 +102,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-javadoc-plugin</artifactId>
-        <version>3.4.1</version>
+        <version>3.12.0</version>
         <configuration>
           <doclint>all</doclint>
           <quiet>true</quiet>

@@ -1,0 +1,2 @@
+/** Lockstep's locks for Spring Integration. Start with {@link lockstep.integration.LockstepLockRegistry}. */
+package lockstep.integration;

@@ -1,0 +1,94 @@
+package lockstep.support;
+
+import java.io.File;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.TimeUnit;
+import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+import javax.tools.ToolProvider;
+
+/** Processes that share a working directory, and have the classes of the module's README on their class path. */
+public final class Replicas implements AutoCloseable {
+    private static final String CLASS_PATH = System.getProperty("java.class.path");
+    private static final Pattern SNIPPET = Pattern.compile("(?s)```java\n(.*?class (\\w+).*?)```");
+    private static final long TIMEOUT_NANOS = TimeUnit.SECONDS.toNanos(180);
+
+    /** A line of a replica's output. */
+    public record Line(ProcessHandle replica, String text) {
+        /** Parses the word at an index, from 0. */
+        public long number(int index) {
+            return Long.parseLong(text.split(" ")[index]);
+        }
+    }
+
+    private final Cluster cluster;
+    private final Path directory;
+    private final List<Process> processes = new CopyOnWriteArrayList<>();
+    private final List<Line> output = new CopyOnWriteArrayList<>();
+
+    public Replicas(Cluster cluster, Path directory) throws IOException {
+        this.cluster = cluster;
+        this.directory = directory;
+        Runtime.getRuntime().addShutdownHook(new Thread(this::close));
+        var arguments = new ArrayList<>(List.of("-Xlint:all,-path,-classfile", "-Werror", "-cp", CLASS_PATH));
+        for (var snippet : SNIPPET.matcher(Files.readString(Path.of("README.md"))).results().toList()) {
+            Path source = directory.resolve(snippet.group(2) + ".java");
+            arguments.add(Files.writeString(source, snippet.group(1)).toString());
+        }
+        if (ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)) != 0) {
+            throw new AssertionError("the README does not compile");
+        }
+    }
+
+    /** Starts the replicas, and waits until each has printed {@code ready}. */
+    public void start(Class<?> main, int count) throws IOException, InterruptedException {
+        String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
+        String classPath = directory + File.pathSeparator + CLASS_PATH;
+        var builder = new ProcessBuilder(java, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classPath, main.getName());
+        builder.directory(directory.toFile()).redirectErrorStream(true);
+        builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
+        builder.environment().putAll(cluster.environment());
+        for (int index = 0; index < count; index++) {
+            Process process = builder.start();
+            processes.add(process);
+            new Thread(() -> process.inputReader().lines().forEach(text -> output.add(new Line(process.toHandle(), text)))).start();
+        }
+        await("ready", processes.size());
+    }
+
+    /** The lines so far that start with a prefix. */
+    public List<Line> lines(String prefix) {
+        return output.stream().filter(line -> line.text().startsWith(prefix)).toList();
+    }
+
+    /** Waits until that many lines start with a prefix, and returns the last of them. */
+    public Line await(String prefix, int count) throws InterruptedException {
+        long start = System.nanoTime();
+        while (lines(prefix).size() < count) {
+            if (System.nanoTime() - start > TIMEOUT_NANOS || processes.stream().noneMatch(Process::isAlive)) {
+                throw new AssertionError("expected " + count + " lines with \"" + prefix + "\", got:\n" + this);
+            }
+            Thread.sleep(50);
+        }
+        return lines(prefix).get(count - 1);
+    }
+
+    @Override
+    public String toString() {
+        return output.stream().map(line -> line.replica().pid() + ": " + line.text()).collect(Collectors.joining("\n"));
+    }
+
+    @Override
+    public void close() {
+        for (Process process : processes) {
+            // Unlike the process's own method, this leaves the output open for its reader.
+            process.toHandle().destroyForcibly();
+            process.onExit().join();
+        }
+    }
+}
