@@ -65,7 +65,7 @@
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-provider-inmemory</artifactId>
-      <version>${shedlock.version}</version>
+      <version>5.16.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
