@@ -127,12 +127,12 @@ final class Acquisition {
             Reply grant = poll(new Call(client.transport, Method.ACQUIRE_LEASE, limit, client::isClosed)
                 .with("key", key).with("ttl_ms", ttl.toMillis()).with("owner", client.clientId));
             if (grant != null && !grant.validity().deadline().hasPassed()) {
-                lease = new Lease(client, request.name(), key, grant, request.lockDelay());
+                lease = new Lease(new LeaseState(client, request.name(), key, grant, request.lockDelay()));
             }
             return lease;
         } finally {
             if (lease == null && needsCancel) {
-                client.transport.cleanups.deliver(Lease.releaseCall(client, request.name(), key, ttl));
+                client.transport.cleanups.deliver(LeaseState.releaseCall(client, request.name(), key, ttl));
             }
             settled.complete(null);
         }

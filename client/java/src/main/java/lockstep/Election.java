@@ -38,7 +38,7 @@ public final class Election implements AutoCloseable {
 
         void onReleaseRequest() {
             if (markStopped()) {
-                hold.interruptWorker();
+                hold.state.interruptWorker();
             }
         }
     }
@@ -139,7 +139,8 @@ public final class Election implements AutoCloseable {
     /** Returns whether the term was cut short, so that the client campaigns again. */
     private boolean serveTerm(Hold hold) throws Exception {
         CompletableFuture<Void> releaseRequested = hold.releaseRequested().toCompletableFuture();
-        BooleanSupplier wasCutShort = () -> hold.isLost() || hold.wasFenceWithheld() || releaseRequested.isDone();
+        BooleanSupplier wasCutShort =
+            () -> hold.state.isLost() || hold.state.wasFenceWithheld() || releaseRequested.isDone();
         try (hold) {
             hold.interruptOnLoss();
             term = new Term(hold, new AtomicBoolean());

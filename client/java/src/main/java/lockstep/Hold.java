@@ -1,13 +1,8 @@
 package lockstep;
 
-import java.lang.System.Logger.Level;
+import java.lang.ref.Reference;
 import java.time.Duration;
-import java.util.List;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.Future;
-import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A granted lock. It belongs to this object, never to a thread: any thread may use or close it, and a second acquire
@@ -16,54 +11,12 @@ import java.util.concurrent.atomic.AtomicReference;
  * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, if it reaches its
  * max-hold, or if its client is closed (except for a {@link Lease}). A loss is final.
  */
-public abstract sealed class Hold implements AutoCloseable permits Lease, SessionHold {
-    final LockstepClient client;
-    final long token;
-    private final String name;
-    private final long fence;
-    private final int slot;
-    private final Duration lockDelay;
-    private final Deadline granted = Deadline.now();
-    private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
-    private final CompletableFuture<Void> releaseRequested = new CompletableFuture<>();
-    private final AtomicBoolean isConfirming = new AtomicBoolean();
-    private final AtomicBoolean isEndReported = new AtomicBoolean();
-    private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
-    private volatile boolean wasFenceWithheld;
-    private volatile List<Hold> set = List.of();
+public sealed class Hold implements AutoCloseable permits Lease {
+    final HoldState state;
 
-    // Guarded by this mutex, under which no application code runs.
-    private final Mutex mutex = new Mutex();
-    private Validity validity;
-    private Validity maxHold;
-    private Future<?> timer;
-    private String lossCause;
-    /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
-    private boolean hasFailed;
-    private boolean isClosed;
-    private Thread worker;
-    private boolean hasInterrupted;
-
-    Hold(LockstepClient client, String name, Reply grant, Validity validity, Validity maxHold, Duration lockDelay) {
-        this.client = client;
-        this.name = name;
-        this.token = grant.number("token");
-        this.fence = grant.number("fence");
-        this.slot = (int) grant.number("slot");
-        this.validity = validity;
-        this.maxHold = maxHold;
-        this.lockDelay = lockDelay;
-        if (grant.flag("release_requested")) {
-            releaseRequested.complete(null);
-        }
-        mutex.run(() -> timer = Background.at(deadline(), this::onTimer));
+    Hold(HoldState state) {
+        this.state = state;
     }
-
-    /** Releases, from {@code handOver} on in the background. Returns false if the hold had certainly ended before. */
-    abstract boolean release(Deadline handOver);
-
-    /** Asks the cluster how long a hold that is in doubt still lasts. */
-    abstract void confirm() throws InterruptedException;
 
     /**
      * Returns the lock's name.
@@ -71,7 +24,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return a name such as {@code /ls/shop/import}
      */
     public final String name() {
-        return name;
+        return state.name();
     }
 
     /**
@@ -85,12 +38,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      *     the cluster at once, and the fence returns if the lock is still held
      */
     public final long fence() {
-        if (!isHeld()) {
-            checkLive();
-            throw new UnavailableException(name + " is unconfirmed, because the machine was suspended or its clock "
-                + "was set; try again when the cluster has answered", null);
-        }
-        return fence;
+        return state.fence();
     }
 
     /**
@@ -99,8 +47,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return the grant's token, which equals the fence unless the lock is shared
      */
     public final long token() {
-        fence();
-        return token;
+        return state.token();
     }
 
     /**
@@ -108,7 +55,9 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      *
      * @return the id, which is no secret. Empty for a lease
      */
-    public abstract String session();
+    public final String session() {
+        return state.session();
+    }
 
     /**
      * Replaces the value that readers and watchers see. Of concurrent calls, the one that started last wins.
@@ -119,7 +68,9 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @throws IllegalArgumentException if the value is too long, or this is a lease
      * @throws InterruptedException if the thread is interrupted
      */
-    public abstract void setValue(String value) throws InterruptedException;
+    public final void setValue(String value) throws InterruptedException {
+        state.setValue(value);
+    }
 
     /**
      * Returns the permit of a semaphore that this hold occupies. A resource keeps one fence per slot.
@@ -127,7 +78,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return the slot, from 0. Always 0 for other locks
      */
     public final int slot() {
-        return slot;
+        return state.slot();
     }
 
     /**
@@ -136,16 +87,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return false if the lock was lost or released, or is unconfirmed after a suspend
      */
     public final boolean isHeld() {
-        // Reading the wall clock first makes an ordinary expiry a loss.
-        boolean isInDoubt = mutex.get(() -> validity.isInDoubt() || maxHold.isInDoubt());
-        if (!isLive()) {
-            return false;
-        }
-        wasFenceWithheld = isInDoubt;
-        if (isInDoubt && isConfirming.compareAndSet(false, true)) {
-            Background.POOL.execute(this::tryConfirm);
-        }
-        return !isInDoubt;
+        return state.isHeld();
     }
 
     /**
@@ -154,7 +96,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return zero unless the lock {@linkplain #isHeld() is held}
      */
     public final Duration remaining() {
-        return isHeld() ? mutex.get(() -> validity.earliest().min(maxHold.earliest()).remaining()) : Duration.ZERO;
+        return state.remaining();
     }
 
     /**
@@ -163,7 +105,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return a stage that completes normally, with the cause. It never completes if the lock is released first
      */
     public final CompletionStage<LockLostException> lost() {
-        return lost.minimalCompletionStage();
+        return state.lost();
     }
 
     /**
@@ -173,7 +115,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      *     of the lock's namespace
      */
     public final CompletionStage<Void> releaseRequested() {
-        return releaseRequested.minimalCompletionStage();
+        return state.releaseRequested();
     }
 
     /**
@@ -183,12 +125,7 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
      * @return this hold
      */
     public final Hold interruptOnLoss() {
-        mutex.run(() -> {
-            worker = Thread.currentThread();
-            if (lossCause != null) {
-                interruptWorker();
-            }
-        });
+        state.interruptOnLoss();
         return this;
     }
 
@@ -205,195 +142,15 @@ public abstract sealed class Hold implements AutoCloseable permits Lease, Sessio
 
     @Override
     public final String toString() {
-        return name + " with fence " + fence;
+        return state.toString();
     }
 
     final void close(Deadline handOver) {
-        if (!closeLocally()) {
-            return;
-        }
-        if (isLost()) {
-            if (!isInLockDelay()) {
-                release(Deadline.now());
-            }
-        } else if (owesSetDelay()) {
-            // The hold stays in its session until then, so that the session is not closed either.
-            Background.at(Deadline.after(lockDelay), () -> Background.POOL.execute(() -> release(Deadline.now())));
-            return;
-        } else if (release(handOver)) {
-            return;
-        } else {
-            mutex.run(() -> recordLoss("it had ended before its release"));
-            reportEnd();
-        }
-        throw endedError();
-    }
-
-    /** Ends the hold without telling the cluster. Returns false if it was closed before. */
-    final boolean closeLocally() {
-        boolean wasOpen = mutex.get(this::markClosed);
-        if (wasOpen) {
-            reportEnd();
-        }
-        return wasOpen;
-    }
-
-    /** Whether the hold has not ended. It may be in doubt. */
-    final boolean isLive() {
-        return mutex.get(() -> {
-            if (deadline().hasPassed()) {
-                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : "it was not renewed in time");
-            }
-            return lossCause == null && !isClosed;
-        });
-    }
-
-    final void checkLive() {
-        if (!isLive()) {
-            throw endedError();
-        }
-    }
-
-    final boolean isLost() {
-        return mutex.get(() -> !isLive() && lossCause != null);
-    }
-
-    /** Whether the application's latest check failed only because the hold was in doubt. */
-    final boolean wasFenceWithheld() {
-        return wasFenceWithheld;
-    }
-
-    /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
-    final boolean isInLockDelay() {
-        return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
-    }
-
-    final void joinSet(List<Hold> holds) {
-        set = holds;
-    }
-
-    /** Whether the hold must keep its lock-delay because its set is lost. The caller must not have a hold's mutex. */
-    final boolean owesSetDelay() {
-        return !lockDelay.isZero() && set.stream().anyMatch(Hold::hasFailed);
-    }
-
-    /** Moves the deadline, unless it has passed. */
-    final void extend(Validity renewal) {
-        mutex.run(() -> {
-            if (isLive()) {
-                validity = validity.extendedBy(renewal);
-            }
-        });
-    }
-
-    final boolean isMaxHoldInDoubt() {
-        return mutex.get(() -> maxHold.isInDoubt());
-    }
-
-    final void correctMaxHold(Validity confirmed) {
-        mutex.run(() -> {
-            if (isLive()) {
-                maxHold = confirmed;
-                timer.cancel(false);
-                onTimer();
-            }
-        });
-    }
-
-    /** The caller may hold a mutex, so the application is notified on another thread. */
-    final void lose(String cause) {
-        mutex.run(() -> {
-            if (lossCause != null || isClosed) {
-                return;
-            }
-            recordLoss(cause);
-            timer.cancel(false);
-            interruptWorker();
-            Background.POOL.execute(() -> {
-                reportEnd();
-                lost.complete(endedError());
-            });
-        });
-    }
-
-    /** Gives the listener the events of an ended hold that it has not had yet. */
-    final void reportEnd() {
-        if (!isEndReported.getAndSet(true)) {
-            client.events.onRelease(name, granted.elapsed());
-        }
-        String cause = unreportedLoss.getAndSet(null);
-        if (cause != null) {
-            client.events.onLoss(name, new LockLostException(name, cause));
-        }
-    }
-
-    final void onReleaseRequest() {
-        if (isLive() && !releaseRequested.isDone()) {
-            releaseRequested.completeAsync(() -> null, Background.POOL);
-        }
-    }
-
-    final void interruptWorker() {
-        mutex.run(() -> {
-            // A pending interrupt is the application's own, which close() must not clear.
-            if (worker != null && !isClosed && !worker.isInterrupted()) {
-                hasInterrupted = true;
-                worker.interrupt();
-            }
-        });
-    }
-
-    private boolean hasFailed() {
-        return mutex.get(() -> isLost() && hasFailed);
-    }
-
-    private Deadline deadline() {
-        return validity.deadline().min(maxHold.deadline());
-    }
-
-    /** Returns false if the hold was closed before. */
-    private boolean markClosed() {
-        // This also records a deadline that has just passed.
-        if (!isLive() && isClosed) {
-            return false;
-        }
-        isClosed = true;
-        timer.cancel(false);
-        if (hasInterrupted && worker == Thread.currentThread()) {
-            Thread.interrupted();
-        }
-        return true;
-    }
-
-    private void recordLoss(String cause) {
-        lossCause = cause;
-        hasFailed = !client.isClosed() || deadline().hasPassed();
-        // After the client's close, a loss is expected, and a lease may have continued in another process.
-        if (!client.isClosed()) {
-            unreportedLoss.set(cause);
-        }
-    }
-
-    private LockLostException endedError() {
-        return new LockLostException(name, mutex.get(() -> lossCause == null ? "it was released" : lossCause));
-    }
-
-    private void tryConfirm() {
         try {
-            confirm();
-        } catch (LockstepException | IllegalStateException | InterruptedException error) {
-            // The hold stays in doubt, so the next check asks again.
-            Background.LOG.log(Level.DEBUG, "cannot confirm " + name + ": " + error.getMessage());
+            state.close(handOver);
         } finally {
-            isConfirming.set(false);
+            // A hold that is being closed must not look discarded.
+            Reference.reachabilityFence(this);
         }
-    }
-
-    private void onTimer() {
-        mutex.run(() -> {
-            if (isLive()) {
-                timer = Background.at(deadline(), this::onTimer);
-            }
-        });
     }
 }

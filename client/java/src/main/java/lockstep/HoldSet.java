@@ -11,7 +11,8 @@ public final class HoldSet implements AutoCloseable {
 
     HoldSet(List<Hold> holds) {
         this.holds = List.copyOf(holds);
-        holds.forEach(hold -> hold.joinSet(this.holds));
+        List<HoldState> states = holds.stream().map(hold -> hold.state).toList();
+        states.forEach(state -> state.joinSet(states));
         holds.forEach(hold -> hold.lost().thenAccept(lost::complete));
     }
 

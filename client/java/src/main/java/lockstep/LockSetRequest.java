@@ -109,7 +109,7 @@ public final class LockSetRequest {
                 }
                 taken.add(hold.orElseThrow(acquisition::busy));
                 // Taking only the lost lock again would break the order.
-                if (taken.stream().anyMatch(Hold::isLost)) {
+                if (taken.stream().anyMatch(earlier -> earlier.state.isLost())) {
                     HoldSet.release(taken, wait.limit());
                     taken.clear();
                 }

@@ -192,9 +192,9 @@ public final class LockstepClient implements AutoCloseable {
         Arguments.text("a lease's key", key, 16, 128);
         Arguments.leaseTtl(ttl);
         return events.measure(name, () -> {
-            Reply grant = Lease.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
+            Reply grant = LeaseState.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
             // The reply does not state the lease's lock-delay, so assume the longest.
-            return new Lease(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX);
+            return new Lease(new LeaseState(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX));
         });
     }
 

@@ -38,7 +38,7 @@ final class MemberValue {
     /** Updates a hold that was acquired with {@link #text}, until it ends. */
     void publish(Hold hold) throws InterruptedException {
         String published = text();
-        while (hold.isLive()) {
+        while (hold.state.isLive()) {
             if (departure.tryAcquire(STUCK_INTERVAL_MS, TimeUnit.MILLISECONDS)) {
                 isLeaving = true;
             } else {

@@ -69,7 +69,7 @@ final class Membership {
         }
         tasks.forEach(Thread::interrupt);
         if (memberHold != null) {
-            memberHold.closeLocally();
+            memberHold.state.closeLocally();
         }
         if (session != null) {
             session.end("its worker left");
@@ -271,9 +271,9 @@ final class Membership {
 
         /** Later calls do nothing. */
         private void release() {
-            hold.closeLocally();
+            hold.state.closeLocally();
             // In the background, hundreds of releases share a few connections.
-            hold.release(Deadline.now());
+            hold.state.release(Deadline.now());
         }
 
         private Hold acquire() throws InterruptedException {

@@ -127,7 +127,7 @@ final class Session implements Runnable {
             var hold = new SessionHold(claim, request, grant, validity);
             pendingIds.remove(claim.id());
             holds.add(hold);
-            return hold;
+            return new Hold(hold);
         });
     }
 
@@ -199,7 +199,7 @@ final class Session implements Runnable {
             }
             handle = null;
         });
-        ended.forEach(Hold::reportEnd);
+        ended.forEach(HoldState::reportEnd);
     }
 
     /** Returns a call that ends with the session. If that has ended, the call sends nothing. */

@@ -4,7 +4,7 @@ import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicLong;
 
 /** A hold that lasts while its session is renewed. */
-final class SessionHold extends Hold {
+final class SessionHold extends HoldState {
     static final String ENDED = "an operator revoked it, or it reached its max-hold";
 
     final long id;
@@ -24,12 +24,12 @@ final class SessionHold extends Hold {
     }
 
     @Override
-    public String session() {
+    String session() {
         return session.publicId();
     }
 
     @Override
-    public void setValue(String value) throws InterruptedException {
+    void setValue(String value) throws InterruptedException {
         Arguments.value(value);
         checkLive();
         try {

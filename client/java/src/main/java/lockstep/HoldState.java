@@ -1,0 +1,318 @@
+package lockstep;
+
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
+
+/**
+ * The implementation of a {@link Hold}. Sessions and timers refer to this object instead, so that the garbage collector
+ * can tell when the application has discarded its hold.
+ */
+abstract sealed class HoldState permits LeaseState, SessionHold {
+    final LockstepClient client;
+    final long token;
+    private final String name;
+    private final long fence;
+    private final int slot;
+    private final Duration lockDelay;
+    private final Deadline granted = Deadline.now();
+    private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
+    private final CompletableFuture<Void> releaseRequested = new CompletableFuture<>();
+    private final AtomicBoolean isConfirming = new AtomicBoolean();
+    private final AtomicBoolean isEndReported = new AtomicBoolean();
+    private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
+    private volatile boolean wasFenceWithheld;
+    private volatile List<HoldState> set = List.of();
+
+    // Guarded by this mutex, under which no application code runs.
+    private final Mutex mutex = new Mutex();
+    private Validity validity;
+    private Validity maxHold;
+    private Future<?> timer;
+    private String lossCause;
+    /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
+    private boolean hasFailed;
+    private boolean isClosed;
+    private Thread worker;
+    private boolean hasInterrupted;
+
+    HoldState(LockstepClient client, String name, Reply grant, Validity validity, Validity maxHold, Duration lockDelay) {
+        this.client = client;
+        this.name = name;
+        this.token = grant.number("token");
+        this.fence = grant.number("fence");
+        this.slot = (int) grant.number("slot");
+        this.validity = validity;
+        this.maxHold = maxHold;
+        this.lockDelay = lockDelay;
+        if (grant.flag("release_requested")) {
+            releaseRequested.complete(null);
+        }
+        mutex.run(() -> timer = Background.at(deadline(), this::onTimer));
+    }
+
+    /** Releases, from {@code handOver} on in the background. Returns false if the hold had certainly ended before. */
+    abstract boolean release(Deadline handOver);
+
+    /** Asks the cluster how long a hold that is in doubt still lasts. */
+    abstract void confirm() throws InterruptedException;
+
+    final String name() {
+        return name;
+    }
+
+    final long fence() {
+        if (!isHeld()) {
+            checkLive();
+            throw new UnavailableException(name + " is unconfirmed, because the machine was suspended or its clock "
+                + "was set; try again when the cluster has answered", null);
+        }
+        return fence;
+    }
+
+    final long token() {
+        fence();
+        return token;
+    }
+
+    abstract String session();
+
+    abstract void setValue(String value) throws InterruptedException;
+
+    final int slot() {
+        return slot;
+    }
+
+    final boolean isHeld() {
+        // Reading the wall clock first makes an ordinary expiry a loss.
+        boolean isInDoubt = mutex.get(() -> validity.isInDoubt() || maxHold.isInDoubt());
+        if (!isLive()) {
+            return false;
+        }
+        wasFenceWithheld = isInDoubt;
+        if (isInDoubt && isConfirming.compareAndSet(false, true)) {
+            Background.POOL.execute(this::tryConfirm);
+        }
+        return !isInDoubt;
+    }
+
+    final Duration remaining() {
+        return isHeld() ? mutex.get(() -> validity.earliest().min(maxHold.earliest()).remaining()) : Duration.ZERO;
+    }
+
+    final CompletionStage<LockLostException> lost() {
+        return lost.minimalCompletionStage();
+    }
+
+    final CompletionStage<Void> releaseRequested() {
+        return releaseRequested.minimalCompletionStage();
+    }
+
+    final void interruptOnLoss() {
+        mutex.run(() -> {
+            worker = Thread.currentThread();
+            if (lossCause != null) {
+                interruptWorker();
+            }
+        });
+    }
+
+    @Override
+    public final String toString() {
+        return name + " with fence " + fence;
+    }
+
+    final void close(Deadline handOver) {
+        if (!closeLocally()) {
+            return;
+        }
+        if (isLost()) {
+            if (!isInLockDelay()) {
+                release(Deadline.now());
+            }
+        } else if (owesSetDelay()) {
+            // The hold stays in its session until then, so that the session is not closed either.
+            Background.at(Deadline.after(lockDelay), () -> Background.POOL.execute(() -> release(Deadline.now())));
+            return;
+        } else if (release(handOver)) {
+            return;
+        } else {
+            mutex.run(() -> recordLoss("it had ended before its release"));
+            reportEnd();
+        }
+        throw endedError();
+    }
+
+    /** Ends the hold without telling the cluster. Returns false if it was closed before. */
+    final boolean closeLocally() {
+        boolean wasOpen = mutex.get(this::markClosed);
+        if (wasOpen) {
+            reportEnd();
+        }
+        return wasOpen;
+    }
+
+    /** Whether the hold has not ended. It may be in doubt. */
+    final boolean isLive() {
+        return mutex.get(() -> {
+            if (deadline().hasPassed()) {
+                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : "it was not renewed in time");
+            }
+            return lossCause == null && !isClosed;
+        });
+    }
+
+    final void checkLive() {
+        if (!isLive()) {
+            throw endedError();
+        }
+    }
+
+    final boolean isLost() {
+        return mutex.get(() -> !isLive() && lossCause != null);
+    }
+
+    /** Whether the application's latest check failed only because the hold was in doubt. */
+    final boolean wasFenceWithheld() {
+        return wasFenceWithheld;
+    }
+
+    /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
+    final boolean isInLockDelay() {
+        return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
+    }
+
+    final void joinSet(List<HoldState> holds) {
+        set = holds;
+    }
+
+    /** Whether the hold must keep its lock-delay because its set is lost. The caller must not have a hold's mutex. */
+    final boolean owesSetDelay() {
+        return !lockDelay.isZero() && set.stream().anyMatch(HoldState::hasFailed);
+    }
+
+    /** Moves the deadline, unless it has passed. */
+    final void extend(Validity renewal) {
+        mutex.run(() -> {
+            if (isLive()) {
+                validity = validity.extendedBy(renewal);
+            }
+        });
+    }
+
+    final boolean isMaxHoldInDoubt() {
+        return mutex.get(() -> maxHold.isInDoubt());
+    }
+
+    final void correctMaxHold(Validity confirmed) {
+        mutex.run(() -> {
+            if (isLive()) {
+                maxHold = confirmed;
+                timer.cancel(false);
+                onTimer();
+            }
+        });
+    }
+
+    /** The caller may hold a mutex, so the application is notified on another thread. */
+    final void lose(String cause) {
+        mutex.run(() -> {
+            if (lossCause != null || isClosed) {
+                return;
+            }
+            recordLoss(cause);
+            timer.cancel(false);
+            interruptWorker();
+            Background.POOL.execute(() -> {
+                reportEnd();
+                lost.complete(endedError());
+            });
+        });
+    }
+
+    /** Gives the listener the events of an ended hold that it has not had yet. */
+    final void reportEnd() {
+        if (!isEndReported.getAndSet(true)) {
+            client.events.onRelease(name, granted.elapsed());
+        }
+        String cause = unreportedLoss.getAndSet(null);
+        if (cause != null) {
+            client.events.onLoss(name, new LockLostException(name, cause));
+        }
+    }
+
+    final void onReleaseRequest() {
+        if (isLive() && !releaseRequested.isDone()) {
+            releaseRequested.completeAsync(() -> null, Background.POOL);
+        }
+    }
+
+    final void interruptWorker() {
+        mutex.run(() -> {
+            // A pending interrupt is the application's own, which close() must not clear.
+            if (worker != null && !isClosed && !worker.isInterrupted()) {
+                hasInterrupted = true;
+                worker.interrupt();
+            }
+        });
+    }
+
+    private boolean hasFailed() {
+        return mutex.get(() -> isLost() && hasFailed);
+    }
+
+    private Deadline deadline() {
+        return validity.deadline().min(maxHold.deadline());
+    }
+
+    /** Returns false if the hold was closed before. */
+    private boolean markClosed() {
+        // This also records a deadline that has just passed.
+        if (!isLive() && isClosed) {
+            return false;
+        }
+        isClosed = true;
+        timer.cancel(false);
+        if (hasInterrupted && worker == Thread.currentThread()) {
+            Thread.interrupted();
+        }
+        return true;
+    }
+
+    private void recordLoss(String cause) {
+        lossCause = cause;
+        hasFailed = !client.isClosed() || deadline().hasPassed();
+        // After the client's close, a loss is expected, and a lease may have continued in another process.
+        if (!client.isClosed()) {
+            unreportedLoss.set(cause);
+        }
+    }
+
+    private LockLostException endedError() {
+        return new LockLostException(name, mutex.get(() -> lossCause == null ? "it was released" : lossCause));
+    }
+
+    private void tryConfirm() {
+        try {
+            confirm();
+        } catch (LockstepException | IllegalStateException | InterruptedException error) {
+            // The hold stays in doubt, so the next check asks again.
+            Background.LOG.log(Level.DEBUG, "cannot confirm " + name + ": " + error.getMessage());
+        } finally {
+            isConfirming.set(false);
+        }
+    }
+
+    private void onTimer() {
+        mutex.run(() -> {
+            if (isLive()) {
+                timer = Background.at(deadline(), this::onTimer);
+            }
+        });
+    }
+}
