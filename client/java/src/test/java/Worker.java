@@ -111,6 +111,7 @@ public final class Worker {
     private final Map<String, Hold> holds = new ConcurrentHashMap<>();
     private final Map<String, Grant> grants = new ConcurrentHashMap<>();
     private final Map<String, Group> groups = new ConcurrentHashMap<>();
+    private final Map<String, String> electionNames = new ConcurrentHashMap<>();
     private final LockstepClient client;
     private volatile boolean isExiting;
 
@@ -140,8 +141,16 @@ public final class Worker {
                 List<String> limits = List.of(words).subList(5, words.length);
                 acquires.put(id, spawn(id, () -> granted(id, acquire(words[2], words[3], words[4], limits))));
             }
-            case "campaign" ->
+            case "campaign" -> {
+                electionNames.put(id, words[2]);
                 acquires.put(id, spawn(id, () -> granted(id, client.lock(words[2]).withValue(words[3]).acquire())));
+            }
+            case "leading" -> emit("leading " + id + (client.lock(electionNames.get(id)).isLeader() ? " yes" : " no"));
+            case "discard" -> spawn(id, () -> {
+                client.lock(words[2]).acquire(Duration.ZERO);
+                System.gc();
+                emit("discarded " + id);
+            });
             case "cancel" -> spawn(id, () -> cancel(id));
             case "fence" -> emit("fence " + id + " " + (grants.containsKey(id) ? fence(grants.get(id).fence()) : "none"));
             case "renew" -> spawn(id, () -> {
@@ -183,6 +192,7 @@ public final class Worker {
                 spawn(id, () -> partitions(id, words[2], Integer.parseInt(words[3]), words[4], words[5], workerId));
             }
             case "lead" -> {
+                electionNames.put(id, words[2]);
                 groups.put(id, new Group());
                 spawn(id, () -> lead(id, words[2], words[3]));
             }

@@ -5,27 +5,40 @@ import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 
 /** One acquire, from its first request to its outcome. It starts over if its session or its place in the queue ends. */
 final class Acquisition {
-    /** How long after a timeout the cluster may still report the outcome. */
+    /** How long after a timeout the cluster may stay silent. */
+    private static final Duration STEP_TIMEOUT = Duration.ofMillis(250);
+    /** How long after a timeout a cluster that keeps answering may still report the outcome. */
     private static final Duration OUTCOME_TIMEOUT = Duration.ofSeconds(2);
     private static final Duration DESCRIBE_TIMEOUT = Duration.ofSeconds(1);
     private static final long REPEAT_DELAY_MS = 20;
 
-    /** When an acquire leaves the queue, and when it gives up on an answer. */
-    record Wait(Deadline until, Deadline limit) {
+    /** When an acquire leaves the queue, and the range of times at which it gives up on an answer. */
+    record Wait(Deadline until, Deadline limitMin, Deadline limitMax) {
         static Wait of(LockstepClient client, Duration timeout) {
             Arguments.require(!timeout.isNegative(), "a timeout must be zero or positive, got " + timeout);
             Deadline until = Deadline.after(timeout);
-            return new Wait(until, until.plus(timeout.isZero() ? client.callTimeout : OUTCOME_TIMEOUT));
+            if (timeout.isZero()) {
+                Deadline limit = until.plus(client.callTimeout);
+                return new Wait(until, limit, limit);
+            }
+            Deadline limitMin = until.plus(STEP_TIMEOUT).max(client.transport.warmUpEnd());
+            return new Wait(until, limitMin, until.plus(OUTCOME_TIMEOUT));
+        }
+
+        /** The limit for a step that starts now. A short timeout thus suffices for free locks while answers arrive. */
+        Deadline nextLimit() {
+            return Deadline.after(STEP_TIMEOUT).max(limitMin).min(limitMax);
         }
     }
 
     private final LockstepClient client;
     private final LockRequest request;
-    private final Deadline waitUntil;
-    private final Deadline limit;
+    private final Wait wait;
+    private Deadline limit;
     private boolean isBusy;
     /** Whether a quota still refused the acquire after the end of its wait. */
     private boolean isRefused;
@@ -35,12 +48,12 @@ final class Acquisition {
     Acquisition(LockstepClient client, LockRequest request, Wait wait) {
         this.client = client;
         this.request = request;
-        this.waitUntil = wait.until();
-        this.limit = wait.limit();
+        this.wait = wait;
+        this.limit = wait.nextLimit();
     }
 
     Optional<Hold> hold() throws InterruptedException {
-        return run(() -> attemptHold(client.claim(request.name()), Outage.unlimited()));
+        return runMonitored(() -> attemptHold(client.claim(request.name()), Outage.unlimited()));
     }
 
     Optional<Hold> holdIn(Session session, Outage outage) throws InterruptedException {
@@ -49,7 +62,7 @@ final class Acquisition {
 
     Optional<Lease> lease(Duration ttl) throws InterruptedException {
         Arguments.leaseTtl(ttl);
-        return run(() -> attemptLease(ttl));
+        return runMonitored(() -> attemptLease(ttl));
     }
 
     /** Returns the error for an empty outcome. The caller may lack the permission to see the holder. */
@@ -73,7 +86,25 @@ final class Acquisition {
         } catch (InterruptedException error) {
             Thread.currentThread().interrupt();
         }
-        return new LockBusyException(request.name() + " " + state, holders.stream().map(Holder::parse).toList());
+        List<Holder> parsed = holders.stream().map(Holder::parse).toList();
+        return new LockBusyException(request.name() + " " + state + ownHoldHint(parsed), parsed);
+    }
+
+    /** Checks the holders if they are known, because another process may have released this client's lease. */
+    private String ownHoldHint(List<Holder> holders) {
+        List<HoldState> own = client.ownHolds.of(request.name());
+        List<Long> tokens = holders.stream().map(Holder::token).toList();
+        boolean isCurrent = tokens.isEmpty() || own.stream().anyMatch(hold -> tokens.contains(hold.token));
+        return isCurrent && request.isBlockedBy(own.size()) ? "; this client holds it, and locks are not reentrant" : "";
+    }
+
+    private <T> Optional<T> runMonitored(Background.Blocking<T> attempt) throws InterruptedException {
+        Future<?> monitor = client.ownHolds.monitorWait(request);
+        try {
+            return run(attempt);
+        } finally {
+            monitor.cancel(false);
+        }
     }
 
     /** An attempt is one session request or lease key. Without a grant, it returns null and leaves nothing behind. */
@@ -95,8 +126,8 @@ final class Acquisition {
                 }
             } catch (UnavailableException error) {
                 if (isRefused || limit.hasPassed()) {
-                    throw new UnavailableException(
-                        "cannot acquire " + request.name() + ": " + error.getMessage(), error.getCause());
+                    String why = error.getMessage() + ownHoldHint(List.of());
+                    throw new UnavailableException("cannot acquire " + request.name() + ": " + why, error.getCause());
                 }
             }
             Thread.sleep(REPEAT_DELAY_MS);
@@ -106,7 +137,9 @@ final class Acquisition {
     private Hold attemptHold(Session.Claim claim, Outage outage) throws InterruptedException {
         Session session = claim.session();
         try {
-            Reply grant = poll(session.acquire(claim, limit, this::onOverQuota).reportingTo(outage));
+            session.awaitReady(limit, this::onOverQuota);
+            limit = wait.nextLimit();
+            Reply grant = poll(session.call(Method.ACQUIRE, limit).with("request_id", claim.id()).reportingTo(outage));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!session.onError(error)) {
@@ -140,8 +173,8 @@ final class Acquisition {
 
     /** Repeats a request while it is queued. Returns its grant, or null if it has ended without one. */
     private Reply poll(Call call) throws InterruptedException {
-        boolean isTry = waitUntil.hasPassed();
-        request.addFields(call).waitingUntil(waitUntil).onOverQuota(this::onOverQuota);
+        boolean isTry = wait.until().hasPassed();
+        request.addFields(call).waitingUntil(wait.until()).onOverQuota(this::onOverQuota);
         try {
             Reply reply = call.send();
             while (reply.text("outcome").equals("OUTCOME_QUEUED")) {
@@ -150,7 +183,7 @@ final class Acquisition {
             }
             // The cluster ends a wait after 24 h, which a longer timeout must survive.
             isBusy = reply.text("outcome").equals("OUTCOME_TIMED_OUT")
-                && waitUntil.remaining().compareTo(OUTCOME_TIMEOUT) < 0;
+                && wait.until().remaining().compareTo(OUTCOME_TIMEOUT) < 0;
             return reply.text("outcome").equals("OUTCOME_GRANTED") ? reply.object("grant") : null;
         } catch (LockstepException error) {
             if (error.reason().matches("LOST|STALE_REQUEST")) {
@@ -164,7 +197,7 @@ final class Acquisition {
     }
 
     private void onOverQuota(LockstepException refusal) {
-        if (waitUntil.hasPassed()) {
+        if (wait.until().hasPassed()) {
             isRefused = true;
             throw UnavailableException.overQuota(refusal);
         }

@@ -1,5 +1,6 @@
 package lockstep;
 
+import java.time.Duration;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
@@ -44,6 +45,11 @@ final class Background {
     /** Schedules a task, which must not block. */
     static Future<?> at(Deadline time, Runnable task) {
         return TIMER.schedule(task, time.remaining().toNanos(), TimeUnit.NANOSECONDS);
+    }
+
+    /** Repeats a task, which must not block, until it is cancelled. */
+    static Future<?> repeat(Duration delay, Duration interval, Runnable task) {
+        return TIMER.scheduleWithFixedDelay(task, delay.toNanos(), interval.toNanos(), TimeUnit.NANOSECONDS);
     }
 
     /** Waits until a future has any outcome. Cleanup uses this, so it works despite an interrupt. */

@@ -128,6 +128,7 @@ final class Call implements AutoCloseable {
             return result;
         } catch (InterruptedException | RuntimeException error) {
             mayHaveExecuted |= exchange != null;
+            leaveSilentProxy();
             close();
             throw error;
         } finally {
@@ -152,6 +153,15 @@ final class Call implements AutoCloseable {
         if (exchange != null) {
             exchange.close();
             exchange = null;
+        }
+    }
+
+    /** Calls whose limit is shorter than an attempt would otherwise keep trying the same frozen proxy. */
+    private void leaveSilentProxy() {
+        boolean wasAttempted = attemptStart.isBefore(limit);
+        boolean isSilent = transport.proxies.get(proxyIndex).isSilentSince(attemptStart);
+        if (limit.hasPassed() && wasAttempted && isSilent && transport.preferred == proxyIndex) {
+            transport.preferred = (proxyIndex + 1) % transport.proxies.size();
         }
     }
 

@@ -61,6 +61,15 @@ public final class Election implements AutoCloseable {
     }
 
     /**
+     * Checks without blocking whether this client leads, like {@link LockRequest#isLeader()}. Any thread may call this.
+     *
+     * @return true while the client holds the election's lock with a valid fence
+     */
+    public boolean isLeader() {
+        return request.isLeader();
+    }
+
+    /**
      * Waits until the election has ended.
      *
      * @throws ExecutionException if the work failed, or the cluster rejected the campaign

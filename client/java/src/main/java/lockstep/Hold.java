@@ -10,12 +10,16 @@ import java.util.concurrent.CompletionStage;
  *
  * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, if it reaches its
  * max-hold, or if its client is closed (except for a {@link Lease}). A loss is final.
+ *
+ * <p>A hold that is garbage collected without {@link #close()} stays held and renewed, because its work may still be
+ * running. The client logs a warning. This does not apply to a lease, which expires.
  */
 public sealed class Hold implements AutoCloseable permits Lease {
     final HoldState state;
 
     Hold(HoldState state) {
         this.state = state;
+        state.client.ownHolds.add(state);
     }
 
     /**

@@ -16,15 +16,16 @@ import java.util.concurrent.atomic.AtomicReference;
 abstract sealed class HoldState permits LeaseState, SessionHold {
     final LockstepClient client;
     final long token;
+    final Deadline granted = Deadline.now();
     private final String name;
     private final long fence;
     private final int slot;
     private final Duration lockDelay;
-    private final Deadline granted = Deadline.now();
     private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
     private final CompletableFuture<Void> releaseRequested = new CompletableFuture<>();
     private final AtomicBoolean isConfirming = new AtomicBoolean();
     private final AtomicBoolean isEndReported = new AtomicBoolean();
+    private final AtomicBoolean wasBlocking = new AtomicBoolean();
     private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
     private volatile boolean wasFenceWithheld;
     private volatile List<HoldState> set = List.of();
@@ -89,12 +90,20 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     }
 
     final boolean isHeld() {
+        boolean isValid = isValid();
+        if (isLive()) {
+            wasFenceWithheld = !isValid;
+        }
+        return isValid;
+    }
+
+    /** Like {@link #isHeld}, for an observer whose check must not affect {@link #wasFenceWithheld}. */
+    final boolean isValid() {
         // Reading the wall clock first makes an ordinary expiry a loss.
         boolean isInDoubt = mutex.get(() -> validity.isInDoubt() || maxHold.isInDoubt());
         if (!isLive()) {
             return false;
         }
-        wasFenceWithheld = isInDoubt;
         if (isInDoubt && isConfirming.compareAndSet(false, true)) {
             Background.POOL.execute(this::tryConfirm);
         }
@@ -187,6 +196,11 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
     }
 
+    /** Records that the hold has blocked its own client for long. Returns true only once. */
+    final boolean markBlocking() {
+        return !wasBlocking.getAndSet(true);
+    }
+
     final void joinSet(List<HoldState> holds) {
         set = holds;
     }
@@ -238,6 +252,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     /** Gives the listener the events of an ended hold that it has not had yet. */
     final void reportEnd() {
         if (!isEndReported.getAndSet(true)) {
+            client.ownHolds.remove(this);
             client.events.onRelease(name, granted.elapsed());
         }
         String cause = unreportedLoss.getAndSet(null);

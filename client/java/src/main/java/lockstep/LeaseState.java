@@ -47,6 +47,12 @@ final class LeaseState extends HoldState {
     @Override
     boolean release(Deadline handOver) {
         client.checkOpen();
+        // Each resume has added another object for this lease.
+        for (HoldState hold : client.ownHolds.of(name())) {
+            if (hold instanceof LeaseState lease && lease.key.equals(key)) {
+                client.ownHolds.remove(hold);
+            }
+        }
         Call call = releaseCall(client, name(), key, expiry.remaining());
         Reply reply = client.transport.cleanups.deliver(call, handOver).exceptionally(failure -> null).getNow(null);
         return reply == null || reply.flag("released") || call.mayHaveExecuted();

@@ -83,7 +83,8 @@ public final class LockRequest {
      * @param timeout the longest wait. Zero is like {@link #tryAcquire()}, but with an exception that names the holder
      * @return the hold
      * @throws LockBusyException if the lock stays taken
-     * @throws UnavailableException if the cluster has not answered 2 s after the timeout
+     * @throws UnavailableException if the cluster has not answered 250 ms after the timeout. A client that is
+     *     connecting for the first time, or still gets answers, may take up to 2 s more than the timeout
      * @throws InterruptedException if the thread is interrupted
      */
     public Hold acquire(Duration timeout) throws InterruptedException {
@@ -145,6 +146,23 @@ public final class LockRequest {
      */
     public Election lead(Election.Work work) {
         return client.start(new Election(client, this, work));
+    }
+
+    /**
+     * Checks without blocking whether this client leads, for a health check or a gauge. Like {@link Hold#fence()}, it
+     * reads the clocks, so it is false at once after a pause past the deadline. Writes still need the fence.
+     *
+     * @return true while the client holds this lock in this mode with a valid fence, through {@link #lead} or an
+     *     acquire of any request. A lease does not count, because another process may have resumed it
+     */
+    public boolean isLeader() {
+        return client.ownHolds.of(name).stream()
+            .anyMatch(hold -> hold instanceof SessionHold own && own.request.mode.equals(mode) && own.isValid());
+    }
+
+    /** Whether that many holds explain a wait. A reader can wait for one, behind a writer in the queue. */
+    boolean isBlockedBy(int holdCount) {
+        return holdCount >= Math.max(1, permits);
     }
 
     /** Like {@link #acquire()}, but in a private session. Throws {@link LockLostException} if that ends. */

@@ -79,7 +79,7 @@ public final class LockSetRequest {
      * @param timeout the longest wait for all of them together
      * @return the holds
      * @throws LockBusyException if a lock stays taken
-     * @throws UnavailableException if the cluster has not answered 2 s after the timeout
+     * @throws UnavailableException if the cluster has not answered in time, as for {@link LockRequest#acquire(Duration)}
      * @throws InterruptedException if the thread is interrupted
      */
     public HoldSet acquire(Duration timeout) throws InterruptedException {
@@ -110,14 +110,19 @@ public final class LockSetRequest {
                 taken.add(hold.orElseThrow(acquisition::busy));
                 // Taking only the lost lock again would break the order.
                 if (taken.stream().anyMatch(earlier -> earlier.state.isLost())) {
-                    HoldSet.release(taken, wait.limit());
+                    HoldSet.release(taken, wait.nextLimit());
                     taken.clear();
                 }
             }
             return Optional.of(new HoldSet(taken));
+        } catch (InterruptedException | UnavailableException error) {
+            // The caller must not wait for a cluster that may be down.
+            HoldSet.release(taken, Deadline.now());
+            taken.clear();
+            throw error;
         } finally {
             if (taken.size() < requests.size()) {
-                HoldSet.release(taken, wait.limit());
+                HoldSet.release(taken, wait.nextLimit());
             }
         }
     }

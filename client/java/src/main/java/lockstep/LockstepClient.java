@@ -40,6 +40,7 @@ public final class LockstepClient implements AutoCloseable {
     final Duration ttl;
     final Duration callTimeout;
     final Events events;
+    final OwnHolds ownHolds = new OwnHolds();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();

@@ -25,7 +25,8 @@ final class Proxy {
     /** The time of the latest reply, or the end of the latest probe. */
     private volatile Deadline lastChecked = Deadline.now();
     private volatile Deadline lastUnansweredProbe = Deadline.now();
-    private volatile boolean hasReplied;
+    /** Null before the first reply. */
+    private volatile Deadline lastReply;
 
     /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
     Proxy(String address, SSLContext tls) {
@@ -83,12 +84,16 @@ final class Proxy {
 
     /** Whether any call has had an HTTP response from this address. */
     boolean hasReplied() {
-        return hasReplied;
+        return lastReply != null;
+    }
+
+    boolean isSilentSince(Deadline time) {
+        return !hasReplied() || lastReply.isBefore(time);
     }
 
     void onReply() {
-        hasReplied = true;
-        lastChecked = Deadline.now();
+        lastReply = Deadline.now();
+        lastChecked = lastReply;
     }
 
     /** A long poll is silent even on a healthy proxy, so this starts a probe when nothing else has been heard. */

@@ -1,5 +1,6 @@
 package lockstep;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -95,14 +96,18 @@ final class Session implements Runnable {
     }
 
     /**
-     * Waits until the session is open and not in doubt, and returns the call that acquires a lock. Meanwhile, it reports
+     * Waits until the session is open and not in doubt, or has ended. Throws at the limit. Meanwhile, it reports
      * new refusals of the open as {@link Call#onOverQuota} does.
      */
-    Call acquire(Claim claim, Deadline limit, Consumer<LockstepException> onOverQuota) throws InterruptedException {
+    void awaitReady(Deadline limit, Consumer<LockstepException> onOverQuota) throws InterruptedException {
         mutex.lock();
         try {
             confirm();
-            while ((handle == null || validity.isInDoubt()) && !hasEnded && !limit.hasPassed()) {
+            while ((handle == null || validity.isInDoubt()) && !hasEnded) {
+                if (limit.hasPassed()) {
+                    boolean isRefused = handle == null && openRefusal != null;
+                    throw isRefused ? UnavailableException.overQuota(openRefusal) : client.transport.unavailable();
+                }
                 LockstepException earlier = openRefusal;
                 changed.awaitNanos(limit.remaining().toNanos());
                 if (handle == null && openRefusal != earlier) {
@@ -112,7 +117,6 @@ final class Session implements Runnable {
             if (openFailure != null) {
                 throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
             }
-            return call(Method.ACQUIRE, limit).with("request_id", claim.id());
         } finally {
             mutex.unlock();
         }
@@ -127,7 +131,7 @@ final class Session implements Runnable {
             var hold = new SessionHold(claim, request, grant, validity);
             pendingIds.remove(claim.id());
             holds.add(hold);
-            return new Hold(hold);
+            return hold.newHandle();
         });
     }
 
@@ -290,6 +294,16 @@ final class Session implements Runnable {
                 hold.release(Deadline.now());
             }
         }
+        List<SessionHold> discarded = current.stream().filter(SessionHold::pollDiscarded).toList();
+        if (!discarded.isEmpty()) {
+            // A slow logger must not delay the next keep-alive.
+            Background.POOL.execute(() -> discarded.forEach(Session::warnOfDiscard));
+        }
+    }
+
+    private static void warnOfDiscard(SessionHold hold) {
+        Background.LOG.log(Level.WARNING, hold.name() + " was never released, and its Hold was garbage collected; "
+            + "it stays locked until the client is closed. Close every Hold, for example with try-with-resources");
     }
 
     /** Compares holds with the cluster's list. They were granted before this call, so a missing one has ended. */

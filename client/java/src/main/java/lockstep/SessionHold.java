@@ -1,5 +1,6 @@
 package lockstep;
 
+import java.lang.ref.WeakReference;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicLong;
 
@@ -8,11 +9,13 @@ final class SessionHold extends HoldState {
     static final String ENDED = "an operator revoked it, or it reached its max-hold";
 
     final long id;
+    final LockRequest request;
     /** The change counter up to which this hold's state is known. Only the session's thread updates it. */
     long checkedChanges;
     private final Session session;
-    private final LockRequest request;
     private final AtomicLong valueVersion = new AtomicLong();
+    private WeakReference<Hold> handle;
+    private boolean wasDiscarded;
 
     SessionHold(Session.Claim claim, LockRequest request, Reply grant, Validity validity) {
         super(claim.session().client, request.name(), grant, validity,
@@ -21,6 +24,22 @@ final class SessionHold extends HoldState {
         this.checkedChanges = claim.changes();
         this.session = claim.session();
         this.request = request;
+    }
+
+    /** Creates the application's only handle, before the session's thread can see this hold. */
+    Hold newHandle() {
+        var hold = new Hold(this);
+        handle = new WeakReference<>(hold);
+        return hold;
+    }
+
+    /** Returns true once, after the handle of a live hold has become garbage. Only the session's thread calls this. */
+    boolean pollDiscarded() {
+        if (wasDiscarded || !handle.refersTo(null)) {
+            return false;
+        }
+        wasDiscarded = true;
+        return isLive();
     }
 
     @Override

@@ -6,18 +6,21 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 
 /** The state that a client's calls share: proxies, credentials, unfinished cleanup, and a timer that runs in use. */
 final class Transport {
     /** How soon a waiting call notices that it is obsolete, or that its proxy is frozen. */
     static final Duration TICK = Duration.ofMillis(200);
+    /** How long the first connection may take, for which a new JVM must load and interpret its TLS code. */
+    private static final Duration WARM_UP = Duration.ofSeconds(2);
 
     final List<Proxy> proxies;
     final Cleanups cleanups = new Cleanups();
     /** How long a first attempt may take. It leaves a keep-alive time to try several proxies within the TTL. */
     final Duration attemptTimeout;
-    /** The index of the proxy that answered last. */
+    /** The index of the proxy to try first, usually the one that answered last. */
     volatile int preferred;
     volatile boolean isClosed;
 
@@ -25,6 +28,7 @@ final class Transport {
     private final Events events;
     private final Set<Call> calls = ConcurrentHashMap.newKeySet();
     private final AtomicBoolean isTickScheduled = new AtomicBoolean();
+    private final AtomicReference<Deadline> warmUpEnd = new AtomicReference<>();
     /** The latest failure, unless a call has succeeded since. */
     private volatile Exception lastFailure;
     private volatile boolean hasSucceeded;
@@ -40,6 +44,15 @@ final class Transport {
     /** Returns the current bearer token, or null. */
     String token() {
         return token == null ? null : token.get();
+    }
+
+    /** Until when silence is no sign of an outage. The period starts with the first use, and ends with an answer. */
+    Deadline warmUpEnd() {
+        if (hasSucceeded) {
+            return Deadline.now();
+        }
+        warmUpEnd.compareAndSet(null, Deadline.after(WARM_UP));
+        return warmUpEnd.get();
     }
 
     void onCallStart(Call call) {

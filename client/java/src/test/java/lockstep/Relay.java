@@ -14,6 +14,10 @@ final class Relay implements AutoCloseable {
     volatile String target;
     /** If set, new connections get these bytes instead of the target's. */
     volatile byte[] refusal;
+    /** While set, the relay holds back all bytes. */
+    volatile boolean isFrozen;
+    /** The latency in each direction. */
+    volatile long delayMs;
     private final ServerSocket listener;
 
     Relay(String target) throws IOException {
@@ -69,15 +73,19 @@ final class Relay implements AutoCloseable {
         ended.incrementAndGet();
     }
 
-    private static void copy(Socket from, Socket to) {
+    private void copy(Socket from, Socket to) {
         byte[] buffer = new byte[8_192];
         try (from; to) {
             to.setTcpNoDelay(true);
             int length;
             while ((length = from.getInputStream().read(buffer)) > 0) {
+                Thread.sleep(delayMs);
+                while (isFrozen && !listener.isClosed()) {
+                    Thread.sleep(10);
+                }
                 to.getOutputStream().write(buffer, 0, length);
             }
-        } catch (IOException broken) {
+        } catch (IOException | InterruptedException broken) {
             // Both sides are closed.
         }
     }
