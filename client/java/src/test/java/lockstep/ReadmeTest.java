@@ -49,7 +49,8 @@ class ReadmeTest {
             arguments.add(Files.writeString(source, program.group(1)).toString());
         }
         assertEquals(
-            List.of("Import", "Transfer", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured", "ImportTest"),
+            List.of("Import", "Transfer", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured", "ReportTest",
+                "ImportTest"),
             names);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
     }
@@ -119,10 +120,15 @@ class ReadmeTest {
     }
 
     @Test
-    void exampleTestPasses() throws Exception {
+    void exampleTestsPass() throws Exception {
+        runTest("ReportTest", "lockCanBeBusyOrLost");
+        runTest("ImportTest", "revokedLockHasNoFence");
+    }
+
+    private void runTest(String className, String method) throws Exception {
         try (var loader = new URLClassLoader(new URL[] {directory.toUri().toURL()}, getClass().getClassLoader())) {
-            var constructor = loader.loadClass("ImportTest").getDeclaredConstructor();
-            var test = constructor.getDeclaringClass().getDeclaredMethod("revokedLockHasNoFence");
+            var constructor = loader.loadClass(className).getDeclaredConstructor();
+            var test = constructor.getDeclaringClass().getDeclaredMethod(method);
             constructor.setAccessible(true);
             test.setAccessible(true);
             test.invoke(constructor.newInstance());

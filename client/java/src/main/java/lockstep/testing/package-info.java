@@ -1,2 +1,2 @@
-/** Runs a real Lockstep server in an application's tests, with any test framework. */
+/** Runs a real or a fake Lockstep server in an application's tests, with any test framework. */
 package lockstep.testing;
