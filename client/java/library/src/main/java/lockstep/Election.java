@@ -38,7 +38,7 @@ public final class Election implements AutoCloseable {
 
         void onReleaseRequest() {
             if (markStopped()) {
-                hold.interruptWorker();
+                hold.state.interruptWorker();
             }
         }
     }
@@ -58,6 +58,15 @@ public final class Election implements AutoCloseable {
         this.work = Objects.requireNonNull(work);
         this.thread = new Thread(this::run, "lockstep " + request.name());
         thread.setDaemon(false);
+    }
+
+    /**
+     * Checks without blocking whether this client leads, like {@link LockRequest#isLeader()}. Any thread may call this.
+     *
+     * @return true while the client holds the election's lock with a valid fence
+     */
+    public boolean isLeader() {
+        return request.isLeader();
     }
 
     /**
@@ -139,7 +148,8 @@ public final class Election implements AutoCloseable {
     /** Returns whether the term was cut short, so that the client campaigns again. */
     private boolean serveTerm(Hold hold) throws Exception {
         CompletableFuture<Void> releaseRequested = hold.releaseRequested().toCompletableFuture();
-        BooleanSupplier wasCutShort = () -> hold.isLost() || hold.wasFenceWithheld() || releaseRequested.isDone();
+        BooleanSupplier wasCutShort =
+            () -> hold.state.isLost() || hold.state.wasFenceWithheld() || releaseRequested.isDone();
         try (hold) {
             hold.interruptOnLoss();
             term = new Term(hold, new AtomicBoolean());

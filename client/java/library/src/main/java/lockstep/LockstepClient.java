@@ -40,6 +40,7 @@ public final class LockstepClient implements AutoCloseable {
     final Duration ttl;
     final Duration callTimeout;
     final Events events;
+    final OwnHolds ownHolds = new OwnHolds();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
@@ -192,9 +193,9 @@ public final class LockstepClient implements AutoCloseable {
         Arguments.text("a lease's key", key, 16, 128);
         Arguments.leaseTtl(ttl);
         return events.measure(name, () -> {
-            Reply grant = Lease.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
+            Reply grant = LeaseState.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
             // The reply does not state the lease's lock-delay, so assume the longest.
-            return new Lease(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX);
+            return new Lease(new LeaseState(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX));
         });
     }
 
