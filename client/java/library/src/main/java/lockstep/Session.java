@@ -1,0 +1,333 @@
+package lockstep;
+
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.Condition;
+import java.util.function.Consumer;
+
+/**
+ * Keeps a client's locks in one namespace alive. Its thread opens it, and renews it until it ends.
+ *
+ * <p>It ends at its local deadline even if the cluster still knows it. The client then opens another one, as it does
+ * when this one is full. Mutexes are taken in the order client, session, hold.
+ */
+final class Session implements Runnable {
+    private static final Duration IDLE_TIMEOUT = Duration.ofMinutes(1);
+    /** Sessions do not expire while the cluster is down, so one that is left open keeps its locks after an outage. */
+    private static final Duration CLOSE_TIMEOUT = Duration.ofHours(1);
+    /** Below the cluster's limit of 1,024 holds and waits per session. */
+    private static final int CLAIMS_MAX = 1_000;
+
+    /** An acquire, with the session's change counter from before it was sent. */
+    record Claim(Session session, long id, long changes) {}
+
+    final LockstepClient client;
+    private final String namespace;
+    /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
+    private final boolean isPrivate;
+    /** The acquires, holds, and unconfirmed releases and cancels. */
+    private final AtomicInteger claims = new AtomicInteger();
+    private volatile String publicId;
+    private volatile boolean wasEndedByCluster;
+
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    private final Condition changed = mutex.newCondition();
+    private final Set<Long> pendingIds = new HashSet<>();
+    private final Set<SessionHold> holds = new HashSet<>();
+    private String handle;
+    private Validity validity;
+    private Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
+    private long lastId;
+    private long changes;
+    private boolean hasEnded;
+    private LockstepException openFailure;
+    /** The latest refusal of the open by a quota. */
+    private LockstepException openRefusal;
+
+    Session(LockstepClient client, String namespace, boolean isPrivate) {
+        this.client = client;
+        this.namespace = namespace;
+        this.isPrivate = isPrivate;
+    }
+
+    String publicId() {
+        return publicId;
+    }
+
+    /** Whether the session can serve no further call. */
+    boolean isOver() {
+        return mutex.get(() -> {
+            if (!pendingIds.isEmpty() || !holds.isEmpty()) {
+                idleDeadline = Deadline.after(IDLE_TIMEOUT);
+            }
+            hasEnded |= idleDeadline.hasPassed() || validity != null && validity.deadline().hasPassed();
+            return hasEnded;
+        });
+    }
+
+    /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
+    Claim claim() {
+        return mutex.get(() -> isPrivate || isOver() || claims.get() >= CLAIMS_MAX ? null : nextClaim());
+    }
+
+    /** Like {@link #claim}, for the owner of a private session. Throws if the session is over. */
+    Claim claimAsOwner(String name) {
+        return mutex.get(() -> {
+            if (isOver()) {
+                throw openFailure == null ? new LockLostException(name, "its session ended") : openFailure;
+            }
+            return nextClaim();
+        });
+    }
+
+    private Claim nextClaim() {
+        claims.incrementAndGet();
+        pendingIds.add(++lastId);
+        return new Claim(this, lastId, changes);
+    }
+
+    /**
+     * Waits until the session is open and not in doubt, or has ended. Throws at the limit. Meanwhile, it reports
+     * new refusals of the open as {@link Call#onOverQuota} does.
+     */
+    void awaitReady(Deadline limit, Consumer<LockstepException> onOverQuota) throws InterruptedException {
+        mutex.lock();
+        try {
+            confirm();
+            while ((handle == null || validity.isInDoubt()) && !hasEnded) {
+                if (limit.hasPassed()) {
+                    boolean isRefused = handle == null && openRefusal != null;
+                    throw isRefused ? UnavailableException.overQuota(openRefusal) : client.transport.unavailable();
+                }
+                LockstepException earlier = openRefusal;
+                changed.awaitNanos(limit.remaining().toNanos());
+                if (handle == null && openRefusal != earlier) {
+                    onOverQuota.accept(openRefusal);
+                }
+            }
+            if (openFailure != null) {
+                throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
+            }
+        } finally {
+            mutex.unlock();
+        }
+    }
+
+    /** Returns the hold for a grant, or null if the session has ended. */
+    Hold hold(Claim claim, LockRequest request, Reply grant) {
+        return mutex.get(() -> {
+            if (isOver()) {
+                return null;
+            }
+            var hold = new SessionHold(claim, request, grant, validity);
+            pendingIds.remove(claim.id());
+            holds.add(hold);
+            return hold.newHandle();
+        });
+    }
+
+    /** Ends an acquire, unless it has a hold. If it may hold or await the lock, it is cancelled in the background. */
+    void forget(Claim claim, boolean needsCancel) {
+        if (!mutex.get(() -> pendingIds.remove(claim.id()))) {
+            return;
+        }
+        if (needsCancel) {
+            endClaim(call(Method.CANCEL, Deadline.never()).with("request_id", claim.id()), Deadline.now());
+        } else {
+            claims.decrementAndGet();
+        }
+    }
+
+    /** Stops renewing a hold. Returns whether the caller must still release it, with {@link #endClaim}. */
+    boolean remove(SessionHold hold) {
+        return mutex.get(() -> holds.remove(hold));
+    }
+
+    /** Delivers a release or cancel. Its claim counts against the cluster's limit until then. */
+    CompletableFuture<Reply> endClaim(Call call, Deadline handOver) {
+        CompletableFuture<Reply> result = client.transport.cleanups.deliver(call, handOver);
+        result.whenComplete((reply, failure) -> claims.decrementAndGet());
+        return result;
+    }
+
+    /** Sends a keep-alive at once if the session is in doubt. */
+    void confirm() {
+        mutex.run(() -> {
+            if (validity != null && validity.isInDoubt()) {
+                changed.signalAll();
+            }
+        });
+    }
+
+    /** Ends the session if a call's error says that the cluster no longer has it. Returns whether it says so. */
+    boolean onError(LockstepException error) {
+        if (!error.reason().matches("SESSION_(EXPIRED|UNKNOWN|MOVED)")) {
+            return false;
+        }
+        if (!isOver()) {
+            wasEndedByCluster = true;
+        }
+        end("the cluster ended its session (" + error.reason() + ")");
+        return true;
+    }
+
+    /** False if this client ended the session first. Its own close may then have overtaken a release. */
+    boolean wasEndedByCluster() {
+        return wasEndedByCluster;
+    }
+
+    /** Marks the holds as lost, and only then lets the cluster release them. */
+    void end(String cause) {
+        List<SessionHold> ended = new ArrayList<>();
+        mutex.run(() -> {
+            hasEnded = true;
+            changed.signalAll();
+            // Closing counts as a release, so such a session is left to expire.
+            boolean isInLockDelay = holds.stream().anyMatch(hold -> hold.isInLockDelay() || hold.owesSetDelay());
+            holds.forEach(hold -> hold.lose(cause));
+            ended.addAll(holds);
+            holds.clear();
+            if (handle != null && !isInLockDelay) {
+                Deadline limit = Deadline.after(CLOSE_TIMEOUT);
+                var close = new Call(client.transport, Method.CLOSE_SESSION, limit, () -> false);
+                client.transport.cleanups.deliver(close.with("session", handle));
+            }
+            handle = null;
+        });
+        ended.forEach(HoldState::reportEnd);
+    }
+
+    /** Returns a call that ends with the session. If that has ended, the call sends nothing. */
+    Call call(Method method, Deadline limit) {
+        return new Call(client.transport, method, limit, this::isOver)
+            .with("session", mutex.get(() -> handle == null ? "" : handle));
+    }
+
+    @Override
+    public void run() {
+        String cause = "it was not renewed in time";
+        try {
+            open();
+            while (true) {
+                keepAlive(awaitRenewal());
+            }
+        } catch (UnavailableException | InterruptedException error) {
+            // The session is over.
+        } catch (LockstepException error) {
+            onError(error);
+            cause = "the cluster did not renew it (" + error.reason() + ")";
+        } finally {
+            end(cause);
+            client.onSessionEnd(namespace, this);
+        }
+    }
+
+    private void open() throws InterruptedException {
+        try {
+            Reply reply = new Call(client.transport, Method.OPEN_SESSION, Deadline.never(), this::isOver)
+                .with("namespace", namespace).with("client_id", client.clientId).with("ttl_ms", client.ttl.toMillis())
+                .onOverQuota(this::onOpenRefused).send();
+            publicId = reply.text("session_id");
+            mutex.run(() -> {
+                validity = reply.validity();
+                handle = reply.text("session");
+                changed.signalAll();
+            });
+        } catch (LockstepException error) {
+            mutex.run(() -> openFailure = error instanceof UnavailableException ? null : error);
+            throw error;
+        }
+    }
+
+    private void onOpenRefused(LockstepException refusal) {
+        mutex.run(() -> {
+            openRefusal = refusal;
+            changed.signalAll();
+        });
+    }
+
+    /** Waits until a third of the TTL has passed or the session is in doubt, and returns the call that renews it. */
+    private Call awaitRenewal() throws InterruptedException {
+        mutex.lock();
+        try {
+            Deadline due = validity.deadline().plus(client.ttl.multipliedBy(-2).dividedBy(3));
+            while (!hasEnded && !due.hasPassed() && !validity.isInDoubt()) {
+                changed.awaitNanos(due.remaining().toNanos());
+            }
+            return call(Method.KEEP_ALIVE, validity.deadline()).persistent();
+        } finally {
+            mutex.unlock();
+        }
+    }
+
+    private void keepAlive(Call call) throws InterruptedException {
+        Reply reply = call.send();
+        Validity renewal = reply.validity();
+        long counter = reply.number("change_counter");
+        List<SessionHold> current = mutex.get(() -> {
+            if (isOver()) {
+                return List.of();
+            }
+            validity = validity.extendedBy(renewal);
+            changes = counter;
+            changed.signalAll();
+            return List.copyOf(holds);
+        });
+        // A hold that may have been revoked is not extended until the cluster has confirmed it.
+        if (current.stream().anyMatch(hold -> hold.checkedChanges != counter)) {
+            check(current, counter);
+        }
+        for (SessionHold hold : current) {
+            if (hold.checkedChanges == counter) {
+                hold.extend(renewal);
+            }
+            if (!isPrivate && hold.isLost() && !hold.isInLockDelay()) {
+                hold.release(Deadline.now());
+            }
+        }
+        List<SessionHold> discarded = current.stream().filter(SessionHold::pollDiscarded).toList();
+        if (!discarded.isEmpty()) {
+            // A slow logger must not delay the next keep-alive.
+            Background.POOL.execute(() -> discarded.forEach(Session::warnOfDiscard));
+        }
+    }
+
+    private static void warnOfDiscard(SessionHold hold) {
+        Background.LOG.log(Level.WARNING, hold.name() + " was never released, and its Hold was garbage collected; "
+            + "it stays locked until the client is closed. Close every Hold, for example with try-with-resources");
+    }
+
+    /** Compares holds with the cluster's list. They were granted before this call, so a missing one has ended. */
+    private void check(List<SessionHold> current, long counter) throws InterruptedException {
+        Map<Long, Boolean> isRequestedById = new HashMap<>();
+        try {
+            Call call = call(Method.GET_SESSION, Deadline.after(client.ttl.dividedBy(3))).persistent();
+            for (Reply claim : call.send().objects("claims")) {
+                isRequestedById.put(claim.number("request_id"), claim.flag("release_requested"));
+            }
+        } catch (UnavailableException error) {
+            // The next keep-alive is due, and repeats this check.
+            return;
+        }
+        for (SessionHold hold : current) {
+            hold.checkedChanges = counter;
+            if (!isRequestedById.containsKey(hold.id)) {
+                hold.lose(SessionHold.ENDED);
+                if (!isPrivate) {
+                    hold.release(Deadline.now());
+                }
+            } else if (isRequestedById.get(hold.id)) {
+                hold.onReleaseRequest();
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+package lockstep;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.File;
+import java.io.IOException;
+import java.lang.ProcessBuilder.Redirect;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.regex.Pattern;
+import javax.tools.ToolProvider;
+import lockstep.testing.TestServer;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
+
+/** Compiles and runs every program in the README. */
+@Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class ReadmeTest {
+    private static final String CLASS_PATH = System.getProperty("java.class.path");
+    private static final Pattern PROGRAM = Pattern.compile("(?s)```java\n(.*?class (\\w+).*?)```");
+
+    @TempDir
+    static Path directory;
+    private static int proxyPort;
+    private final List<Process> processes = new ArrayList<>();
+
+    @BeforeAll
+    static void compile() throws IOException {
+        proxyPort = freePort();
+        // Nothing listens on the first address.
+        String readme = Files.readString(Path.of("README.md"))
+            .replace("edge1.example.com:7410", "127.0.0.1:1")
+            .replace("edge2.example.com:7410", "127.0.0.17:" + proxyPort);
+        var arguments = new ArrayList<>(List.of("-Xlint:all,-path", "-Werror", "-cp", CLASS_PATH));
+        var names = new ArrayList<String>();
+        for (var program : PROGRAM.matcher(readme).results().toList()) {
+            names.add(program.group(2));
+            Path source = directory.resolve(program.group(2) + ".java");
+            arguments.add(Files.writeString(source, program.group(1)).toString());
+        }
+        assertEquals(
+            List.of("Import", "Transfer", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured", "ReportTest",
+                "ImportTest"),
+            names);
+        assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
+    }
+
+    @AfterEach
+    void stopProcesses() {
+        processes.forEach(process -> process.destroyForcibly().onExit().join());
+    }
+
+    @Test
+    void lockAndLeaseHaveFences() throws Exception {
+        try (var server = TestServer.start()) {
+            assertPrintsFence(java("Import", server.proxy()));
+            assertPrintsFence(java("Transfer", server.proxy()));
+            assertPrintsFence(java("Deploy", server.proxy()));
+        }
+    }
+
+    @Test
+    void leaderResignsOnSigterm() throws Exception {
+        try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
+            var follower = java("Follower", server.proxy()).inputReader();
+            assertEquals("no leader", follower.readLine());
+            Process leader = java("Scheduler", server.proxy());
+            assertEquals("10.0.0.1:80", follower.readLine());
+            leader.toHandle().destroy();
+            leader.waitFor();
+            assertTrue(client.lock("/ls/shop/scheduler").tryAcquire().isPresent());
+        }
+    }
+
+    @Test
+    void partitionWorkerIsRoutedToAndLeavesOnSigterm() throws Exception {
+        try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
+            var router = java("Router", server.proxy()).inputReader();
+            assertEquals("no owner", router.readLine());
+            Process worker = java("Orders", server.proxy(), "orders-0", "10.0.0.5:80");
+            assertTrue(worker.inputReader().readLine().matches("partition \\d+ with fence \\d+"));
+            assertTrue(router.lines().anyMatch("10.0.0.5:80"::equals));
+            worker.toHandle().destroy();
+            assertTrue(worker.inputReader().lines().filter(line -> line.startsWith("checkpoint")).count() > 0);
+            worker.waitFor();
+            assertEquals(0, client.get("/ls/shop/orders/members").holderCount());
+            assertEquals(0, client.get("/ls/shop/orders/partitions").holderCount());
+        }
+    }
+
+    @Test
+    void securedClusterAcceptsTheCertificate() throws Exception {
+        for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop")) {
+            assertEquals(0, lockstep(command).waitFor(), command);
+        }
+        String endpoint = "127.0.0.17:" + freePort();
+        Files.writeString(directory.resolve("node.toml"), """
+            data = "data"
+            name = "db"
+            tls = { ca = "certs/ca.crt", cert = "certs/db.crt", key = "certs/db.key" }
+            cluster.members = [{ name = "db", client = "%s", peer = "127.0.0.17:%s" }]
+            cluster.cells = 1
+            cluster.segment_mib = 4
+            proxy.listen = "127.0.0.17:%s"
+            """.formatted(endpoint, freePort(), proxyPort));
+        lockstep("serve --config node.toml");
+        assertEquals(0, lockstep("init --ignore-peers --timeout 30s --endpoints " + endpoint
+            + " --tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key").waitFor());
+        assertPrintsFence(java("Secured", ""));
+    }
+
+    @Test
+    void exampleTestsPass() throws Exception {
+        runTest("ReportTest", "lockCanBeBusyOrLost");
+        runTest("ImportTest", "revokedLockHasNoFence");
+    }
+
+    private void runTest(String className, String method) throws Exception {
+        try (var loader = new URLClassLoader(new URL[] {directory.toUri().toURL()}, getClass().getClassLoader())) {
+            var constructor = loader.loadClass(className).getDeclaredConstructor();
+            var test = constructor.getDeclaringClass().getDeclaredMethod(method);
+            constructor.setAccessible(true);
+            test.setAccessible(true);
+            test.invoke(constructor.newInstance());
+        }
+    }
+
+    private static void assertPrintsFence(Process program) throws Exception {
+        String output = new String(program.getInputStream().readAllBytes());
+        assertEquals(0, program.waitFor());
+        assertTrue(output.matches("\\w+ with fence \\d+\n"), output);
+    }
+
+    private Process java(String program, String proxy, String... arguments) throws IOException {
+        String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
+        String classPath = directory + File.pathSeparator + CLASS_PATH;
+        var command = new ArrayList<>(List.of(java, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
+        command.addAll(List.of(arguments));
+        return start(proxy, command);
+    }
+
+    private Process lockstep(String arguments) throws IOException {
+        var command = new ArrayList<>(List.of(arguments.split(" ")));
+        command.add(0, System.getenv().getOrDefault("LOCKSTEP_BINARY", "lockstep"));
+        return start("", command);
+    }
+
+    private Process start(String proxy, List<String> command) throws IOException {
+        var builder = new ProcessBuilder(command).directory(directory.toFile()).redirectError(Redirect.INHERIT);
+        builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
+        builder.environment().put("LOCKSTEP_PROXY", proxy);
+        Process process = builder.start();
+        processes.add(process);
+        return process;
+    }
+
+    /** On an address that outgoing connections do not use, so that the port stays free. */
+    static int freePort() throws IOException {
+        try (var listener = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.17"))) {
+            return listener.getLocalPort();
+        }
+    }
+}
