@@ -108,6 +108,9 @@ pub struct LockInfo {
     pub delays_total: u32,
     /// Delays in grant order.
     pub delays: Vec<DelayInfo>,
+    /// Set only in the error of an acquire, if its client has a guard of this lock.
+    #[doc(hidden)]
+    pub is_held_by_caller: bool,
 }
 
 /// A hold or wait of a session.
@@ -289,6 +292,7 @@ impl LockInfo {
             waiters: view.waiters.iter().map(|row| WaiterInfo::from_wire(cell, row)).collect(),
             delays_total: view.delays_total,
             delays: view.delays.iter().map(|row| DelayInfo::from_wire(cell, row)).collect(),
+            is_held_by_caller: false,
         }
     }
 }

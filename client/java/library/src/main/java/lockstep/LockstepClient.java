@@ -1,0 +1,601 @@
+package lockstep;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
+import java.util.zip.CRC32;
+import javax.net.ssl.SSLContext;
+
+/**
+ * A client of a Lockstep cluster, through its proxies. Create one per process, and share it between threads. It
+ * connects on first use.
+ *
+ * <pre>{@code
+ * try (var client = LockstepClient.create(); var hold = client.lock("/ls/shop/import").acquire()) {
+ *     write(row, hold.fence());
+ * }
+ * }</pre>
+ *
+ * <p>A lock's name has the form {@code /ls/<namespace>/<segment>...}, with at most 512 bytes. Methods throw
+ * {@link IllegalArgumentException} for other names.
+ */
+public final class LockstepClient implements AutoCloseable {
+    final Transport transport;
+    final String clientId;
+    final Duration ttl;
+    final Duration callTimeout;
+    final Events events;
+    final OwnHolds ownHolds = new OwnHolds();
+
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    /** By namespace, oldest first. */
+    private final Map<String, List<Session>> sessions = new HashMap<>();
+    private final Set<Election> elections = new HashSet<>();
+    private final Set<PartitionWorker> workers = new HashSet<>();
+    private volatile boolean isClosed;
+
+    private LockstepClient(Builder settings, List<Proxy> proxies, Supplier<String> token) {
+        this.events = new Events(settings.listener);
+        this.transport = new Transport(proxies, token, settings.ttl, events);
+        this.clientId = settings.clientId;
+        this.ttl = settings.ttl;
+        this.callTimeout = settings.callTimeout;
+    }
+
+    /**
+     * Creates a client from the {@linkplain #builder(Map) environment variables}.
+     *
+     * @return the client
+     * @throws IllegalArgumentException if a setting is invalid, or a file cannot be read
+     */
+    public static LockstepClient create() {
+        return builder().build();
+    }
+
+    /**
+     * Starts a configuration with defaults from the {@linkplain #builder(Map) environment variables}.
+     *
+     * @return the builder
+     */
+    public static Builder builder() {
+        return builder(System.getenv());
+    }
+
+    /**
+     * Starts a configuration with defaults from the given variables, instead of the process's environment.
+     *
+     * @param environment any of {@code LOCKSTEP_PROXY} (comma-separated; default {@code 127.0.0.1:7410}),
+     *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY}, and {@code LOCKSTEP_TOKEN_FILE}
+     *     or else {@code LOCKSTEP_AUTH_TOKEN}
+     * @return the builder
+     */
+    public static Builder builder(Map<String, String> environment) {
+        return new Builder(environment);
+    }
+
+    /**
+     * Escapes any text into exactly one segment of a lock name, as every Lockstep library does. Distinct texts give
+     * distinct segments. A name has at most 512 bytes, so hash long texts instead.
+     *
+     * @param text for example, a user's input
+     * @return its UTF-8 bytes, percent-encoded except for ASCII letters, digits and {@code -._~}, or {@code %} if empty
+     * @throws IllegalArgumentException if the text has an unpaired surrogate
+     */
+    public static String escapeSegment(String text) {
+        Arguments.require(UTF_8.newEncoder().canEncode(text), "a segment must not have an unpaired surrogate");
+        var escaped = new StringBuilder();
+        for (byte next : text.getBytes(UTF_8)) {
+            if (next > 0 && (Character.isLetterOrDigit(next) || "-._~".indexOf(next) >= 0)) {
+                escaped.append((char) next);
+            } else {
+                escaped.append('%').append(HexFormat.of().withUpperCase().toHexDigits(next));
+            }
+        }
+        return text.isEmpty() ? "%" : escaped.toString();
+    }
+
+    /**
+     * Maps a key to its partition, as every Lockstep library does.
+     *
+     * @param key for example, a customer's id
+     * @param count the number of partitions, from 1 to 1,000
+     * @return {@code crc32(key) % count}, for the key's UTF-8 bytes
+     * @throws IllegalArgumentException if the count is invalid, or the key has an unpaired surrogate
+     */
+    public static int partitionOf(String key, int count) {
+        Arguments.require(UTF_8.newEncoder().canEncode(key), "a key must not have an unpaired surrogate");
+        var crc = new CRC32();
+        crc.update(key.getBytes(UTF_8));
+        return (int) (crc.getValue() % Arguments.partitionCount(count));
+    }
+
+    /**
+     * Describes an exclusive lock.
+     *
+     * @param name the lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest lock(String name) {
+        return new LockRequest(this, name, "MODE_EXCLUSIVE", 0, "", TimeLimits.NONE);
+    }
+
+    /**
+     * Describes a reader lock, which admits other readers but no exclusive holder.
+     *
+     * @param name the lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest sharedLock(String name) {
+        return new LockRequest(this, name, "MODE_SHARED", 0, "", TimeLimits.NONE);
+    }
+
+    /**
+     * Describes one permit of a semaphore.
+     *
+     * @param name the lock
+     * @param permits the number of holders that it admits, from 1 to 65,535
+     * @return a request, which acquires nothing yet
+     */
+    public LockRequest semaphore(String name, int permits) {
+        Arguments.require(1 <= permits && permits <= 65_535, "permits must be from 1 to 65535, got " + permits);
+        return new LockRequest(this, name, "MODE_SEMAPHORE", permits, "", TimeLimits.NONE);
+    }
+
+    /**
+     * Describes several exclusive locks, which are acquired in an order that cannot deadlock.
+     *
+     * @param names at least one lock, of any namespaces. Duplicates count once
+     * @return a request, which acquires nothing yet
+     */
+    public LockSetRequest locks(Collection<String> names) {
+        return LockSetRequest.of(this, names, this::lock);
+    }
+
+    /**
+     * Like {@link #locks}, but describes reader locks.
+     *
+     * @param names at least one lock
+     * @return a request, which acquires nothing yet
+     */
+    public LockSetRequest sharedLocks(Collection<String> names) {
+        return LockSetRequest.of(this, names, this::sharedLock);
+    }
+
+    /**
+     * Continues a lease that any process acquired, and renews it.
+     *
+     * @param name the lock
+     * @param key the lease's {@link Lease#key()}
+     * @param ttl the new duration from now, from 1 s to 24 h. This never shortens the lease
+     * @return the lease
+     * @throws LockLostException if the lease has ended, or the key is wrong
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public Lease resumeLease(String name, String key, Duration ttl) throws InterruptedException {
+        Arguments.name(name);
+        Arguments.text("a lease's key", key, 16, 128);
+        Arguments.leaseTtl(ttl);
+        return events.measure(name, () -> {
+            Reply grant = LeaseState.renew(call(Method.RENEW_LEASE, this::isClosed), name, key, ttl);
+            // The reply does not state the lease's lock-delay, so assume the longest.
+            return new Lease(new LeaseState(this, name, key, grant, TimeLimits.LOCK_DELAY_MAX));
+        });
+    }
+
+    /**
+     * Reads a lock's holders. The read is linearizable.
+     *
+     * @param name the lock, which may be free
+     * @return its state
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public LockInfo get(String name) throws InterruptedException {
+        return LockInfo.parse(call(Method.GET_LOCK, this::isClosed).with("name", Arguments.name(name)).send());
+    }
+
+    /**
+     * Checks whether a token belongs to the holder of an exclusive lock. The hold can end right after the check.
+     *
+     * @param name the lock
+     * @param token the holder's {@link Hold#token()}
+     * @return the token's state
+     * @throws IllegalArgumentException if the lock is shared or a semaphore, which needs the holder's session
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public TokenInfo check(String name, long token) throws InterruptedException {
+        return check(name, token, "");
+    }
+
+    /**
+     * Checks whether a token belongs to a current hold of a session, in any mode.
+     *
+     * @param name the lock
+     * @param token the holder's {@link Hold#token()}
+     * @param session the holder's {@link Hold#session()}
+     * @return the token's state
+     * @throws IllegalArgumentException if the token or session is malformed
+     * @throws UnavailableException after the call timeout
+     * @throws InterruptedException if the thread is interrupted
+     */
+    public TokenInfo check(String name, long token, String session) throws InterruptedException {
+        try {
+            Reply reply = call(Method.CHECK_TOKEN, this::isClosed).with("name", Arguments.name(name))
+                .with("token", token).with("session_id", Arguments.text("a session id", session, 0, 128)).send();
+            return new TokenInfo(reply.flag("current"), reply.number("latest_token"), reply.number("fence_floor"));
+        } catch (LockstepException error) {
+            throw error.reason().equals("INVALID") ? new IllegalArgumentException(error.getMessage(), error) : error;
+        }
+    }
+
+    /**
+     * Follows the holds of a lock.
+     *
+     * @param name the lock
+     * @return a watch, which connects at its first {@link Watch#next()}
+     */
+    public Watch watch(String name) {
+        return new Watch(this, Arguments.name(name), false);
+    }
+
+    /**
+     * Follows the holds of all locks at or below a path. {@code /ls/a/b} covers {@code /ls/a/b/1}, but not
+     * {@code /ls/a/b-old}.
+     *
+     * @param path a namespace such as {@code /ls/shop}, or a path below one
+     * @return a watch, which connects at its first {@link Watch#next()}
+     */
+    public Watch watchPrefix(String path) {
+        return new Watch(this, Arguments.prefix(path), true);
+    }
+
+    /**
+     * Follows the leader of an election without campaigning.
+     *
+     * @param name the election's lock
+     * @return a watch, which connects at its first {@link LeaderWatch#next()}
+     */
+    public LeaderWatch observe(String name) {
+        return new LeaderWatch(this, name);
+    }
+
+    /**
+     * Describes a worker in a group that divides partitions evenly among its live workers.
+     *
+     * @param name the group: a lock name of up to 501 bytes. It uses {@code name/members} and {@code name/partitions}
+     * @param count the number of partitions, from 1 to 1,000
+     * @return a request, which acquires nothing yet
+     * @throws IllegalArgumentException if the name or count is invalid
+     */
+    public PartitionRequest partitions(String name, int count) {
+        return new PartitionRequest(this, name, count, "", "");
+    }
+
+    /**
+     * Follows the owners of a group's partitions without joining it.
+     *
+     * @param name the group
+     * @return a watch, which connects at its first {@link PartitionWatch#next()}
+     */
+    public PartitionWatch observePartitions(String name) {
+        return new PartitionWatch(this, name);
+    }
+
+    /**
+     * Closes the elections and partition workers, ends all waits, and releases all locks except leases. Work that still
+     * uses a lock sees a loss. Waits up to 2 s for the cluster; after that, the locks expire with their TTL.
+     * No connection stays open.
+     */
+    @Override
+    public void close() {
+        List<Election> running = mutex.get(() -> List.copyOf(elections));
+        List<PartitionWorker> joined = mutex.get(() -> List.copyOf(workers));
+        // A leader or worker keeps its locks and the use of this client until its work has stopped.
+        running.forEach(Election::stop);
+        joined.forEach(PartitionWorker::stop);
+        running.forEach(Election::close);
+        joined.forEach(PartitionWorker::close);
+        List<Session> open = mutex.get(() -> {
+            isClosed = true;
+            return sessions.values().stream().flatMap(List::stream).toList();
+        });
+        open.forEach(session -> session.end("its client was closed"));
+        transport.close();
+    }
+
+    boolean isClosed() {
+        return isClosed;
+    }
+
+    void checkOpen() {
+        if (isClosed) {
+            throw new IllegalStateException("the client is closed");
+        }
+    }
+
+    /** Returns a call that does not wait for a lock. */
+    Call call(Method method, BooleanSupplier isObsolete) {
+        checkOpen();
+        return new Call(transport, method, Deadline.after(callTimeout), isObsolete);
+    }
+
+    /** Starts an acquire in the oldest session that has room, so that the others become idle after a peak. */
+    Session.Claim claim(String name) {
+        String namespace = namespaceOf(name);
+        return mutex.get(() -> {
+            checkOpen();
+            List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
+            for (Session session : candidates) {
+                Session.Claim claim = session.claim();
+                if (claim != null) {
+                    return claim;
+                }
+            }
+            var session = new Session(this, namespace, false);
+            Session.Claim claim = session.claim();
+            Background.POOL.execute(session);
+            candidates.add(session);
+            return claim;
+        });
+    }
+
+    /** Opens a session in a name's namespace that no other acquire uses. */
+    Session openPrivateSession(String name) {
+        String namespace = namespaceOf(name);
+        return mutex.get(() -> {
+            checkOpen();
+            var session = new Session(this, namespace, true);
+            Background.POOL.execute(session);
+            sessions.computeIfAbsent(namespace, absent -> new ArrayList<>()).add(session);
+            return session;
+        });
+    }
+
+    void onSessionEnd(String namespace, Session session) {
+        mutex.run(() -> {
+            List<Session> remaining = sessions.get(namespace);
+            remaining.remove(session);
+            if (remaining.isEmpty()) {
+                sessions.remove(namespace);
+            }
+        });
+    }
+
+    Election start(Election election) {
+        mutex.run(() -> {
+            checkOpen();
+            elections.add(election);
+            election.start();
+        });
+        return election;
+    }
+
+    void onElectionEnd(Election election) {
+        mutex.run(() -> elections.remove(election));
+    }
+
+    PartitionWorker start(PartitionWorker worker) {
+        mutex.run(() -> {
+            checkOpen();
+            worker.start();
+            workers.add(worker);
+        });
+        return worker;
+    }
+
+    void onWorkerEnd(PartitionWorker worker) {
+        mutex.run(() -> workers.remove(worker));
+    }
+
+    private static String namespaceOf(String name) {
+        return name.split("/")[2];
+    }
+
+    /** The settings of a client. Each replaces the default from the environment. */
+    public static final class Builder {
+        private List<String> proxies;
+        private Path ca;
+        private Path cert;
+        private Path key;
+        private SSLContext sslContext;
+        private Path tokenFile;
+        private String token;
+        private String clientId = hostName() + "/" + ProcessHandle.current().pid();
+        private Duration ttl = Duration.ofSeconds(10);
+        private Duration callTimeout = Duration.ofSeconds(10);
+        private Listener listener = new Listener() {};
+
+        private Builder(Map<String, String> environment) {
+            String addresses = environment.getOrDefault("LOCKSTEP_PROXY", "");
+            proxies(addresses.isBlank() ? new String[] {"127.0.0.1:7410"} : addresses.split(",", -1));
+            ca = path(environment.get("LOCKSTEP_TLS_CA"));
+            cert = path(environment.get("LOCKSTEP_TLS_CERT"));
+            key = path(environment.get("LOCKSTEP_TLS_KEY"));
+            tokenFile = path(environment.get("LOCKSTEP_TOKEN_FILE"));
+            token = environment.getOrDefault("LOCKSTEP_AUTH_TOKEN", "");
+        }
+
+        /**
+         * Sets the proxies. The client uses the first, and moves to the next when one fails or stops responding.
+         *
+         * @param addresses at least one {@code host:port} or URL. An {@code https} URL enables TLS
+         * @return this builder
+         */
+        public Builder proxies(String... addresses) {
+            Arguments.require(addresses.length > 0, "at least one proxy is required");
+            proxies = Arrays.stream(addresses).map(String::strip).toList();
+            return this;
+        }
+
+        /**
+         * Enables TLS, and trusts these authorities instead of the JVM's.
+         *
+         * @param file a PEM bundle, such as {@code ca.crt}
+         * @return this builder
+         */
+        public Builder tlsCa(Path file) {
+            ca = Objects.requireNonNull(file);
+            return this;
+        }
+
+        /**
+         * Enables TLS, and authenticates with a client certificate. The files are read once.
+         *
+         * @param certFile the PEM certificate, followed by any intermediates
+         * @param keyFile its unencrypted PKCS #8 key, as {@code lockstep cert} writes it
+         * @return this builder
+         */
+        public Builder tlsCertificate(Path certFile, Path keyFile) {
+            cert = Objects.requireNonNull(certFile);
+            key = Objects.requireNonNull(keyFile);
+            return this;
+        }
+
+        /**
+         * Enables TLS with the application's own context, which takes precedence over all TLS files.
+         *
+         * @param context for example, one that uses a key store or reloads its certificate
+         * @return this builder
+         */
+        public Builder sslContext(SSLContext context) {
+            sslContext = Objects.requireNonNull(context);
+            return this;
+        }
+
+        /**
+         * Authenticates with a bearer token. Tokens need TLS, except on loopback.
+         *
+         * @param secret the token
+         * @return this builder
+         */
+        public Builder token(String secret) {
+            token = TokenFile.validate(secret, "a token");
+            tokenFile = null;
+            return this;
+        }
+
+        /**
+         * Authenticates with a bearer token that can rotate. Tokens need TLS, except on loopback.
+         *
+         * @param file read for each request. While it is missing or invalid, the previous token is used.
+         *     Once it has worked, a rejected token is retried like an outage
+         * @return this builder
+         */
+        public Builder tokenFile(Path file) {
+            tokenFile = Objects.requireNonNull(file);
+            return this;
+        }
+
+        /**
+         * Sets the name under which operators and other clients see this client's locks and leases.
+         *
+         * @param label 1 to 128 bytes. The default is the host name and process id
+         * @return this builder
+         */
+        public Builder clientId(String label) {
+            clientId = Arguments.text("a client id", label, 1, 128);
+            return this;
+        }
+
+        /**
+         * Sets how long locks outlast a crash. A lock survives a pause or an outage of up to two thirds of this time.
+         *
+         * @param duration from 1 s to 60 s. The default is 10 s
+         * @return this builder
+         */
+        public Builder ttl(Duration duration) {
+            Arguments.require(Arguments.isBetween(duration, Duration.ofSeconds(1), Duration.ofSeconds(60)),
+                "the TTL must be from 1 s to 60 s, got " + duration);
+            ttl = duration;
+            return this;
+        }
+
+        /**
+         * Limits the calls that do not wait for a lock, including their retries: a try, a read, a check, a value's
+         * update, and a lease's renewal.
+         *
+         * @param duration a positive time. The default is 10 s
+         * @return this builder
+         */
+        public Builder callTimeout(Duration duration) {
+            Arguments.require(duration.compareTo(Duration.ZERO) > 0, "the timeout must be positive, got " + duration);
+            callTimeout = duration;
+            return this;
+        }
+
+        /**
+         * Reports wait times, hold times, losses and retries.
+         *
+         * @param receiver for example, an adapter to the application's metrics
+         * @return this builder
+         */
+        public Builder listener(Listener receiver) {
+            listener = Objects.requireNonNull(receiver);
+            return this;
+        }
+
+        /**
+         * Creates the client, without connecting.
+         *
+         * @return the client
+         * @throws IllegalArgumentException if a setting is invalid, a file cannot be read, or a token would be sent
+         *     in plaintext to another host
+         */
+        public LockstepClient build() {
+            SSLContext tls = tls();
+            List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, tls)).toList();
+            Supplier<String> bearer = bearer();
+            for (Proxy proxy : parsed) {
+                Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),
+                    "a token needs TLS to reach " + proxy.url + "; set LOCKSTEP_TLS_CA, or use an https URL");
+            }
+            return new LockstepClient(this, parsed, bearer);
+        }
+
+        private SSLContext tls() {
+            if (sslContext != null || ca == null && cert == null && key == null) {
+                return sslContext;
+            }
+            Arguments.require((cert == null) == (key == null), "set both LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY");
+            return Tls.context(ca, cert, key);
+        }
+
+        private Supplier<String> bearer() {
+            if (tokenFile != null) {
+                return new TokenFile(tokenFile);
+            }
+            return token.isEmpty() ? null : TokenFile.validate(token, "LOCKSTEP_AUTH_TOKEN")::toString;
+        }
+
+        private static Path path(String text) {
+            return text == null || text.isEmpty() ? null : Path.of(text);
+        }
+
+        /** Avoids {@code InetAddress.getLocalHost}, which can block on DNS. */
+        private static String hostName() {
+            try {
+                return Files.readString(Path.of("/proc/sys/kernel/hostname")).strip();
+            } catch (IOException notLinux) {
+                return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
+            }
+        }
+    }
+}

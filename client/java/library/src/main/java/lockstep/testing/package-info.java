@@ -1,0 +1,2 @@
+/** Runs a real or a fake Lockstep server in an application's tests, with any test framework. */
+package lockstep.testing;
