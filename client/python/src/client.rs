@@ -144,7 +144,8 @@ impl Client {
         let client = self.client()?;
         Ok(Task::new(async move {
             let cell = client.cell(&lockstep_wire::routing_name(&path)).await?;
-            let (mut pages, mut locks) = (client.list(cell, Listing::Locks { path }), Vec::new());
+            let mut pages = client.list(cell, Listing::Locks { path });
+            let mut locks = Vec::new();
             while let Some(page) = pages.next().await? {
                 if let PageRows::Locks(rows) = page.rows {
                     locks.extend(rows);
@@ -155,12 +156,15 @@ impl Client {
     }
 
     fn check(&self, name: String, token: u64, session: Option<&str>) -> Result<Task> {
-        let (client, session) = (self.client()?, session.map(parse_session).transpose()?);
+        let client = self.client()?;
+        let session = session.map(parse_session).transpose()?;
         Ok(Task::new(async move { Ok(Record(client.check(&name, FencingToken(token), session).await?)) }))
     }
 
     fn revoke(&self, name: String, token: u64, session: &str, force: bool) -> Result<Task> {
-        let (client, token, session) = (self.client()?, FencingToken(token), parse_session(session)?);
+        let client = self.client()?;
+        let token = FencingToken(token);
+        let session = parse_session(session)?;
         Ok(Task::new(async move {
             Ok(if force {
                 client.revoke(&name, token, session).await?
@@ -171,12 +175,14 @@ impl Client {
     }
 
     fn renew_lease(&self, name: String, key: &str, ttl: Duration, scope: Py<Scope>) -> Result<Task> {
-        let (client, key) = (self.client()?, key.parse()?);
+        let client = self.client()?;
+        let key = key.parse()?;
         Ok(Task::new(async move { Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?, scope.get())) }))
     }
 
     fn release_lease(&self, name: String, key: &str) -> Result<Task> {
-        let (client, key) = (self.client()?, key.parse()?);
+        let client = self.client()?;
+        let key = key.parse()?;
         Ok(Task::new(async move { Ok(client.release_lease(&name, &key).await?) }))
     }
 

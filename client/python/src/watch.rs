@@ -51,7 +51,8 @@ impl Watch {
     fn next(&self) -> Result<Task> {
         let closed = || Error::Closed { operation: "watching".to_owned() };
         let (source, shutdown) = self.0.get()?;
-        let (source, shutdown) = (source.cloned().ok_or_else(closed)?, shutdown.triggered());
+        let source = source.cloned().ok_or_else(closed)?;
+        let shutdown = shutdown.triggered();
         let next = async move {
             Ok(match &mut *source.lock().await {
                 Source::Changes(watch) => Item::Batch(Record(watch.next().await?)),

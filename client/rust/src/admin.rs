@@ -114,7 +114,8 @@ impl Client {
     /// Fails if the name is invalid or the cell is unavailable.
     pub async fn holders(&self, name: &str) -> Result<Vec<HolderInfo>, Error> {
         let mut pages = self.list(self.cell(name).await?, Listing::Holders { name: name.to_owned() });
-        let (mut holders, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut holders = Vec::new();
+        let mut seen = BTreeSet::new();
         while let Some(page) = pages.next().await? {
             let PageRows::Holders(rows) = page.rows else { continue };
             // Changes between pages can repeat a row.

@@ -426,7 +426,8 @@ impl Driver {
     }
 
     fn log_condition(&self, state: &SessionState, condition: Condition) {
-        let (cell, last_error) = (self.cell, self.core.last_error());
+        let cell = self.cell;
+        let last_error = self.core.last_error();
         match (state.condition(), condition) {
             (_, Condition::Jeopardy) => {
                 tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until the cluster responds");

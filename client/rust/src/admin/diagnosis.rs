@@ -77,7 +77,9 @@ impl Client {
             let cell = self.cell(name).await?;
             history.start_ms = history.start_ms.max(start_ms);
             for row in rows.iter() {
-                let (acquire_id, token, since_ms) = (row.acquire_id, row.token, row.since_ms);
+                let acquire_id = row.acquire_id;
+                let token = row.token;
+                let since_ms = row.since_ms;
                 let session = SessionName { cell, id: row.session };
                 match row.end {
                     Some(_) if history.holds.len() == limit => history.is_truncated = true,

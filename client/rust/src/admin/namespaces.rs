@@ -17,7 +17,8 @@ impl Client {
     /// # Errors
     /// Fails without `cluster_admin`, or if the cell does not exist or is unavailable.
     pub async fn namespaces(&self, cell: CellId) -> Result<Vec<NamespaceRow<String>>, Error> {
-        let (operation, mut rows) = (format!("listing the namespaces of cell {cell}"), Vec::new());
+        let operation = format!("listing the namespaces of cell {cell}");
+        let mut rows = Vec::new();
         loop {
             let after =
                 rows.last().map(|row: &NamespaceRow<String>| row.namespace.clone()).unwrap_or_default();

@@ -50,7 +50,9 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::policy`].
     pub async fn surviving_holds(&self, cell: CellId) -> Result<Vec<LockSummary>, Error> {
-        let (mut locks, mut after, operation) = (Vec::new(), String::new(), "listing the surviving holds");
+        let mut locks = Vec::new();
+        let mut after = String::new();
+        let operation = "listing the surviving holds";
         loop {
             match self
                 .query_cell(cell, Query::Policy(PolicyQuery::SurvivingHolds { after }), operation)

@@ -106,7 +106,8 @@ async fn exchange(
     kind: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut assembler) = (Vec::new(), Assembler::default());
+    let mut bytes = Vec::new();
+    let mut assembler = Assembler::default();
     frame::encode(&mut bytes, Header { kind, cell: CellId(0), correlation: Correlation(0) }, body);
     stream.write_all(&bytes).await?;
     stream.flush().await?;

@@ -205,7 +205,8 @@ impl Client {
 
     /// Starts one driver per cell.
     pub(crate) fn start(&self, discovery: Discovery, seed: u64) {
-        let (Discovery { cluster, cells, endpoints, first, spare }, config) = (discovery, &self.0.config);
+        let Discovery { cluster, cells, endpoints, first, spare } = discovery;
+        let config = &self.0.config;
         let book = AddressBook::default();
         let configs = (0..cells).map(|cell| ClientConfig {
             book: book.clone(),

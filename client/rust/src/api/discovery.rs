@@ -75,7 +75,8 @@ impl Finder<'_> {
         if endpoints.is_empty() {
             return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
         }
-        let (deadline, asked) = (self.host.after(self.timeout), Mutex::default());
+        let deadline = self.host.after(self.timeout);
+        let asked = Mutex::default();
         let search = Search { finder: self, operation: &operation, deadline, asked, seed: random_seed()? };
         let first = search.race(drivers, |index| search.describe(&endpoints[index], &drivers[index])).await;
         first.map_err(|errors| all_unavailable(&operation, endpoints, errors))

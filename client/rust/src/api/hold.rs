@@ -250,7 +250,8 @@ impl Hold {
     /// Fails if the value is too large, the lock is lost, or the cell is unavailable.
     pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         let operation = format!("setting the value of {}", self.granted.state.name);
-        let (call, value) = (self.granted.call, value.into());
+        let call = self.granted.call;
+        let value = value.into();
         let request = self.session.handle().request(&operation, |reply| Command::SetValue {
             call,
             value,

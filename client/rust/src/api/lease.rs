@@ -161,7 +161,8 @@ impl LeaseBuilder {
     }
 
     async fn attempt(&self, deadline: Time, is_queued: &Arc<AtomicBool>) -> Result<Lease, Error> {
-        let ((name, _), mut redirects) = (self.lock.single("a lease")?, Redirects::default());
+        let (name, _) = self.lock.single("a lease")?;
+        let mut redirects = Redirects::default();
         loop {
             match self.attempt_in_cell(deadline, is_queued).await {
                 Ok(lease) => return Ok(lease),
@@ -171,7 +172,8 @@ impl LeaseBuilder {
     }
 
     async fn attempt_in_cell(&self, deadline: Time, is_queued: &Arc<AtomicBool>) -> Result<Lease, Error> {
-        let (client, (name, mode)) = (&self.lock.client, self.lock.single("a lease")?);
+        let client = &self.lock.client;
+        let (name, mode) = self.lock.single("a lease")?;
         let AcquireOptions { name, mode, wait_ms, value, timing } =
             self.lock.options(name, mode, client.host().until(deadline));
         let ttl_ms = ttl_ms(&name, self.ttl)?;
@@ -405,7 +407,8 @@ impl Client {
             LeaseOperation::Release => ("releasing", "safe to retry"),
         };
         let description = format!("{verb} a lease on {name}");
-        let (handle, ticket) = (self.driver(name).await?, TICKETS.fetch_add(1, Ordering::Relaxed));
+        let handle = self.driver(name).await?;
+        let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
         let new_key = matches!(operation, LeaseOperation::Acquire(_)).then_some(key);
         let mut cancel_on_drop = CancelOnDrop { handle, ticket: Some(ticket), name, new_key };
         let call = lease_call(name, key, operation);

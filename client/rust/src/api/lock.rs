@@ -426,7 +426,8 @@ fn ceil_ms(duration: Duration) -> u32 {
 
 /// Awaits `work`, or returns `None` if the lock is lost first.
 pub(crate) async fn while_held<T>(handle: &LockHandle, work: impl Future<Output = T>) -> Option<T> {
-    let (mut work, mut lost) = (pin!(work), pin!(handle.lost()));
+    let mut work = pin!(work);
+    let mut lost = pin!(handle.lost());
     poll_fn(|cx| {
         // After a process pause, the work may wake before any timer fires, so check the clock.
         if !handle.is_held() {

@@ -102,7 +102,8 @@ impl Session {
     ///
     /// Fails if the cell does not confirm in time. The close is then retried in the background.
     pub async fn close(self) -> Result<ClosedSessionInfo, Error> {
-        let (operation, session) = ("closing the session", self.key());
+        let operation = "closing the session";
+        let session = self.key();
         let outcome =
             self.0.handle.request(operation, |reply| Command::Close { session, reply: Some(reply) }).await?;
         match outcome {

@@ -37,8 +37,8 @@ impl Client {
         token: FencingToken,
         session: Option<SessionName>,
     ) -> Result<TokenInfo, Error> {
-        let (operation, session_cell) =
-            (format!("checking a token of {name}"), session.map(|session| session.cell));
+        let operation = format!("checking a token of {name}");
+        let session_cell = session.map(|session| session.cell);
         // On the wire, session 0 matches any session.
         let session = session.map_or(SessionId(0), |session| session.id);
         let read = || async {

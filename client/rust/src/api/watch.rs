@@ -135,7 +135,8 @@ impl Watch {
                 watch.notify(WatchCommand::Start(publisher));
             }
             Ok((name, None)) => {
-                let (lazy, name) = (client.clone(), name.to_string());
+                let lazy = client.clone();
+                let name = name.to_string();
                 let driver = async move { Ok(lazy.wait_for_driver(&name).await?.commands()) };
                 watch.start_later(&**client.host(), publisher, driver);
             }
@@ -174,7 +175,11 @@ impl Watch {
                 self.follow(*route);
                 return self.poll_batch(cx);
             }
-            Err(error) => (self.error, self.driver, self.resume) = (Some(error.clone()), None, None),
+            Err(error) => {
+                self.error = Some(error.clone());
+                self.driver = None;
+                self.resume = None;
+            }
         }
         Poll::Ready(result)
     }
@@ -186,7 +191,8 @@ impl Watch {
         publisher: Publisher,
         driver: impl Future<Output = Result<mpsc::UnboundedSender<Command>, Error>> + Send + 'static,
     ) {
-        let ((relay, mut commands), id) = (mpsc::unbounded_channel(), self.id);
+        let (relay, mut commands) = mpsc::unbounded_channel();
+        let id = self.id;
         self.driver = Some(relay);
         host.runtime().spawn(async move {
             let driver = match unless(publisher.batches.closed(), driver).await {
@@ -207,9 +213,11 @@ impl Watch {
         let (routes, drivers) = resume.router.get().expect("a cell has replied");
         routes.learn(&resume.path, route);
         let driver = drivers[usize::from(routes.cell(&resume.path).0)].clone();
-        let (host, (delay, _)) = (Arc::clone(&resume.host), resume.redirects.next(&*resume.host));
+        let host = Arc::clone(&resume.host);
+        let (delay, _) = resume.redirects.next(&*resume.host);
         let (batches, receiver) = mpsc::unbounded_channel();
-        let (path, last_contact) = (resume.path.clone(), resume.last_contact.clone());
+        let path = resume.path.clone();
+        let last_contact = resume.last_contact.clone();
         let publisher = Publisher { path, is_prefix: resume.is_prefix, batches, last_contact };
         self.id = next_id();
         self.batches = receiver;

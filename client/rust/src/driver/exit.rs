@@ -72,7 +72,8 @@ impl Releases {
     /// Waits while confirmations keep arriving, and returns the unconfirmed operations. `pause` sleeps and
     /// returns for how long.
     fn wait(&mut self, mut pause: impl FnMut() -> Duration) -> Vec<String> {
-        let (mut abandoned, mut stalled) = (Vec::new(), Duration::ZERO);
+        let mut abandoned = Vec::new();
+        let mut stalled = Duration::ZERO;
         loop {
             self.pending.retain_mut(|(operation, reply)| {
                 match reply.try_recv() {
@@ -111,7 +112,8 @@ impl Drop for Releases {
 /// Logs from a new thread, because a subscriber may panic once this thread's locals are destroyed.
 fn log_abandoned(operations: Vec<String>) {
     let logger = thread::Builder::new().spawn(move || {
-        let (count, first) = (operations.len(), &operations[..operations.len().min(10)]);
+        let count = operations.len();
+        let first = &operations[..operations.len().min(10)];
         tracing::warn!(count, ?first, "exiting with unconfirmed releases; the locks expire with their TTL");
     });
     let started = Instant::now();

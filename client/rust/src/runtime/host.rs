@@ -88,7 +88,8 @@ pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
 
 /// Returns a host that runs on the calling thread's runtime, if it has one.
 pub fn current_host() -> Option<Arc<dyn Host>> {
-    let (process, thread) = (Process::current(), thread::current().id());
+    let process = Process::current();
+    let thread = thread::current().id();
     Some(Arc::new(SystemHost { process, thread, runtime: Handle::try_current().ok()? }))
 }
 

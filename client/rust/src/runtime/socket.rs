@@ -171,7 +171,8 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream: Box<dyn Stream> =
             Box::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        let (mut sockets, mut buffer) = (Sockets::default(), [0; 8]);
+        let mut sockets = Sockets::default();
+        let mut buffer = [0; 8];
         sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
         sockets.next(&mut buffer).await;
         let (mut remote, _) = listener.accept().unwrap();
@@ -185,10 +186,12 @@ mod tests {
     /// Like TLS, `BufWriter` accepts bytes that the socket has no space for.
     #[tokio::test(start_paused = true)]
     async fn bytes_buffered_by_the_stream_are_flushed() {
-        let ((local, mut remote), mut sockets) = (duplex(4), Sockets::default());
+        let (local, mut remote) = duplex(4);
+        let mut sockets = Sockets::default();
         let stream: Box<dyn Stream> = Box::new(BufWriter::new(local));
         sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
-        let (mut input, mut received) = ([0; 1], [0; 100]);
+        let mut input = [0; 1];
+        let mut received = [0; 100];
         sockets.next(&mut input).await;
         sockets.send(ConnectionId(1), &[7; 100]);
         assert!(!sockets.is_flushed());

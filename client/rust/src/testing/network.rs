@@ -63,7 +63,8 @@ impl Network {
     pub(super) fn with<T>(&self, action: impl FnOnce(&mut Replica) -> T) -> T {
         let mut replica = self.replica.lock().unwrap_or_else(PoisonError::into_inner);
         replica.set_elapsed(self.elapsed_ns());
-        let (applied, next_tick) = (replica.applied(), replica.until_next_tick());
+        let applied = replica.applied();
+        let next_tick = replica.until_next_tick();
         let output = action(&mut replica);
         if replica.applied() > applied {
             self.changed.notify_waiters();
@@ -97,7 +98,8 @@ impl Network {
     ) {
         let (mut reader, mut writer) = tokio::io::split(pipe);
         let reading = async {
-            let (mut assembler, mut buffer) = (Assembler::default(), vec![0; PIPE_BYTES]);
+            let mut assembler = Assembler::default();
+            let mut buffer = vec![0; PIPE_BYTES];
             while let Ok(count @ 1..) = reader.read(&mut buffer).await {
                 let mut bytes = &buffer[..count];
                 while let Some(frame) =
@@ -148,7 +150,8 @@ impl Host for TestHost {
     }
 
     fn connect(&self, _endpoint: String, _: &crate::Credentials) -> Connecting {
-        let (network, client_id) = (Arc::clone(&self.network), self.client_id.clone());
+        let network = Arc::clone(&self.network);
+        let client_id = self.client_id.clone();
         Box::pin(async move {
             let (sender, outputs) = mpsc::unbounded_channel();
             let send = move |output| drop(sender.send(output));

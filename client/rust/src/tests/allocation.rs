@@ -40,7 +40,8 @@ fn acquire_and_release_allocate_a_fixed_number_of_times() {
     let server = background.block_on(Server::start());
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let client = Client::new(Arc::new(InlineHost(runtime.handle().clone())), Config::new([server.address]));
-    let (session, lock) = (runtime.block_on(client.session(NAME)).unwrap(), client.lock(NAME));
+    let session = runtime.block_on(client.session(NAME)).unwrap();
+    let lock = client.lock(NAME);
     let per_pair = |has_guard: bool| {
         let run = || {
             runtime.block_on(async {

@@ -68,7 +68,8 @@ async fn spawned_campaign_borrows_mutably() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_dequeues_the_standby_and_lets_the_leader_finish() {
-    let (cell, shutdown) = (Cell::new(), Shutdown::new());
+    let cell = Cell::new();
+    let shutdown = Shutdown::new();
     let client = cell.client();
     let spawn = || {
         tokio::spawn(client.lock(NAME).lead_until(shutdown.triggered(), async |handle| {
@@ -93,7 +94,9 @@ async fn shutdown_dequeues_the_standby_and_lets_the_leader_finish() {
 
 #[test]
 fn blocking_lead_returns_only_its_own_errors_and_stops_on_shutdown() {
-    let (cell, shutdown, mut terms) = (Cell::new(), Shutdown::new(), 0);
+    let cell = Cell::new();
+    let shutdown = Shutdown::new();
+    let mut terms = 0;
     let lock = blocking::Client::from(cell.client()).lock(NAME);
     let result = lock.clone().lead(|handle| {
         terms += 1;

@@ -23,12 +23,14 @@ async fn seconds_until_granted(cell: &Cell) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn max_hold_counts_from_the_grant_and_ends_locally_first() {
     let cell = Cell::new();
-    let (occupied, lock) = (cell.occupy(NAME), cell.client().lock(NAME).max_hold(5 * SECOND));
+    let occupied = cell.occupy(NAME);
+    let lock = cell.client().lock(NAME).max_hold(5 * SECOND);
     let (guard, ()) = tokio::join!(lock.acquire(), async {
         sleep(3 * SECOND).await;
         drop(occupied);
     });
-    let (guard, start) = (guard.unwrap(), Instant::now());
+    let guard = guard.unwrap();
+    let start = Instant::now();
     guard.lost().await;
     assert!((4_900..5_000).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
     assert!(cell.is_held(NAME) && guard.fence().is_err());
@@ -48,7 +50,8 @@ async fn dropping_the_client_at_max_hold_keeps_the_lock_delay() {
 async fn lock_delay_applies_to_an_abandoned_hold_but_not_a_released_one() {
     let cell = Cell::new();
     let client = cell.client();
-    let (session, lock) = (client.session(NAME).await.unwrap(), client.lock(NAME).lock_delay(20 * SECOND));
+    let session = client.session(NAME).await.unwrap();
+    let lock = client.lock(NAME).lock_delay(20 * SECOND);
     drop(lock.acquire().await.unwrap());
     assert_eq!(seconds_until_granted(&cell).await, 0);
     lock.acquire_in(&session).await.unwrap().abandon();
@@ -111,7 +114,8 @@ async fn min_hold_blocks_until_it_ends_or_is_cleared() {
 #[tokio::test(start_paused = true)]
 async fn release_request_is_redelivered_after_a_reconnect() {
     let cell = Cell::new();
-    let (client, mut holds) = (cell.client(), Vec::new());
+    let client = cell.client();
+    let mut holds = Vec::new();
     // More holds than fit in a session view.
     for number in 0..300 {
         holds.push(hold(&client, &format!("{NAME}/{number}")).await.unwrap());
@@ -139,7 +143,8 @@ async fn leader_stops_its_work_before_it_releases_on_request() {
 
 #[test]
 fn blocking_leader_keeps_the_lock_until_its_work_returns() {
-    let (cell, mut terms) = (Cell::new(), 0);
+    let cell = Cell::new();
+    let mut terms = 0;
     let client = blocking::Client::from(cell.client());
     let result = client.lock(NAME).lead(|handle| {
         terms += 1;

@@ -31,7 +31,8 @@ async fn lease_outlives_its_client_and_expires_after_the_local_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn key_identifies_the_lease_and_owner_does_not() {
-    let (cell, key) = (Cell::new(), LeaseKey::generate().unwrap());
+    let cell = Cell::new();
+    let key = LeaseKey::generate().unwrap();
     let builder = cell.client().lock(NAME).lease(HOUR).owner("job");
     let keyed = builder.clone().key(key.clone());
     let lease = keyed.acquire().await.unwrap();
@@ -74,8 +75,10 @@ async fn invalid_arguments_and_wrong_keys_change_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn long_wait_keeps_its_position_and_gets_the_full_ttl() {
-    let (cell, key) = (Cell::new(), LeaseKey::generate().unwrap());
-    let (occupied, client) = (cell.occupy(NAME), cell.client());
+    let cell = Cell::new();
+    let key = LeaseKey::generate().unwrap();
+    let occupied = cell.occupy(NAME);
+    let client = cell.client();
     let builder = client.lock(NAME).lease(HOUR).key(key.clone());
     let waiter = tokio::spawn(async move { builder.acquire().await });
     sleep(45 * SECOND).await;
@@ -93,7 +96,8 @@ async fn long_wait_keeps_its_position_and_gets_the_full_ttl() {
 #[tokio::test(start_paused = true)]
 async fn dropped_wait_is_retried_only_with_a_generated_key() {
     let cell = Cell::new();
-    let (occupied, client) = (cell.occupy(NAME), cell.client());
+    let occupied = cell.occupy(NAME);
+    let client = cell.client();
     let builder = client.lock(NAME).lease(HOUR);
     let keyed = builder.clone().key(LeaseKey::generate().unwrap());
     let (generated, supplied, ()) = tokio::join!(builder.acquire(), keyed.acquire(), async {
@@ -127,7 +131,9 @@ async fn wait_bounds_an_acquire_during_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn timed_out_or_dropped_acquire_leaves_nothing() {
     let cell = Cell::new();
-    let (occupied, client, start) = (cell.occupy(NAME), cell.client(), Instant::now());
+    let occupied = cell.occupy(NAME);
+    let client = cell.client();
+    let start = Instant::now();
     let result = client.lock(NAME).wait(12 * SECOND).lease(HOUR).acquire().await;
     assert!(matches!(result, Err(Error::TimedOut { .. })) && start.elapsed().as_secs() == 12, "{result:?}");
     let builder = client.lock(NAME).lease(HOUR);

@@ -44,7 +44,8 @@ impl Listener for Events {
 }
 
 fn start() -> (Cell, Client, Arc<Events>) {
-    let (cell, events) = (Cell::new(), Arc::new(Events::default()));
+    let cell = Cell::new();
+    let events = Arc::new(Events::default());
     let client = cell.client_with_listener(Arc::<Events>::clone(&events));
     (cell, client, events)
 }

@@ -17,7 +17,8 @@ async fn forever() -> Result<(), Error> {
 #[tokio::test(start_paused = true)]
 async fn run_releases_the_lock_afterwards() {
     let cell = Cell::new();
-    let (one, two) = (cell.client(), cell.client());
+    let one = cell.client();
+    let two = cell.client();
     let fence = one.lock(NAME).run(async |handle| handle.fence()).await.unwrap();
     let next = two.lock(NAME).wait(Duration::ZERO).run(async |handle| handle.fence()).await.unwrap();
     assert!(next > fence);
@@ -48,7 +49,8 @@ async fn lost_lock_cancels_work_and_withholds_the_fence() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_client_stops_before_the_next_grant() {
     let cell = Cell::new();
-    let (one, two) = (cell.client(), cell.client());
+    let one = cell.client();
+    let two = cell.client();
     let guard = one.lock(NAME).acquire().await.unwrap();
     let handle = guard.handle();
     let started = tokio::time::Instant::now();
@@ -140,7 +142,8 @@ async fn multiple_locks_are_all_or_none_in_any_order() {
 async fn writer_waits_for_shared_holders() {
     let cell = Cell::new();
     let read = || cell.client().lock(NAME).shared();
-    let (one, two) = (read().acquire().await.unwrap(), read().acquire().await.unwrap());
+    let one = read().acquire().await.unwrap();
+    let two = read().acquire().await.unwrap();
     let write = cell.client().lock(NAME);
     let writing = tokio::spawn(async move { write.acquire().await.map(|guard| guard.is_held()) });
     sleep(Duration::from_millis(1)).await;
@@ -168,7 +171,8 @@ async fn semaphore_limits_holders_and_reuses_the_lowest_slot() {
 #[tokio::test(start_paused = true)]
 async fn invalid_options_fail_before_waiting() {
     let cell = Cell::new();
-    let (client, _other) = (cell.client(), cell.occupy(NAME));
+    let client = cell.client();
+    let _other = cell.occupy(NAME);
     let lock = || client.lock(NAME);
     for builder in
         [lock().permits(0), lock().permits(65_536), client.locks([NAME, "z"]), client.locks([""; 0])]
@@ -179,7 +183,8 @@ async fn invalid_options_fail_before_waiting() {
 
 #[tokio::test(start_paused = true)]
 async fn work_is_not_polled_after_the_deadline() {
-    let (cell, steps) = (Cell::new(), AtomicU32::new(0));
+    let cell = Cell::new();
+    let steps = AtomicU32::new(0);
     let outcome = cell.client().lock(NAME).run(async |_| {
         tokio::time::advance(TTL).await;
         steps.fetch_add(1, Ordering::Relaxed);
@@ -268,7 +273,8 @@ async fn observer_sees_leader_and_value_changes() {
 #[tokio::test(start_paused = true)]
 async fn observer_reports_a_gap_after_compaction() {
     let cell = Cell::new();
-    let (client, busy) = (cell.client(), cell.client().lock(NAME).value([0; 1_024]));
+    let client = cell.client();
+    let busy = cell.client().lock(NAME).value([0; 1_024]);
     let mut observer = client.observe(NAME);
     assert_eq!((observer.next().await, observer.is_after_gap()), (Ok(None), false));
     cell.partition(&client);
@@ -365,15 +371,18 @@ async fn try_acquire_distinguishes_a_taken_lock_from_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn session_distinguishes_holders_with_the_same_token() {
     let cell = Cell::new();
-    let (client, other) = (cell.client(), cell.occupy(NAME));
-    let (mine, theirs) = (client.lock(NAME).permits(3), cell.client().lock(NAME).permits(3));
+    let client = cell.client();
+    let other = cell.occupy(NAME);
+    let mine = client.lock(NAME).permits(3);
+    let theirs = cell.client().lock(NAME).permits(3);
     let (one, sibling, two, ()) = tokio::try_join!(mine.acquire(), mine.acquire(), theirs.acquire(), async {
         sleep(TTL).await;
         drop(other);
         Ok(())
     })
     .unwrap();
-    let (token, session) = (one.token().unwrap(), one.session().unwrap());
+    let token = one.token().unwrap();
+    let session = one.session().unwrap();
     assert_eq!((sibling.token(), two.token()), (Ok(token), Ok(token)));
     assert_eq!(client.revoke(NAME, token, session).await, Ok(true));
     assert_eq!(client.revoke(NAME, token, session).await, Ok(false));
@@ -388,7 +397,8 @@ async fn wait_bounds_a_try_during_an_outage() {
     let client = cell.client();
     drop(client.lock(OTHER).acquire().await.unwrap());
     cell.partition(&client);
-    let (started, wait) = (tokio::time::Instant::now(), Duration::from_millis(300));
+    let started = tokio::time::Instant::now();
+    let wait = Duration::from_millis(300);
     client.lock(NAME).wait(wait).try_acquire().await.unwrap_err();
     assert!(started.elapsed() <= wait, "{:?}", started.elapsed());
     cell.reconnect(&client);
@@ -403,7 +413,8 @@ async fn retries_are_logged_and_each_lost_lock_once() {
     let (reader, writer) = std::io::pipe().unwrap();
     let log = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(writer)).finish();
     let log = tracing::subscriber::set_default(log);
-    let (cell, mut expected) = (Cell::new(), Vec::new());
+    let cell = Cell::new();
+    let mut expected = Vec::new();
     let client = cell.client();
     drop(client.lock(OTHER).acquire().await.unwrap());
     client.lock(OTHER).acquire().await.unwrap().resign();
@@ -444,7 +455,8 @@ async fn exclusive_token_is_stale_if_a_reader_takes_over_during_the_check() {
 #[tokio::test(start_paused = true)]
 async fn close_fails_a_waiter_without_a_retry() {
     let cell = Cell::new();
-    let (client, _other) = (cell.client(), cell.occupy(NAME));
+    let client = cell.client();
+    let _other = cell.occupy(NAME);
     let lock = client.lock(NAME);
     let (result, ()) = tokio::join!(lock.acquire(), async {
         sleep(TTL).await;
@@ -458,7 +470,8 @@ async fn concurrent_tries_in_an_outage_fail_together() {
     let cell = Cell::new();
     let client = cell.client();
     cell.partition(&client);
-    let (lock, started) = (client.lock(NAME), tokio::time::Instant::now());
+    let lock = client.lock(NAME);
+    let started = tokio::time::Instant::now();
     let (first, second) = tokio::join!(lock.try_acquire(), lock.try_acquire());
     assert!(first.is_err() && second.is_err());
     assert_eq!(started.elapsed().as_secs(), client.call_timeout().as_secs());

@@ -174,7 +174,8 @@ async fn first_lock_uses_the_connection_of_the_discovery() {
     let server = Server::start().await;
     let mut counts = Vec::new();
     for _ in 0..5 {
-        let (before, started) = (server.shared.lock().unwrap().last, Instant::now());
+        let before = server.shared.lock().unwrap().last;
+        let started = Instant::now();
         let endpoints = ["127.0.0.1:1", &server.address, &server.address, "127.0.0.1:2"];
         let client = Client::connect(Config::new(endpoints)).await.unwrap();
         hold(&client, NAME).await.unwrap().release().await.unwrap();
@@ -266,7 +267,8 @@ async fn lazy_client_reports_an_outage_and_can_be_closed() {
     let config = Config { call_timeout: Duration::from_millis(50), ..Config::from("127.0.0.1:1") };
     let client = Client::connect_lazy(config).unwrap();
     assert_eq!(client.get(NAME).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    let (lock, mut watch) = (client.lock(NAME), client.watch(NAME));
+    let lock = client.lock(NAME);
+    let mut watch = client.watch(NAME);
     let all = async { tokio::join!(lock.acquire(), watch.next(), client.close()) };
     let closed = timeout(TTL, all).await.unwrap();
     assert!(matches!(closed, (Err(Error::Closed { .. }), Err(Error::Closed { .. }), ())), "{closed:?}");

@@ -20,7 +20,8 @@ async fn next<S: Stream + Unpin>(stream: &mut S) -> Option<S::Item> {
 #[tokio::test(start_paused = true)]
 async fn close_ends_existing_and_new_watches() {
     let client = Cell::new().client();
-    let (mut watch, mut observer) = (client.watch(NAME), client.observe(NAME));
+    let mut watch = client.watch(NAME);
+    let mut observer = client.observe(NAME);
     assert!(next(&mut watch).await.unwrap().unwrap().is_initial_state);
     assert_eq!(next(&mut observer).await, Some(Ok(None)));
     client.clone().close().await;
@@ -63,7 +64,8 @@ async fn watches_beyond_the_connection_limit_resume_after_a_partition() {
 async fn slow_consumer_misses_nothing_and_blocks_no_other_watch() {
     let client = Cell::new().client();
     let guard = client.lock(NAME).acquire().await.unwrap();
-    let (mut slow, mut fast) = (client.observe(NAME), client.observe(NAME));
+    let mut slow = client.observe(NAME);
+    let mut fast = client.observe(NAME);
     assert_eq!(next(&mut slow).await, next(&mut fast).await);
     let values = (0..1_500).map(|number| format!("{number:1024}"));
     for value in values.clone() {
