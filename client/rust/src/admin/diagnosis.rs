@@ -84,7 +84,9 @@ impl Client {
                 match row.end {
                     Some(_) if history.holds.len() == limit => history.is_truncated = true,
                     Some((reason, ended_ms)) => {
-                        unnamed.extend(row.client_id.is_empty().then_some(history.holds.len()));
+                        if row.client_id.is_empty() {
+                            unnamed.push(history.holds.len());
+                        }
                         let client_id = row.client_id.to_owned();
                         let hold =
                             PastHold { session, acquire_id, token, client_id, since_ms, ended_ms, reason };
