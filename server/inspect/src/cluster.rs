@@ -76,8 +76,7 @@ impl Cluster {
         for endpoint in self.endpoints.clone() {
             let credentials = self.credentials.clone();
             queries.spawn(async move {
-                let any = (ClusterId::default(), CellId(0));
-                match members_of(&endpoint, any, timeout, &credentials).await {
+                match members_of(&endpoint, ClusterId::default(), CellId(0), timeout, &credentials).await {
                     Ok(members) => Some((members.cluster, endpoint)),
                     Err(Error::NotHosted { node, .. }) => Some((node.cluster, endpoint)),
                     Err(_) => None,

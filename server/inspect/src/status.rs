@@ -117,7 +117,7 @@ pub async fn wait_for_leader_or_follower(
     for (address, _) in members.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(is_linked)) {
         // An election may have finished while the query waited for the leader.
         let timeout = cluster.timeout.min(MEMBER_TIMEOUT);
-        if let Ok(status) = status_of(address, (cluster.id, cell), timeout, &cluster.credentials).await
+        if let Ok(status) = status_of(address, cluster.id, cell, timeout, &cluster.credentials).await
             && is_linked(&status)
         {
             return Ok((address.clone(), status));
@@ -207,7 +207,7 @@ async fn query_until(
             let address = address.to_owned();
             let credentials = cluster.credentials.clone();
             in_flight.spawn(async move {
-                let reply = status_of(&address, (id, cell), timeout, &credentials).await;
+                let reply = status_of(&address, id, cell, timeout, &credentials).await;
                 (address, reply)
             });
         }

@@ -63,7 +63,8 @@ impl Client {
     pub async fn start_move(
         &self,
         namespace: &str,
-        (source, target): (CellId, CellId),
+        source: CellId,
+        target: CellId,
         timeout: Duration,
         is_dry_run: bool,
     ) -> Result<(), Error> {

@@ -24,12 +24,13 @@ use crate::runtime::host::system;
 /// Fails if the member rejects the request or does not respond within `timeout`.
 pub async fn status_of(
     endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
+    cluster: ClusterId,
+    cell: CellId,
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<StatusInfo, Error> {
     let operation = format!("querying {endpoint} for the status of cell {cell}");
-    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = pinned_config(endpoint, cluster, cell, timeout)?;
     match query_once(config, Query::Status, &operation, credentials).await? {
         Outcome::Status(status) => Ok(*status),
         other => Err(unexpected_outcome(&operation, &other)),
@@ -43,12 +44,13 @@ pub async fn status_of(
 /// Fails if the member rejects the request or does not respond within `timeout`.
 pub async fn members_of(
     endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
+    cluster: ClusterId,
+    cell: CellId,
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<MembersInfo, Error> {
     let operation = format!("querying {endpoint} for the members of cell {cell}");
-    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = pinned_config(endpoint, cluster, cell, timeout)?;
     match query_once(config, Query::Members, &operation, credentials).await? {
         Outcome::Members(members) => Ok(members),
         other => Err(unexpected_outcome(&operation, &other)),
@@ -63,13 +65,14 @@ pub async fn members_of(
 /// Fails if the member rejects the change or does not confirm it within `timeout`.
 pub async fn change_members(
     endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
+    cluster: ClusterId,
+    cell: CellId,
     change: MembershipChange,
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<(), Error> {
     let operation = format!("changing the members of cell {cell}");
-    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = pinned_config(endpoint, cluster, cell, timeout)?;
     // A second connection could not repeat the request.
     let config = ClientConfig { silence_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::ChangeMembers(change), &operation, credentials).await? {
@@ -102,7 +105,8 @@ pub async fn cluster_at(
 /// Fails if the member rejects the transfer or does not confirm it within `timeout`.
 pub async fn transfer_leader(
     endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
+    cluster: ClusterId,
+    cell: CellId,
     to: Option<NodeId>,
     timeout: Duration,
     credentials: &Credentials,
@@ -112,7 +116,7 @@ pub async fn transfer_leader(
         None => format!("transferring leadership of cell {cell}"),
     };
     let to = to.unwrap_or_default();
-    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = pinned_config(endpoint, cluster, cell, timeout)?;
     // A second connection could not repeat the request.
     let config = ClientConfig { silence_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::TransferLeader { to }, &operation, credentials).await? {
@@ -142,7 +146,8 @@ impl SnapshotDownload {
     /// Fails if the background thread cannot start or the system RNG is unavailable.
     pub fn connect(
         endpoints: Vec<String>,
-        (cluster, cell): (ClusterId, CellId),
+        cluster: ClusterId,
+        cell: CellId,
         credentials: &Credentials,
     ) -> Result<SnapshotDownload, Error> {
         let operation = format!("saving a snapshot of cell {cell}");
@@ -150,7 +155,7 @@ impl SnapshotDownload {
             is_pinned: false,
             endpoints,
             first_endpoint: Some(0),
-            ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
+            ..pinned_config("", cluster, cell, SNAPSHOT_TIMEOUT)?
         };
         let mut handles = start(&system()?, vec![config], None, credentials, None);
         let handle = handles.pop().expect("one configuration has one handle");

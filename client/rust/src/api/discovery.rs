@@ -50,17 +50,19 @@ impl Finder<'_> {
         endpoints: &[String],
         namespace: Option<NamespaceHash>,
     ) -> Result<Vec<Handle>, Error> {
-        self.start_for(endpoints, (ClusterId::default(), FIRST_CELL), namespace)
+        self.start_for(endpoints, ClusterId::default(), FIRST_CELL, namespace)
     }
 
     fn start_for(
         &self,
         endpoints: &[String],
-        cell: (ClusterId, CellId),
+        cluster: ClusterId,
+        cell: CellId,
         namespace: Option<NamespaceHash>,
     ) -> Result<Vec<Handle>, Error> {
         let configs = endpoints.iter().map(|endpoint| {
-            pinned_config(endpoint, cell, self.timeout).map(|config| ClientConfig { namespace, ..config })
+            pinned_config(endpoint, cluster, cell, self.timeout)
+                .map(|config| ClientConfig { namespace, ..config })
         });
         Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials, None))
     }
@@ -139,7 +141,7 @@ impl Search<'_> {
             result => return result,
         };
         let cells =
-            (0..node.cells).map(|cell| Box::pin(self.ask_members(endpoint, (node.cluster, CellId(cell)))));
+            (0..node.cells).map(|cell| Box::pin(self.ask_members(endpoint, node.cluster, CellId(cell))));
         let named = tokio::select! {
             biased;
             named = first_success(cells.collect()) => named,
@@ -156,7 +158,7 @@ impl Search<'_> {
     async fn ask_until_hosted(&self, endpoint: &str, cluster: ClusterId) -> NodeInfo {
         loop {
             self.finder.host.sleep(REPEAT_INTERVAL).await;
-            if let Ok(member) = self.ask(endpoint, (cluster, FIRST_CELL)).await {
+            if let Ok(member) = self.ask(endpoint, cluster, FIRST_CELL).await {
                 return member;
             }
         }
@@ -166,17 +168,18 @@ impl Search<'_> {
     async fn ask_members(
         &self,
         endpoint: &str,
-        cell: (ClusterId, CellId),
+        cluster: ClusterId,
+        cell: CellId,
     ) -> Result<Result<NodeInfo, Error>, Error> {
-        if cell.1 != FIRST_CELL {
+        if cell != FIRST_CELL {
             self.finder.host.sleep(HEAD_START).await;
         }
-        let mut members = match self.ask(endpoint, cell).await {
+        let mut members = match self.ask(endpoint, cluster, cell).await {
             Err(Error::NotHosted { node, .. }) => node.members,
             result => return result.map(Ok),
         };
         members.retain(|it| self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(it.clone()));
-        let drivers = self.finder.start_for(&members, cell, None)?;
+        let drivers = self.finder.start_for(&members, cluster, cell, None)?;
         let verdict = |index: usize| self.verdict_of(&members[index], &drivers[index]);
         let first = self.race(&drivers, verdict).await;
         first.map(|(_, verdict)| verdict).map_err(|_| self.unavailable(String::new()))
@@ -199,13 +202,13 @@ impl Search<'_> {
         for _ in 0..CELLS_MAX {
             let Err(Error::NotHosted { node, .. }) = &reply else { break };
             let Some(cell) = node.hosted.iter().next() else { break };
-            reply = self.ask(endpoint, (node.cluster, cell)).await;
+            reply = self.ask(endpoint, node.cluster, cell).await;
         }
         reply
     }
 
-    async fn ask(&self, endpoint: &str, cell: (ClusterId, CellId)) -> Result<NodeInfo, Error> {
-        self.query(&self.finder.start_for(&[endpoint.to_owned()], cell, None)?[0]).await
+    async fn ask(&self, endpoint: &str, cluster: ClusterId, cell: CellId) -> Result<NodeInfo, Error> {
+        self.query(&self.finder.start_for(&[endpoint.to_owned()], cluster, cell, None)?[0]).await
     }
 
     async fn query(&self, driver: &Handle) -> Result<NodeInfo, Error> {
@@ -275,7 +278,8 @@ where
 /// Configures a core that talks only to `endpoint`.
 pub(crate) fn pinned_config(
     endpoint: &str,
-    (cluster, cell): (ClusterId, CellId),
+    cluster: ClusterId,
+    cell: CellId,
     timeout: Duration,
 ) -> Result<ClientConfig, Error> {
     Ok(ClientConfig {

@@ -223,17 +223,17 @@ async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<O
 
 async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed, Error> {
     let credentials = &cluster.credentials;
-    let info =
-        match members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await {
-            // Only a bootstrapped cluster has nodes that lack a cell.
-            Err(Error::NotHosted { node: info, .. }) => {
-                let state = MemberState::Bootstrapped(info.cluster);
-                let layout = Layout { members: info.members, cells: info.cells };
-                return Ok(Observed { state, node: info.node, nonce: 0, layout });
-            }
-            result => result?,
-        };
-    let status = status_of(address, (info.cluster, CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
+    let info = match members_of(address, ClusterId::default(), CellId(0), ATTEMPT_TIMEOUT, credentials).await
+    {
+        // Only a bootstrapped cluster has nodes that lack a cell.
+        Err(Error::NotHosted { node: info, .. }) => {
+            let state = MemberState::Bootstrapped(info.cluster);
+            let layout = Layout { members: info.members, cells: info.cells };
+            return Ok(Observed { state, node: info.node, nonce: 0, layout });
+        }
+        result => result?,
+    };
+    let status = status_of(address, info.cluster, CellId(0), ATTEMPT_TIMEOUT, credentials).await?;
     let state = match status.role.as_str() {
         "bootstrapping" if status.lineage.epoch > Epoch(0) => MemberState::Restored,
         "bootstrapping" => MemberState::Formatted(info.cluster),

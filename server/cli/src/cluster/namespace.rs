@@ -211,8 +211,7 @@ impl Command<'_> {
             if let Some(detail) = self.check_target(namespace, source, target).await? {
                 return Ok(refuse(namespace, &detail));
             }
-            match self.client.start_move(namespace, (source, target), args.drain_timeout, args.dry_run).await
-            {
+            match self.client.start_move(namespace, source, target, args.drain_timeout, args.dry_run).await {
                 Ok(()) => break (source, row),
                 // This or another move has just handed it off.
                 Err(Error::Moved { .. }) => {}

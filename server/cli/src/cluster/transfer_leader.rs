@@ -121,7 +121,8 @@ async fn transfer_cell(
         let retry_deadline = *retry_deadline.get_or_insert_with(|| Instant::now() + status::SETTLE_TIME);
         match transfer_leader(
             &address,
-            (args.cluster.id, cell),
+            args.cluster.id,
+            cell,
             to,
             args.cluster.timeout,
             &args.cluster.credentials,

@@ -199,8 +199,15 @@ fn promote_as_replacement(cluster: &Cluster, old: u16) {
     wait_until("the node is promoted", WAIT_TIMEOUT, || {
         let leader = cluster.nodes[cluster.leader(CELL)].client.to_string();
         let change = MembershipChange::Promote { node: NodeId(4), replaces: NodeId(old) };
-        let cell = (ClusterId::default(), CELL);
-        block_on(change_members(&leader, cell, change, WAIT_TIMEOUT, &Credentials::default())).ok()
+        block_on(change_members(
+            &leader,
+            ClusterId::default(),
+            CELL,
+            change,
+            WAIT_TIMEOUT,
+            &Credentials::default(),
+        ))
+        .ok()
     });
 }
 

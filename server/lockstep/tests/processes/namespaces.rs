@@ -117,7 +117,7 @@ async fn target_refuses_a_move_from_a_cell_with_another_policy() {
     let aborted = RouteState::Aborted(AbortReason::PolicyMismatch);
     for (cell, expected) in [(0, aborted), (1, RouteState::Foreign)] {
         client.apply_policy(CellId(cell), 1, &policy).await.unwrap();
-        client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+        client.start_move("pay", CellId(0), CellId(1), TTL, false).await.unwrap();
         let state = async || client.namespace(CellId(0), "pay").await.unwrap().state;
         within(async { while state().await.is_moving() {} }).await;
         assert_eq!(state().await, expected);
@@ -131,7 +131,7 @@ async fn waiting_command_follows_a_move() {
     let guard = client.lock(JOB).acquire().await.unwrap();
     let command = cli.spawn("lock /ls/pay/job -- true");
     within(async { while client.get(JOB).await.unwrap().waiters.is_empty() {} }).await;
-    client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+    client.start_move("pay", CellId(0), CellId(1), TTL, false).await.unwrap();
     guard.release().await.unwrap();
     expect_exit(command, 0, "was moved; waiting for it again");
 }
@@ -204,7 +204,7 @@ async fn proxies_follow_a_move() {
     let leasing = proxy.acquire_lease(caller, &key, "test", 60_000, lock());
     within(async { while client.get(JOB).await.unwrap().waiters.len() < 2 {} }).await;
 
-    client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+    client.start_move("pay", CellId(0), CellId(1), TTL, false).await.unwrap();
     within(async { while proxy.keep_alive(caller, &old).await.unwrap().changes == 0 {} }).await;
     assert_eq!(proxy.release(caller, &old, JOB, first, None).await, Ok(true));
     assert_eq!(waiting.await.unwrap_err().status, Status::SessionMoved);

@@ -75,7 +75,7 @@ async fn measure(cluster: Cluster, view: Option<CellView>) -> Option<Load> {
     let view = view.filter(CellView::is_from_leader)?;
     let timeout = ATTEMPT_TIMEOUT.min(cluster.timeout);
     let query =
-        || status_of(&view.members.client_address, (cluster.id, view.cell), timeout, &cluster.credentials);
+        || status_of(&view.members.client_address, cluster.id, view.cell, timeout, &cluster.credentials);
     let before = query().await.ok()?;
     let start = Instant::now();
     tokio::time::sleep(SAMPLE_TIME).await;

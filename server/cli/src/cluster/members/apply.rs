@@ -95,7 +95,6 @@ enum Attempt {
 
 async fn try_once(cluster: &Cluster, view: &CellView, request: &MembershipChange) -> Result<Attempt, Error> {
     let (address, leader) = status::find_leader(cluster, view.cell).await?;
-    let cell = (cluster.id, view.cell);
     let credentials = &cluster.credentials;
     if node_to_step_down(&view.members, request) == Some(leader.node) {
         // Any other voter may be the next to be removed.
@@ -103,9 +102,9 @@ async fn try_once(cluster: &Cluster, view: &CellView, request: &MembershipChange
             |it: &&MemberInfo| view.member(it.node).is_some_and(|it| it.replaces == leader.node);
         let mut healthy = leader.members.iter().filter(|it| it.is_voter && it.is_reachable && !it.is_stalled);
         let successor = healthy.find(is_replacement).map(|member| member.node);
-        transfer_leader(&address, cell, successor, cluster.timeout, credentials).await?;
+        transfer_leader(&address, cluster.id, view.cell, successor, cluster.timeout, credentials).await?;
         return Ok(Attempt::LeadershipTransferred);
     }
-    change_members(&address, cell, request.clone(), cluster.timeout, credentials).await?;
+    change_members(&address, cluster.id, view.cell, request.clone(), cluster.timeout, credentials).await?;
     Ok(Attempt::Done)
 }

@@ -80,8 +80,7 @@ impl Subject {
         if self.address.is_empty() {
             return false;
         }
-        let reply =
-            members_of(&self.address, (cluster.id, CellId(0)), SETTLE_TIME, &cluster.credentials).await;
+        let reply = members_of(&self.address, cluster.id, CellId(0), SETTLE_TIME, &cluster.credentials).await;
         matches!(
             reply,
             Err(Error::NotHosted { node, .. }) if node.node == self.node && node.hosted.is_empty()

@@ -85,7 +85,7 @@ impl Target {
             });
         }
         // Accept any cluster id, in order to explain a mismatch.
-        let query = |cell| members_of(endpoint, (ClusterId::default(), cell), timeout, credentials);
+        let query = |cell| members_of(endpoint, ClusterId::default(), cell, timeout, credentials);
         let info = match query(CellId(0)).await {
             Err(Error::NotHosted { node, .. }) => query(first_cell(cluster, endpoint, &node)?).await?,
             result => result?,
@@ -172,9 +172,8 @@ impl Target {
         let endpoint = &self.endpoint;
         let hosted = self.hosted().unwrap_or_default();
         for CellView { cell, lineage, .. } in survey.views().filter(|view| hosted.contains(view.cell)) {
-            let own = status_of(endpoint, (cluster.id, *cell), cluster.timeout, &cluster.credentials)
-                .await?
-                .lineage;
+            let own =
+                status_of(endpoint, cluster.id, *cell, cluster.timeout, &cluster.credentials).await?.lineage;
             if own.is_bootstrapped() && lineage.is_bootstrapped() && own.bootstrap_id != lineage.bootstrap_id
             {
                 return Err(Failure::Refused(format!(
@@ -192,9 +191,8 @@ impl Target {
     pub(crate) async fn check(&self, cluster: &Cluster, cells: &[CellView]) -> Result<(), Failure> {
         let State::Formatted(info) = &self.state else { return Ok(()) };
         for view in cells {
-            let own =
-                status_of(&self.endpoint, (cluster.id, view.cell), cluster.timeout, &cluster.credentials)
-                    .await?;
+            let own = status_of(&self.endpoint, cluster.id, view.cell, cluster.timeout, &cluster.credentials)
+                .await?;
             if let Some(reason) = join_error(&view.members, info, &own.role) {
                 return Err(Failure::Refused(reason));
             }

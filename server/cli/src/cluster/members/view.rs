@@ -143,7 +143,7 @@ pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
     let mut replies: Vec<_> = replies.collect();
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
     for (address, status) in replies {
-        if let Ok(members) = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await {
+        if let Ok(members) = members_of(address, cluster.id, cell, timeout, &cluster.credentials).await {
             let StatusInfo { role, access_checksum, lineage, .. } = status.clone();
             return CellView { cell, members, role, stalled: Vec::new(), access_checksum, lineage }.into();
         }
@@ -197,7 +197,7 @@ async fn leader_view(
 ) -> Result<Option<CellView>, Error> {
     // Use a short timeout: if this leader just failed, another is elected soon.
     let timeout = LEADER_TIMEOUT.min(cluster.timeout);
-    let members = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await?;
+    let members = members_of(address, cluster.id, cell, timeout, &cluster.credentials).await?;
     let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
     let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
     let StatusInfo { role, access_checksum, lineage, .. } = leader;

@@ -175,7 +175,7 @@ pub(crate) async fn until_caught_up(
 async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<LogIndex> {
     let member = view.members.members.iter().find(|member| member.node == node && member.is_reachable)?;
     let status =
-        status_of(&member.client_address, (cluster.id, view.cell), SHORT_TIMEOUT, &cluster.credentials)
+        status_of(&member.client_address, cluster.id, view.cell, SHORT_TIMEOUT, &cluster.credentials)
             .await
             .ok()?;
     (status.node == node).then_some(status.applied)

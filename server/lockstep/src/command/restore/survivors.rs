@@ -121,7 +121,7 @@ async fn examine(
         Err(Error::Unavailable { .. }) => return Ok(Finding::Unreachable),
         Err(error) => return Err(error),
     }
-    let cluster = match members_of(address, (ClusterId::default(), CellId(0)), TIMEOUT, credentials).await {
+    let cluster = match members_of(address, ClusterId::default(), CellId(0), TIMEOUT, credentials).await {
         Ok(members) => members.cluster,
         Err(Error::NotHosted { node, .. }) => node.cluster,
         Err(error) => return Err(error),
@@ -132,7 +132,7 @@ async fn examine(
     let mut cells = CellSet::default();
     let mut highest = None;
     for cell in (0..header.cells()).map(CellId) {
-        let reply = status_of(address, (cluster, cell), TIMEOUT, credentials).await;
+        let reply = status_of(address, cluster, cell, TIMEOUT, credentials).await;
         listed.extend(listed_members(&reply).into_iter().cloned());
         let lineage = match reply {
             Ok(status) => status.lineage,

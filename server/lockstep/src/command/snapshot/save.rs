@@ -198,7 +198,7 @@ async fn describe_cluster(cluster: &mut Cluster, cells: &[CellId]) -> Result<Des
         nodes.extend(leader.members.into_iter().map(|member| member.address));
         // The cells that are not saved may be down, so their last known members must do.
         for other in (0..cluster.cells).map(CellId).filter(|other| !cells.contains(other)) {
-            let reply = status_of(&address, (cluster.id, other), cluster.timeout, &cluster.credentials).await;
+            let reply = status_of(&address, cluster.id, other, cluster.timeout, &cluster.credentials).await;
             nodes.extend(listed_members(&reply).into_iter().cloned());
         }
     }
@@ -345,7 +345,7 @@ async fn save_cell(
         }
         let others = cluster.endpoints.iter().filter(|other| **other != address).cloned();
         let endpoints = std::iter::once(address.clone()).chain(others).collect();
-        let save = SnapshotDownload::connect(endpoints, (cluster.id, cell), &cluster.credentials)?;
+        let save = SnapshotDownload::connect(endpoints, cluster.id, cell, &cluster.credentials)?;
         let saved = tokio::select! {
             biased;
             saved = save_once(cell, &save, file) => saved?,

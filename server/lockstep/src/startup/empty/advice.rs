@@ -95,7 +95,7 @@ async fn investigate(
 }
 
 async fn describe(address: &str, cell: CellId, credentials: &Credentials) -> Option<NodeInfo> {
-    match members_of(address, (ClusterId::default(), cell), QUERY_TIMEOUT, credentials).await {
+    match members_of(address, ClusterId::default(), cell, QUERY_TIMEOUT, credentials).await {
         Ok(members) => Some(members.into()),
         Err(Error::NotHosted { node, .. }) => Some(*node),
         Err(_) => None,
@@ -122,7 +122,7 @@ async fn find_group(
 /// Returns `None` unless a node with data is at `address`. It may refuse to report its status.
 async fn query<'a>(address: &'a str, credentials: &Credentials) -> Option<Reply<'a>> {
     let None = provision(address, None, QUERY_TIMEOUT, credentials).await.ok()? else { return None };
-    let status = |cell| status_of(address, (ClusterId::default(), cell), QUERY_TIMEOUT, credentials);
+    let status = |cell| status_of(address, ClusterId::default(), cell, QUERY_TIMEOUT, credentials);
     let mut reply = status(CellId(0)).await;
     if let Err(Error::NotHosted { node, .. }) = &reply
         && let Some(cell) = node.hosted.iter().next()
