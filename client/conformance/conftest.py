@@ -7,7 +7,7 @@ import pytest
 
 from cluster import LEADER, Cluster
 from driver import LANGUAGES, Workers
-from group import Group
+from pool import Pool
 
 
 @pytest.fixture(scope="session")
@@ -39,8 +39,8 @@ def name():
 
 
 @pytest.fixture
-def group(cluster, name):
-    return Group(cluster, name)
+def pool(cluster, name):
+    return Pool(cluster, name)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -108,7 +108,7 @@ class Worker:
         events = self._queue(id, kind)
         assert events.empty(), f"{self.language}: expected nothing for {id!r}, got {' '.join(events.get())}"
 
-    def drain(self, id, kind=None):
+    def take_all(self, id, kind=None):
         """Returns the events that have arrived in the queue of `kind`, without waiting."""
         events = self._queue(id, kind)
         return [events.get() for _ in range(events.qsize())]

@@ -17,7 +17,7 @@ import pytest
 from cluster import PROXIES, Cluster, wait_until
 from driver import LANGUAGES, Workers
 from firewall import CLIENT_GID, dropping, private_network
-from group import Group, Member
+from pool import Member, Pool
 from usage import Usage
 
 MINUTES = float(os.environ["LOCKSTEP_LONG_RUN_MINUTES"])
@@ -90,7 +90,7 @@ class Application:
 
     def read_watch(self):
         """Returns the fence of the last grant that the watch has reported."""
-        for kind, text in self.worker.drain("watch"):
+        for kind, text in self.worker.take_all("watch"):
             assert kind != "error", f"the watch of {self.path} failed: {text}"
             if kind == "held":
                 self.watched_fence = int(text.split()[1].split(":")[0])
@@ -181,7 +181,7 @@ def test_all_languages_outlast_random_faults(cluster):
     usage = Usage(cluster.directory / "usage.csv")
     with Workers(cluster, None, ttl=TTL, nodes=NODES) as start, ThreadPoolExecutor(len(LANGUAGES)) as threads:
         workers = [start(language) for language in LANGUAGES]
-        pool = Group(cluster, "/ls/shared/pool")
+        pool = Pool(cluster, "/ls/shared/pool")
         members = [pool.join(worker, PARTITIONS_PER_WORKER * len(workers)) for worker in workers]
         shares = dict.fromkeys(members, PARTITIONS_PER_WORKER)
         slots = pool.settle(shares)

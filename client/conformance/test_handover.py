@@ -6,7 +6,7 @@ import pytest
 
 from cluster import paused, wait_until
 from driver import LANGUAGES, Workers, libraries
-from group import Member, moved
+from pool import Member, moved
 from test_locks import LONG_TTL
 
 
@@ -31,36 +31,36 @@ def expect_exit(member):
 
 
 @libraries
-def test_partition_saves_a_checkpoint_at_handover_and_shutdown(start, group):
-    a = group.join(start(ttl=LONG_TTL), 4, "saving")
-    before = group.settle({a: 4})
-    b = group.join(a.worker, 4)
-    group.settle({a: 2, b: 2})
+def test_partition_saves_a_checkpoint_at_handover_and_shutdown(start, pool):
+    a = pool.join(start(ttl=LONG_TTL), 4, "saving")
+    before = pool.settle({a: 4})
+    b = pool.join(a.worker, 4)
+    pool.settle({a: 2, b: 2})
     assert a.checkpoints() == {index: before[index][1] for index in b.running}
     assert not any(a.fence(index) for index in b.running), "a fence has outlasted its work"
     kept = a.running
     a.leave()
     assert a.checkpoints() == kept
     assert not any(a.fence(index) for index in kept), "a fence has outlasted its work"
-    group.settle({b: 4}, after=before)
+    pool.settle({b: 4}, after=before)
 
 
 @libraries
 @pytest.mark.parametrize("lock", ["partitions", "members"])
 @pytest.mark.parametrize("options", ["", "--force"], ids=["request", "force"])
-def test_revoked_partition_saves_a_checkpoint_unless_it_is_lost(start, group, lock, options):
-    a = group.join(start(), 1, "saving")
-    before = group.settle({a: 1})
+def test_revoked_partition_saves_a_checkpoint_unless_it_is_lost(start, pool, lock, options):
+    a = pool.join(start(), 1, "saving")
+    before = pool.settle({a: 1})
     fences = a.running
-    group.revoke(f"{group.name}/{lock}", options)
-    group.settle({a: 1}, after=before)
+    pool.revoke(f"{pool.name}/{lock}", options)
+    pool.settle({a: 1}, after=before)
     assert a.checkpoints() == ({} if options else fences)
 
 
 @libraries
-def test_stopping_partition_has_its_fence_until_its_deadline(cluster, start, group):
-    a = group.join(start(ttl=4), 1, "stubborn")
-    group.settle({a: 1})
+def test_stopping_partition_has_its_fence_until_its_deadline(cluster, start, pool):
+    a = pool.join(start(ttl=4), 1, "stubborn")
+    pool.settle({a: 1})
     a.send("leave")
     time.sleep(5)
     assert a.fence(0) == a.running[0], "stopping work has no fence"
@@ -69,17 +69,17 @@ def test_stopping_partition_has_its_fence_until_its_deadline(cluster, start, gro
         assert a.fence(0) is None, "the fence is stale"
 
 
-def test_all_languages_save_checkpoints_for_their_partitions(cluster, group):
+def test_all_languages_save_checkpoints_for_their_partitions(cluster, pool):
     """They have the same id, so each takes over from the previous one."""
     with Workers(cluster, None) as start:
-        members = [group.join(start(language), 3, "saving", "pod") for language in LANGUAGES]
+        members = [pool.join(start(language), 3, "saving", "pod") for language in LANGUAGES]
         slots = None
         for member in members:
-            slots = group.settle({member: 3}, after=slots)
+            slots = pool.settle({member: 3}, after=slots)
             fences = member.running
             member.leave()
             assert member.checkpoints() == fences
-        assert group.runs() == 3 * len(members)
+        assert pool.runs() == 3 * len(members)
 
 
 @libraries
@@ -122,80 +122,80 @@ def test_elected_leader_has_its_fence_while_stopping_until_it_is_lost(cluster, s
 
 
 @libraries
-def test_stuck_partition_does_not_stop_the_others_after_a_pause(cluster, start, group):
+def test_stuck_partition_does_not_stop_the_others_after_a_pause(cluster, start, pool):
     # All of a member's work has one style, so these holds limit it to one partition until the pause.
-    releases = [cluster.block(group.members_lock, "--shared --value count=8") for _ in range(7)]
-    a = group.join(start(ttl=3), 8, "stubborn", "pod")
-    group.settle({a: 1})
+    releases = [cluster.block(pool.members_lock, "--shared --value count=8") for _ in range(7)]
+    a = pool.join(start(ttl=3), 8, "stubborn", "pod")
+    pool.settle({a: 1})
     stuck = a.running[0]
     with paused(a.worker.process):
         for release in releases:
             release()
-        cluster.await_unused(group.members_lock)
-    wait_until(lambda: len(a.running) == len(group.slots()) == 8, "the other partitions have not resumed")
-    group.await_values("count=8 id=pod stuck=0")
+        cluster.await_unused(pool.members_lock)
+    wait_until(lambda: len(a.running) == len(pool.slots()) == 8, "the other partitions have not resumed")
+    pool.await_values("count=8 id=pod stuck=0")
     assert a.running[0] == stuck and a.fence(0) is None, "the stuck work has a fence"
-    slots = group.slots()
+    slots = pool.slots()
     a.send("unblock")
-    assert group.settle({a: 8}) == slots
-    group.await_values("count=8 id=pod")
-    assert group.runs() == 9
+    assert pool.settle({a: 8}) == slots
+    pool.await_values("count=8 id=pod")
+    assert pool.runs() == 9
 
 
-def revoke_stuck_slot(group):
+def revoke_stuck_slot(pool):
     """Revokes the newest slot by force, and waits for its next grant. Returns its index."""
-    before = group.slots()
-    (index,) = group.revoke(group.partitions_lock, "--force")
-    wait_until(lambda: group.slots().get(index) not in (None, before[index]), "the slot is not granted again")
+    before = pool.slots()
+    (index,) = pool.revoke(pool.partitions_lock, "--force")
+    wait_until(lambda: pool.slots().get(index) not in (None, before[index]), "the slot is not granted again")
     return index
 
 
 @libraries
 @pytest.mark.parametrize("state", ["running", "stopping"])
-def test_stuck_partition_is_granted_again_after_a_forced_revoke(start, group, state):
-    a = group.join(start(), 3, "stubborn")
-    before = group.settle({a: 3})
+def test_stuck_partition_is_granted_again_after_a_forced_revoke(start, pool, state):
+    a = pool.join(start(), 3, "stubborn")
+    before = pool.settle({a: 3})
     if state == "stopping":
-        (index,) = group.revoke(group.partitions_lock)
-        group.await_values(f"count=3 stuck={index}")
-    index = revoke_stuck_slot(group)
+        (index,) = pool.revoke(pool.partitions_lock)
+        pool.await_values(f"count=3 stuck={index}")
+    index = revoke_stuck_slot(pool)
     assert a.fence(index) is None, "the fence is stale"
-    group.await_values(f"count=3 stuck={index}")
+    pool.await_values(f"count=3 stuck={index}")
     a.await_warning("still running")
     # The third grant must wait for the first work too.
-    assert revoke_stuck_slot(group) == index
-    group.expect_no_change(1)
-    assert group.runs() == 3 and group.values() == [f"count=3 stuck={index}"]
-    slots = group.slots()
+    assert revoke_stuck_slot(pool) == index
+    pool.expect_no_change(1)
+    assert pool.runs() == 3 and pool.values() == [f"count=3 stuck={index}"]
+    slots = pool.slots()
     a.send("unblock")
-    assert group.settle({a: 3}) == slots and moved(before, slots) == {index}
-    group.await_values("count=3")
-    assert group.runs() == 4
+    assert pool.settle({a: 3}) == slots and moved(before, slots) == {index}
+    pool.await_values("count=3")
+    assert pool.runs() == 4
 
 
 @libraries
-def test_partition_that_waits_for_stuck_work_is_handed_over_at_once(start, group):
-    a = group.join(start(), 2, "stubborn")
-    group.settle({a: 2})
-    index = revoke_stuck_slot(group)
-    b = group.join(start(), 2)
+def test_partition_that_waits_for_stuck_work_is_handed_over_at_once(start, pool):
+    a = pool.join(start(), 2, "stubborn")
+    pool.settle({a: 2})
+    index = revoke_stuck_slot(pool)
+    b = pool.join(start(), 2)
     wait_until(lambda: index in b.running, "the idle slot is not released")
-    group.await_values(f"count=2 stuck={index}", "count=2")
+    pool.await_values(f"count=2 stuck={index}", "count=2")
     a.send("unblock")
-    group.settle({a: 1, b: 1})
-    group.await_values("count=2", "count=2")
-    assert group.runs() == 3, "work has started for a released slot"
+    pool.settle({a: 1, b: 1})
+    pool.await_values("count=2", "count=2")
+    assert pool.runs() == 3, "work has started for a released slot"
 
 
 @libraries
-def test_forced_revoke_of_a_stuck_partition_lets_the_count_change(start, group):
-    old = group.join(start(), 1, "stubborn", "pod")
-    before = group.settle({old: 1})
-    new = group.join(start(), 2)
+def test_forced_revoke_of_a_stuck_partition_lets_the_count_change(start, pool):
+    old = pool.join(start(), 1, "stubborn", "pod")
+    before = pool.settle({old: 1})
+    new = pool.join(start(), 2)
     old.send("leave")
-    group.await_values("count=1 id=pod leaving stuck=0", "count=2")
-    group.revoke(group.partitions_lock, "--force")
-    group.settle({new: 2}, after=before)
+    pool.await_values("count=1 id=pod leaving stuck=0", "count=2")
+    pool.revoke(pool.partitions_lock, "--force")
+    pool.settle({new: 2}, after=before)
     assert old.fence(0) is None, "the fence is stale"
     old.worker.expect_nothing(old.id)
     old.send("unblock")
@@ -203,8 +203,8 @@ def test_forced_revoke_of_a_stuck_partition_lets_the_count_change(start, group):
 
 
 @libraries
-def test_failures_of_partitions_are_summarized(start, group):
-    a = group.join(start(ttl=LONG_TTL), 256, "failing")
+def test_failures_of_partitions_are_summarized(start, pool):
+    a = pool.join(start(ttl=LONG_TTL), 256, "failing")
     wait_until(lambda: a.warnings("restarting"), "the first failure is not logged", 5)
     time.sleep(5)
     assert a.warnings("restarting") == 1, "the failures flood the log"
@@ -218,10 +218,10 @@ def test_failures_of_partitions_are_summarized(start, group):
 
 @libraries
 @pytest.mark.parametrize("style, count", [("prompt", 4), ("stubborn", 1)])
-def test_partition_can_exit_the_process(start, group, style, count):
+def test_partition_can_exit_the_process(start, pool, style, count):
     """A library with async and blocking calls uses a different one for each style."""
-    a = group.join(start(), count, style)
-    group.settle({a: count})
+    a = pool.join(start(), count, style)
+    pool.settle({a: count})
     expect_exit(a)
 
 

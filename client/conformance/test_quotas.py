@@ -7,7 +7,7 @@ import pytest
 
 from cluster import wait_until
 from driver import libraries
-from group import Member
+from pool import Member
 
 quotas = pytest.mark.parametrize("quota", ["max_locks", "max_sessions"])
 
@@ -55,7 +55,7 @@ def test_refused_acquire_names_the_quota(cluster, start, name, quota, wait, seco
 
 @libraries
 @quotas
-def test_waits_outlast_a_quota(cluster, start, group, name, quota):
+def test_waits_outlast_a_quota(cluster, start, pool, name, quota):
     worker = start()
     commands = acquires(name, quota, 60_000)
     leader = Member(worker, "leader")
@@ -63,7 +63,7 @@ def test_waits_outlast_a_quota(cluster, start, group, name, quota):
         for command in commands.values():
             worker.send(command)
         leader.send("lead", f"{name}/leader", "prompt")
-        member = group.start(worker, 2)
+        member = pool.start(worker, 2)
         leader.await_warning(f"{quota} = 0")
         # Longer than the call timeout.
         time.sleep(11)
@@ -72,7 +72,7 @@ def test_waits_outlast_a_quota(cluster, start, group, name, quota):
     for id in commands:
         worker.expect(id, "acquired")
     wait_until(lambda: leader.running, "the candidate does not lead")
-    group.settle({member: 2})
+    pool.settle({member: 2})
 
 
 @libraries

@@ -13,7 +13,7 @@ import pytest
 from cluster import BALANCER_NAME, FOLLOWERS, LEADER, NODES, PROXIES, Cluster, wait_until
 from driver import LANGUAGES, NATIVE, Workers
 from firewall import CLIENT_GID, HOSTS, hide, private_network
-from group import Group
+from pool import Pool
 
 # The libraries' default.
 TTL = 10
@@ -77,15 +77,15 @@ def undisturbed(cluster, name, endpoints, hidden=()):
     with cluster.killed(*PROXIES):
         cluster.proxy_endpoints = endpoints
         hide(*hidden)
-    group = Group(cluster, name)
+    pool = Pool(cluster, name)
     faults_ended = threading.Event()
-    with Workers(cluster, None, ttl=TTL, nodes=endpoints) as start, ThreadPoolExecutor(len(LANGUAGES)) as pool:
+    with Workers(cluster, None, ttl=TTL, nodes=endpoints) as start, ThreadPoolExecutor(len(LANGUAGES)) as executor:
         workers = [start(language) for language in LANGUAGES]
-        members = [group.join(worker, len(workers)) for worker in workers]
+        members = [pool.join(worker, len(workers)) for worker in workers]
         shares = dict.fromkeys(members, 1)
-        before = group.settle(shares), group.runs()
+        before = pool.settle(shares), pool.runs()
         try:
-            runs = [pool.submit(Application(worker, name).run, cluster, faults_ended) for worker in workers]
+            runs = [executor.submit(Application(worker, name).run, cluster, faults_ended) for worker in workers]
             native = [worker.process for worker in workers if worker.language in NATIVE]
             yield native + [cluster.processes[proxy] for proxy in PROXIES]
             # Long enough for a session to expire, and then for a worker to give up a silent watch.
@@ -94,10 +94,10 @@ def undisturbed(cluster, name, endpoints, hidden=()):
             faults_ended.set()
         for run in runs:
             run.result()
-        assert (group.settle(shares), group.runs()) == before, "work has moved"
+        assert (pool.settle(shares), pool.runs()) == before, "work has moved"
         for member in members[:-1]:
             member.leave()
-        group.settle({members[-1]: len(workers)})
+        pool.settle({members[-1]: len(workers)})
 
 
 def test_all_languages_survive_a_cut_from_the_leader(cluster, name):

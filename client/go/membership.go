@@ -1,4 +1,4 @@
-// One stay of a worker in a partition group, with a private session and a watch.
+// One stay of a worker in a worker pool, with a private session and a watch.
 //
 // The hold on NAME/members is never released by itself. Closing the session ends it together with any slot or wait in
 // flight, so no slot outlives its membership.
@@ -93,7 +93,7 @@ func (m *membership) run(ctx context.Context) error {
 	return context.Cause(m.staying)
 }
 
-// acquire waits for one of the group's locks, in the private session only.
+// acquire waits for one of the pool's locks, in the private session only.
 func (m *membership) acquire(ctx context.Context, suffix string, onRetry func(error), options ...Option) (*Lock, error) {
 	once := func(ctx context.Context, _ string, r *request) (*Lock, error) {
 		r.onRetry = onRetry

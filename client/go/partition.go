@@ -25,7 +25,7 @@ type Partition struct {
 // Index returns the number of the partition, from 0 to Count() - 1.
 func (p *Partition) Index() int { return p.lock.Slot() }
 
-// Count returns the number of partitions in the group.
+// Count returns the number of partitions in the pool.
 func (p *Partition) Count() int { return p.count }
 
 // Fence returns the number to send with a write. Call it before each write. It fails like [Lock.Fence].
@@ -34,7 +34,7 @@ func (p *Partition) Fence() (uint64, error) { return p.lock.Fence() }
 // Err returns an error that matches [ErrLost] or [ErrReleased] once the ownership has ended, and nil until then.
 func (p *Partition) Err() error { return p.lock.Err() }
 
-// Name returns the name of the group's semaphore, for [Client.Check].
+// Name returns the name of the pool's semaphore, for [Client.Check].
 func (p *Partition) Name() string { return p.lock.Name() }
 
 // Token returns the number that identifies this grant, for [Client.Check]. It fails like [Lock.Fence].
@@ -50,7 +50,7 @@ func (p *Partition) SetValue(ctx context.Context, value string) error {
 
 // WorkerConfig describes a worker of [Client.Partitions]. Both fields are optional.
 type WorkerConfig struct {
-	// ID is a name that is unique in the group and survives a restart, such as a pod's name. A worker gets no partitions
+	// ID is a name that is unique in the pool and survives a restart, such as a pod's name. A worker gets no partitions
 	// while an earlier one has its ID, so a crash loop takes only one share. It has up to 255 characters from '!' to '~'.
 	ID string
 	// Address has up to 1,024 bytes, for [Client.ObservePartitions].
@@ -67,18 +67,18 @@ func (c WorkerConfig) validate() error {
 	)
 }
 
-// Partitions joins a group of workers that divide count partitions evenly, from 1 to 1,000. It calls work in a new
+// Partitions joins a pool of workers that divide count partitions evenly, from 1 to 1,000. It calls work in a new
 // goroutine for each partition that this worker owns.
 //
 // The work's context ends when the partition must move ([ErrReleaseRequested]), when it is lost ([ErrLost]), when an
-// error makes the worker leave the group, or with ctx. The partition is released only once the work has returned, so
+// error makes the worker leave the pool, or with ctx. The partition is released only once the work has returned, so
 // the fence stays valid for a checkpoint, except after a loss. Work that returns earlier is logged and restarted, after
 // 50 ms to 5 s. A panic is not recovered. Work that ignores its context blocks only its own partition.
 //
 // Ending ctx is a graceful shutdown: Partitions hands its partitions over and returns nil. It continues through outages
 // and exceeded limits, and fails only with [ErrInvalid], [ErrDenied] or [ErrClosed]. It always waits for all work.
 func (c *Client) Partitions(ctx context.Context, name string, count int, config WorkerConfig, work func(context.Context, *Partition) error) error {
-	if err := cmp.Or(checkGroupName(name), checkCount(count), invalid(config.validate())); err != nil {
+	if err := cmp.Or(checkPoolName(name), checkCount(count), invalid(config.validate())); err != nil {
 		return annotate("join", name, err)
 	}
 	if work == nil {

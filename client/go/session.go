@@ -28,10 +28,10 @@ type session struct {
 	drops  semaphore
 	// renewed signals a successful keep-alive.
 	renewed chan struct{}
-	// draining ends with the session, or a little later if the cluster ended it. Each release that is in flight can
+	// releasing ends with the session, or a little later if the cluster ended it. Each release that is in flight can
 	// then learn from its own reply whether it came too late.
-	draining    context.Context
-	endDraining context.CancelFunc
+	releasing    context.Context
+	endReleasing context.CancelFunc
 
 	// claims counts the holds, waits, and unconfirmed releases and cancels. The client's mutex guards it and usedAt.
 	claims int
@@ -72,7 +72,7 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},
 	}
-	s.draining, s.endDraining = context.WithCancel(c.open)
+	s.releasing, s.endReleasing = context.WithCancel(c.open)
 	s.window = newWindow(s.barrier)
 	s.confirm = s.renew
 	s.extend(r.sentAt, reply.validity)
@@ -117,11 +117,11 @@ func (s *session) call(ctx context.Context, r *request, reply any) error {
 
 // callToDrop sends a release or cancel. A burst of them takes turns, so that it does not delay a keep-alive.
 func (s *session) callToDrop(r *request, reply any) error {
-	if err := s.drops.enter(s.draining); err != nil {
+	if err := s.drops.enter(s.releasing); err != nil {
 		return err
 	}
 	defer s.drops.leave()
-	return s.call(s.draining, r, reply)
+	return s.call(s.releasing, r, reply)
 }
 
 // barrier cancels an unused request id. That goes through the log like an acquire, and changes no lock.
@@ -234,9 +234,9 @@ const closeRetryMax = time.Hour
 // close ends the session in the cluster, which frees its locks and waits at once.
 func (s *session) close() {
 	if s.err() == errSessionEnded {
-		time.AfterFunc(releaseTimeout, s.endDraining)
+		time.AfterFunc(releaseTimeout, s.endReleasing)
 	} else {
-		s.endDraining()
+		s.endReleasing()
 	}
 	s.loseLocks()
 	if s.mustExpire() {

@@ -223,8 +223,8 @@ class Worker:
                 emit("metrics", id, *self.metrics.totals())
             case "partitions", name, count, address, style, *worker_id:
                 pool = self.pools[id] = Pool(id, style)
-                group = self.client.partitions(name, int(count), address=address, id="".join(worker_id))
-                await group.run_until(pool.leave, pool.work)
+                partitions = self.client.partitions(name, int(count), address=address, id="".join(worker_id))
+                await partitions.run_until(pool.leave, pool.work)
                 emit("left", id)
             case "lead", name, style:
                 self.elections[id] = self.client.lock(name)

@@ -15,7 +15,7 @@ import { CLIENT_CLOSED, type Hold, type Lock } from "./lock.js";
 import { HoldSet, type LockSet } from "./lockset.js";
 import { checkPrefix, orderNames, parseName } from "./name.js";
 import { type Assignment, followOwners } from "./partitions/assignment.js";
-import { parseGroupName } from "./partitions/group.js";
+import { parsePoolName } from "./partitions/pool.js";
 import type { Partition } from "./partitions/work.js";
 import { type PartitionOptions, parseWorker, runWorker } from "./partitions.js";
 import {
@@ -210,7 +210,7 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Joins a group of workers that divide `count` partitions evenly, from 1 to 1,000, and calls `work` for each
+   * Joins a pool of workers that divide `count` partitions evenly, from 1 to 1,000, and calls `work` for each
    * partition that this worker owns.
    *
    * `partition.signal` tells `work` to stop. Unless the partition is lost, it stays owned until `work` ends.
@@ -234,13 +234,13 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Yields the owners of a group's {@link partitions}: at first, and then after each change.
+   * Yields the owners of a pool's {@link partitions}: at first, and then after each change.
    *
    * It continues through outages, during which the last result may be out of date. It ends when `options.signal`
    * aborts or the client is closed.
    */
   async *observePartitions(name: string, options: AbortOptions = {}): AsyncGenerator<Assignment, void> {
-    yield* followOwners(parseGroupName(name), this.watchPrefix(name, options));
+    yield* followOwners(parsePoolName(name), this.watchPrefix(name, options));
   }
 
   /**

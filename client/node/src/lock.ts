@@ -55,7 +55,7 @@ export interface Lock extends AsyncDisposable {
 
 /** The reasons for a loss that is intended, and needs no warning. */
 export const CLIENT_CLOSED = "the client was closed";
-export const GROUP_LEFT = "the worker has left its group";
+export const POOL_LEFT = "the worker has left its group";
 
 /** What a hold needs from its session or lease. */
 export interface Backing {
@@ -254,7 +254,7 @@ export class Hold implements Lock {
 
   #recordLoss(reason: string): void {
     this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
-    if (reason === CLIENT_CLOSED || reason === GROUP_LEFT) return;
+    if (reason === CLIENT_CLOSED || reason === POOL_LEFT) return;
     this.#transport.log.onLost(this.name, reason);
     this.#transport.listener.onLoss?.(this.name, this.#loss);
   }

@@ -1,7 +1,7 @@
-//! A worker of a group that divides partitions: its arguments, and the loop that joins again.
+//! A worker of a pool that divides partitions: its arguments, and the loop that joins again.
 
 import { checkText, checkUnicode } from "./errors.js";
-import { checkCount, checkId, formatMember, parseGroupName } from "./partitions/group.js";
+import { checkCount, checkId, formatMember, parsePoolName } from "./partitions/pool.js";
 import { Membership, type Worker } from "./partitions/membership.js";
 import { Runner, type Work } from "./partitions/work.js";
 import { type AbortOptions, checkAbortOptions, LockRequest, VALUE_BYTES_MAX } from "./request.js";
@@ -12,7 +12,7 @@ import type { Transport } from "./transport.js";
 /** How to run a worker. */
 export interface PartitionOptions extends AbortOptions {
   /**
-   * A name that is unique in the group and survives a restart, such as the pod's: up to 255 printable ASCII characters,
+   * A name that is unique in the pool and survives a restart, such as the pod's: up to 255 printable ASCII characters,
    * without spaces. A worker owns nothing while an earlier one has its id, so a crash loop takes only one share.
    */
   id?: string;
@@ -23,7 +23,7 @@ export interface PartitionOptions extends AbortOptions {
 }
 
 export function parseWorker(name: string, count: number, work: Work, options: PartitionOptions): Worker {
-  const { members, slots } = parseGroupName(name);
+  const { members, slots } = parsePoolName(name);
   checkCount(count);
   checkAbortOptions(options, ["id", "address"]);
   const { id = "", address = "" } = options;

@@ -1,4 +1,4 @@
-//! Partitions against real servers. The conformance suite covers mixed groups, and faults of proxies and nodes.
+//! Partitions against real servers. The conformance suite covers mixed pools, and faults of proxies and nodes.
 
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
@@ -15,7 +15,7 @@ import {
   partitionOf,
 } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
-import { quotaOf, toMembers } from "../dist/partitions/group.js";
+import { quotaOf, toMembers } from "../dist/partitions/pool.js";
 import { startBalancer } from "./balancer.mjs";
 import { startSecuredCluster, until } from "./cluster.mjs";
 

@@ -30,7 +30,7 @@ const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS 
 /** By ID: `{ controller, settled, lock, fences }`, or for `run` `{ lock, fences, finish }`. */
 const claims = new Map();
 /** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail, exit }` by index. */
-const groups = new Map();
+const pools = new Map();
 /** By ID: the name of an election. */
 const elections = new Map();
 let isClosing = false;
@@ -96,12 +96,12 @@ function fenceOrNone(read) {
 }
 
 /** Returns the work and the shutdown signal of a worker or a candidate. */
-function addGroup(id, style) {
-  const group = { shutdown: new AbortController(), runs: new Map() };
+function addPool(id, style) {
+  const pool = { shutdown: new AbortController(), runs: new Map() };
   const unblocked = new Promise((resolve) => {
-    group.unblock = resolve;
+    pool.unblock = resolve;
   });
-  groups.set(id, group);
+  pools.set(id, pool);
   async function work(partition) {
     if (style === "failing") throw new Error("told to fail");
     const { index = 0 } = partition;
@@ -111,7 +111,7 @@ function addGroup(id, style) {
     emit("started", id, index, fence);
     try {
       await new Promise((resolve, fail) => {
-        group.runs.set(index, { partition, fail, exit: () => process.exit(3) });
+        pool.runs.set(index, { partition, fail, exit: () => process.exit(3) });
         onAbort(partition.signal, resolve);
       });
       if (style === "stubborn") await unblocked;
@@ -123,7 +123,7 @@ function addGroup(id, style) {
       emit("stopped", id, index);
     }
   }
-  return { work, signal: group.shutdown.signal };
+  return { work, signal: pool.shutdown.signal };
 }
 
 const commands = {
@@ -212,22 +212,22 @@ const commands = {
     for await (const leader of client.observe(name)) emit("leader", id, leader?.value ?? "-");
   },
   async partitions(id, name, count, address, style, workerId) {
-    const { work, signal } = addGroup(id, style);
+    const { work, signal } = addPool(id, style);
     await client.partitions(name, Number(count), work, { id: workerId, address, signal });
     emit("left", id);
   },
   async lead(id, name, style) {
     elections.set(id, name);
-    const { work, signal } = addGroup(id, style);
+    const { work, signal } = addPool(id, style);
     await client.lead(name, work, { signal });
     emit("left", id);
   },
-  exit: (id, index) => groups.get(id).runs.get(Number(index)).exit(),
-  leave: (id) => groups.get(id).shutdown.abort(),
-  unblock: (id) => groups.get(id).unblock(),
-  fail: (id, index) => groups.get(id).runs.get(Number(index)).fail(new Error("told to fail")),
+  exit: (id, index) => pools.get(id).runs.get(Number(index)).exit(),
+  leave: (id) => pools.get(id).shutdown.abort(),
+  unblock: (id) => pools.get(id).unblock(),
+  fail: (id, index) => pools.get(id).runs.get(Number(index)).fail(new Error("told to fail")),
   "partition-fence"(id, index) {
-    const latest = groups.get(id).runs.get(Number(index));
+    const latest = pools.get(id).runs.get(Number(index));
     emit("partition-fence", id, index, latest ? fenceOrNone(() => latest.partition.fence) : "none");
   },
   async owners(id, name, key) {
@@ -257,4 +257,4 @@ for await (const line of createInterface(process.stdin)) run(...line.split(" "))
 isClosing = true;
 await client.close();
 for (const { finish } of claims.values()) finish?.();
-for (const { unblock } of groups.values()) unblock();
+for (const { unblock } of pools.values()) unblock();

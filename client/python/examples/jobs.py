@@ -16,7 +16,7 @@ from psycopg_pool import ConnectionPool
 
 import lockstep
 
-GROUP = "/ls/example/jobs"
+WORKER_POOL = "/ls/example/jobs"
 
 SCHEMA = """
 CREATE TABLE example_jobs (
@@ -94,7 +94,7 @@ def run_worker(count: int, id: str | None) -> None:
     with lockstep.Client() as client, ConnectionPool(configure=configure, open=False) as pool:
         # A worker that cannot reach the database must not take partitions.
         pool.wait()
-        client.partitions(GROUP, count, id=id).run_until(stop, functools.partial(work, pool))
+        client.partitions(WORKER_POOL, count, id=id).run_until(stop, functools.partial(work, pool))
 
 
 def add_jobs(number: int) -> None:

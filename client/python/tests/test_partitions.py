@@ -67,8 +67,8 @@ def test_thousand_threads_share_file_descriptors_and_do_not_poll(
             started.release()
             partition.wait_stop_requested()
 
-        group = lockstep.Client().partitions(NAME, 1000)
-        threading.Thread(target=group.run, args=[work], daemon=True).start()
+        pool = lockstep.Client().partitions(NAME, 1000)
+        threading.Thread(target=pool.run, args=[work], daemon=True).start()
         for _ in range(1000):
             started.acquire()
         time.sleep(1)
@@ -272,7 +272,7 @@ def test_mistakes_fail_before_any_request(
             asyncio.run(lockstep_async_client.partitions(NAME, 1).run_until(blocking_event, work))
 
 
-def test_empty_group_has_no_owners(lockstep_client: Client) -> None:
+def test_empty_pool_has_no_owners(lockstep_client: Client) -> None:
     assignment = lockstep_client.observe_partitions(NAME).next(10)
     assert assignment.count == 0
     assert [assignment.owner(-1), assignment.owner(0), assignment.owner_of(b"key")] == [None] * 3

@@ -139,7 +139,7 @@ impl Driver {
         let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
         let mut sleeps_until = Time::NEVER;
         loop {
-            self.drain_core();
+            self.poll_core();
             if !self.core.has_lease_calls() {
                 self.closers.clear();
             }
@@ -179,7 +179,7 @@ impl Driver {
             }
             let has_holds = self.core.has_sessions() || self.core.has_lease_calls();
             if ends_at.is_some_and(|at| !has_holds || tokio::time::Instant::now() >= at) {
-                return self.drain_core();
+                return self.poll_core();
             }
         }
     }
@@ -187,7 +187,7 @@ impl Driver {
     async fn on_timer(&mut self) {
         let handle =
             |id, event, bytes: &[u8]| on_socket_event(&mut self.core, id, event, bytes, self.host.now());
-        self.sockets.drain(&mut self.buffer, handle).await;
+        self.sockets.catch_up(&mut self.buffer, handle).await;
         let now = self.host.now();
         self.spare.take_if(|spare| spare.expires_at <= now);
         self.core.on_tick(now);
@@ -290,7 +290,7 @@ impl Driver {
             Command::Expire { call } => {
                 self.core.abandon(call, now);
                 // Prefer the core's reason, if it has one.
-                self.drain_core();
+                self.poll_core();
                 if let Some(lost) = self.holds.remove(&call) {
                     lost.notify(LossReason::Unconfirmed);
                 }
@@ -332,7 +332,7 @@ impl Driver {
     }
 
     /// Executes the core's actions and delivers its events.
-    fn drain_core(&mut self) {
+    fn poll_core(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {

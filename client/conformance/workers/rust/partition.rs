@@ -58,15 +58,17 @@ impl Pool {
                 runtime.block_on(client.lock(name).lead_until(leave, work)).map(drop)
             }
             ["partitions", id, name, count, address, style @ "stubborn", ref worker_id @ ..] => {
-                let group =
+                let partitions =
                     blocking.partitions(name, parse_count(count)).address(address).id(worker_id.concat());
-                group.run_until(&self.leave, |it| runtime.block_on(self.work(id, style, it.index(), &it)))
+                partitions
+                    .run_until(&self.leave, |it| runtime.block_on(self.work(id, style, it.index(), &it)))
             }
             ["partitions", id, name, count, address, style, ref worker_id @ ..] => {
-                let group =
+                let partitions =
                     client.partitions(name, parse_count(count)).address(address).id(worker_id.concat());
-                runtime
-                    .block_on(group.run_until(leave, async |it| self.work(id, style, it.index(), &it).await))
+                runtime.block_on(
+                    partitions.run_until(leave, async |it| self.work(id, style, it.index(), &it).await),
+                )
             }
             _ => panic!("invalid command: {words:?}"),
         }

@@ -15,7 +15,7 @@ import (
 
 var errWorkFailed = errors.New("the test made this work fail")
 
-// A member is a task's worker in a partition group, or its candidate in an election.
+// A member is a task's worker in a worker pool, or its candidate in an election.
 type member struct {
 	style     string
 	unblocked context.Context

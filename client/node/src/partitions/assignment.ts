@@ -3,13 +3,13 @@
 import { checkUnicode, invalid } from "../errors.js";
 import type { Holder } from "../holders.js";
 import { applyBatch, type Batch } from "../watch.js";
-import { checkCount, type GroupNames, toMembers } from "./group.js";
+import { checkCount, type PoolNames, toMembers } from "./pool.js";
 
 const CRC32_POLYNOMIAL = 0xedb88320;
 
-/** The owners of a group's partitions at one time. It never changes. An owner's `value` is its address. */
+/** The owners of a pool's partitions at one time. It never changes. An owner's `value` is its address. */
 export interface Assignment {
-  /** The number of partitions, or 0 if the group has no workers. */
+  /** The number of partitions, or 0 if the pool has no workers. */
   readonly count: number;
   /**
    * Returns the owner of a partition, or `null` if it has none or does not exist.
@@ -36,7 +36,7 @@ export function partitionOf(key: string, count: number): number {
 }
 
 export async function* followOwners(
-  names: GroupNames,
+  names: PoolNames,
   batches: AsyncIterable<Batch>,
 ): AsyncGenerator<Assignment> {
   const members = new Map<string, Holder>();

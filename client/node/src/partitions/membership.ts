@@ -1,18 +1,18 @@
-//! One stay of a worker in its group, with one watch and one private session.
+//! One stay of a worker in its pool, with one watch and one private session.
 //!
 //! `members` is never released. Closing the session ends it atomically with any slot or wait that is still in flight.
 
 import { describeError, hasCode } from "../errors.js";
 import type { Holder } from "../holders.js";
 import { reportAcquire } from "../listener.js";
-import { CLIENT_CLOSED, GROUP_LEFT, type Hold } from "../lock.js";
+import { CLIENT_CLOSED, POOL_LEFT, type Hold } from "../lock.js";
 import type { LockRequest } from "../request.js";
 import { Scope, untilAborted } from "../scope.js";
 import { Session } from "../session.js";
 import { Alarm, Backoff, CLEANUP_WAIT_MS, waitAtMost } from "../time.js";
 import type { Transport } from "../transport.js";
 import { applyBatch, watch } from "../watch.js";
-import { formatMember, type Member, quotaOf, toMembers } from "./group.js";
+import { formatMember, type Member, quotaOf, toMembers } from "./pool.js";
 import type { Runner, Work } from "./work.js";
 
 const WAITS_MAX = 32;
@@ -82,7 +82,7 @@ export class Membership {
     closed.unsubscribe(onClosed);
     this.#watchAlarm.clear();
     if (this.#session) {
-      this.#session.end(GROUP_LEFT);
+      this.#session.end(POOL_LEFT);
       await waitAtMost(CLEANUP_WAIT_MS, this.#session.closed);
     }
     if (this.#permanentError) throw this.#permanentError;
@@ -171,7 +171,7 @@ export class Membership {
       void this.#runClaim(this.#session);
     }
     if (this.#waiting.size === 0) this.#acquireAlarm.clear();
-    if (this.#isLeaving && this.#claimCount === 0) this.#left.abort(new Error(GROUP_LEFT));
+    if (this.#isLeaving && this.#claimCount === 0) this.#left.abort(new Error(POOL_LEFT));
   }
 
   get #claimCount(): number {

@@ -13,7 +13,7 @@ export interface Partition
   extends Pick<Lock, "name" | "fence" | "token" | "session" | "isHeld" | "remainingMs" | "setValue"> {
   /** From 0 to `count - 1`. */
   readonly index: number;
-  /** The number of partitions in the group. */
+  /** The number of partitions in the pool. */
   readonly count: number;
   /** Aborts when the work must stop. Unless the partition is lost, the fence stays valid until the work has ended. */
   readonly signal: AbortSignal;

@@ -59,7 +59,7 @@ export class Endpoint {
     const kept: Peer[] = [];
     for (const peer of this.peers) {
       if (added.delete(peer.address)) kept.push(peer);
-      else peer.drain(new Error("the name no longer has this address"));
+      else peer.shutDown(new Error("the name no longer has this address"));
     }
     this.peers = [...added].map((address) => new Peer({ url: this.url, address }, this.#settings));
     this.peers.push(...kept);
@@ -91,7 +91,7 @@ export class Candidates {
   }
 
   close(reason: Error): void {
-    for (const peer of this.#endpoints.flatMap(({ peers }) => peers)) peer.drain(reason);
+    for (const peer of this.#endpoints.flatMap(({ peers }) => peers)) peer.shutDown(reason);
   }
 }
 

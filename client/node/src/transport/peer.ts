@@ -27,7 +27,7 @@ export class Peer {
   #secureContext: SecureContext;
   #ticker: NodeJS.Timeout | undefined;
   #healthCheck: Exchange | undefined;
-  #isDrained = false;
+  #isShutDown = false;
 
   constructor(target: Target, settings: Settings) {
     const { url, address } = target;
@@ -51,11 +51,11 @@ export class Peer {
   }
 
   /** Ends the use of this address. Requests that were sent may finish. */
-  drain(reason: Error): void {
-    this.#isDrained = true;
+  shutDown(reason: Error): void {
+    this.#isShutDown = true;
     this.#healthCheck?.fail(reason);
-    this.#control.drain(reason);
-    this.#general.drain(reason);
+    this.#control.shutDown(reason);
+    this.#general.shutDown(reason);
   }
 
   #connections(): Connection[] {
@@ -109,7 +109,7 @@ export class Peer {
   }
 
   #checkHealth(): void {
-    if (this.#isDrained) return;
+    if (this.#isShutDown) return;
     this.#healthCheck?.fail(undefined);
     this.#healthCheck = new Exchange(HEALTH_CHECK);
     this.submit(this.#healthCheck);

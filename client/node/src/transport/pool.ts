@@ -58,7 +58,7 @@ export class Pool {
   }
 
   /** Fails the requests that have no connection, and closes each connection after its last request. */
-  drain(reason: Error): void {
+  shutDown(reason: Error): void {
     for (const exchange of this.#queued()) exchange.fail(reason);
     for (const dial of this.#dials) dial.cancel();
     for (const connection of this.connections) connection.retire();

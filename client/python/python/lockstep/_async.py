@@ -106,7 +106,7 @@ class AsyncClient(BaseClient):
     def partitions(
         self, name: str, /, count: int, *, address: bytes | str = b"", id: str | None = None
     ) -> "AsyncPartitions":
-        """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
+        """Describe a pool whose workers divide `count` partitions evenly. Nothing is sent until it is run.
 
         Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
         If the count can ever change, the resource must keep the fence with each key's data.
@@ -117,7 +117,7 @@ class AsyncClient(BaseClient):
         return AsyncPartitions(self, name, count, address, id)
 
     def observe_partitions(self, name: str) -> "AsyncWatch[Assignment]":
-        """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
+        """Follow the owners of a pool's partitions. A slow reader skips outdated assignments."""
         return AsyncWatch(self._client().observe_partitions(name), self)
 
 
@@ -359,10 +359,10 @@ _Work: TypeAlias = Callable[[AsyncPartition], Awaitable[object]]
 
 
 class AsyncPartitions(BasePartitions):
-    """A description of a group of workers, from `AsyncClient.partitions`."""
+    """A description of a pool of workers, from `AsyncClient.partitions`."""
 
     async def run(self, work: _Work) -> None:
-        """Join the group, and run `work` in a new task for each partition that this worker owns.
+        """Join the pool, and run `work` in a new task for each partition that this worker owns.
 
         `work` must return once `partition.stop_requested` is true. A loss also cancels it.
         A partition is handed over only after its work has returned. Work that returns or raises earlier
@@ -375,7 +375,7 @@ class AsyncPartitions(BasePartitions):
         await self.run_until(asyncio.Event(), work)
 
     async def run_until(self, stop: asyncio.Event, work: _Work) -> None:
-        """Like `run`, but stop all work, leave the group and return once `stop` is set."""
+        """Like `run`, but stop all work, leave the pool and return once `stop` is set."""
         if not inspect.iscoroutinefunction(stop.wait):
             raise TypeError("waiting for `stop` would block the event loop; use an asyncio.Event")
 

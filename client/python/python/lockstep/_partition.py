@@ -50,9 +50,9 @@ class BasePartitions:
 
 
 class BasePartition(BaseHold):
-    def __init__(self, group: BasePartitions, index: int, hold: _native.Hold) -> None:
-        super().__init__(group._client, (f"{group._name}/partitions",), hold, _native.Scope())
-        self._group = group
+    def __init__(self, pool: BasePartitions, index: int, hold: _native.Hold) -> None:
+        super().__init__(pool._client, (f"{pool._name}/partitions",), hold, _native.Scope())
+        self._pool = pool
         self._index = index
         self._register()
 
@@ -63,11 +63,11 @@ class BasePartition(BaseHold):
 
     @property
     def count(self) -> int:
-        """The number of partitions in the group."""
-        return self._group._count
+        """The number of partitions in the pool."""
+        return self._pool._count
 
     def __str__(self) -> str:
-        return f"partition {self._index} of {self._group._name}"
+        return f"partition {self._index} of {self._pool._name}"
 
     def _hand_over(self) -> None:
         """Report that the work has returned. The worker releases the slot in the background."""

@@ -130,14 +130,14 @@ class Batch:
 
 
 class Assignment:
-    """The owners of a group's partitions at one moment. An owner's `value` is its worker's address."""
+    """The owners of a pool's partitions at one moment. An owner's `value` is its worker's address."""
 
     def __init__(self, owners: _native.Assignment) -> None:
         self._owners = owners
 
     @property
     def count(self) -> int:
-        """The partition count in effect, or 0 if the group has no workers."""
+        """The partition count in effect, or 0 if the pool has no workers."""
         return self._owners.count() or 0
 
     def owner(self, index: int) -> Held | None:

@@ -104,7 +104,7 @@ class Client(BaseClient):
     def partitions(
         self, name: str, /, count: int, *, address: bytes | str = b"", id: str | None = None
     ) -> "Partitions":
-        """Describe a group whose workers divide `count` partitions evenly. Nothing is sent until it is run.
+        """Describe a pool whose workers divide `count` partitions evenly. Nothing is sent until it is run.
 
         Followers see `address`, of up to 1 KiB. Raises `InvalidRequestError` unless `count` is 1 to 1,000.
         If the count can ever change, the resource must keep the fence with each key's data.
@@ -115,7 +115,7 @@ class Client(BaseClient):
         return Partitions(self, name, count, address, id)
 
     def observe_partitions(self, name: str) -> "Watch[Assignment]":
-        """Follow the owners of a group's partitions. A slow reader skips outdated assignments."""
+        """Follow the owners of a pool's partitions. A slow reader skips outdated assignments."""
         return Watch(self._client().observe_partitions(name), self)
 
 
@@ -324,8 +324,8 @@ class Hold(Handle):
 class Partition(BasePartition, Handle):
     """A partition that this worker owns. Its work must return once `stop_requested` is true."""
 
-    def __init__(self, group: BasePartitions, index: int, hold: _native.Hold) -> None:
-        super().__init__(group, index, hold)
+    def __init__(self, pool: BasePartitions, index: int, hold: _native.Hold) -> None:
+        super().__init__(pool, index, hold)
         self._must_stop = threading.Event()
 
     def wait_stop_requested(self, timeout: Duration | None = None) -> bool:
@@ -339,10 +339,10 @@ class Partition(BasePartition, Handle):
 
 
 class Partitions(BasePartitions):
-    """A description of a group of workers, from `Client.partitions`."""
+    """A description of a pool of workers, from `Client.partitions`."""
 
     def run(self, work: Callable[[Partition], object]) -> None:
-        """Join the group, and call `work` on a new thread for each partition that this worker owns.
+        """Join the pool, and call `work` on a new thread for each partition that this worker owns.
 
         `work` must return once `partition.stop_requested` is true. A partition is handed over only after its
         work has returned. Work that returns or raises earlier is logged, and restarts after 50 ms, doubling
@@ -354,7 +354,7 @@ class Partitions(BasePartitions):
         self.run_until(threading.Event(), work)
 
     def run_until(self, stop: threading.Event, work: Callable[[Partition], object]) -> None:
-        """Like `run`, but stop all work, leave the group and return once `stop` is set."""
+        """Like `run`, but stop all work, leave the pool and return once `stop` is set."""
         if inspect.iscoroutinefunction(work):
             raise TypeError(_ASYNC_WORK)
         _Supervisor(self, stop, work).run()
@@ -363,8 +363,8 @@ class Partitions(BasePartitions):
 class _Supervisor:
     """Starts and wakes the threads of a worker's partitions, on a thread that signals cannot interrupt."""
 
-    def __init__(self, group: Partitions, stop: threading.Event, work: Callable[[Partition], object]) -> None:
-        self._group = group
+    def __init__(self, pool: Partitions, stop: threading.Event, work: Callable[[Partition], object]) -> None:
+        self._pool = pool
         self._stop = stop
         self._work = work
         self._failures = Failures()
@@ -374,8 +374,8 @@ class _Supervisor:
         self._exit_at = math.inf
 
     def run(self) -> None:
-        thread = threading.Thread(target=self._supervise, name=f"worker of {self._group._name}", daemon=True)
-        self._worker = self._group._join()
+        thread = threading.Thread(target=self._supervise, name=f"worker of {self._pool._name}", daemon=True)
+        self._worker = self._pool._join()
         try:
             thread.start()
             self._wait_done(self._stop)
@@ -398,7 +398,7 @@ class _Supervisor:
             dispatcher = ThreadDispatcher()
             with dispatcher.attached():
                 while grant := block(self._worker.next()):
-                    self._start(Partition(self._group, *grant), dispatcher)
+                    self._start(Partition(self._pool, *grant), dispatcher)
         except BaseException as error:
             self._error = self._error or error
         finally:
@@ -413,7 +413,7 @@ class _Supervisor:
         try:
             thread.start()
         except RuntimeError as error:
-            # The process is out of threads. Staying in the group would strand part of its share.
+            # The process is out of threads. Staying in the pool would strand part of its share.
             self._error = self._error or error
             self._worker.leave()
             partition._hand_over()

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::Error;
 use crate::runtime::credentials::Credentials;
-use crate::runtime::host::{self, Stream};
+use crate::runtime::host::{self, Transport};
 use crate::runtime::tls;
 use crate::{BearerToken, TokenSource};
 
@@ -102,7 +102,7 @@ async fn request(
 
 /// Sends one frame and returns the body of the reply.
 async fn exchange(
-    stream: &mut Box<dyn Stream>,
+    stream: &mut Box<dyn Transport>,
     kind: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) -> io::Result<Vec<u8>> {

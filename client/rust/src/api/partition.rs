@@ -28,8 +28,8 @@ use crate::api::name::parse_name;
 use crate::error::Error;
 
 impl Client {
-    /// Returns a builder for joining the group `name`, whose workers divide `count` partitions evenly.
-    /// `count` is 1 to 1,000. The group uses the locks `name/members` and `name/partitions`.
+    /// Returns a builder for joining the pool `name`, whose workers divide `count` partitions evenly.
+    /// `count` is 1 to 1,000. The pool uses the locks `name/members` and `name/partitions`.
     ///
     /// ```no_run
     /// # use lockstep_client::{Client, Error, FencingToken};
@@ -80,7 +80,7 @@ impl Partitions {
     /// - When a partition is lost, its work is cancelled at its current `await`.
     /// - Work that fails or returns is logged and restarted after 50 ms, doubling up to 5 s.
     ///
-    /// Dropping the future cancels all work and leaves the group. In a spawned task, the closure must own its
+    /// Dropping the future cancels all work and leaves the pool. In a spawned task, the closure must own its
     /// captures (`async move`).
     ///
     /// # Errors
@@ -118,7 +118,7 @@ impl Partitions {
         }
     }
 
-    /// Joins the group in the background, and returns the source of this worker's partitions. The caller runs,
+    /// Joins the pool in the background, and returns the source of this worker's partitions. The caller runs,
     /// stops and restarts the work.
     ///
     /// ```no_run

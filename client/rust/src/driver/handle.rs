@@ -20,7 +20,7 @@ use crate::driver::publisher::WatchCommand;
 use crate::driver::state::{HoldState, SessionState, SharedRoutes};
 use crate::error::Error;
 use crate::listener::Reporter;
-use crate::runtime::host::{Host, Stream};
+use crate::runtime::host::{Host, Transport};
 use crate::runtime::process::Process;
 
 /// How long a drop blocks until pending releases are written to the socket.
@@ -32,7 +32,7 @@ pub(crate) static TICKETS: AtomicU64 = AtomicU64::new(1);
 /// An established connection that passes between two drivers of one cell, which saves a handshake.
 pub(crate) struct Spare {
     pub(super) endpoint: String,
-    pub(super) stream: Box<dyn Stream>,
+    pub(super) stream: Box<dyn Transport>,
     /// The token that authenticated it.
     pub(super) token: Option<BearerToken>,
     pub(super) expires_at: Time,

@@ -27,12 +27,12 @@ use crate::runtime::tls::handshake;
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection to a member.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
 
 /// A pending connection attempt.
-pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>>;
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Transport>>> + Send>>;
 
 /// Provides a runtime, a clock and connections.
 pub trait Host: Debug + Send + Sync {
@@ -134,7 +134,7 @@ impl Host for SystemHost {
             }
             match credentials.tls {
                 Some(tls) => handshake(tls, &endpoint, stream).await,
-                None => Ok(Box::new(stream) as Box<dyn Stream>),
+                None => Ok(Box::new(stream) as Box<dyn Transport>),
             }
         })
     }

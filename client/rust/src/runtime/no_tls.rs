@@ -5,7 +5,7 @@ use std::io;
 use tokio::net::TcpStream;
 
 use crate::error::Error;
-use crate::runtime::host::Stream;
+use crate::runtime::host::Transport;
 
 /// TLS settings. This type has no values, because the `tls` feature is disabled.
 #[derive(Clone, Debug)]
@@ -23,7 +23,11 @@ pub(crate) fn from_env() -> Result<Option<Tls>, Error> {
     })
 }
 
-pub(crate) async fn handshake(tls: Tls, _endpoint: &str, _stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+pub(crate) async fn handshake(
+    tls: Tls,
+    _endpoint: &str,
+    _stream: TcpStream,
+) -> io::Result<Box<dyn Transport>> {
     match tls {}
 }
 

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker, ready};
 use lockstep_client_core::ConnectionId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::runtime::host::{Connecting, Stream};
+use crate::runtime::host::{Connecting, Transport};
 use crate::runtime::tls;
 
 /// Bounds the reads that precede a timer, so that a busy connection cannot postpone it.
@@ -49,10 +49,10 @@ impl Sockets {
     }
 
     /// Removes an established connection without closing it.
-    pub(crate) fn take(&mut self, connection: ConnectionId) -> Option<Box<dyn Stream>> {
+    pub(crate) fn take(&mut self, connection: ConnectionId) -> Option<Box<dyn Transport>> {
         let index = self.0.iter().position(|socket| socket.connection == connection)?;
         match self.0.remove(index)?.state {
-            State::Open(stream) => Some(stream),
+            State::Open(transport) => Some(transport),
             State::Connecting(_) => None,
         }
     }
@@ -60,14 +60,16 @@ impl Sockets {
     /// Writes `bytes`, or queues them until the socket accepts them.
     pub fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         let socket = self.0.iter_mut().find(|socket| socket.connection == connection);
-        let Some(Socket { state: State::Open(stream), outgoing, needs_flush, .. }) = socket else { return };
+        let Some(Socket { state: State::Open(transport), outgoing, needs_flush, .. }) = socket else {
+            return;
+        };
         // Fast path: the write usually completes immediately. `poll` handles any remainder or error.
         let cx = &mut Context::from_waker(Waker::noop());
-        let write = || Pin::new(&mut *stream).poll_write(cx, bytes);
+        let write = || Pin::new(&mut *transport).poll_write(cx, bytes);
         let written =
             if let Some(Poll::Ready(Ok(count))) = outgoing.is_empty().then(write) { count } else { 0 };
         outgoing.extend(&bytes[written..]);
-        *needs_flush = !matches!(Pin::new(stream).poll_flush(cx), Poll::Ready(Ok(())));
+        *needs_flush = !matches!(Pin::new(transport).poll_flush(cx), Poll::Ready(Ok(())));
     }
 
     /// Whether all output has been written to the sockets.
@@ -77,7 +79,7 @@ impl Sockets {
 
     /// Handles the events that have already occurred. A driver calls this before it fires a timer: if the process was
     /// paused or busy, the awaited reply may have arrived long ago.
-    pub async fn drain(
+    pub async fn catch_up(
         &mut self,
         buffer: &mut [u8],
         mut handle: impl FnMut(ConnectionId, SocketEvent, &[u8]),
@@ -121,7 +123,7 @@ impl Sockets {
 
 enum State {
     Connecting(Connecting),
-    Open(Box<dyn Stream>),
+    Open(Box<dyn Transport>),
 }
 
 struct Socket {
@@ -135,24 +137,25 @@ struct Socket {
 
 impl Socket {
     fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<SocketEvent>> {
-        let stream = match &mut self.state {
+        let transport = match &mut self.state {
             State::Connecting(connecting) => {
                 self.state = State::Open(ready!(connecting.as_mut().poll(cx))?);
                 return Poll::Ready(Ok(SocketEvent::Connected));
             }
-            State::Open(stream) => stream,
+            State::Open(transport) => transport,
         };
         while !self.outgoing.is_empty()
-            && let Poll::Ready(count) = Pin::new(&mut *stream).poll_write(cx, self.outgoing.as_slices().0)?
+            && let Poll::Ready(count) =
+                Pin::new(&mut *transport).poll_write(cx, self.outgoing.as_slices().0)?
         {
             self.outgoing.drain(..count);
             self.needs_flush = true;
         }
         if self.needs_flush {
-            self.needs_flush = Pin::new(&mut *stream).poll_flush(cx)?.is_pending();
+            self.needs_flush = Pin::new(&mut *transport).poll_flush(cx)?.is_pending();
         }
         let mut buffer = ReadBuf::new(buffer);
-        ready!(Pin::new(stream).poll_read(cx, &mut buffer))?;
+        ready!(Pin::new(transport).poll_read(cx, &mut buffer))?;
         Poll::Ready(match buffer.filled().len() {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             count => Ok(SocketEvent::Received(count)),
@@ -167,29 +170,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn drain_finds_input_that_arrived_while_the_thread_was_busy() {
+    async fn catch_up_finds_input_that_arrived_while_the_thread_was_busy() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let stream: Box<dyn Stream> =
+        let transport: Box<dyn Transport> =
             Box::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         let mut sockets = Sockets::default();
         let mut buffer = [0; 8];
-        sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
+        sockets.connect(ConnectionId(1), Box::pin(async { Ok(transport) }));
         sockets.next(&mut buffer).await;
         let (mut remote, _) = listener.accept().unwrap();
         std::io::Write::write_all(&mut remote, b"reply").unwrap();
         std::thread::sleep(std::time::Duration::from_millis(50));
         let mut events = Vec::new();
-        sockets.drain(&mut buffer, |_, event, _| events.push(event)).await;
+        sockets.catch_up(&mut buffer, |_, event, _| events.push(event)).await;
         assert!(matches!(events[..], [SocketEvent::Received(5)]), "{events:?}");
     }
 
     /// Like TLS, `BufWriter` accepts bytes that the socket has no space for.
     #[tokio::test(start_paused = true)]
-    async fn bytes_buffered_by_the_stream_are_flushed() {
+    async fn bytes_buffered_by_the_transport_are_flushed() {
         let (local, mut remote) = duplex(4);
         let mut sockets = Sockets::default();
-        let stream: Box<dyn Stream> = Box::new(BufWriter::new(local));
-        sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
+        let transport: Box<dyn Transport> = Box::new(BufWriter::new(local));
+        sockets.connect(ConnectionId(1), Box::pin(async { Ok(transport) }));
         let mut input = [0; 1];
         let mut received = [0; 100];
         sockets.next(&mut input).await;

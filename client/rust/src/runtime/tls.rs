@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::error::Error;
 use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};
-use crate::runtime::host::Stream;
+use crate::runtime::host::Transport;
 
 impl Credentials {
     /// Loads TLS files.
@@ -42,7 +42,7 @@ pub(crate) fn from_env() -> Result<Option<Tls>, Error> {
 }
 
 /// Performs the TLS handshake with the latest files.
-pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Transport>> {
     let reloading = tls.clone();
     // A stalled file system must not block the thread that sends keep-alives.
     let reload = tokio::task::spawn_blocking(move || reloading.reload());

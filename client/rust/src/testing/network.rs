@@ -18,7 +18,7 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Sleep};
 
-use crate::runtime::host::{Connecting, Host, Stream};
+use crate::runtime::host::{Connecting, Host, Transport};
 
 /// Buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 64 * 1024;
@@ -159,7 +159,7 @@ impl Host for TestHost {
             let id = accepted.ok_or_else(|| io::Error::other("client is partitioned by the test"))?;
             let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
             tokio::spawn(async move { network.serve(id, server_end, outputs).await });
-            Ok(Box::new(client_end) as Box<dyn Stream>)
+            Ok(Box::new(client_end) as Box<dyn Transport>)
         })
     }
 

@@ -30,8 +30,8 @@ impl Process {
         let started = Arc::new(Mutex::new(Vec::new()));
         let shutdown = Shutdown::new();
         let log = Arc::clone(&started);
-        let group = client.partitions(NAME, count).address(client.id());
-        let task = tokio::spawn(group.run_until(shutdown.triggered(), async move |partition| {
+        let pool = client.partitions(NAME, count).address(client.id());
+        let task = tokio::spawn(pool.run_until(shutdown.triggered(), async move |partition| {
             log.lock().unwrap().push(partition.clone());
             partition.stop_requested().await;
             Ok(())

@@ -52,7 +52,7 @@ impl Upload {
     }
 
     /// Uploads the full parts at the start of `buffer`, and removes them. Cancellation loses no data.
-    pub(crate) async fn drain(&mut self, buffer: &mut Vec<u8>) -> Result<(), StoreError> {
+    pub(crate) async fn send_full_parts(&mut self, buffer: &mut Vec<u8>) -> Result<(), StoreError> {
         while buffer.len() >= PART_BYTES {
             self.flush().await?;
             let rest = buffer.split_off(PART_BYTES);
@@ -75,7 +75,7 @@ impl Upload {
 
     /// Uploads the remaining bytes, completes the object, and reads it back. Returns its size in bytes.
     pub(crate) async fn finish(&mut self, mut rest: Vec<u8>) -> Result<u64, StoreError> {
-        self.drain(&mut rest).await?;
+        self.send_full_parts(&mut rest).await?;
         self.flush().await?;
         if !rest.is_empty() {
             self.send(rest);

@@ -214,7 +214,7 @@ impl Driver {
                 let handle = |id, event, bytes: &[u8]| {
                     on_socket_event(&mut self.core, id, event, bytes, self.host.now())
                 };
-                self.sockets.drain(&mut buffer, handle).await;
+                self.sockets.catch_up(&mut buffer, handle).await;
             }
         }
     }

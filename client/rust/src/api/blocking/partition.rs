@@ -11,12 +11,12 @@ use crate::api::shutdown::unless;
 use crate::{Assignment, Error, Partition, Shutdown, Worker};
 
 impl Client {
-    /// Returns a builder for joining a group of workers. See [`crate::Client::partitions`].
+    /// Returns a builder for joining a pool of workers. See [`crate::Client::partitions`].
     pub fn partitions(&self, name: impl Into<String>, count: u32) -> Partitions {
         Partitions(self.0.partitions(name, count))
     }
 
-    /// Follows the owners of a group's partitions, without joining it.
+    /// Follows the owners of a pool's partitions, without joining it.
     pub fn observe_partitions(&self, name: &str) -> PartitionObserver {
         PartitionObserver(self.0.observe_partitions(name), self.runtime())
     }
@@ -46,7 +46,7 @@ impl Partitions {
     /// See [`crate::Partitions::run`].
     ///
     /// # Panics
-    /// If `work` panics or a thread cannot start, this leaves the group and then panics.
+    /// If `work` panics or a thread cannot start, this leaves the pool and then panics.
     pub fn run<E: From<Error> + Display>(
         self,
         work: impl Fn(Partition) -> Result<(), E> + Sync,

@@ -20,7 +20,7 @@ impl Partition {
         self.index
     }
 
-    /// Returns the number of partitions in the group.
+    /// Returns the number of partitions in the pool.
     pub fn count(&self) -> u32 {
         self.count
     }

@@ -37,12 +37,12 @@ enum Event {
     Ended(ClaimId),
 }
 
-/// One stay in a group.
+/// One stay in a pool.
 pub(super) struct Membership<'a> {
     options: &'a Partitions,
     leave: &'a Shutdown,
     work: &'a mut WorkSet,
-    group: Pool,
+    pool: Pool,
     watch: Watch,
     /// The hold on `NAME/members`. It has no guard, which would release it at its deadline while a slot may recover.
     member: Arc<Hold>,
@@ -75,29 +75,29 @@ impl<'a> Membership<'a> {
         work: &'a mut WorkSet,
     ) -> Result<Option<Membership<'a>>, Error> {
         let client = &options.client;
-        let mut group = Pool::new(&options.name);
+        let mut pool = Pool::new(&options.name);
         let prepare = async {
-            let mut watch = client.watch(group.members_lock());
-            group.apply(watch.next().await?);
-            Ok((watch, client.open_session(group.members_lock(), client.ttl()).await?))
+            let mut watch = client.watch(pool.members_lock());
+            pool.apply(watch.next().await?);
+            Ok((watch, client.open_session(pool.members_lock(), client.ttl()).await?))
         };
         let Some((watch, session)) = unless(leave.triggered(), prepare).await.transpose()? else {
             return Ok(None);
         };
         let value = MemberValue::new(options.count, options.id.clone()).encode();
-        let acquire = client.lock(group.members_lock()).shared().value(value).acquire_in(&session);
+        let acquire = client.lock(pool.members_lock()).shared().value(value).acquire_in(&session);
         let Some(member) = unless(leave.triggered(), acquire).await.transpose()? else {
             // The acquire may have been granted, and the process may exit next.
             close(session).await;
             return Ok(None);
         };
-        let lock = client.lock(group.partitions_lock()).permits(options.count).value(options.address.clone());
+        let lock = client.lock(pool.partitions_lock()).permits(options.count).value(options.address.clone());
         let (name, mode) = lock.single("a partition")?;
         Ok(Some(Membership {
             options,
             leave,
             work,
-            group,
+            pool,
             watch,
             member: Arc::new(member),
             balancer: Balancer::new(session.id(), call_timeout_ms(session.ttl()), client.host().now()),
@@ -145,8 +145,8 @@ impl<'a> Membership<'a> {
     }
 
     fn on_batch(&mut self, batch: Batch) {
-        self.group.apply(batch);
-        let workers = self.group.workers();
+        self.pool.apply(batch);
+        let workers = self.pool.workers();
         self.balancer.on_view(&workers);
         let Partitions { name, count, id, .. } = self.options;
         let own = workers.iter().find(|worker| worker.hold.session == self.member.session().id());

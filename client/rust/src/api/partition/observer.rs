@@ -1,4 +1,4 @@
-//! Following the owners of a group's partitions.
+//! Following the owners of a pool's partitions.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,19 +13,19 @@ use crate::api::watch::{LastContact, Watch, unless_closed};
 use crate::error::Error;
 
 impl Client {
-    /// Follows the owners of a group's [partitions](Client::partitions), without joining it.
+    /// Follows the owners of a pool's [partitions](Client::partitions), without joining it.
     pub fn observe_partitions(&self, name: &str) -> PartitionObserver {
-        let group = Pool::new(name);
-        let parsed = parse_name(name).and_then(|_| parse_name(group.partitions_lock()));
-        PartitionObserver { watch: Watch::start(self, parsed, name, true), group }
+        let pool = Pool::new(name);
+        let parsed = parse_name(name).and_then(|_| parse_name(pool.partitions_lock()));
+        PartitionObserver { watch: Watch::start(self, parsed, name, true), pool }
     }
 }
 
-/// Follows the owners of a group's partitions. It is also a [`Stream`], which ends like that of a [`Watch`].
+/// Follows the owners of a pool's partitions. It is also a [`Stream`], which ends like that of a [`Watch`].
 #[derive(Debug)]
 pub struct PartitionObserver {
     watch: Watch,
-    group: Pool,
+    pool: Pool,
 }
 
 impl PartitionObserver {
@@ -44,11 +44,11 @@ impl PartitionObserver {
     }
 
     fn poll_assignment(&mut self, cx: &mut Context<'_>) -> Poll<Result<Assignment, Error>> {
-        self.group.apply(ready!(self.watch.poll_batch(cx))?);
+        self.pool.apply(ready!(self.watch.poll_batch(cx))?);
         while let Poll::Ready(batch) = self.watch.poll_batch(cx) {
-            self.group.apply(batch?);
+            self.pool.apply(batch?);
         }
-        Poll::Ready(Ok(self.group.assignment()))
+        Poll::Ready(Ok(self.pool.assignment()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::client::Client;
 
-/// A builder for joining a group of workers. See [`Client::partitions`].
+/// A builder for joining a pool of workers. See [`Client::partitions`].
 #[derive(Clone, Debug)]
 #[must_use = "`Partitions` does nothing until you call `run` or `join`"]
 pub struct Partitions {
@@ -20,7 +20,7 @@ impl Partitions {
         self
     }
 
-    /// Sets an id that is unique in the group and that this worker keeps across restarts, such as its pod's name.
+    /// Sets an id that is unique in the pool and that this worker keeps across restarts, such as its pod's name.
     /// It has at most 255 printable ASCII characters, without spaces. An empty id is no id.
     ///
     /// A worker owns nothing while an earlier one has its id. Without an id, each crash of a worker leaves

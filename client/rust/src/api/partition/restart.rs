@@ -61,7 +61,7 @@ impl FailureLogs {
     pub(crate) fn new(options: &Partitions) -> FailureLogs {
         let log = |message| {
             let host = Arc::clone(options.client.host());
-            Arc::new(FailureLog { host, group: options.name.clone(), message, pending: Mutex::new(None) })
+            Arc::new(FailureLog { host, pool: options.name.clone(), message, pending: Mutex::new(None) })
         };
         FailureLogs {
             running: log("a partition's work ended; restarting it"),
@@ -74,7 +74,7 @@ impl FailureLogs {
 /// Logs a failure at once, and those that follow in one summary per [`SUMMARY_INTERVAL`].
 pub(super) struct FailureLog {
     host: Arc<dyn Host>,
-    group: String,
+    pool: String,
     message: &'static str,
     /// `None` after an interval without failures.
     pending: Mutex<Option<Summary>>,
@@ -97,7 +97,7 @@ impl FailureLog {
         }
         *pending = Some(Summary::default());
         drop(pending);
-        tracing::warn!(group = self.group, partition, error, "{}", self.message);
+        tracing::warn!(group = self.pool, partition, error, "{}", self.message);
         let log = Arc::downgrade(self);
         let host = Arc::clone(&self.host);
         self.host.runtime().spawn(async move {
@@ -118,8 +118,13 @@ impl FailureLog {
         };
         *pending = Some(Summary::default());
         drop(pending);
-        let FailureLog { group, message, .. } = self;
-        tracing::warn!(group, partition, error, "{message} (the latest of {failures} since the last report)");
+        let FailureLog { pool, message, .. } = self;
+        tracing::warn!(
+            group = pool,
+            partition,
+            error,
+            "{message} (the latest of {failures} since the last report)"
+        );
         true
     }
 

@@ -17,7 +17,7 @@ use crate::runtime::host::Host;
 
 /// Work that was stopped together is reported together.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
-/// Each report is a write, which every worker of the group sees.
+/// Each report is a write, which every worker of the pool sees.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries the guards to the application, and then the error that ended the worker.
@@ -80,7 +80,7 @@ impl WorkSet {
 
 async fn report_stuck(
     host: Arc<dyn Host>,
-    group: String,
+    pool: String,
     mut changes: watch::Receiver<BTreeSet<u32>>,
     reports: watch::Sender<BTreeSet<u32>>,
 ) {
@@ -89,7 +89,7 @@ async fn report_stuck(
         let stuck = changes.borrow_and_update().clone();
         let partitions = &stuck - &reports.send_replace(stuck.clone());
         if !partitions.is_empty() {
-            tracing::warn!(group, ?partitions, "work is still running 2 s after it was asked to stop");
+            tracing::warn!(group = pool, ?partitions, "work is still running 2 s after it was asked to stop");
         }
         host.sleep(REPORT_INTERVAL).await;
     }

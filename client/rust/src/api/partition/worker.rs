@@ -1,4 +1,4 @@
-//! The application's side of a worker, and the task that keeps it in its group.
+//! The application's side of a worker, and the task that keeps it in its pool.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::driver::operation::ReplySender;
 use crate::error::Error;
 use crate::runtime::host::Host;
 
-/// A member of a group. See [`Partitions::join`].
+/// A member of a pool. See [`Partitions::join`].
 ///
 /// It joins again after an outage. Dropping it [leaves](Worker::leave).
 #[derive(Debug)]
-#[must_use = "the worker leaves its group when it is dropped"]
+#[must_use = "the worker leaves its pool when it is dropped"]
 pub struct Worker {
     name: String,
     host: Arc<dyn Host>,

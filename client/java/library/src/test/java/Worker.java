@@ -98,7 +98,7 @@ public final class Worker {
     private record Run(Partition partition, BlockingQueue<String> commands) {}
 
     /** The state of a {@code partitions} or {@code lead} command. */
-    private static final class Group {
+    private static final class Pool {
         final CompletableFuture<Runnable> leave = new CompletableFuture<>();
         final CompletableFuture<Void> unblocked = new CompletableFuture<>();
         final Map<Integer, Run> latestRuns = new ConcurrentHashMap<>();
@@ -110,7 +110,7 @@ public final class Worker {
     private final Map<String, Thread> acquires = new ConcurrentHashMap<>();
     private final Map<String, Hold> holds = new ConcurrentHashMap<>();
     private final Map<String, Grant> grants = new ConcurrentHashMap<>();
-    private final Map<String, Group> groups = new ConcurrentHashMap<>();
+    private final Map<String, Pool> pools = new ConcurrentHashMap<>();
     private final Map<String, String> electionNames = new ConcurrentHashMap<>();
     private final LockstepClient client;
     private volatile boolean isExiting;
@@ -130,7 +130,7 @@ public final class Worker {
                 worker.execute(line.split(" "));
             }
             worker.isExiting = true;
-            worker.groups.values().forEach(group -> group.unblocked.complete(null));
+            worker.pools.values().forEach(pool -> pool.unblocked.complete(null));
         }
     }
 
@@ -187,23 +187,23 @@ public final class Worker {
             }
             case "observe" -> spawn(id, () -> observe(id, words[2]));
             case "partitions" -> {
-                groups.put(id, new Group());
+                pools.put(id, new Pool());
                 String workerId = words.length > 6 ? words[6] : "";
                 spawn(id, () -> partitions(id, words[2], Integer.parseInt(words[3]), words[4], words[5], workerId));
             }
             case "lead" -> {
                 electionNames.put(id, words[2]);
-                groups.put(id, new Group());
+                pools.put(id, new Pool());
                 spawn(id, () -> lead(id, words[2], words[3]));
             }
-            case "leave" -> spawn(id, () -> groups.get(id).leave.join().run());
+            case "leave" -> spawn(id, () -> pools.get(id).leave.join().run());
             case "partition-fence" -> {
-                Run run = groups.get(id).latestRuns.get(Integer.valueOf(words[2]));
+                Run run = pools.get(id).latestRuns.get(Integer.valueOf(words[2]));
                 String fence = run == null ? "none" : fence(run.partition()::fence);
                 emit("partition-fence " + id + " " + words[2] + " " + fence);
             }
-            case "fail", "exit" -> groups.get(id).latestRuns.get(Integer.valueOf(words[2])).commands().add(words[0]);
-            case "unblock" -> groups.get(id).unblocked.complete(null);
+            case "fail", "exit" -> pools.get(id).latestRuns.get(Integer.valueOf(words[2])).commands().add(words[0]);
+            case "unblock" -> pools.get(id).unblocked.complete(null);
             case "owners" -> spawn(id, () -> owners(id, words[2], words[3]));
             case "partition-of" -> spawn(id,
                 () -> emit("partition " + id + " " + LockstepClient.partitionOf(words[2], Integer.parseInt(words[3]))));
@@ -320,14 +320,14 @@ public final class Worker {
             throws InterruptedException, ExecutionException {
         PartitionWorker worker =
             client.partitions(name, count).withId(workerId).withAddress(address).run(owned -> work(id, style, owned));
-        groups.get(id).leave.complete(worker::close);
+        pools.get(id).leave.complete(worker::close);
         worker.await();
         emit("left " + id);
     }
 
     private void lead(String id, String name, String style) throws InterruptedException, ExecutionException {
         Election election = client.lock(name).lead(hold -> work(id, style, new Partition(hold, 1)));
-        groups.get(id).leave.complete(election::close);
+        pools.get(id).leave.complete(election::close);
         election.await();
         emit("left " + id);
     }
@@ -336,9 +336,9 @@ public final class Worker {
         if (style.equals("failing")) {
             throw new IOException("the test asked for a failure");
         }
-        Group group = groups.get(id);
+        Pool pool = pools.get(id);
         var run = new Run(partition, new LinkedBlockingQueue<>());
-        group.latestRuns.put(partition.index(), run);
+        pool.latestRuns.put(partition.index(), run);
         String fence = fence(partition::fence);
         if (fence.equals("none")) {
             return;
@@ -351,7 +351,7 @@ public final class Worker {
             throw new IOException("the test asked for a failure");
         } catch (InterruptedException cancelled) {
             if (style.equals("stubborn")) {
-                group.unblocked.join();
+                pool.unblocked.join();
             } else if (style.equals("saving")) {
                 Thread.sleep(200);
                 emit("checkpoint " + id + " " + partition.index() + " " + fence(partition::fence));

@@ -64,7 +64,7 @@ impl Output {
             Output::Object(encoder, upload) => {
                 let encoder = encoder.as_mut().expect(FINISHED);
                 encoder.write(id, is_last, bytes).expect(IN_MEMORY);
-                Ok(upload.drain(encoder.get_mut()).await?)
+                Ok(upload.send_full_parts(encoder.get_mut()).await?)
             }
         }
     }

@@ -41,7 +41,7 @@ final class Cleanups {
     }
 
     /** Also waits for the cleanups that others start before they end. Returns false after the timeout. */
-    boolean drain() {
+    boolean awaitAll() {
         Deadline limit = Deadline.after(TIMEOUT);
         while (!unfinished.isEmpty() && !limit.hasPassed()) {
             await(limit);

@@ -88,7 +88,7 @@ final class Transport {
     }
 
     void close() {
-        if (!cleanups.drain()) {
+        if (!cleanups.awaitAll()) {
             Background.LOG.log(Level.WARNING, "closed with unconfirmed releases; those locks expire with their TTL");
         }
         isClosed = true;

@@ -61,9 +61,9 @@ class PartitionsTest {
             assertThrows(IllegalArgumentException.class, () -> client.partitions(name, count));
             assertThrows(IllegalArgumentException.class, () -> LockstepClient.partitionOf("key", count));
         }
-        for (String group : List.of("/ls/shop", "/ls/shop/a/", "/ls/a/" + "x".repeat(496))) {
-            assertThrows(IllegalArgumentException.class, () -> client.partitions(group, 1));
-            assertThrows(IllegalArgumentException.class, () -> client.observePartitions(group));
+        for (String pool : List.of("/ls/shop", "/ls/shop/a/", "/ls/a/" + "x".repeat(496))) {
+            assertThrows(IllegalArgumentException.class, () -> client.partitions(pool, 1));
+            assertThrows(IllegalArgumentException.class, () -> client.observePartitions(pool));
         }
         for (String id : List.of("a b", "é", "a\n", "x".repeat(256))) {
             assertThrows(IllegalArgumentException.class, () -> client.partitions(name, 1).withId(id));

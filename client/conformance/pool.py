@@ -1,4 +1,4 @@
-"""A group of workers that share partitions, as their `started` and `stopped` events describe it."""
+"""A pool of workers that share partitions, as their `started` and `stopped` events describe it."""
 
 import time
 
@@ -16,7 +16,7 @@ class Member:
         self._starts = []
 
     def _update(self):
-        for kind, text in self.worker.drain(self.id, "started"):
+        for kind, text in self.worker.take_all(self.id, "started"):
             if kind == "started":
                 index, fence = map(int, text.split())
                 assert index not in self._running, f"{self.id} runs partition {index} twice"
@@ -55,7 +55,7 @@ class Member:
 
     def checkpoints(self):
         """Returns the fence of each checkpoint that was saved since the last call."""
-        attempts = (event.text.split() for event in self.worker.drain(self.id, "checkpoint"))
+        attempts = (event.text.split() for event in self.worker.take_all(self.id, "checkpoint"))
         return {int(index): int(fence) for index, fence in attempts if fence != "none"}
 
     def warnings(self, text):
@@ -65,7 +65,7 @@ class Member:
         wait_until(lambda: self.warnings(text), f"{self.id} has not logged {text!r}")
 
 
-class Group:
+class Pool:
     def __init__(self, cluster, name):
         self.name = name
         self.members_lock = f"{name}/members"
@@ -127,7 +127,7 @@ class Group:
                 and not self._cluster.waiters(self.partitions_lock)
             )
 
-        wait_until(is_settled, f"the group has not settled at {list(shares.values())}", timeout)
+        wait_until(is_settled, f"the pool has not settled at {list(shares.values())}", timeout)
         return slots
 
     def expect_no_change(self, seconds):
@@ -136,10 +136,10 @@ class Group:
 
         before = state()
         time.sleep(seconds)
-        assert state() == before, "the group has changed"
+        assert state() == before, "the pool has changed"
 
     def revoke(self, lock, options=""):
-        """Revokes the newest hold of one of the group's locks. Returns the slots that its token stands for."""
+        """Revokes the newest hold of one of the pool's locks. Returns the slots that its token stands for."""
         holds = [(row["token"], row["session"], row["slot"]) for row in self._cluster.holders(lock)]
         token, session, _ = holds[-1]
         self._cluster.operate(f"revoke {lock} {token} --session {session} {options}")

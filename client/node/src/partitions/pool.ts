@@ -1,4 +1,4 @@
-//! A group's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
+//! A pool's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
 
 import { checkRange, invalid } from "../errors.js";
 import type { Holder } from "../holders.js";
@@ -7,7 +7,7 @@ import { parseName } from "../name.js";
 const COUNT_MAX = 1_000;
 const STUCK_INDEXES_MAX = 100;
 
-export interface GroupNames {
+export interface PoolNames {
   members: string;
   slots: string;
 }
@@ -30,8 +30,8 @@ export function checkId(id: string): void {
   }
 }
 
-/** Checks a group's name, and returns those of its locks. */
-export function parseGroupName(name: string): GroupNames {
+/** Checks a pool's name, and returns those of its locks. */
+export function parsePoolName(name: string): PoolNames {
   parseName(name);
   const slots = `${name}/partitions`;
   parseName(slots);

@@ -1,4 +1,4 @@
-// The workers of a partition group and their partitions, as a watch reports them. All languages share these rules.
+// The workers of a worker pool and their partitions, as a watch reports them. All languages share these rules.
 
 package lockstep
 
@@ -32,12 +32,12 @@ func PartitionOf(key string, count int) (int, error) {
 	return int(crc32.ChecksumIEEE([]byte(key)) % uint32(count)), nil
 }
 
-// An Assignment is an immutable snapshot of the owners of a group's partitions. The zero value has no workers.
+// An Assignment is an immutable snapshot of the owners of a pool's partitions. The zero value has no workers.
 type Assignment struct {
 	owners []*Holder
 }
 
-// Count returns the partition count in effect, or 0 if the group has no workers.
+// Count returns the partition count in effect, or 0 if the pool has no workers.
 func (a Assignment) Count() int { return len(a.owners) }
 
 // Owner returns the owner of a partition, whose Value is its address. It returns false if the partition is unowned or
@@ -58,13 +58,13 @@ func (a Assignment) OwnerOf(key string) (Holder, bool) {
 	return a.Owner(index)
 }
 
-// ObservePartitions yields the owners in a group of [Client.Partitions], at first and after each change. It reconnects
+// ObservePartitions yields the owners in a pool of [Client.Partitions], at first and after each change. It reconnects
 // and ends like [Client.Observe].
 //
 // The result is a hint for routing. A partition can move at any time, so its worker must still use the fence.
 func (c *Client) ObservePartitions(ctx context.Context, name string) iter.Seq2[Assignment, error] {
 	return func(yield func(Assignment, error) bool) {
-		if err := checkGroupName(name); err != nil {
+		if err := checkPoolName(name); err != nil {
 			yield(Assignment{}, annotate("observe", name, err))
 			return
 		}
@@ -204,8 +204,8 @@ func checkCount(count int) error {
 	return invalid(checkRange("the partition count", count, 1, partitionsMax))
 }
 
-// checkGroupName applies all of the cluster's rules, so that a worker never joins a group whose slots it cannot name.
-func checkGroupName(name string) error {
+// checkPoolName applies all of the cluster's rules, so that a worker never joins a pool whose slots it cannot name.
+func checkPoolName(name string) error {
 	if _, err := namespaceOf(name); err != nil {
 		return err
 	}
